@@ -19,5 +19,4 @@ pub use census::{Census, SILENCE_MAX, Seen, role};
 pub use folder::Founding;
 pub use health::Removed;
 pub use membership::{Cluster, NODE_ID_MAX};
-pub use shards::home_of;
 pub use start::{StartArgs, member, start};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_log::ShardId;
-use quorate_replica::{Consensus, Feed, NodeId, View};
+use quorate_replica::{Consensus, Feed, NodeId, View, home_of};
 
 use crate::membership::Cluster;
 
@@ -31,16 +31,19 @@ impl Cluster {
         std::iter::once(self.consensus().clone()).chain(others).collect()
     }
 
-    /// Opens a shard of this node: the next one. Whoever founded the cluster makes it, if it is not there yet.
-    pub async fn open_shard(&self, number: u32) -> io::Result<(Consensus, Feed)> {
+    /// Whom a shard begins with that is born now: the members of the first one, and who of them votes.
+    #[must_use]
+    pub fn founders(&self) -> Vec<u8> {
+        self.consensus().founders()
+    }
+
+    /// Opens the next shard of this node. `founders`: what [`Self::founders`] gave once, the same on all nodes and at each start. They
+    /// count only while the log has nothing of the shard; with none, this node waits for a leader to send it.
+    pub async fn open_shard(&self, number: u32, founders: &[u8]) -> io::Result<(Consensus, Feed)> {
         let first = self.consensus();
         let identity = first.identity();
         let dir = identity.folder().join("shards").join(number.to_string()).join("snapshots");
-        let (consensus, feed) = first.start_shard(ShardId(number), dir, self.handler()).await?;
-        let member = first.view().members.get(&identity.node_id()).cloned();
-        if let Some(member) = member.filter(|_| identity.is_founder()) {
-            consensus.bootstrap(member).await?;
-        }
+        let (consensus, feed) = first.start_shard(ShardId(number), dir, founders, self.handler()).await?;
         self.shards().0.lock().expect("not poisoned").push(consensus.clone());
         tokio::spawn(tend(first.clone(), consensus.clone()));
         Ok((consensus, feed))
@@ -50,7 +53,10 @@ impl Cluster {
 /// Sees to it that a shard has the members of the first one, and that it is led where it belongs, for as long as the node runs.
 async fn tend(first: Consensus, shard: Consensus) {
     let (mut said, mut settled) = (String::new(), None);
-    loop {
+    while shard.until_leading().await {
+        if shard.level() < first.level() {
+            shard.raise(first.level()).await;
+        }
         clock::sleep(LOOK).await;
         let view = shard.view();
         if !view.is_leader {
@@ -62,7 +68,7 @@ async fn tend(first: Consensus, shard: Consensus) {
             tracing::warn!(shard = shard.shard().0, "cannot change the members: {why}");
         }
         said = why;
-        hand_back(&shard, &mut settled).await;
+        hand_back(&first, &shard, &mut settled).await;
     }
 }
 
@@ -99,18 +105,11 @@ async fn follow(wanted: &View, view: &View, shard: &Consensus) -> Result<(), Str
     }
 }
 
-/// The voter that leads a shard while all are there.
-#[must_use]
-pub fn home_of(shard: ShardId, voters: &[NodeId]) -> Option<NodeId> {
-    let mut voters = voters.to_vec();
-    voters.sort_unstable();
-    voters.get((shard.0 as usize).checked_rem(voters.len())?).copied()
-}
-
 /// Hands leadership to where it belongs. `settled`: since when that node has had nearly the whole log.
-async fn hand_back(shard: &Consensus, settled: &mut Option<(NodeId, Instant)>) {
+async fn hand_back(first: &Consensus, shard: &Consensus, settled: &mut Option<(NodeId, Instant)>) {
     let view = shard.view();
-    let home = home_of(shard.shard(), &view.voters).filter(|id| *id != shard.identity().node_id());
+    let home = home_of(shard.shard(), &view.voters, first.view().leader)
+        .filter(|id| *id != shard.identity().node_id());
     let is_there = |id: &NodeId| {
         view.matched.get(id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
             && shard.has_heard(*id, LOOK * 2)
@@ -128,17 +127,5 @@ async fn hand_back(shard: &Consensus, settled: &mut Option<(NodeId, Instant)>) {
         if let Err(why) = shard.transfer(home).await {
             tracing::debug!(shard = shard.shard().0, home, "leadership stays: {why}");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leaders_are_spread_over_the_voters() {
-        let homes: Vec<_> = (0..4).map(|shard| home_of(ShardId(shard), &[7, 2, 5])).collect();
-        assert_eq!(homes, [Some(2), Some(5), Some(7), Some(2)]);
-        assert_eq!(home_of(ShardId(3), &[]), None);
     }
 }

@@ -22,6 +22,7 @@ use quorate_log::{Log, ShardId};
 use quorate_planted::{Bug, is_planted};
 use tokio::sync::mpsc;
 
+use crate::birth::begin_log;
 use crate::bus::door::Door;
 use crate::bus::{
     Admin, Closing, Denied, Dialer, Forwarder, Inbox, JoinRequest, Listeners, Message, Peers, Probe,
@@ -227,6 +228,8 @@ struct Begin {
     timing: Timing,
     doubts: Doubts,
     of_node: OfNode,
+    /// The first shard, if this node has never taken part in this one.
+    born_of: Option<Consensus>,
 }
 
 /// What all shards of a node share.
@@ -318,19 +321,23 @@ impl Consensus {
             // They are opened later, and as unsure as the first.
             of_node.unsure.lock().expect("not poisoned").extend(log.shards());
         }
-        let begin = Begin { env, dir, log, shard, identity, secret, timing, doubts, of_node };
+        let begin = Begin { env, dir, log, shard, identity, secret, timing, doubts, of_node, born_of: None };
         let (this, feed, server) = Self::begin(begin, handler).await?;
         tokio::spawn(serve(server, bus));
         Ok((this, feed))
     }
 
-    /// Starts consensus of another shard of this node, with snapshots in `dir`.
+    /// Starts consensus of another shard of this node, with snapshots in `dir`. `founders`: see [`Self::founders`].
     pub async fn start_shard(
         &self,
         shard: ShardId,
         dir: PathBuf,
+        founders: &[u8],
         handler: Arc<dyn Handler>,
     ) -> io::Result<(Self, Feed)> {
+        let is_new = begin_log(&self.log, shard, founders).await?
+            && self.log.vote(shard).is_none()
+            && !self.doubts.discarded;
         let of_node = OfNode { clock: Some(self.clock.clone()), ..self.of_node.clone() };
         let begin = Begin {
             env: self.env.clone(),
@@ -340,8 +347,9 @@ impl Consensus {
             identity: self.identity.of_shard(shard),
             secret: self.secret.clone(),
             timing: self.timing.clone(),
-            doubts: self.doubts,
+            doubts: if is_new { Doubts::default() } else { self.doubts },
             of_node,
+            born_of: is_new.then(|| self.clone()),
         };
         let (this, feed, server) = Self::begin(begin, handler).await?;
         this.of_node.shards.open(server);
@@ -349,7 +357,7 @@ impl Consensus {
     }
 
     async fn begin(begin: Begin, handler: Arc<dyn Handler>) -> io::Result<(Self, Feed, Arc<Server>)> {
-        let Begin { env, dir, log, shard, identity, secret, timing, doubts, of_node } = begin;
+        let Begin { env, dir, log, shard, identity, secret, timing, doubts, of_node, born_of } = begin;
         let snapshots = SnapshotStore::open(&env, dir, log.clone())?;
         // openraft would ask for a new one, and wait: nobody can make it yet.
         let snapshot = snapshots.newest_with_log(shard)?;
@@ -420,10 +428,11 @@ impl Consensus {
             runtime: tokio::runtime::Handle::current(),
         };
         this.update_members(&alone);
-        raft.runtime_config().elect(!has_voted || (doubts.is_sure() && alone.load(Ordering::Relaxed)));
+        let is_free = !has_voted || (doubts.is_sure() && alone.load(Ordering::Relaxed));
+        raft.runtime_config().elect(is_free && born_of.is_none());
         tokio::spawn(this.clone().watch(alone.clone()));
         tokio::spawn(leadership.clone().keep_time());
-        tokio::spawn(this.clone().keep_vote(votes_from, trust.clone()));
+        tokio::spawn(this.clone().keep_vote(votes_from, trust.clone(), born_of));
         if shard == ShardId(0) {
             tokio::spawn(this.clone().end_copy());
         }
@@ -475,9 +484,12 @@ impl Consensus {
 
     /// Campaigns once no promise of an earlier start can be broken (R3), and as long as the log has what it
     /// acknowledged (R5, R6, R8): meanwhile, all members are asked what they hold against this run of the folder.
-    async fn keep_vote(self, votes_from: Instant, trust: Arc<Trust>) {
+    async fn keep_vote(self, votes_from: Instant, trust: Arc<Trust>, born_of: Option<Self>) {
         tokio::spawn(self.clone().introduce());
         clock::sleep_until(votes_from).await;
+        if let Some(first) = born_of {
+            self.let_home_lead(&first).await;
+        }
         loop {
             if !trust.is_sure() {
                 self.raft.runtime_config().elect(false);
@@ -558,6 +570,17 @@ impl Consensus {
             self.log.set_prompt(is_alone);
             self.identity.set_members(view.members);
         }
+    }
+
+    /// Returns when this node leads. False: it stops instead.
+    pub async fn until_leading(&self) -> bool {
+        let mut metrics = self.raft.server_metrics();
+        while metrics.borrow_watched().state != ServerState::Leader {
+            if metrics.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     /// The state of consensus as this node sees it.

@@ -17,6 +17,7 @@
 pub mod archive;
 mod aside;
 pub mod backup;
+mod birth;
 mod bus;
 pub mod calendar;
 mod clock;
@@ -65,6 +66,7 @@ use quorate_keyspace::{Keyspace, Release, Reply, WaiterId};
 use quorate_resp::Protocol;
 
 pub use aside::{Run, Strayed};
+pub use birth::home_of;
 pub use bus::{Admin, CalledBy, Kind, Listeners, Names, Probe, Publication, caller, listening, look_out};
 pub use clock::Clock;
 pub use consensus::{Consensus, Feed, Handler, NOT_LEADING, Outcome, Start, Timing, View};

@@ -56,7 +56,7 @@ impl Storage {
     /// Appends entries that are on disk before they count, in every durability mode. Who the voters are must outlast
     /// a crash, because all of them are asked when too many have lost the end of their logs (see [`crate::unsure`]). So must what drives
     /// transactions over several shards: otherwise one shard remembers what another has lost (R35).
-    fn append_synced(
+    pub(crate) fn append_synced(
         &self,
         records: Vec<quorate_log::Entry>,
         done: impl FnOnce(io::Result<()>) + Send + 'static,

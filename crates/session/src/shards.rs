@@ -224,7 +224,9 @@ pub(crate) async fn open(
     }
     let mut all = vec![shards.first.clone()];
     for number in 1..count {
-        let (consensus, feed) = cluster.open_shard(number as u32).await?;
+        let founders =
+            if cluster.consensus().identity().is_founder() { cluster.founders() } else { Vec::new() };
+        let (consensus, feed) = cluster.open_shard(number as u32, &founders).await?;
         let options = options(number);
         let stage = options.stage.clone();
         let (replica, runner) = on_stage(&*stage, move || Replica::new(consensus, feed, options)).await?;

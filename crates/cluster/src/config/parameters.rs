@@ -667,10 +667,10 @@ const OWN: &[Parameter] = &[
     Parameter {
         name: "shards",
         scope: Scope::Cluster,
-        kind: count(1, 64),
+        kind: count(1, 128),
         default: "1",
-        changes: Changes::AtStart,
-        doc: "Into how many shards the keys are divided, each with a log and a leader of its own. What the first node of a cluster is started with holds for all nodes.",
+        changes: Changes::Live,
+        doc: "Into how many shards the keys are divided, each with a log and a leader of its own. It can be raised while the cluster runs, and never lowered.",
     },
     // How values are kept.
     Parameter {
