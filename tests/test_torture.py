@@ -57,11 +57,18 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     assert 0 < report["memory"]["peak_bytes"] < report["memory"]["limit_bytes"]
     operations = report["operations"]
     assert operations["acknowledged"] > 500 and operations["lost"] == 0, operations
-    assert len(operations["by_kind"]) == 15, operations
+    assert len(operations["by_kind"]) == 19, operations
     assert 0 <= report["restored_ms"] < 60_000
     history = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
     assert len(history) == operations["total"]
     figures(faults=report["faults"], operations=operations["total"], longest_pause_ms=report["pauses"]["longest_ms"])
+    shutil.rmtree(tmp_path / "run")
+
+
+def test_transactions_over_shards_keep_every_promise(tmp_path):
+    code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4"))
+    assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
+    assert report["restored_ms"] is not None and "--shards 4" in (tmp_path / "run" / "README.txt").read_text()
     shutil.rmtree(tmp_path / "run")
 
 
@@ -106,6 +113,7 @@ def test_what_cannot_be_done_is_refused_at_once(tmp_path):
     (tmp_path / "file").write_text("")
     for args, reason in (
         (["--faults", "earthquake"], "one-way"),
+        (["--target", "redis-sentinel", "--shards", "2"], "only for Quorate"),
         (["--keep", str(tmp_path)], "not empty"),
         (["--target", "redis-sentinel", "--nodes", "2"], "at least 3"),
     ):

@@ -166,6 +166,11 @@ pub(crate) fn digest(client: &mut Client) -> anyhow::Result<Digest> {
     read_digest(&client.expect(&["QUORATE", "DIGEST"])?)
 }
 
+/// QUORATE DIGEST SHARD.
+pub(crate) fn shard_digest(client: &mut Client, shard: u32) -> anyhow::Result<Digest> {
+    read_digest(&client.expect(&["QUORATE", "DIGEST", "SHARD", &shard.to_string()])?)
+}
+
 /// QUORATE DIGEST FULL.
 pub(crate) fn full_digest(client: &mut Client) -> anyhow::Result<Digest> {
     read_digest(&client.expect(&["QUORATE", "DIGEST", "FULL"])?)

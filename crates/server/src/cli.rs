@@ -383,6 +383,10 @@ pub(crate) struct Torture {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: u16,
 
+    /// Into how many shards the keys are divided [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub(crate) shards: Option<u16>,
+
     /// Which faults, separated by commas [default: all that this machine allows]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) faults: Vec<FaultKind>,

@@ -217,6 +217,7 @@ impl Attack<'_> {
         let backups = self.dir.join(restored::BACKUPS);
         fs::create_dir_all(&backups)?;
         sets.push(format!("backup-to={}", backups.display()));
+        sets.extend(self.command.shards.map(|shards| format!("shards={shards}")));
         sets.extend(self.command.set.iter().cloned());
         let mut plan = Plan {
             dir: self.dir.clone(),
@@ -234,6 +235,7 @@ impl Attack<'_> {
             true => error,
             false => error.context(wires.hint()),
         })?;
+        let shards = self.wait_for_shards(&cluster.nodes()[0].addr)?;
         self.say(&format!(
             "{nodes} nodes run in {}, the first one on {}; network: {}; {} clients, {} s, seed {}",
             self.dir.display(),
@@ -255,7 +257,7 @@ impl Attack<'_> {
         let (mut course, remains) = thread::scope(|scope| {
             for (id, addr) in &addrs {
                 let watcher = &watcher;
-                scope.spawn(move || watcher.watch(*id, addr));
+                scope.spawn(move || watcher.watch(*id, addr, shards));
             }
             let leader = || watcher.leader();
             let works = || addrs.iter().find_map(|(id, addr)| why_not_working(*id, addr));
@@ -288,11 +290,28 @@ impl Attack<'_> {
         course.violations.extend(unexplained);
         let (mut report, evidence) =
             self.conclude(course, note, &selection.left_out, &remains, Some(watcher.sight()));
+        report.shards = shards;
         report.restored_ms = restored.map(report::millis);
         Ok((report, evidence))
     }
 
+    /// Waits until the cluster has as many shards as it was told to; how many.
+    fn wait_for_shards(&self, addr: &str) -> anyhow::Result<u32> {
+        let mut client = Client::connect(addr, None, START_TIME)?;
+        let reply = client.expect(&["CONFIG", "GET", "shards"])?;
+        let wanted = reply.as_array().and_then(|pair| pair.get(1)?.as_str()?.parse().ok());
+        let wanted: u32 = wanted.context("the cluster does not tell how many shards it has")?;
+        let deadline = Instant::now() + START_TIME;
+        while admin::shards(&mut client).len() < wanted as usize {
+            ensure!(!self.stop.is_set(), Interrupted);
+            ensure!(Instant::now() < deadline, "the cluster does not come to {wanted} shards");
+            thread::sleep(TICK);
+        }
+        Ok(wanted)
+    }
+
     fn redis(&self) -> anyhow::Result<(Report, Evidence)> {
+        ensure!(self.command.shards.is_none(), "--shards is only for Quorate");
         ensure!(self.command.network != NetworkKind::Namespaces, "--network namespaces is only for Quorate");
         let selection = Selection::new(self.command, &self.dir, self.seed)?;
         let (mut redis, network) = Redis::start(&self.dir, self.command.nodes, &self.stop)?;
@@ -488,6 +507,7 @@ impl Attack<'_> {
                 .map_or(String::new(), |v| v.get_name().to_owned()),
             seconds: self.command.seconds,
             nodes: self.command.nodes.into(),
+            shards: 1,
             clients: self.command.clients,
             seed: self.seed,
             verdicts: report::verdicts(checked, &violations),
@@ -540,7 +560,10 @@ fn checked(
         ),
         (
             Promise::Linearizable,
-            format!("{} keys: registers, counters, lists, expiry, WATCH and MULTI/EXEC, pipelines", f.keys),
+            format!(
+                "{} keys: registers, counters, lists, expiry, WATCH and MULTI/EXEC, scripts, MSET, pipelines",
+                f.keys
+            ),
         ),
         (
             Promise::HonestErrors,
@@ -612,7 +635,7 @@ impl Evidence {
         let all = FaultKind::value_variants().iter().map(|kind| kind.name());
         let faults: Vec<&str> = all.filter(|kind| !report.faults_left_out.contains_key(kind)).collect();
         let again = format!(
-            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} --faults {}{}",
+            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} --faults {}{}{}",
             report.seconds,
             report.nodes,
             report.clients,
@@ -620,6 +643,7 @@ impl Evidence {
             report.target,
             report.network,
             faults.join(","),
+            if report.shards > 1 { format!(" --shards {}", report.shards) } else { String::new() },
             if command.ignore_fsync { " --ignore-fsync" } else { "" }
         );
         fs::write(dir.join("README.txt"), format!("{README}\nThe same attack:\n    {again}\n"))?;

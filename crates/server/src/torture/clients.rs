@@ -29,6 +29,9 @@ const MORTALS_SEEN: u64 = 12;
 const POP_TIME: &str = "0.3";
 /// Room between the numbers of two clients.
 const NUMBERS: u64 = 1 << 40;
+/// A transfer. The payee and the journal are keys that it comes upon.
+const PAYMENT: &str = "redis.call('DECRBY', KEYS[1], ARGV[2]) redis.call('INCRBY', ARGV[1], ARGV[2]) \
+                       return redis.call('RPUSH', ARGV[3], ARGV[4])";
 
 /// What the clients share with whoever watches them.
 #[derive(Debug)]
@@ -152,7 +155,8 @@ impl<'a> Worker<'a> {
         let (at, draw) = (self.control.time(), self.rng.u64(..));
         let follower = self.route.reads_followers();
         match self.rng.u32(..100) {
-            0..20 => Call::Note(self.number()),
+            0..18 => Call::Note(self.number()),
+            18..20 => Call::Total,
             20..35 => Call::Write { register: keys::register_at(at, draw), value: self.number() },
             35..50 => Call::Read { register: keys::register_at(at, draw) },
             50..58 => Call::Increment { counter: keys::counter_at(at, draw), follower: false },
@@ -180,7 +184,11 @@ impl<'a> Worker<'a> {
     fn draw_transfer(&mut self) -> Call {
         let from = self.rng.usize(..ACCOUNTS);
         let to = (from + self.rng.usize(1..ACCOUNTS)) % ACCOUNTS;
-        Call::Transfer { number: self.number(), from, to, amount: self.rng.i64(1..10), seen: (0, 0) }
+        let (number, amount) = (self.number(), self.rng.i64(1..10));
+        match self.rng.bool() {
+            true => Call::Transfer { number, from, to, amount, seen: (0, 0) },
+            false => Call::Payment { number, from, to, amount },
+        }
     }
 
     /// Carries an operation out and writes it down; false if it is better to wait a moment.
@@ -245,6 +253,14 @@ impl Asking<'_> {
     pub(super) fn carry_out(&mut self, call: Call) -> (Call, Option<Answer>) {
         let answer = match &call {
             Call::Note(number) => self.ask(&["SET", &keys::note(*number), "x"], done),
+            Call::Write { register, value } if keys::is_wide(*register) => {
+                let ([a, b, c], value) = (keys::copies(*register), value.to_string());
+                self.ask(&["MSET", &a, &value, &b, &value, &c, &value], done)
+            }
+            Call::Read { register } if keys::is_wide(*register) => {
+                let [a, b, c] = keys::copies(*register);
+                self.ask(&["MGET", &a, &b, &c], same_value)
+            }
             Call::Write { register, value } => {
                 self.ask(&["SET", &keys::register(*register), &value.to_string()], done)
             }
@@ -259,6 +275,17 @@ impl Asking<'_> {
                 self.ask(&["RPUSH", &keys::queue(*queue), &value.to_string()], count)
             }
             Call::Pop { queue } => self.ask(&["BLPOP", &keys::queue(*queue), POP_TIME], popped),
+            Call::Payment { number, from, to, amount } => {
+                let (payer, payee) = (keys::account(*from), keys::account(*to));
+                let (amount, number) = (amount.to_string(), number.to_string());
+                self.ask(&["EVAL", PAYMENT, "1", &payer, &payee, &amount, keys::JOURNAL, &number], count)
+            }
+            Call::Total => {
+                let accounts: Vec<String> = (0..ACCOUNTS).map(keys::account).collect();
+                let line: Vec<&str> =
+                    ["MGET"].into_iter().chain(accounts.iter().map(String::as_str)).collect();
+                self.ask(&line, sum)
+            }
             Call::Audit => self.audit(),
             Call::Mortal { key, ttl_ms } => {
                 self.ask(&["SET", &keys::mortal(*key), "x", "PX", &ttl_ms.to_string()], done)
@@ -401,6 +428,15 @@ fn value(reply: &Value) -> Option<Answer> {
     Some(Answer::Value(Some(u64::try_from(number(reply)?).ok()?)))
 }
 
+fn same_value(reply: &Value) -> Option<Answer> {
+    let mut each: Vec<Answer> = reply.as_array()?.iter().map(value).collect::<Option<_>>()?;
+    if each.windows(2).all(|pair| pair[0] == pair[1]) { each.pop() } else { Some(Answer::Torn(each)) }
+}
+
+fn sum(reply: &Value) -> Option<Answer> {
+    reply.as_array()?.iter().map(number).sum::<Option<i64>>().map(Answer::Sum)
+}
+
 /// A key and an element of it.
 fn popped(reply: &Value) -> Option<Answer> {
     match reply.as_array() {
@@ -456,6 +492,6 @@ mod tests {
         let (control, route) = (Control::new(), Route::nodes(Vec::new()));
         let mut worker = Worker::new(1, 7, &route, &control);
         let kinds: std::collections::BTreeSet<&str> = (0..2000).map(|_| worker.draw().kind()).collect();
-        assert_eq!(kinds.len(), 15, "{kinds:?}");
+        assert_eq!(kinds.len(), 19, "{kinds:?}");
     }
 }

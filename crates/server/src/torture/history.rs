@@ -5,6 +5,8 @@ use std::time::Duration;
 use quorate_checkers::Fate;
 use serde::Serialize;
 
+use super::keys::is_wide;
+
 /// One operation of one client.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Event {
@@ -30,9 +32,9 @@ pub(super) struct Event {
 pub(super) enum Call {
     /// SET of a key that no other operation writes.
     Note(u64),
-    /// SET of a shared key to a value that nobody else writes.
+    /// SET of a shared key, or MSET of several, to a value that nobody else writes.
     Write { register: u64, value: u64 },
-    /// GET of it.
+    /// GET or MGET of it.
     Read { register: u64 },
     /// INCR, on a connection that followers may answer or another one.
     Increment { counter: u64, follower: bool },
@@ -48,6 +50,10 @@ pub(super) enum Call {
     Pop { queue: u64 },
     /// WATCH, two GET, MULTI, two SET and an RPUSH to the journal, EXEC.
     Transfer { number: u64, from: usize, to: usize, amount: i64, seen: (i64, i64) },
+    /// The same by a script, which names only the payer among its keys.
+    Payment { number: u64, from: usize, to: usize, amount: i64 },
+    /// MGET of all balances.
+    Total,
     /// All balances and the length of the journal, in one MULTI/EXEC.
     Audit,
     /// SET with a time to live, once for each key.
@@ -70,6 +76,10 @@ pub(super) enum Answer {
     Value(Option<u64>),
     /// A list's elements.
     Values(Vec<u64>),
+    /// What the keys of one register held, which was not the same.
+    Torn(Vec<Answer>),
+    /// The sum of all balances.
+    Sum(i64),
     /// What an audit saw.
     Balances { balances: Vec<i64>, place: u64 },
     /// EXEC found a watched key changed.
@@ -102,7 +112,12 @@ impl Call {
     pub(super) fn writes(&self) -> bool {
         !matches!(
             self,
-            Self::Read { .. } | Self::Count { .. } | Self::List { .. } | Self::Audit | Self::Sight { .. }
+            Self::Read { .. }
+                | Self::Count { .. }
+                | Self::List { .. }
+                | Self::Audit
+                | Self::Total
+                | Self::Sight { .. }
         )
     }
 
@@ -110,6 +125,8 @@ impl Call {
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Note(_) => "unique writes",
+            Self::Write { register, .. } if is_wide(*register) => "writes of several keys (MSET)",
+            Self::Read { register } if is_wide(*register) => "reads of several keys (MGET)",
             Self::Write { .. } => "register writes",
             Self::Read { .. } => "register reads",
             Self::Increment { .. } => "increments",
@@ -120,6 +137,8 @@ impl Call {
             Self::Push { .. } => "queue pushes",
             Self::Pop { .. } => "queue pops (BLPOP)",
             Self::Transfer { .. } => "transfers (WATCH, MULTI, EXEC)",
+            Self::Payment { .. } => "transfers (EVAL)",
+            Self::Total => "totals (MGET)",
             Self::Audit => "audits (MULTI, EXEC)",
             Self::Mortal { .. } => "writes with expiry",
             Self::Sight { .. } => "reads of expiring keys",

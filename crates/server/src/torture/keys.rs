@@ -47,6 +47,16 @@ pub(super) fn register(number: u64) -> String {
     format!("register:{number}")
 }
 
+/// Whether a register is several keys, which are written and read together.
+pub(super) fn is_wide(register: u64) -> bool {
+    register % 4 == 3
+}
+
+/// The keys of such a register.
+pub(super) fn copies(number: u64) -> [String; 3] {
+    ["", ":second", ":third"].map(|copy| register(number) + copy)
+}
+
 pub(super) fn counter(number: u64) -> String {
     format!("counter:{number}")
 }

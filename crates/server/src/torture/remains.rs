@@ -54,6 +54,10 @@ pub(super) fn read<'a>(
         remains.queues.insert(queue, range(client, &keys::queue(queue))?);
     }
     remains.journal = range(client, keys::JOURNAL)?;
+    for account in 0..keys::ACCOUNTS {
+        let balance = client.expect(&["GET", &keys::account(account)])?;
+        remains.balances.push(balance.as_str().map_or(Ok(0), str::parse).context("a balance is no number")?);
+    }
     Ok(remains)
 }
 

@@ -30,6 +30,7 @@ pub(super) struct Report {
     pub(super) target: String,
     pub(super) seconds: u64,
     pub(super) nodes: u64,
+    pub(super) shards: u32,
     pub(super) clients: u16,
     pub(super) seed: u64,
     pub(super) verdicts: Vec<Verdict>,

@@ -26,6 +26,7 @@ pub(super) struct Remains {
     pub(super) lists: BTreeMap<u64, Vec<u64>>,
     pub(super) queues: BTreeMap<u64, Vec<u64>>,
     pub(super) journal: Vec<u64>,
+    pub(super) balances: Vec<i64>,
 }
 
 /// What the history says.
@@ -103,6 +104,15 @@ fn registers(events: &[Event], remains: &Remains, findings: &mut Findings) {
             }
             (Call::Write { register, value }, _) => (*register, Action::Write(*value)),
             (Call::Read { register }, Answer::Value(value)) => (*register, Action::Read(*value)),
+            (Call::Read { register }, Answer::Torn(values)) => {
+                let why = format!(
+                    "client {} saw half of an MSET at {:.3?}: {values:?}",
+                    event.client,
+                    event.answered()
+                );
+                findings.not_linearizable(&format!("register:{register}"), &why);
+                continue;
+            }
             _ => continue,
         };
         ops.entry(register).or_default().push(Op { begin: event.called(), end: event.known_end(), action });
@@ -234,21 +244,19 @@ fn bank(events: &[Event], remains: &Remains, findings: &mut Findings) {
     for event in events {
         let (begin, end) = (event.called(), event.answered());
         match (&event.call, &event.answer) {
-            (Call::Transfer { number, from, to, amount, seen }, answer) => {
+            (
+                &(Call::Transfer { number, from, to, amount, .. }
+                | Call::Payment { number, from, to, amount }),
+                answer,
+            ) => {
                 let place = if let Answer::Number(place) = answer { *place } else { 0 };
-                let (number, from, to, amount, seen) = (*number, *from, *to, *amount, *seen);
+                let seen = if let Call::Transfer { seen, .. } = event.call { Some(seen) } else { None };
                 let fate = answer.fate();
-                transfers.push(Transfer {
-                    number,
-                    begin,
-                    end,
-                    from,
-                    to,
-                    amount,
-                    seen: Some(seen),
-                    fate,
-                    place,
-                });
+                transfers.push(Transfer { number, begin, end, from, to, amount, seen, fate, place });
+            }
+            (Call::Total, Answer::Sum(sum)) if *sum != INITIAL * ACCOUNTS as i64 => {
+                let why = format!("client {} saw a total of {sum} at {end:.3?}", event.client);
+                findings.not_linearizable("accounts", &why);
             }
             (Call::Audit, Answer::Balances { balances, place }) => {
                 audits.push(Audit { begin, end, balances: balances.clone(), place: *place });
@@ -256,6 +264,8 @@ fn bank(events: &[Event], remains: &Remains, findings: &mut Findings) {
             _ => {}
         }
     }
+    let (balances, place) = (remains.balances.clone(), remains.journal.len() as u64);
+    audits.push(Audit { begin: remains.at, end: remains.at, balances, place });
     findings.keys += ACCOUNTS;
     findings.violations.extend(check_bank(&[INITIAL; ACCOUNTS], &remains.journal, &transfers, &audits));
 }
@@ -310,7 +320,9 @@ fn values(events: &[Event], remains: &Remains, findings: &mut Findings) {
         match event.call {
             Call::Write { register, value } => written.extend([(Place::Register(register), value)]),
             Call::Append { list, value } => written.extend([(Place::List(list), value)]),
-            Call::Transfer { number, .. } => written.extend([(Place::Journal, number)]),
+            Call::Transfer { number, .. } | Call::Payment { number, .. } => {
+                written.extend([(Place::Journal, number)])
+            }
             Call::Pipeline { key } => written.extend([0, 1].map(|at| (Place::Pipeline(key), key * 2 + at))),
             _ => {}
         }
@@ -443,7 +455,7 @@ mod tests {
         ];
         let mut balances = vec![INITIAL; ACCOUNTS];
         (balances[0], balances[1]) = (INITIAL - 3, INITIAL + 3);
-        let audit = event(27, Call::Audit, Answer::Balances { balances, place: 1 });
+        let audit = event(27, Call::Audit, Answer::Balances { balances: balances.clone(), place: 1 });
         let remains = Remains {
             at: Duration::ZERO,
             notes: BTreeSet::from([1, 3]),
@@ -452,6 +464,7 @@ mod tests {
             lists: BTreeMap::from([(1, vec![7])]),
             queues: BTreeMap::from([(1, vec![9])]),
             journal: vec![5],
+            balances,
         };
         (events.into_iter().chain([audit]).collect(), remains)
     }
@@ -489,7 +502,8 @@ mod tests {
         assert_eq!(with_remains(|r| assert!(r.counters.insert(1, 3).is_some())), [HonestErrors]);
         assert_eq!(with_remains(|r| r.lists.clear()), [NoLostAck, Linearizable]);
         assert_eq!(with_remains(|r| r.queues.clear()), [NoLostAck]);
-        assert_eq!(with_remains(|r| r.journal.clear()), [NoLostAck, Linearizable]);
+        assert_eq!(with_remains(|r| r.journal.clear())[..2], [NoLostAck, Linearizable]);
+        assert_eq!(with_remains(|r| r.balances[1] = INITIAL), [Linearizable], "half a transfer");
     }
 
     #[test]
@@ -519,6 +533,9 @@ mod tests {
         assert_eq!(with_event(event(30, Call::Pipeline { key: 9 }, disorder)), [Linearizable]);
         let half = Answer::Balances { balances: vec![INITIAL; ACCOUNTS], place: 1 };
         assert_eq!(with_event(event(30, Call::Audit, half)), [Linearizable]);
+        assert_eq!(with_event(event(30, Call::Total, Answer::Sum(7997))), [Linearizable]);
+        let torn = Answer::Torn(vec![Answer::Value(None), Answer::Value(Some(10))]);
+        assert_eq!(with_event(event(30, Call::Read { register: 3 }, torn)), [Linearizable]);
         let again = event(40, Call::Pop { queue: 1 }, Answer::Value(Some(8)));
         assert_eq!(with_event(again), [Linearizable]);
         let twice = event(30, Call::Append { list: 1, value: 9 }, Answer::Number(1));

@@ -15,7 +15,7 @@ use crate::client::Client;
 
 const PAUSE: Duration = Duration::from_millis(50);
 const ANSWER_TIME: Duration = Duration::from_secs(1);
-/// How many digests are kept to be compared: more than entries that nodes can be apart while both answer.
+/// How many digests of a shard are kept to be compared: more than entries that nodes can be apart while both answer.
 const DIGESTS_MAX: usize = 20_000;
 
 /// Looks between two questions about a node's memory.
@@ -33,8 +33,8 @@ struct Seen {
     leaders: Leaders,
     /// The newest claim: term and node.
     newest: Option<(u64, u64)>,
-    /// By index: the digest, and who had it.
-    digests: BTreeMap<u64, (String, u64)>,
+    /// By shard and index: the digest, and who had it.
+    digests: BTreeMap<u32, BTreeMap<u64, (String, u64)>>,
     compared: u64,
     memory: MemorySight,
     violations: Vec<Violation>,
@@ -63,13 +63,13 @@ pub(super) struct Sight {
 
 impl Watcher {
     /// Watches one node until told to stop.
-    pub(super) fn watch(&self, id: u64, addr: &str) {
+    pub(super) fn watch(&self, id: u64, addr: &str, shards: u32) {
         let mut client = None;
         let mut looks = 0;
         while !self.stop.load(Ordering::Relaxed) {
             client = client
                 .or_else(|| Client::connect(addr, None, ANSWER_TIME).ok())
-                .and_then(|client| self.look(id, client))
+                .and_then(|client| self.look(id, client, shards))
                 .and_then(
                     |client| if looks % MEMORY_EVERY == 0 { self.weigh(id, client) } else { Some(client) },
                 );
@@ -79,14 +79,22 @@ impl Watcher {
     }
 
     /// Asks once; keeps the connection if that went well.
-    fn look(&self, id: u64, mut client: Client) -> Option<Client> {
+    fn look(&self, id: u64, mut client: Client, shards: u32) -> Option<Client> {
         let view = admin::node_view(&mut client).ok()?;
-        let digest = admin::digest(&mut client).ok()?;
         // It may have begun anew under another number.
         if view.leader.map(id_of) == Some(id) {
             self.claim(view.term, id);
         }
-        self.compare(digest.index, digest.hex, id);
+        for shard in 0..shards {
+            // Equal sums of indexes say nothing while shards are written to.
+            let digest = if shards == 1 {
+                admin::digest(&mut client)
+            } else {
+                admin::shard_digest(&mut client, shard)
+            };
+            let digest = digest.ok()?;
+            self.compare(shard, digest.index, digest.hex, id);
+        }
         Some(client)
     }
 
@@ -111,18 +119,19 @@ impl Watcher {
         }
     }
 
-    fn compare(&self, index: u64, digest: String, id: u64) {
+    fn compare(&self, shard: u32, index: u64, digest: String, id: u64) {
         let mut seen = self.seen.lock().expect("not poisoned");
-        match seen.digests.get(&index).cloned() {
+        let digests = seen.digests.entry(shard).or_default();
+        match digests.get(&index).cloned() {
             Some((other, node)) if other != digest => seen.violations.push(Violation::new(
                 Promise::EqualDigests,
-                format!("at entry {index} node {node} has the digest {other}, and node {id} {digest}"),
+                format!("at entry {index} of shard {shard} node {node} has the digest {other}, and node {id} {digest}"),
             )),
             Some((_, node)) => seen.compared += u64::from(node != id),
             None => {
-                seen.digests.insert(index, (digest, id));
-                if seen.digests.len() > DIGESTS_MAX {
-                    seen.digests.pop_first();
+                digests.insert(index, (digest, id));
+                if digests.len() > DIGESTS_MAX {
+                    digests.pop_first();
                 }
             }
         }
@@ -177,12 +186,13 @@ mod tests {
         }
         assert_eq!(watcher.leader(), Some(2));
         for (index, digest, id) in [(5, "aa", 1), (5, "aa", 2), (6, "bb", 1)] {
-            watcher.compare(index, digest.into(), id);
+            watcher.compare(0, index, digest.into(), id);
         }
+        watcher.compare(1, 5, "dd".into(), 2);
         let sight = watcher.sight();
         assert_eq!((sight.terms, sight.compared, sight.violations.len()), (3, 1, 0));
         watcher.claim(3, 1);
-        watcher.compare(6, "cc".into(), 3);
+        watcher.compare(0, 6, "cc".into(), 3);
         let promises: Vec<Promise> = watcher.sight().violations.iter().map(|v| v.promise).collect();
         assert_eq!(promises, [Promise::OneLeader, Promise::EqualDigests]);
     }
