@@ -1,23 +1,32 @@
 #!/usr/bin/env python3
-"""What several event loops (`--cores`) are worth: one node with each number of them, all in turn in one run.
+"""What several cores (`--cores`) are worth to one node. Medians, and their ratios within this run, as Markdown.
 
-The first loop carries out commands, so its time for one is what limits a node that has processors enough. Needs redis-benchmark with TLS, and
-a release build.
+    small    GET and SET, with 1, 2 and 4 shards
+    heavy    ZUNIONSTORE of 1,000 members and a script of 100 commands, likewise
+    sockets  processor time with all sockets on other threads, with and without TLS (needs redis-benchmark; only if it is named)
 
-    bench/cores.py [--rounds 3] [--seconds 2] [--cores 1,2] [--away] [--binary target/release/quorate]
+The time that the first thread takes for a command is what limits a node that has processors enough. Needs a release build, and about two minutes.
 """
 
 import argparse
 import os
-import shutil
-import statistics
 import subprocess
-import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
+from load import Group, Request, against, drive, encode, in_turn, row, table
 from servers import Servers, ask, command, wait
+from sharded import Cluster, run_parts
 from tls import run
 
+CLIENTS = 50
+SHARDS = (1, 2, 4)
+TAGS = 16
+SCRIPT = "for n = 1, 100 do redis.call('HINCRBY', KEYS[1], n, 1) end return 1"
+COLUMNS = ["commands/s", "first thread, µs", "all threads, µs"]
 PORT, TLS_OFFSET = 21_001, 50
 CELLS = [("set", 1, 45_000), ("set", 16, 350_000), ("get", 1, 45_000), ("get", 16, 350_000)]
 
@@ -45,38 +54,74 @@ class Node:
         info = ask(self.port, "INFO", "stats").split(b"total_commands_processed:")[1]
         return times["node"], sum(times.values()), int(info.split()[0])
 
+    def measure(self, offset: int, test: str, pipeline: int, requests: int, more: tuple[str, ...]) -> list[float]:
+        before = self.spent()
+        speed = run(self.port + offset, test, pipeline, requests, more)
+        first, all_threads, commands = (now - then for now, then in zip(self.spent(), before, strict=True))
+        return [speed, first / commands, all_threads / commands]
+
+
+def sockets(args: argparse.Namespace) -> None:
+    subprocess.run([args.binary, "tls", "init", "--dir", f"{args.folder}/tls"], check=True, stdout=subprocess.DEVNULL)
+    with patch.dict(os.environ, QUORATE_RESTLESS="away"):
+        nodes = [Node(args.binary, args.folder, n, cores) for n, cores in enumerate(args.cores)]
+    table("One node, all sockets on its other threads:", ["command", "`-P`", "TLS", "cores"], COLUMNS)
+    for offset, more in ((0, ()), (TLS_OFFSET, ("--tls", "--cacert", f"{args.folder}/tls/ca.crt"))):
+        for test, pipeline, rate in CELLS:
+            cells = {node.cores: partial(node.measure, offset, test, pipeline, int(rate * args.seconds), more) for node in nodes}
+            found = in_turn(args.rounds, cells)
+            for cores, figures in found.items():
+                row(f"`{test.upper()}`", pipeline, "yes" if more else "no", cores, *against(figures, found[args.cores[0]]))
+
+
+def tags(node: Cluster) -> list[str]:
+    """Equally many of each shard."""
+    return [f"{{{key}}}" for keys in node.keys for key in keys[: TAGS // len(node.keys)]]
+
+
+def unions(node: Cluster) -> list[Request]:
+    for tag in tags(node):
+        for name in "ab":
+            node.call("ZADD", tag + name, *(word for n in range(500) for word in (str(n), f"{name}{n}")))
+    return [Request({node.port: encode("ZUNIONSTORE", tag + "union", "2", tag + "a", tag + "b")}, 1) for tag in tags(node)]
+
+
+def scripts(node: Cluster) -> list[Request]:
+    sha = node.call("SCRIPT", "LOAD", SCRIPT)
+    return [Request({node.port: encode("EVALSHA", sha, "1", tag + "counts")}, 1) for tag in tags(node)]
+
+
+def measure(node: Cluster, seconds: float, requests: list[Request]) -> list[float]:
+    before, begun = node.spent(), time.monotonic()
+    rate = drive(seconds, Group(CLIENTS, requests)).rate
+    spent, commands = node.spent() - before, rate * (time.monotonic() - begun)
+    first = sum(ns for (name, _), ns in spent.items() if name == "node")
+    return [rate, first / 1000 / commands, spent.total() / 1000 / commands]
+
+
+def compare(args: argparse.Namespace, loads: dict[str, Callable[[Cluster], list[Request]]]) -> None:
+    nodes = {(shards, cores): Cluster(args, 1, shards, cores) for shards in SHARDS for cores in args.cores}
+    for node in nodes.values():
+        node.fill()
+    table(f"One node, {CLIENTS} clients, each command in a random shard:", ["command", "shards", "cores"], COLUMNS)
+    for name, load in loads.items():
+        found = in_turn(args.rounds, {kind: partial(measure, node, args.seconds, load(node)) for kind, node in nodes.items()})
+        for kind, figures in found.items():
+            row(name, *kind, *against(figures, found[1, args.cores[0]]))
+
+
+def small(args: argparse.Namespace) -> None:
+    compare(args, {"`GET`": lambda node: node.pipelines("GET", 1), "`SET`": lambda node: node.pipelines("SET", 1)})
+
+
+def heavy(args: argparse.Namespace) -> None:
+    compare(args, {"`ZUNIONSTORE` of 1,000": unions, "script of 100 commands": scripts})
+
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2)
-    parser.add_argument("--cores", default="1,2")
-    parser.add_argument("--away", action="store_true", help="all sockets are on the other loops, whatever the load")
-    parser.add_argument("--binary", default="target/release/quorate")
-    args = parser.parse_args()
-    if args.away:
-        os.environ["QUORATE_RESTLESS"] = "away"
-    folder = tempfile.mkdtemp(prefix="quorate-bench-")
-    subprocess.run([args.binary, "tls", "init", "--dir", f"{folder}/tls"], check=True, stdout=subprocess.DEVNULL)
-    encrypted = ("--tls", "--cacert", f"{folder}/tls/ca.crt")
-    try:
-        nodes = [Node(args.binary, folder, n, cores) for n, cores in enumerate(map(int, args.cores.split(",")))]
-        print(f"{'test':<5}{'-P':>4}{'TLS':>5}{'cores':>7} | {'commands/s':>11}{'first loop us':>15}{'all threads us':>16}")
-        for offset, more in ((0, ()), (TLS_OFFSET, encrypted)):
-            for test, pipeline, rate in CELLS:
-                found: dict[int, list[tuple[float, float, float]]] = {node.cores: [] for node in nodes}
-                for _ in range(args.rounds):
-                    for node in nodes:
-                        before = node.spent()
-                        speed = run(node.port + offset, test, pipeline, int(rate * args.seconds), more)
-                        first, all_threads, commands = (now - then for now, then in zip(node.spent(), before, strict=True))
-                        found[node.cores].append((speed, first / commands, all_threads / commands))
-                for cores, rounds in found.items():
-                    speed, first, all_threads = (statistics.median(column) for column in zip(*rounds, strict=True))
-                    print(f"{test:<5}{pipeline:>4}{'yes' if more else 'no':>5}{cores:>7} | {speed:>11.0f}{first:>15.2f}{all_threads:>16.2f}", flush=True)
-    finally:
-        Servers.stop_all()
-        shutil.rmtree(folder, ignore_errors=True)
+    parser.add_argument("--cores", type=lambda text: [int(word) for word in text.split(",")], default="1,2")
+    run_parts(parser, {"small": small, "heavy": heavy, "sockets": sockets}, "small,heavy", 1)
 
 
 if __name__ == "__main__":

@@ -1,90 +1,116 @@
 #!/usr/bin/env python3
-"""What several shards (`--shards`) cost and bring: one cluster with each number of them, all in turn in one run.
+"""What several shards (`--shards`) cost: three nodes with one core each. Medians, and their ratios within this run, as Markdown.
 
-Needs redis-benchmark and a release build. `idle` is the share of a processor that all nodes take while nobody asks them anything.
+    transactions  one over two shards against one within a shard
+    pipelines     16 random keys at once, with 1 and 4 shards, from plain clients and from cluster clients
+    held          what others wait while transactions hold keys
+    idle          processor time and packets of 1 and of 100 shards that nobody asks anything (needs `ss`)
 
-    bench/shards.py [--rounds 3] [--nodes 1] [--shards 1,2,4] [--binary target/release/quorate]
+Needs a release build, and about three minutes. For one node with several cores see cores.py.
 """
 
 import argparse
-import shutil
-import statistics
+import random
+import re
 import subprocess
-import tempfile
 import time
-from pathlib import Path
+from collections.abc import Sequence
+from functools import partial
 
-from servers import Servers, ask, command, wait
+from load import Group, Request, against, drive, encode, in_turn, row, table
+from sharded import REQUESTS, VALUE, Cluster, run_parts
 
-PORT = 21_301
-KEYS = 100_000
-PAIR = ["mset", "a:__rand_int__", "1", "b:__rand_int__", "1"]
-CELLS: dict[str, tuple[int, int, list[str]]] = {
-    "SET": (1, 40_000, ["-t", "set"]),
-    "GET": (1, 60_000, ["-t", "get"]),
-    "SET, pipelines of 16": (16, 200_000, ["-t", "set"]),
-    "GET, pipelines of 16": (16, 400_000, ["-t", "get"]),
-    "MSET of two keys": (1, 40_000, PAIR),
-    "MSET of two keys in one shard": (1, 40_000, ["mset", "{t}a:__rand_int__", "1", "{t}b:__rand_int__", "1"]),
-}
-IDLE_SECONDS = 3
+CLIENTS = 50
+PIPELINE = 16
+HOT_KEYS = 16
+TIMES = ["p50 ms", "p99 ms"]
 
 
-class Cluster:
-    def __init__(self, binary: str, folder: str, port: int, shards: int, nodes: int) -> None:
-        self.port, self.servers = port, Servers()
-        for number in range(nodes):
-            data = f"{folder}/{port + number}"
-            argv = [binary, "server", "--listen", f"127.0.0.1:{port + number}", "--data-dir", data, "--cores", "1"]
-            secret = f"{folder}/{port}/cluster-secret"
-            argv += ["--join", f"127.0.0.1:{port}", "--cluster-secret-file", secret] if number else ["--found", "--shards", str(shards)]
-            self.servers.spawn(argv, data + ".log")
-            wait(port + number, "quorate", lambda s: b"$-1" in command(s, "GET", "nothing"))
-        time.sleep(5 if nodes > 1 else 0)  # Leaders go to their nodes.
+def pairs(cluster: Cluster, firsts: Sequence[str], seconds: Sequence[str]) -> list[Request]:
+    """Transactions that set one of the first keys and one of the second."""
+    steps = (b"".join(encode("SET", random.choice(keys), VALUE) for keys in (firsts, seconds)) for _ in range(REQUESTS))
+    return [Request({cluster.port: encode("MULTI") + two + encode("EXEC")}, 6) for two in steps]
 
-    def measure(self, pipeline: int, requests: int, more: list[str]) -> tuple[float, float, float]:
-        """Commands a second; the median and the slowest hundredth in milliseconds."""
-        argv = ["redis-benchmark", "-p", str(self.port), "-c", "50", "-P", str(pipeline), "-n", str(requests), "-r", str(KEYS), "--csv", *more]
-        row = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()[-1]
-        numbers = [float(field.strip('"')) for field in row.rsplit(",", 7)[1:]]
-        return numbers[0], numbers[3], numbers[5]
 
-    def idle(self) -> float:
-        def spent() -> int:
-            stats = [Path(f"/proc/{p.pid}/stat").read_text().rsplit(")", 1)[1].split() for p in self.servers.processes]
-            return sum(int(fields[11]) + int(fields[12]) for fields in stats)
+def transactions(args: argparse.Namespace) -> None:
+    cluster = Cluster(args, 3, 2)
+    a, b = cluster.keys
+    # Both kinds keep both shards busy.
+    kinds = {"one shard": pairs(cluster, a, a) + pairs(cluster, b, b), "two shards": pairs(cluster, a, b) + pairs(cluster, b, a)}
+    table("MULTI, two SETs of random keys, EXEC; 2 shards:", ["clients", "keys in"], ["transactions/s", *TIMES])
+    for clients in (1, CLIENTS):
+        found = in_turn(args.rounds, {kind: partial(drive, args.seconds, Group(clients, some)) for kind, some in kinds.items()})
+        for kind, figures in found.items():
+            row(clients, kind, *against(figures, found["one shard"]))
 
-        before = spent()
-        time.sleep(IDLE_SECONDS)
-        return (spent() - before) / IDLE_SECONDS
+
+def pipelines(args: argparse.Namespace) -> None:
+    one, four = Cluster(args, 3, 1), Cluster(args, 3, 4)
+    one.fill()
+    four.fill()
+    kinds = {(1, "either"): (one, True), (4, "plain"): (four, False), (4, "cluster"): (four, True)}
+    title = f"Pipelines of {PIPELINE} random keys, {CLIENTS} clients. A plain client sends all to one node, a cluster client each key to its leader:"
+    table(title, ["command", "shards", "client"], ["commands/s", *TIMES])
+    for name in ("SET", "GET"):
+        groups = {kind: Group(CLIENTS, cluster.pipelines(name, PIPELINE, divides)) for kind, (cluster, divides) in kinds.items()}
+        found = in_turn(args.rounds, {kind: partial(drive, args.seconds, group) for kind, group in groups.items()})
+        found = {kind: [rate * PIPELINE, *times] for kind, (rate, *times) in found.items()}
+        for kind, figures in found.items():
+            row(f"`{name}`", *kind, *against(figures, found[1, "either"]))
+
+
+def held(args: argparse.Namespace) -> None:
+    cluster = Cluster(args, 3, 2)
+    cluster.fill()
+    a, b = (keys[: HOT_KEYS // 2] for keys in cluster.keys)
+    free = [key for keys in cluster.keys for key in keys[HOT_KEYS:REQUESTS]]
+    within, across = Group(4, pairs(cluster, a, a) + pairs(cluster, b, b)), Group(4, pairs(cluster, a, b) + pairs(cluster, b, a))
+    kinds = {"nothing": (free, within), "other keys": (free, across), "the same keys": (a + b, across)}
+    title = f"10 clients, while 4 others run transactions on {HOT_KEYS} keys: within a shard, which holds nothing, or over two:"
+    table(title, ["command", "transactions hold"], ["commands/s", *TIMES])
+    for name, more, lines in (("SET", [VALUE], 1), ("GET", [], 2)):
+        cells = {
+            kind: partial(drive, args.seconds, Group(10, [Request({cluster.port: encode(name, key, *more)}, lines) for key in keys]), beside)
+            for kind, (keys, beside) in kinds.items()
+        }
+        found = in_turn(args.rounds, cells)
+        for kind, figures in found.items():
+            row(f"`{name}`", kind, *against(figures, found["nothing"]))
+
+
+def sent(cluster: Cluster) -> list[int]:
+    """Packets and bytes that the sockets of its nodes have sent."""
+    lines = subprocess.run(["ss", "-tinpOH"], capture_output=True, text=True, check=True).stdout.splitlines()
+    own = " ".join(line for line in lines if any(f"pid={process.pid}," in line for process in cluster.servers.processes))
+    return [sum(map(int, re.findall(rf"\b{name}:(\d+)", own))) for name in ("segs_out", "bytes_sent")]
+
+
+def at_rest(cluster: Cluster, seconds: float) -> list[float]:
+    """Percent of a processor, packets and kilobytes a second."""
+    before, spent, begun = sent(cluster), cluster.spent(), time.monotonic()
+    time.sleep(seconds)
+    packets, size = (now - then for now, then in zip(sent(cluster), before, strict=True))
+    used = (cluster.spent() - spent).total()
+    return [amount / (time.monotonic() - begun) for amount in (used / 1e7, packets, size / 1000)]
+
+
+def idle(args: argparse.Namespace) -> None:
+    table("Three idle nodes together:", ["shards"], ["% of a processor", "packets/s", "kB/s"])
+    found: dict[int, list[float]] = {}
+    # One after the other: a processor that another cluster keeps awake is quicker.
+    for shards in (1, args.idle_shards):
+        cluster = Cluster(args, 3, shards)
+        time.sleep(2)
+        found |= in_turn(args.rounds, {shards: partial(at_rest, cluster, args.seconds)})
+        row(shards, *against(found[shards], found[1]))
+        cluster.servers.stop()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--shards", default="1,2,4")
-    parser.add_argument("--binary", default="target/release/quorate")
-    args = parser.parse_args()
-    folder = tempfile.mkdtemp(prefix="quorate-bench-")
-    try:
-        numbers = [int(shards) for shards in args.shards.split(",")]
-        clusters = {shards: Cluster(args.binary, folder, PORT + 10 * n, shards, args.nodes) for n, shards in enumerate(numbers)}
-        print(f"{'':<31}{'shards':>7} | {'commands/s':>11}{'p50 ms':>8}{'p99 ms':>8}")
-        for name, (pipeline, requests, more) in CELLS.items():
-            found: dict[int, list[tuple[float, float, float]]] = {shards: [] for shards in clusters}
-            for _ in range(args.rounds):
-                for shards, cluster in clusters.items():
-                    found[shards].append(cluster.measure(pipeline, requests, more))
-            for shards, rounds in found.items():
-                speed, middle, slow = (statistics.median(column) for column in zip(*rounds, strict=True))
-                print(f"{name:<31}{shards:>7} | {speed:>11.0f}{middle:>8.2f}{slow:>8.2f}", flush=True)
-        for shards, cluster in clusters.items():
-            ask(cluster.port, "FLUSHALL")
-            print(f"{'idle':<31}{shards:>7} | {cluster.idle():>10.1f} %")
-    finally:
-        Servers.stop_all()
-        shutil.rmtree(folder, ignore_errors=True)
+    parser.add_argument("--idle-shards", type=int, default=100)
+    parts = {"transactions": transactions, "pipelines": pipelines, "held": held, "idle": idle}
+    run_parts(parser, parts, ",".join(parts), 1.5)
 
 
 if __name__ == "__main__":
