@@ -1,21 +1,26 @@
-"""Several event loops: connections that move between them all the time serve their clients as those that stay."""
+"""Several cores: clients notice neither that their connections move between threads, nor that other threads apply their entries."""
 
 import random
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from cluster import eventually
-from resp_client import encode
+from resp_client import ErrorReply, encode
 from test_tls import certificates, client, port_of, settings  # noqa: F401
 
 
 def threads(node):
-    """The names of its threads, and how many milliseconds each has run."""
-    tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
-    return {(task / "comm").read_text().strip(): int((task / "schedstat").read_text().split()[0]) // 1_000_000 for task in tasks}
+    """The names of its threads."""
+    names = set()
+    for task in Path(f"/proc/{node.process.pid}/task").iterdir():
+        with suppress(OSError):  # It has ended meanwhile.
+            names.add((task / "comm").read_text().strip())
+    return names
 
 
 @pytest.fixture
@@ -124,3 +129,37 @@ def test_a_stop_answers_what_was_acknowledged_by_the_socket(restless):
         node.dies_with = 0
         assert connection.sock.recv(100) == b""
         assert node.process.wait(10) == 0
+
+
+def test_what_another_core_applies_is_answered_and_counted(restless):
+    node = restless()
+    eventually(lambda: node.call("SET", "large", b"x" * 100_000) and "apply" in threads(node), "another core applies")
+    with node.connect(60) as connection, node.connect() as monitor:
+        assert connection.call("GETSET", "large", "small") == b"x" * 100_000
+        connection.call("CONFIG", "SET", "slowlog-log-slower-than", "0")
+        monitor.call("MONITOR")
+        script = "for n = 1, 300 do redis.call('INCR', KEYS[1]) end return redis.call('LPUSH', KEYS[1], 1)"
+        with pytest.raises(ErrorReply, match="WRONGTYPE"):
+            connection.call("EVAL", script, "1", "count")
+        assert sum('lua] "INCR" "count"' in monitor.receive() for _ in range(302)) == 300
+        assert [b"LPUSH", b"count", b"1"] in [slow[3] for slow in connection.call("SLOWLOG", "GET")]
+        assert node.info("commandstats")["cmdstat_incr"].startswith("calls=300,")
+        assert node.info("errorstats")["errorstat_WRONGTYPE"] == "count=1"
+        with pytest.raises(ErrorReply, match="stack overflow"):
+            connection.call("EVAL", "local function f() string.gsub('x', 'x', f) end f()", "1", "count")
+    eventually(lambda: "apply" not in threads(node), "a thread with nothing to do ends")
+    assert node.call("INCR", "count") == 301
+
+
+def test_heavy_entries_of_several_shards_go_to_other_cores(make_cluster):
+    node = make_cluster(["shards=4"]).add("--cores", "3")
+    node.wait_answers()
+    script = "for n = 1, 1999 do redis.call('INCR', KEYS[1]) end return redis.call('INCR', KEYS[1])"
+
+    def count(key):
+        with node.connect(60) as connection:
+            connection.call("DEL", key)
+            assert [connection.call("EVAL", script, "1", key) for _ in range(8)] == list(range(2000, 16_001, 2000))
+
+    with ThreadPoolExecutor(8) as pool:
+        eventually(lambda: list(pool.map(count, "abcdefgh")) and "apply" in threads(node), "another core applies", timeout=60)

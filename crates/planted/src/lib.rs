@@ -211,6 +211,8 @@ bugs! {
     HeldReadHere,
     /// A read that stands behind a write is answered though a transaction holds what it needs, which may have happened.
     ReadPassesHold,
+    /// What an entry changed on another core is told before its replies, which may have the old values (R42).
+    InvalidationOvertakesReply,
     /// A message of a transaction is told by further shards than its home (R43).
     ToldByEachShard,
     /// A transaction goes on with what it was given to hold, however long its node has stood still since (R25).

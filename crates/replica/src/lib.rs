@@ -79,6 +79,7 @@ pub use news::{Audience, OnNews, Post};
 pub use outbox::{Failure, Local, Token, Transaction, Watched};
 /// What the thread that the serving half lives on needs for its stack.
 pub use quorate_keyspace::STACK_BYTES;
+pub use replica::{Cores, Crew, EntryId, Lending, Task};
 pub use replica::{Lap, OnDirectory, OnLap, OnLeader, OnUsers, Options, Replica, Runner, Stats};
 pub use room::DiskRoom;
 pub use runtime::seed_thread;
@@ -93,6 +94,20 @@ pub use unsure::Doubts;
 /// index that the state is at.
 pub type AtPlace = Box<dyn FnOnce(&Keyspace, u64)>;
 
+/// What another core has to know of a client to answer it.
+#[derive(Debug, Clone, Copy)]
+pub struct Manner {
+    /// That of the replies which [`Client::write`] makes.
+    pub protocol: Protocol,
+    /// Whether anybody wants to hear what its scripts call.
+    pub is_monitored: bool,
+}
+
+impl Manner {
+    /// Of the node itself.
+    pub const PLAIN: Self = Self { protocol: Protocol::Resp2, is_monitored: false };
+}
+
 /// One connection, as the replica answers it.
 ///
 /// Answers come in the order in which the commands were given to the replica, per lane: those behind writes and
@@ -105,6 +120,11 @@ pub trait Client {
 
     /// Appends to the answer of the command at hand. Calls `run` exactly once.
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>));
+
+    /// How its answers are written on another core. `None`: entries that may answer it stay on the first thread.
+    fn manner(&self) -> Option<Manner> {
+        None
+    }
 
     /// Appends to `out` what [`Self::write`] would write, for an answer that is given later.
     fn draft(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {

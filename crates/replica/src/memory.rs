@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use quorate_keyspace::{Chooser, Keyspace, Policy, Reply, Victim};
 
-use crate::Client;
+use crate::{Client, Manner};
 
 /// What a node knows of its memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -198,6 +198,10 @@ impl Going {
 }
 
 impl Client for Going {
+    fn manner(&self) -> Option<Manner> {
+        Some(Manner::PLAIN)
+    }
+
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::discard());
     }

@@ -674,10 +674,13 @@ impl Outbox {
     }
 
     /// The batch that apply is about to execute, if its clients still wait.
+    pub(crate) fn to_be_applied(&self, h: &Header) -> Option<&Batch> {
+        self.in_flight.front().filter(|b| self.is_own(h) && b.seq == h.origin_seq)
+    }
+
+    /// Takes that batch.
     pub(crate) fn take_applied(&mut self, h: &Header) -> Option<Batch> {
-        if !self.is_own(h) || self.in_flight.front().is_none_or(|b| b.seq != h.origin_seq) {
-            return None;
-        }
+        self.to_be_applied(h)?;
         let batch = self.in_flight.pop_front()?;
         self.bytes -= batch.charged;
         Some(batch)

@@ -3,10 +3,12 @@
 //! It belongs to the thread of the sessions. A turn of [`Runner::run`] takes everything that has
 //! happened: applies entries, executes reads, sends what gathered meanwhile. All costs are per turn or batch.
 //!
-//! Here is what sessions ask of it. [`turn`] drives it, [`apply`] and [`answers`] carry out, [`snapshots`] keep the log short.
+//! Here is what sessions ask of it. [`turn`] drives it, [`apply`] and [`answers`] carry out, with the [`crew`] on several cores;
+//! [`snapshots`] keep the log short.
 
 mod answers;
 mod apply;
+mod crew;
 mod snapshots;
 mod turn;
 
@@ -46,11 +48,12 @@ use crate::trace::Tracer;
 use crate::types::{NodeId, StoredMembership};
 use crate::vigil::Vigil;
 use crate::waiting::Waiting;
-use crate::{AtPlace, Client};
+use crate::{AtPlace, Client, Manner};
 
 use apply::follow_users;
 use snapshots::{Building, Growth, check_level, use_seed};
 
+pub use crew::{Cores, Crew, Lending, Task};
 pub(crate) use snapshots::load;
 pub use turn::Runner;
 
@@ -63,13 +66,31 @@ pub type OnUsers = Rc<dyn Fn(&Arc<Acl>)>;
 /// Is told the number of a node that leads.
 pub type OnLeader = Rc<dyn Fn(u64)>;
 
+/// Which entry of which log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EntryId {
+    /// The number of its shard.
+    pub shard: u32,
+    /// Its place in the log of that shard.
+    pub index: u64,
+}
+
 /// Where the execution of an entry or of reads has come to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lap {
     /// It begins: of this entry, or of reads.
-    Begin(Option<u64>),
+    Begin(Option<EntryId>),
     /// The keys whose deadline an entry brings are gone; its commands follow.
     Reclaimed,
+    /// It goes on after a wait for another core, which is no command's time.
+    Resumed,
+    /// Another core has applied the entry.
+    Elsewhere {
+        /// How long it took there until [`Lap::Reclaimed`].
+        reclaimed: Duration,
+        /// And altogether.
+        applied: Duration,
+    },
     /// The entry is applied.
     Applied,
     /// A write or fsync of the log, which has taken so long that this was noticed, is done.
@@ -157,6 +178,7 @@ struct Shared {
 pub(crate) struct Inner {
     pub(crate) keyspace: Keyspace,
     pub(crate) digests: Digests,
+    shard: u32,
     options: Options,
     outbox: Outbox,
     waiting: Waiting,
@@ -268,6 +290,7 @@ impl Replica {
             identity: consensus.identity.clone(),
             keyspace,
             digests: Digests::default(),
+            shard: consensus.shard().0,
             desk: Desk::new(options.audience.clone(), consensus.shard().0 as usize),
             options,
             outbox,
@@ -697,6 +720,10 @@ struct Waiter {
 }
 
 impl Client for Waiter {
+    fn manner(&self) -> Option<Manner> {
+        Some(Manner::PLAIN)
+    }
+
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(&mut self.answer.borrow_mut(), Protocol::Resp2));
     }

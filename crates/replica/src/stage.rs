@@ -8,6 +8,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use crate::Crew;
+
 /// What is to be carried out.
 pub type Work = Box<dyn FnOnce()>;
 
@@ -15,6 +17,11 @@ pub type Work = Box<dyn FnOnce()>;
 pub trait Stage {
     /// Carries out `work` on this thread, while nothing else of this thread runs; resolves when it is done.
     fn run(&self, work: Work) -> Pin<Box<dyn Future<Output = ()> + '_>>;
+
+    /// Who applies entries of different shards side by side, on a node with several cores.
+    fn crew(&self) -> Option<&Rc<Crew>> {
+        None
+    }
 }
 
 /// Carries everything out at once, within the event loop: for the simulator, where computing takes no time.

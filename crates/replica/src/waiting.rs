@@ -14,8 +14,8 @@ use quorate_env::Instant;
 use quorate_keyspace::{Keyspace, Release, Reply, WaiterId};
 use quorate_resp::Protocol;
 
-use crate::Client;
 use crate::outbox::Failure;
+use crate::{Client, Manner};
 
 /// What could not be asked for, or was not heard of, is asked for again after this time.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -134,6 +134,11 @@ impl Waiting {
         ids.into_iter().for_each(|id| self.release(id, release));
     }
 
+    /// The clients that wait.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (WaiterId, &dyn Client)> {
+        self.open.iter().filter_map(|(id, open)| Some((*id, open.client.as_deref()?)))
+    }
+
     /// How many clients wait.
     pub(crate) fn clients(&self) -> usize {
         self.open.values().filter(|open| open.client.is_some()).count()
@@ -220,6 +225,10 @@ impl Waiting {
 pub(crate) struct Nobody;
 
 impl Client for Nobody {
+    fn manner(&self) -> Option<Manner> {
+        Some(Manner::PLAIN)
+    }
+
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::discard());
     }
@@ -242,6 +251,10 @@ struct Errand {
 }
 
 impl Client for Errand {
+    fn manner(&self) -> Option<Manner> {
+        Some(Manner::PLAIN)
+    }
+
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(&mut self.answer.borrow_mut(), Protocol::Resp2));
     }

@@ -37,6 +37,8 @@ static STARTUP: AtomicI64 = AtomicI64::new(0);
 thread_local! {
     /// What this one has not. It needs no destructor, so it can be used as long as the thread lives.
     static OWN: Cell<i64> = const { Cell::new(0) };
+    /// What it counts from after it has told.
+    static ZERO: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Bytes in use: exact as far as this thread has asked for them, and nearly as far as others have.
@@ -70,9 +72,27 @@ fn count(bytes: i64) {
     if own.abs() < TELL_BYTES {
         OWN.set(own);
     } else {
-        OWN.set(0);
-        TOLD.fetch_add(own, Ordering::Relaxed);
+        tell_of(own);
     }
+}
+
+#[cold]
+fn tell_of(own: i64) {
+    OWN.set(ZERO.get());
+    TOLD.fetch_add(own - ZERO.get(), Ordering::Relaxed);
+}
+
+/// Tells the other threads what this one has counted.
+pub(crate) fn tell() {
+    tell_of(OWN.get());
+}
+
+/// The same for each block from now on. For a thread that ends: what it has not told by then would be miscounted for ever.
+pub(crate) fn tell_from_now_on() {
+    tell();
+    // So far from 0 that no sum is small enough to be kept.
+    ZERO.set(i64::MAX / 2);
+    OWN.set(ZERO.get());
 }
 
 /// The size of the block that mimalloc takes: multiples of 16 up to 64, then four sizes between two powers of two.

@@ -323,7 +323,7 @@ pub(crate) struct Server {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=NODE_ID_MAX), help_heading = "Cluster")]
     pub(crate) node_id: Option<u64>,
 
-    /// Threads that serve the connections of clients [default: the machine's cores, at most 8]
+    /// Cores for the connections of clients and for heavy writes of different shards [default: the machine's cores, at most 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Configuration")]
     pub(crate) cores: Option<u16>,
 

@@ -15,6 +15,7 @@ mod check;
 mod cli;
 mod client;
 mod cluster_file;
+mod cores;
 mod dashboard;
 mod demo;
 mod dev;

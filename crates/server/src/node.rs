@@ -1,6 +1,6 @@
 //! The node: its threads, and how it begins and ends.
 //!
-//! Everything runs on one thread, but what takes long there never delays a heartbeat: see [`crate::stage`].
+//! Sessions and consensus run on one thread, but what takes long there never delays a heartbeat: see [`crate::stage`].
 
 use std::cell::Cell;
 use std::io;
@@ -22,6 +22,7 @@ use crate::allocator;
 use crate::announce::bus_of;
 use crate::args::{self, NodeArgs};
 use crate::backup::{self, Progress, Schedule};
+use crate::cores;
 use crate::dashboard::{self, Dashboard};
 use crate::http::{self, MemberStatus, NodeStatus, Sources};
 use crate::limits;
@@ -58,7 +59,7 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
     let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let deputy =
         Deputy::start(runtime.clone(), env.random.clone()).context("cannot start the deputy thread")?;
-    let stage = Rc::new(NodeStage::default());
+    let stage = Rc::new(NodeStage::new(cores::crew(cores)));
     let local = LocalSet::new();
     // What is executed on the stage may spawn.
     let _entered = (runtime.enter(), local.enter());

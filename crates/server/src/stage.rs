@@ -13,12 +13,13 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use quorate_env::Random;
-use quorate_replica::{Stage, Work};
+use quorate_replica::{Crew, Stage, Work};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, oneshot};
 
@@ -32,9 +33,14 @@ const IDLE_LOOKS: u32 = 100;
 pub(crate) struct NodeStage {
     work: RefCell<VecDeque<Work>>,
     wanted: Notify,
+    crew: Option<Rc<Crew>>,
 }
 
 impl NodeStage {
+    pub(crate) fn new(crew: Option<Crew>) -> Self {
+        Self { crew: crew.map(Rc::new), ..Self::default() }
+    }
+
     /// Waits until something is to be executed.
     pub(crate) async fn next(&self) -> Work {
         loop {
@@ -56,6 +62,10 @@ impl Stage for NodeStage {
         }));
         self.wanted.notify_one();
         Box::pin(async move { wait.await.expect("everything on a stage is executed") })
+    }
+
+    fn crew(&self) -> Option<&Rc<Crew>> {
+        self.crew.as_ref()
     }
 }
 

@@ -9,11 +9,14 @@
     reason = "a note of the process about itself, which is no data: it needs no env"
 )]
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
+
+use quorate_replica::EntryId;
 
 /// The file in the data folder. It is there while a node catches up.
 const FILE: &str = "carrying-out";
@@ -22,8 +25,11 @@ const SERVED: &str = "answered";
 /// What to read then.
 const PAGE: &str = "docs/operate/entry.md";
 
-/// The entry that is being carried out; 0 is none.
-static ENTRY: AtomicU64 = AtomicU64::new(0);
+thread_local! {
+    /// The entry that this thread carries out.
+    static ENTRY: Cell<Option<EntryId>> = const { Cell::new(None) };
+}
+
 /// Whether it is written down, too. Every entry asks.
 static CATCHES_UP: AtomicBool = AtomicBool::new(false);
 static NOTES: Mutex<Option<File>> = Mutex::new(None);
@@ -31,10 +37,10 @@ static NOTES: Mutex<Option<File>> = Mutex::new(None);
 /// Watches this process, and says what the last one left behind.
 pub(crate) fn begin(dir: &Path) {
     let path = dir.join(FILE);
-    let left = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-    if let Some(entry @ 1_u64..) = left {
+    let left = fs::read_to_string(&path).ok().and_then(|text| parse(&text));
+    if let Some(entry) = left.map(name) {
         tracing::warn!(
-            "the last start of this node ended at entry {entry} of the log, before it had caught up. If that repeats, see {PAGE}"
+            "the last start of this node ended at {entry}, before it had caught up. If that repeats, see {PAGE}"
         );
     }
     // A node without it starts as well.
@@ -44,13 +50,31 @@ pub(crate) fn begin(dir: &Path) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        let entry = ENTRY.load(Ordering::Relaxed);
-        if entry > 0 {
+        if let Some(entry) = ENTRY.get().map(name) {
             tracing::error!(
-                "this node ends while it carries out entry {entry} of the log: {panic}. If that repeats, see {PAGE}"
+                "this node ends while it carries out {entry}: {panic}. If that repeats, see {PAGE}"
             );
         }
     }));
+}
+
+/// What the file says: an index, and the shard unless it is the first.
+fn parse(text: &str) -> Option<EntryId> {
+    let mut words = text.split_whitespace();
+    let index = words.next()?.parse().ok().filter(|index| *index > 0)?;
+    Some(EntryId { index, shard: words.next().map_or(Ok(0), str::parse).ok()? })
+}
+
+fn name(EntryId { shard, index }: EntryId) -> String {
+    match shard {
+        0 => format!("entry {index} of the log"),
+        _ => format!("entry {index} of the log of shard {shard}"),
+    }
+}
+
+/// Whether entries are noted in the file.
+pub(crate) fn writes_down() -> bool {
+    CATCHES_UP.load(Ordering::Relaxed)
 }
 
 /// Until when the last process on this folder answered, in milliseconds since 1970, and where this one notes it.
@@ -62,14 +86,15 @@ pub(crate) fn served(dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
 }
 
 /// Another entry, or none, is being carried out.
-pub(crate) fn note(entry: Option<u64>) {
-    ENTRY.store(entry.unwrap_or_default(), Ordering::Relaxed);
-    if CATCHES_UP.load(Ordering::Relaxed)
-        && let Some(entry) = entry
+pub(crate) fn note(entry: Option<EntryId>) {
+    ENTRY.set(entry);
+    if writes_down()
+        && let Some(EntryId { shard, index }) = entry
         && let Some(notes) = &*NOTES.lock().unwrap_or_else(PoisonError::into_inner)
     {
+        let shard = if shard == 0 { String::new() } else { shard.to_string() };
         // Of one length, so that nothing of the last one stays.
-        let _ = notes.write_all_at(format!("{entry:020}\n").as_bytes(), 0);
+        let _ = notes.write_all_at(format!("{index:020} {shard:10}\n").as_bytes(), 0);
     }
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use quorate_env::{Budget, Charge, Part};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::{CommandError, Meter, Release, Reply, WaiterId};
-use quorate_replica::{Client, Replica, TraceParent, Transaction};
+use quorate_replica::{Client, Manner, Replica, TraceParent, Transaction};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
@@ -111,6 +111,10 @@ impl Client for Call {
 
     fn trace(&self) -> Option<TraceParent> {
         self.client.as_ref().and_then(|client| client.trace())
+    }
+
+    fn manner(&self) -> Option<Manner> {
+        self.client.as_ref().map_or(Some(Manner::PLAIN), |client| client.manner())
     }
 
     fn touches(&self) -> bool {

@@ -12,7 +12,7 @@ use quorate_keyspace::command::Command;
 use quorate_keyspace::{CommandError, Meter, Metered, Place, Release, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::backup::Backup;
-use quorate_replica::{Client, Replica, TraceParent};
+use quorate_replica::{Client, Manner, Replica, TraceParent};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
@@ -504,6 +504,10 @@ impl Client for Connection {
 
     fn trace(&self) -> Option<TraceParent> {
         self.trace.get()
+    }
+
+    fn manner(&self) -> Option<Manner> {
+        Some(Manner { protocol: self.protocol.get(), is_monitored: self.stats.monitors.there_are() })
     }
 
     fn touches(&self) -> bool {

@@ -89,7 +89,7 @@ pub struct Process {
     /// The allocator's name.
     pub allocator: &'static str,
     /// Is told which entry of the log is being carried out.
-    pub on_entry: fn(Option<u64>),
+    pub on_entry: fn(Option<quorate_replica::EntryId>),
     /// For how many clients it may have files open, beside those that the node needs.
     pub clients_max: usize,
     /// Follows writes on their way.

@@ -89,7 +89,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
                     origins.applied.notify_waiters();
                 }
             }
-            Lap::Reclaimed | Lap::DiskDone(_) => {}
+            Lap::Reclaimed | Lap::Resumed | Lap::Elsewhere { .. } | Lap::DiskDone(_) => {}
         }
         laps.lap(lap);
     });

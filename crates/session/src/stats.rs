@@ -115,6 +115,11 @@ impl Stats {
         match lap {
             Lap::Begin(_) => self.entry.set(now),
             Lap::Reclaimed => self.delay("expire-cycle", now.saturating_sub(before)),
+            Lap::Resumed => {}
+            Lap::Elsewhere { reclaimed, applied } => {
+                self.delay("expire-cycle", reclaimed.as_nanos() as u64);
+                self.entry.set(now.saturating_sub(applied.as_nanos() as u64));
+            }
             Lap::Applied => self.delay("apply", now.saturating_sub(self.entry.get())),
             Lap::DiskDone(time) => self.delay("fsync", time.as_nanos().try_into().unwrap_or(u64::MAX)),
         }

@@ -12,13 +12,14 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Census, Founding, StartArgs};
 use quorate_env::Env;
 use quorate_keyspace::level;
-use quorate_replica::{Inline, Replica, Secret, Stats, Timing, View};
+use quorate_replica::{Replica, Secret, Stats, Timing, View};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
 use tokio::sync::{Notify, oneshot};
 
 use crate::checkers::{Clocks, Digests, Leaders, Promise, Violation};
 use crate::client::SimClient;
+use crate::cores;
 use crate::memory;
 use crate::node::{NodeId, Task, timed_out};
 use crate::options::Options;
@@ -713,9 +714,9 @@ async fn run(
         env,
         cluster: cluster.clone(),
         feed,
+        stage: cores::stage(config.cores()),
         config,
         listen,
-        stage: Rc::new(Inline),
         process,
         on_ready: Box::new(move |node: &Rc<Node>| *place.borrow_mut() = Rc::downgrade(node)),
     };

@@ -34,6 +34,7 @@ pub mod checkers;
 mod client;
 mod clock;
 mod cluster;
+mod cores;
 mod disk;
 mod files;
 pub mod history;

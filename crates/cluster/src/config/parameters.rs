@@ -161,7 +161,7 @@ const OWN: &[Parameter] = &[
         kind: count(0, 64),
         default: "0",
         changes: Changes::AtStart,
-        doc: "How many threads serve the connections of clients; `--cores` sets it. Commands are carried out by the first one. While that is busy, the others read, write and encrypt for it. 0 is as many as the machine has cores, at most 8.",
+        doc: "How many cores serve clients; `--cores` sets it. While the first one is busy, the others read, write and encrypt for it, and carry out heavy writes of different shards side by side. 0 is as many as the machine has cores, at most 8.",
     },
     Parameter {
         name: "cluster-announce-ip",

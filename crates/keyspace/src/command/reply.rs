@@ -106,7 +106,8 @@ impl<'a> Reply<'a> {
     }
 
     /// See [`Reply::metered`].
-    pub(crate) fn meter(&self) -> Option<&'a dyn Meter> {
+    #[must_use]
+    pub fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
     }
 
@@ -133,6 +134,11 @@ impl<'a> Reply<'a> {
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.room == Some(0)
+    }
+
+    /// It stands for a reply that was written elsewhere, and [is over](Reply::is_over).
+    pub fn set_over(&mut self) {
+        self.room = Some(0);
     }
 
     /// Only the beginning is written, about as many bytes as told. So it is known how large a reply will be before there is room for it.

@@ -19,7 +19,8 @@ use crate::waiting::Waiting;
 use crate::{Client, line, script_log};
 
 use super::answers::answer_read;
-use super::{Inner, Lap, Options, START_PREFIX};
+use super::crew::Loan;
+use super::{EntryId, Inner, Lap, Options, START_PREFIX};
 
 /// What an entry says that ends its process, if that bug is planted.
 const FATAL: &[u8] = b"no node outlives this";
@@ -51,7 +52,9 @@ pub(super) fn follow_users(options: &Options, keyspace: &Keyspace, seen: &mut Op
 }
 
 /// What apply finds at the origin of a batch: the clients that wait, in order.
-struct Origin<'a> {
+///
+/// It may be told afterwards what another core has applied ([`super::crew`]). Then the keyspace that it is shown is an empty one.
+pub(super) struct Origin<'a> {
     outbox: &'a mut Outbox,
     waiting: &'a mut Waiting,
     header: Header,
@@ -62,7 +65,7 @@ struct Origin<'a> {
     pause_ms: u64,
     writes: u64,
     reads: u64,
-    on_lap: &'a dyn Fn(Lap),
+    pub(super) on_lap: &'a dyn Fn(Lap),
     /// The clients of the commands so far, by place; empty unless somebody wants to know.
     authors: Vec<u64>,
     names_authors: bool,
@@ -72,7 +75,7 @@ struct Origin<'a> {
     aside: Vec<Run>,
     /// The last command did not: what its connection has sent behind it stands aside, too.
     is_aside: bool,
-    releases: u64,
+    pub(super) releases: u64,
 }
 
 impl<'a> Origin<'a> {
@@ -238,6 +241,12 @@ impl Host for Origin<'_> {
     }
 }
 
+/// What is left to do behind an entry, and may look at other shards.
+pub(super) struct Sequel {
+    pause: Duration,
+    aside: Vec<Run>,
+}
+
 impl Inner {
     /// Applies entries until one asks for a pause that has to be waited for.
     pub(super) fn apply_all(&mut self, entries: &mut VecDeque<Committed>) -> io::Result<Duration> {
@@ -245,12 +254,8 @@ impl Inner {
             self.answer_ahead(entries);
         }
         while let Some(entry) = entries.pop_front() {
-            let pause = self.apply(entry)?;
-            if self.reads.are_held() {
-                // The next entry may hold again what this one has released.
-                self.execute_reads();
-            }
-            let left = clock::stand_still(pause);
+            let sequel = self.apply(entry, None)?;
+            let left = self.conclude(sequel)?;
             if left > Duration::ZERO {
                 return Ok(left);
             }
@@ -283,8 +288,9 @@ impl Inner {
         }
     }
 
-    /// Applies one entry and answers this node's clients in it. How long its commands ask to pause.
-    fn apply(&mut self, entry: Committed) -> io::Result<Duration> {
+    /// Applies one entry and answers this node's clients in it. With a `loan` another core applies it. Nothing here may look at
+    /// other shards, whose keyspaces may be lent, too.
+    pub(super) fn apply(&mut self, entry: Committed, loan: Option<&mut Loan>) -> io::Result<Sequel> {
         self.stats.entries += 1;
         self.applied_term = entry.term;
         let bytes = match entry.payload {
@@ -301,7 +307,7 @@ impl Inner {
             self.time_before_start = self.time_before_start.max(header.time_ms);
         }
         let on_lap = self.options.on_lap.clone();
-        on_lap(Lap::Begin(Some(entry.index)));
+        on_lap(Lap::Begin(Some(EntryId { shard: self.shard, index: entry.index })));
         let mut host = Origin::new(&mut self.outbox, &mut self.waiting, header, entry.index, &*on_lap);
         let begun = self.options.tracer.as_ref().map(|_| Instant::now());
         host.traces = begun.map(|_| Vec::new());
@@ -309,7 +315,10 @@ impl Inner {
         if is_planted(Bug::EntryEndsProcess) && bytes.windows(FATAL.len()).any(|words| words == FATAL) {
             panic!("{}", String::from_utf8_lossy(FATAL));
         }
-        let applied = self.keyspace.apply(entry.index, entry.term, &bytes, &mut host);
+        let applied = match loan {
+            None => self.keyspace.apply(entry.index, entry.term, &bytes, &mut host),
+            Some(loan) => loan.redeem(&mut self.keyspace, &mut host, &mut self.desk),
+        };
         host.finish(&self.keyspace);
         // What the entry tells, and what has waited for it, is not for those who may not hear it behind the entry.
         if !is_planted(Bug::MessageBeforeRights) {
@@ -335,16 +344,25 @@ impl Inner {
         self.stats.writes += host.writes;
         self.stats.reads += host.reads;
         let (pause, aside) = (Duration::from_millis(host.pause_ms), host.aside);
-        if !aside.is_empty() || !self.aside.is_empty() {
-            self.go_on_with(aside);
-        }
-        self.follow_directory()?;
         match applied.outcome {
             Outcome::Applied | Outcome::Damaged => {}
             Outcome::WrongTerm | Outcome::OutOfSequence => self.outbox.passed_over(&header),
             Outcome::Unsupported => unreachable!("its header was read"),
         }
-        Ok(pause)
+        Ok(Sequel { pause, aside })
+    }
+
+    /// What follows [`Self::apply`]. What is left of the pause that the entry asks for.
+    pub(super) fn conclude(&mut self, Sequel { pause, aside }: Sequel) -> io::Result<Duration> {
+        if !aside.is_empty() || !self.aside.is_empty() {
+            self.go_on_with(aside);
+        }
+        self.follow_directory()?;
+        if self.reads.are_held() {
+            // The next entry may hold again what this one has released.
+            self.execute_reads();
+        }
+        Ok(clock::stand_still(pause))
     }
 
     /// What did not run waits for a release, or is handed on. What has waited and may run now is sent again.
@@ -385,13 +403,13 @@ impl Inner {
         Ok(())
     }
 
-    fn apply_blank(&mut self, index: u64, term: u64) -> Duration {
+    fn apply_blank(&mut self, index: u64, term: u64) -> Sequel {
         self.growth.add(index, 0);
         // The entry that founds a cluster has index 0, which is also the index of a state before any entry.
         if index > 0 {
             self.keyspace.apply_blank(index, term);
             self.desk.deliver(index);
         }
-        Duration::ZERO
+        Sequel { pause: Duration::ZERO, aside: Vec::new() }
     }
 }

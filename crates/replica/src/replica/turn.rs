@@ -18,6 +18,7 @@ use crate::rhythm::Rhythm;
 use crate::stage::on_stage;
 use crate::vigil::{Notice, Vigil};
 
+use super::crew::Rest;
 use super::{Inner, Lap, Replica, START_PREFIX, Waiter, use_seed};
 
 /// How many keys and values of what was dropped are freed at once.
@@ -161,25 +162,32 @@ impl Replica {
         }
         loop {
             let this = self.clone();
-            let (rest, pause) = on_stage(&*stage, move || {
-                let shared = &this.shared;
-                let mut inner = shared.inner.borrow_mut();
-                let pause = inner.apply_all(&mut entries);
-                // Here it may take as long as what it makes room for.
-                this.look_at_memory(&mut inner);
-                this.look_at_replicas(&mut inner);
-                if matches!(pause, Ok(Duration::ZERO)) && inner.execute_reads() {
-                    shared.kick.notify_one();
+            let (rest, pause) = match stage.crew() {
+                Some(crew) if !entries.is_empty() && crew.regards(self.consensus().shard().0) => {
+                    crew.clone().apply(&*stage, this, entries).await
                 }
-                (entries, pause)
-            })
-            .await;
+                _ => on_stage(&*stage, move || this.apply_here(entries, || ())).await,
+            };
             match pause? {
                 Duration::ZERO => return Ok(()),
                 pause => clock::sleep(pause).await,
             }
             entries = rest;
         }
+    }
+
+    /// What [`Self::execute`] does on the stage, with no other core. `on_applied` is called between entries and reads.
+    pub(super) fn apply_here(&self, mut entries: VecDeque<Committed>, on_applied: impl FnOnce()) -> Rest {
+        let mut inner = self.shared.inner.borrow_mut();
+        let pause = inner.apply_all(&mut entries);
+        on_applied();
+        // Here it may take as long as what it makes room for.
+        self.look_at_memory(&mut inner);
+        self.look_at_replicas(&mut inner);
+        if matches!(pause, Ok(Duration::ZERO)) && inner.execute_reads() {
+            self.shared.kick.notify_one();
+        }
+        (entries, pause)
     }
 
     async fn event(&self, event: Event) -> io::Result<()> {

@@ -136,6 +136,24 @@ fn a_key_changes_while_it_is_read(seed: u64) -> Vec<Violation> {
     room.judge()
 }
 
+/// One entry, which another core applies, reads a key for one client and changes it for the next.
+fn a_key_is_read_and_changed_on_another_core(seed: u64) -> Vec<Violation> {
+    let mut room = Room::new(seed, Settings::default().with("cores", "2"));
+    let [leader, follower, _] = room.roles();
+    let (reader, writer) = (room.enter(follower, Caching::Default), room.enter(follower, Caching::No));
+    let ahead = room.enter(follower, Caching::No);
+    room.lab.delay(follower, leader, 20 * MS);
+    // While this is on its way, the next batch gathers.
+    room.listeners[ahead].write(KEY, None);
+    room.run(5 * MS);
+    room.listeners[reader].get_in_log(KEY);
+    room.run(5 * MS);
+    room.write(writer, None);
+    room.run(100 * MS);
+    room.get(reader);
+    room.judge()
+}
+
 /// A node was away for so long that a snapshot takes the place of entries. Its clients have copies.
 fn a_snapshot_takes_the_place_of_changes(seed: u64) -> Vec<Violation> {
     let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
@@ -534,6 +552,7 @@ fn what_is_evicted_is_read_elsewhere(seed: u64) -> Vec<Violation> {
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ExpiryNotTold, a_copy_expires, 2),
     (Bug::TrackedAtArrival, a_key_changes_while_it_is_read, 3),
+    (Bug::InvalidationOvertakesReply, a_key_is_read_and_changed_on_another_core, 1),
     (Bug::CachesOutliveSnapshot, a_snapshot_takes_the_place_of_changes, 3),
     (Bug::CachesOutliveLeader, the_leader_changes, 2),
     (Bug::MessageSentAgain, connections_break_between_messages, 2),

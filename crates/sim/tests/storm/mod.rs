@@ -166,6 +166,7 @@ pub(crate) fn run(plan: Plan) -> Report {
     let short = plan.is_short_of_memory();
     let mut settings =
         Settings { world: world(plan.seed), memory: short.then_some(memory), ..Settings::default() }
+            .with("cores", if plan.seed % 5 < 2 { "3" } else { "1" })
             .with("write-timeout", &write_timeout.as_millis().to_string())
             .with("snapshot-log-size", "1mb")
             .with("log-keep-size", "64kb")
