@@ -2,16 +2,21 @@
 
 import contextlib
 import gzip
+import itertools
 import json
 import os
+import re
 import shutil
 import subprocess
+import threading
 import time
 from datetime import UTC, datetime
 
 import pytest
 from cluster import PATIENCE, binary, eventually
 from resp_client import ErrorReply
+
+SHARDED = os.environ.get("QUORATE_SHARDS", "1") != "1"
 
 
 def quorate(*line, code=0):
@@ -91,7 +96,9 @@ def test_keys_come_back_to_a_cluster_that_lacks_them(server, tmp_path):
 def test_a_copy_of_a_folder_undoes_a_flushall(server, tmp_path):
     with server.connect() as connection:
         connection.pipeline([("SET", f"k:{n}", n) for n in range(300)])
-        # One entry of the log may hold all of these.
+        # One entry of the log may hold all of these. Over several shards they are one transaction.
+        if SHARDED:
+            connection.call("SET", "last", 1)
         connection.pipeline([("SET", "last", 1), ("FLUSHALL",), ("SET", "k:1", "newer")])
     server.terminate()
     copy = tmp_path / "past"
@@ -118,14 +125,32 @@ def following(node, folder, *more):
 
 
 def last_entry(folder):
-    """How far the files in a folder of backups reach."""
-    names = [path.name.split(".") for path in folder.iterdir() if path.name[0] != "."]
-    return max((int(entries.split("-")[-2]) for _, _, entries, *_ in names), default=0)
+    """How far the files in a folder of backups reach, in all shards together."""
+    ends = {}
+    for path in folder.glob("2*"):
+        shard, last = re.search(r"(shard\d+)?\.(?:\d+-)?(\d+)-\d+\.[a-z.]+$", path.name).groups()
+        ends[shard] = max(ends.get(shard, 0), int(last))
+    return sum(ends.values())
 
 
-def assert_same_state(folder, index, digest):
-    """What the folder gives for an entry is what a node had there."""
-    assert f"entry {index}, digest {digest}" in quorate("restore", folder, "--before", f"{index + 1}:1")
+def now():
+    """For --time: after all that was answered, and before all that is sent."""
+    time.sleep(0.02)
+    moment = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+    time.sleep(0.02)
+    return moment
+
+
+def state_of(node):
+    """How to ask `quorate restore` for what a node has now, and what it says then. No entry names a moment of several shards."""
+    if SHARDED:
+        return ["--time", now()], f"whole: {node.call('DBSIZE')} keys"
+    index, digest = node.digest()
+    return ["--before", f"{index + 1}:1"], f"entry {index}, digest {digest}"
+
+
+def assert_same_state(folder, moment, said):
+    assert said in quorate("restore", folder, *moment)
 
 
 def test_any_second_comes_back_though_the_leader_dies(cluster, server, tmp_path):
@@ -140,7 +165,7 @@ def test_any_second_comes_back_though_the_leader_dies(cluster, server, tmp_path)
         leader.kill()
         node = cluster.leader(not_=leader)
         node.call("INCR", "after")
-        wanted = node.digest()
+        wanted = state_of(node)
         time.sleep(0.01)
         moment = datetime.now(UTC)
         time.sleep(0.01)
@@ -162,7 +187,8 @@ def test_any_second_comes_back_though_the_leader_dies(cluster, server, tmp_path)
     assert server.call("DBSIZE") == 1001 and server.call("INCR", "after") == 2
 
     # A file of the log is lost, another one damaged: nothing older is passed off as that moment.
-    logs = sorted(folder.glob("*.log.zst"), key=lambda path: int(path.name.split(".")[2].split("-")[0]))
+    logs = [path for path in folder.glob("*.log.zst") if ".shard" not in path.name]
+    logs.sort(key=lambda path: int(path.name.split(".")[2].split("-")[0]))
     content = bytearray(logs[-1].read_bytes())
     content[-3] ^= 1
     logs[-1].write_bytes(content)
@@ -172,13 +198,76 @@ def test_any_second_comes_back_though_the_leader_dies(cluster, server, tmp_path)
         assert "lacks the entries" in quorate("restore", folder, code=1)
 
 
+@contextlib.contextmanager
+def renaming(node, count):
+    """So many keys get new names all the time. Half of a RENAME over shards is a key too few or too many."""
+    ending, failed = threading.Event(), []
+
+    def rename(numbers):
+        with node.connect() as connection:
+            try:
+                for n in itertools.takewhile(lambda _: not ending.is_set(), itertools.count()):
+                    for key in numbers:
+                        connection.call("RENAME", f"{key}:{n}", f"{key}:{n + 1}")
+            except (ErrorReply, OSError) as error:
+                failed.append(error)
+
+    node.call("MSET", *(word for key in range(count) for word in (f"{key}:0", key)))
+    threads = [threading.Thread(target=rename, args=(range(n, count, 4),)) for n in range(4)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        ending.set()
+        for thread in threads:
+            thread.join()
+    assert not failed
+
+
+def test_shards_come_back_as_of_one_moment(make_cluster, tmp_path):
+    node = make_cluster().add("--shards", "4", join=False)
+    node.wait_answers()
+    folder, moments = tmp_path / "backups", []
+    with following(node, folder):
+        with renaming(node, 40):
+            eventually(lambda: list(folder.glob("*.log.zst")), "the log is followed")
+            moments += [now() for _ in range(4)]
+            file = backup(node, folder)
+            moments += [now() for _ in range(2)]
+        node.call("MSET", *(word for n in range(20) for word in (f"{{a}}{n}", n)))
+        node.call("DEL", *(f"{{a}}{n}" for n in range(20)))
+        node.call("FLUSHALL")
+        end = sum(shard[shard.index(b"applied") + 1] for shard in node.call("QUORATE", "SHARDS"))
+        eventually(lambda: last_entry(folder) >= end, "the log is there")
+    for moment in moments:
+        assert "whole: 40 keys" in quorate("restore", folder, "--time", moment)
+    assert "what 1 later backups hold" in quorate("restore", folder, "--verify")
+    deleted, flushed, _ = quorate("restore", folder, "--deletions").splitlines()
+    assert "keys 60 -> 40  user default: DEL" in deleted and "keys 40 -> 0  user default: FLUSHALL" in flushed
+    assert "whole: 60 keys" in quorate("restore", folder, "--before", deleted.split()[0])
+    assert "whole: 40 keys" in quorate("restore", folder, "--before", flushed.split()[0])
+    # What saves only the first log, or has only its snapshot, is refused.
+    with pytest.raises(ErrorReply, match="several shards"):
+        node.call("QUORATE", "BACKUP", "LOG", 0, 0)
+    assert "not all of a cluster" in quorate("restore", max((node.folder / "snapshots").glob("*.snap")), code=1)
+
+    # One file is all that a new cluster needs, which divides itself again.
+    node.terminate()
+    shutil.rmtree(node.folder)
+    quorate("restore", shutil.copy(file, tmp_path), "--data-dir", node.folder)
+    node.restart()
+    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4, "it has its shards")
+    assert sorted(map(int, node.call("MGET", *set(node.call("KEYS", "*"))))) == list(range(40))
+
+
 def test_what_follows_goes_on_after_a_pause_and_a_wrong_address_ends_it(server, tmp_path):
     folder = tmp_path / "backups"
     for n in range(2):
         with following(server, folder):
             server.call("SET", f"k:{n}", n)
-            wanted = server.digest()
-            eventually(lambda: folder.exists() and last_entry(folder) >= wanted[0], "the log is there")  # noqa: B023
+            end, wanted = server.digest(), state_of(server)
+            eventually(lambda: folder.exists() and last_entry(folder) >= end[0], "the log is there")  # noqa: B023
     assert len(list(folder.glob("*.quorate.zst"))) == 1
     assert_same_state(folder, *wanted)
     assert "Connection refused" in quorate("backup", "--follow", "--addr", "127.0.0.1:1", "--to", folder, code=1)
@@ -200,6 +289,13 @@ def test_the_newest_stay(server, tmp_path):
     assert "2.." in quorate("backup", "--to", tmp_path, "--keep", 1, code=2)
 
 
+def read_on(connection, content=b""):
+    """All of the backup that was begun."""
+    while piece := connection.call("QUORATE", "BACKUP", "READ", len(content)):
+        content += piece
+    return content
+
+
 def test_a_snapshot_stays_while_it_is_fetched(server, tmp_path):
     snapshots = lambda: len(list((server.folder / "snapshots").glob("*.snap")))  # noqa: E731
     with server.connect() as connection:
@@ -210,8 +306,7 @@ def test_a_snapshot_stays_while_it_is_fetched(server, tmp_path):
         for n in range(4):
             server.call("SET", "n", n)
             server.call("SAVE")
-        rest = b"".join(connection.call("QUORATE", "BACKUP", "READ", at) for at in range(len(first), length, len(first)))
-        assert len(first + rest) == length and connection.call("QUORATE", "BACKUP", "READ", length) == b""
+        assert len(read_on(connection, first)) == length
         assert snapshots() == 3
     server.call("SET", "n", "last")
     eventually(lambda: server.call("SAVE") == "OK" and snapshots() == 2, "the old snapshots are gone")
@@ -234,7 +329,7 @@ def test_what_cannot_be_restored_is_named_and_nothing_is_written(server, tmp_pat
     server.call("SET", "k", "v" * 100_000)
     with server.connect() as connection:
         connection.call("QUORATE", "BACKUP", "BEGIN")
-        content = connection.call("QUORATE", "BACKUP", "READ", 0)
+        content = read_on(connection)
     # As it is without compression, under a name that somebody gave it.
     good = tmp_path / "good"
     good.write_bytes(content)

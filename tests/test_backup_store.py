@@ -8,6 +8,7 @@ import time
 import pytest
 from cluster import binary, eventually, free_ports
 from store import BUCKET, KEYS, Faulty, program, store
+from test_backup import state_of
 
 pytestmark = [
     pytest.mark.skipif(program() is None, reason="no SeaweedFS (weed): tests/install-tools gets it with micromamba"),
@@ -75,16 +76,16 @@ def test_a_cluster_saves_itself_whoever_dies(make_cluster, s3, tmp_path):
     leader.kill()
     node = cluster.leader(not_=leader)
     node.call("SET", "last", 2)
-    wanted = node.digest()
+    moment, wanted = state_of(node)
     wait_complete(cluster)
     node.call("FLUSHALL")
     wait_complete(cluster)
-    said = quorate("restore", place, "--before", f"{wanted[0] + 1}:1", port=s3)
-    assert "whole: 1002 keys of 20" in said and f"entry {wanted[0]}, digest {wanted[1]}" in said
+    said = quorate("restore", place, *moment, port=s3)
+    assert "whole: 1002 keys of 20" in said and wanted in said
     assert "whole: 0 keys" in quorate("restore", place, "--verify", port=s3)
     assert "keys 1002 -> 0" in quorate("restore", place, "--deletions", port=s3)
     into = ["--into", f"127.0.0.1:{node.port}", "--match", "k:1*"]
-    assert "111 restored" in quorate("restore", place, "--before", f"{wanted[0] + 1}:1", *into, port=s3)
+    assert "111 restored" in quorate("restore", place, *moment, *into, port=s3)
 
     # The new cluster does not write where the old one does.
     new = make_cluster().add(join=False)
@@ -124,7 +125,7 @@ def test_a_store_that_fails_hangs_or_forgets_loses_nothing(make_cluster, s3):
             faulty.fault = fault
             # Clients notice nothing.
             began = time.monotonic()
-            assert node.call("SET", "n", n + 1) == "OK"
+            assert node.call("SET", f"n:{n}", n) == "OK"
             assert time.monotonic() - began < 5
             if fault == "half":
                 assert "its listing is not whole" in quorate("restore", place, port=port, code=1)
@@ -136,8 +137,8 @@ def test_a_store_that_fails_hangs_or_forgets_loses_nothing(make_cluster, s3):
             faulty.fault = ""
             wait_complete(cluster)
             faulty.ended.clear()
-            wanted = node.digest()
-            assert f"digest {wanted[1]}" in quorate("restore", place, "--before", f"{wanted[0] + 1}:1", port=port)
+            moment, wanted = state_of(node)
+            assert wanted in quorate("restore", place, *moment, port=port)
         assert not any(b"saved" in warning for warning in node.status()["warnings"])
     finally:
         faulty.close()
@@ -175,14 +176,14 @@ def test_a_full_disk_keeps_what_it_has_and_is_gone_on_with(make_cluster, tmp_pat
         node.call("CONFIG", "SET", "backup-to", place)
         node.call("SET", "first", 1)
         wait_complete(cluster)
-        index, digest = node.digest()
+        moment, wanted = state_of(node)
         node.call("SET", "large", os.urandom(2 << 20))
         eventually(lambda: any(b"No space left" in warning for warning in node.status()["warnings"]), "it warns", timeout=60)
         assert node.call("INCR", "n") == 1
-        assert f"digest {digest}" in quorate("restore", place, "--before", f"{index + 1}:1", port=0)
+        assert wanted in quorate("restore", place, *moment, port=0)
         mount("-o", "remount,size=64m")
         wait_complete(cluster)
-        index, digest = node.digest()
-        assert f"digest {digest}" in quorate("restore", place, "--before", f"{index + 1}:1", port=0)
+        moment, wanted = state_of(node)
+        assert wanted in quorate("restore", place, *moment, port=0)
     finally:
         subprocess.run(["umount", "--lazy", place], check=False)

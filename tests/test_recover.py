@@ -8,6 +8,7 @@ import time
 import pytest
 from cluster import PATIENCE, Node, binary, eventually
 from resp_client import ErrorReply
+from test_backup import SHARDED
 
 ENTRIES = 120
 
@@ -23,6 +24,11 @@ def facts(node):
     out, err, code = recover(node, "--json")
     assert code == 0, err
     return json.loads(out)
+
+
+def entries(found):
+    """How many there are in all logs."""
+    return sum(shard["last"]["index"] for shard in found["shards"] or [found])
 
 
 def image(folder):
@@ -65,7 +71,7 @@ def test_a_look_says_what_is_there_and_changes_nothing(stopped):
         found = facts(node)
         assert found["node"] == node.number and found["sure"] and not found["clean"]
         assert found["voters"] == [[1, 2, 3]] and found["damage"] is None and found["new_cluster"] is None
-        assert found["last"]["index"] >= ENTRIES
+        assert entries(found) >= ENTRIES
         out, err, code = recover(node)
         assert code == 0, err
         for word in (str(found["last"]["index"]), "Bring the other voters back first", "--accept-loss", found["cluster"]):
@@ -151,11 +157,11 @@ def test_one_folder_of_three_becomes_a_cluster_that_others_join(stopped):
 
 def test_a_damaged_log_is_reported_and_cut_only_if_asked(stopped):
     node = stopped.nodes[1]
-    whole = facts(node)["last"]["index"]
+    whole = entries(facts(node))
     path = damage_in_use(node)
     found = facts(node)
     assert not found["sure"] and found["damage"]["file"] == str(path) and found["damage"]["offset"] > 0
-    assert found["last"]["index"] < whole
+    assert entries(found) < whole
     out, _, _ = recover(node)
     assert "QUORATE NODE REMOVE 2" in out and str(path) in out and "--join" in out, out
     out, err, code = recover(node, "--accept-loss", "--yes")
@@ -167,10 +173,29 @@ def test_a_damaged_log_is_reported_and_cut_only_if_asked(stopped):
     assert all(node.call("EXISTS", f"k:{n}") == (1 if n < kept else 0) for n in range(ENTRIES)), "a prefix is kept"
 
 
+def test_shards_go_on_from_a_cut_log_without_half_a_transaction(make_cluster):
+    node = make_cluster().add("--shards", "4", join=False)
+    node.wait_answers()
+    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4, "it has its shards")
+    keys = [f"k:{n}" for n in range(12)]
+    for n in range(40):
+        node.call("MSET", *(word for key in keys for word in (key, f"{n:0300}")))
+    node.kill()
+    damage_in_use(node)
+    out, err, code = recover(node, "--accept-loss", "--yes", "--json")
+    assert code == 0, err
+    assert len(json.loads(out)["shards"]) == 4 and json.loads(out)["halved"] == []
+    node.restart()
+    (value,) = set(node.call("MGET", *keys))
+    assert int(value) < 39 and node.call("DEL", *keys) == 12
+
+
 def test_a_copy_of_a_folder_goes_back_to_before_a_flushall(cluster, tmp_path):
     with cluster.leader().connect() as connection:
         for n in range(ENTRIES):
             assert connection.call("SET", f"k:{n}", "v") == "OK"
+        if SHARDED:  # there, what is sent in one go is one transaction
+            connection.call("SET", "last", "1")
         # In one go: what was acknowledged before the mistake may stand in the same entry.
         assert connection.pipeline([("SET", "last", "1"), ("FLUSHALL",), ("SET", "after", "1")]) == ["OK"] * 3
     cluster.wait_caught_up()
@@ -182,7 +207,7 @@ def test_a_copy_of_a_folder_goes_back_to_before_a_flushall(cluster, tmp_path):
     out, err, code = recover(past, "--deletions", "--json")
     assert code == 0, err
     [deletion] = json.loads(out)["deletions"]
-    assert deletion["command"] == "FLUSHALL" and deletion["user"] == "default"
+    assert "FLUSHALL" in deletion["command"] and deletion["user"] == "default"
     assert (deletion["keys_before"], deletion["keys_after"]) == (ENTRIES + 1, 0)
     point = deletion["point"]
     out, err, code = recover(past, "--deletions")

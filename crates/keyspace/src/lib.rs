@@ -76,8 +76,9 @@ pub use self::{
         bench::{Bench, Ran, Waits},
         tend::{Fate, QueueFigures},
         warm::KeyName,
+        words::Word,
     },
-    restore::{Restore, RestoreError, reload::ReloadError},
+    restore::{Restore, RestoreError, merge::MergeError, reload::ReloadError},
     state::{
         changes::RECLAIM_MAX,
         counters::Usage,

@@ -106,6 +106,8 @@ bugs! {
     ExpiryNotNoted,
     /// A backup holds what a node has applied, not what was acknowledged.
     BackupFromThePast,
+    /// The logs of shards are restored each as far as it reaches, whatever the others lack.
+    ShardsRestoredApart,
     /// An older copy of a data folder is taken for the member that it was (R5).
     ReusedIdentity,
     /// The level is raised though a member is down, or knows only older ones (R84).

@@ -11,11 +11,10 @@ use std::path::PathBuf;
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_env::Env;
-use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::BatchReader;
 use quorate_log::Entry;
 
-use crate::backup;
+use crate::backup::{self, Base};
 use crate::other_version::other_version;
 use crate::storage::Kind;
 
@@ -40,7 +39,7 @@ pub(crate) fn put(out: &mut Vec<u8>, entry: &Entry) {
 }
 
 /// The entries behind the beginning of a file. The error says why there are none.
-fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str> {
+pub(crate) fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str> {
     let mut found = VecDeque::new();
     while !bytes.is_empty() {
         if bytes.len() < FRAME_BYTES {
@@ -96,13 +95,18 @@ pub struct Packing {
 
 /// The name of a file: `TIME.CLUSTER.LAST-TERM.quorate` for a backup, `TIME.CLUSTER.FIRST-LAST-TERM.log` for what follows; `.zst` and
 /// `.age` behind it tell how it was packed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+///
+/// These numbers are those of shard 0. Each other shard has `TIME.CLUSTER.shardN.FIRST-LAST-TERM.log`, and for each backup that is
+/// followed an empty `TIME.CLUSTER.shardN.LAST-TERM.mark`, which tells where it stands in that: whoever saves may not be able to read backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
+    /// Whose log the numbers are of.
+    pub shard: usize,
     /// The last entry in it.
     pub last: u64,
     /// The term of that.
     pub term: u64,
-    /// The first entry; none: it is a backup.
+    /// The first entry; none: it is a backup, or the mark of one.
     pub first: Option<u64>,
     /// When it was written: `2026-12-18-10-15-30`.
     pub time: String,
@@ -114,10 +118,15 @@ pub struct Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { time, cluster, last, term, packing, .. } = self;
+        let Self { shard, time, cluster, last, term, packing, .. } = self;
+        write!(f, "{time}.{cluster}.")?;
+        if *shard > 0 {
+            write!(f, "shard{shard}.")?;
+        }
         match self.first {
-            None => write!(f, "{time}.{cluster}.{last}-{term}.quorate")?,
-            Some(first) => write!(f, "{time}.{cluster}.{first}-{last}-{term}.log")?,
+            None if *shard > 0 => write!(f, "{last}-{term}.mark")?,
+            None => write!(f, "{last}-{term}.quorate")?,
+            Some(first) => write!(f, "{first}-{last}-{term}.log")?,
         }
         f.write_str(if packing.zstd { ".zst" } else { "" })?;
         f.write_str(if packing.age { ".age" } else { "" })
@@ -125,6 +134,12 @@ impl fmt::Display for Name {
 }
 
 impl Name {
+    /// Whether the file holds a state.
+    #[must_use]
+    pub fn is_backup(&self) -> bool {
+        self.shard == 0 && self.first.is_none()
+    }
+
     /// Reads a name. `None`: it is of another file.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
@@ -132,15 +147,27 @@ impl Name {
         let (name, age) = (inner.unwrap_or(name), inner.is_some());
         let inner = name.strip_suffix(".zst");
         let (name, zstd) = (inner.unwrap_or(name), inner.is_some());
-        let [time, cluster, entries, kind] = name.split('.').collect::<Vec<_>>().try_into().ok()?;
+        let (time, cluster, shard, entries, kind) = match name.split('.').collect::<Vec<_>>()[..] {
+            [time, cluster, entries, kind] => (time, cluster, 0, entries, kind),
+            [time, cluster, shard, entries, kind] => {
+                let shard = shard
+                    .strip_prefix("shard")?
+                    .parse()
+                    .ok()
+                    .filter(|n| (1..backup::SHARDS_MAX).contains(n))?;
+                (time, cluster, shard, entries, kind)
+            }
+            _ => return None,
+        };
         let numbers: Vec<u64> = entries.split('-').map(|n| n.parse().ok()).collect::<Option<_>>()?;
         let (first, last, term) = match (kind, &numbers[..]) {
-            ("quorate", [last, term]) => (None, *last, *term),
+            ("quorate", [last, term]) if shard == 0 => (None, *last, *term),
+            ("mark", [last, term]) if shard > 0 => (None, *last, *term),
             ("log", [first, last, term]) => (Some(*first), *last, *term),
             _ => return None,
         };
         let packing = Packing { zstd, age };
-        Some(Self { last, term, first, time: time.to_owned(), cluster: cluster.to_owned(), packing })
+        Some(Self { shard, last, term, first, time: time.to_owned(), cluster: cluster.to_owned(), packing })
     }
 }
 
@@ -182,6 +209,7 @@ pub struct Archive {
     files: Box<dyn Files>,
     /// By their last entries.
     backups: Vec<Name>,
+    /// By shard, and then by their last entries; with the marks.
     logs: Vec<Name>,
     /// Only one backup is meant, and what follows it.
     is_one: bool,
@@ -195,8 +223,7 @@ impl Archive {
     pub fn open(env: &Env, files: Box<dyn Files>, one: Option<Name>) -> io::Result<Self> {
         let mut names = files.names()?;
         names.sort_unstable();
-        let (mut backups, mut logs): (Vec<Name>, Vec<Name>) =
-            names.into_iter().partition(|name| name.first.is_none());
+        let (mut backups, mut logs): (Vec<Name>, Vec<Name>) = names.into_iter().partition(Name::is_backup);
         let is_one = one.is_some();
         if let Some(one) = one {
             logs.retain(|name| name.cluster == one.cluster);
@@ -218,9 +245,29 @@ impl Archive {
         self.is_one
     }
 
-    /// The state in one of its backups.
-    pub(crate) fn state(&self, backup: &Name) -> io::Result<Keyspace> {
-        let state = backup::state(&self.env, &self.files.open(backup)?);
+    /// How many shards have files.
+    pub(crate) fn shards(&self) -> usize {
+        self.logs.last().map_or(1, |log| log.shard + 1)
+    }
+
+    fn logs_of(&self, shard: usize) -> &[Name] {
+        let begin = |shard| self.logs.partition_point(|log| log.shard < shard);
+        &self.logs[begin(shard)..begin(shard + 1)]
+    }
+
+    /// The last entry of a shard in a backup, as far as names tell; otherwise one before it.
+    pub(crate) fn last_in(&self, backup: &Name, shard: usize) -> u64 {
+        let is_mark = |name: &&Name| name.first.is_none() && name.time <= backup.time;
+        if shard == 0 {
+            backup.last
+        } else {
+            self.logs_of(shard).iter().rfind(is_mark).map_or(0, |mark| mark.last)
+        }
+    }
+
+    /// What one of its backups has of each shard.
+    pub(crate) fn bases(&self, backup: &Name) -> io::Result<Vec<Base>> {
+        let state = backup::bases(&self.env, &self.files.open(backup)?);
         state.map_err(|error| io::Error::new(error.kind(), format!("{backup}: {error}")))
     }
 
@@ -235,32 +282,37 @@ impl Archive {
 
     /// The oldest backup since when no entry is missing.
     pub(crate) fn oldest(&self) -> &Name {
-        let end = self.logs.last().map_or(0, |log| log.last);
         let is_whole = |backup: &&Name| {
-            let mut next = backup.last + 1;
-            while let Some(log) = self.log_with(next) {
-                next = log.last + 1;
-            }
-            next > end
+            (0..self.shards()).all(|shard| {
+                let mut next = self.last_in(backup, shard) + 1;
+                while let Some(log) = self.log_with(shard, next) {
+                    next = log.last + 1;
+                }
+                self.logs_of(shard).last().is_none_or(|end| next > end.last)
+            })
         };
         self.backups.iter().find(is_whole).or(self.backups.last()).expect("there is one")
     }
 
-    fn log_with(&self, index: u64) -> Option<&Name> {
-        self.logs.iter().rfind(|log| log.first.is_some_and(|first| first <= index) && index <= log.last)
+    fn log_with(&self, shard: usize, index: u64) -> Option<&Name> {
+        let logs = self.logs_of(shard);
+        let reaching = &logs[logs.partition_point(|log| log.last < index)..];
+        reaching.iter().find(|log| log.first.is_some_and(|first| first <= index))
     }
 
     /// The entries from `next` on that are in one file. None: it ends here.
     ///
     /// # Errors
     /// If there are only later ones, or the file is damaged.
-    pub(crate) fn read(&self, next: u64) -> io::Result<VecDeque<Entry>> {
+    pub(crate) fn read(&self, shard: usize, next: u64) -> io::Result<VecDeque<Entry>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let Some(name) = self.log_with(next) else {
-            return match self.logs.iter().filter_map(|log| log.first).find(|first| *first > next) {
+        let Some(name) = self.log_with(shard, next) else {
+            let firsts = self.logs_of(shard).iter().map(|log| log.first.unwrap_or(log.last + 1));
+            let of = if shard > 0 { format!(" of shard {shard}") } else { String::new() };
+            return match firsts.filter(|first| *first > next).min() {
                 None => Ok(VecDeque::new()),
                 Some(later) => Err(invalid(format!(
-                    "{} lacks the entries {next} to {}: go back to before them, or begin with a later backup",
+                    "{} lacks the entries {next} to {}{of}: go back to before them, or begin with a later backup",
                     self.files.place(),
                     later - 1
                 ))),
@@ -320,6 +372,7 @@ mod tests {
     #[test]
     fn names_tell_what_is_in_a_file() {
         let mut name = Name {
+            shard: 0,
             last: 48_211,
             term: 3,
             first: None,
@@ -335,6 +388,10 @@ mod tests {
         name.packing = Packing { zstd: true, age: true };
         assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.40000-48211-3.log.zst.age");
         assert_eq!(Name::parse(&name.to_string()), Some(name));
+        for text in ["t.dd96.shard3.4-8-1.log.zst", "t.dd96.shard3.8-1.mark"] {
+            let name = Name::parse(text).expect("a name");
+            assert_eq!((name.shard, name.last, name.is_backup(), &*name.to_string()), (3, 8, false, text));
+        }
         for other in
             ["", "notes.txt", "a.b.c-1.quorate", "a.b.1-2.log", "a.b.1-2.quorate.gz", ".unfinished-x"]
         {

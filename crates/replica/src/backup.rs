@@ -1,6 +1,7 @@
 //! Backups: a snapshot that leaves a node ([`Backup`]), and a new cluster that begins with one ([`restore`]).
 //!
-//! A backup is the file of a snapshot, byte for byte. So it has the formats of snapshots, and every later version reads it.
+//! A backup of one shard is the file of a snapshot, byte for byte. So it has the formats of snapshots, and every later version reads it.
+//! That of several has such a file of each in it (`bundle`).
 //!
 //! # Why the new cluster is none of its nodes' old self
 //!
@@ -8,7 +9,9 @@
 //! applied before, and itself an older copy. So the node that begins with a backup has a number that the old cluster has not used.
 //! Number, secret and membership of its cluster are new: old members and it refuse each other.
 
-use std::collections::BTreeSet;
+mod bundle;
+
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -16,17 +19,22 @@ use std::rc::Rc;
 use bytes::Bytes;
 use quorate_env::Env;
 use quorate_keyspace::Keyspace;
-use quorate_log::{Log, Options, ShardId};
+use quorate_log::{Entry, Log, Options, ShardId};
 
+pub use self::bundle::Check;
 use crate::identity::Identity;
-use crate::recover::{NewCluster, SEGMENT_BYTES, completed, go_on_alone, only_voter};
+use crate::recover::{NewCluster, SEGMENT_BYTES, close_trusted, completed, go_on_alone, only_voter};
 use crate::replica::{START_PREFIX, load};
 use crate::secret::Secret;
-use crate::snapshot::{MAGIC, Pin, READ_BYTES, Reader, SnapshotFile, SnapshotStore, Verifier};
+use crate::snapshot::{MAGIC, Pin, READ_BYTES, Reader, SnapshotFile, SnapshotStore};
 use crate::stage::{Stage, on_stage};
 use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id, term_of};
 
-/// The only shard so far.
+/// No backup has more shards: each has a slot at least.
+pub(crate) const SHARDS_MAX: usize = quorate_keyspace::SLOTS as usize;
+/// So many bytes of entries may stand behind the snapshots of a backup, together.
+pub const TAIL_BYTES_MAX: usize = 256 << 20;
+/// The shard that a cluster begins with.
 const SHARD: ShardId = ShardId(0);
 /// What a folder may hold that is to be filled: file systems make this themselves.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -34,7 +42,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 const ANOTHER_COPY: &str = "Take another copy of it, or an older backup";
 
 /// A snapshot of a running node that somebody fetches. It stays on the node's disk meanwhile.
-pub struct Backup {
+pub struct Pinned {
     pub(crate) snapshots: SnapshotStore,
     pub(crate) file: SnapshotFile,
     pub(crate) meta: SnapshotMeta,
@@ -42,7 +50,7 @@ pub struct Backup {
     pub(crate) _pin: Pin,
 }
 
-impl Backup {
+impl Pinned {
     /// The last entry that it holds.
     #[must_use]
     pub fn index(&self) -> u64 {
@@ -55,39 +63,78 @@ impl Backup {
         self.meta.last_log_id.as_ref().map_or(0, term_of)
     }
 
-    /// How long it is.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.file.bytes
-    }
-
-    /// The next bytes from `offset` on; none at the end.
-    pub async fn read(&self, offset: u64) -> io::Result<Bytes> {
+    /// The next bytes from `offset` on.
+    async fn read(&self, offset: u64) -> io::Result<Bytes> {
         let (snapshots, file) = (self.snapshots.clone(), self.file.clone());
         on_stage(&*self.stage, move || snapshots.read_raw(&file, offset)).await
     }
 }
 
-/// Checks the bytes of a backup as they come.
-#[derive(Default)]
-pub struct Check(Verifier);
+/// What a running node gives out.
+pub struct Backup {
+    head: Bytes,
+    shards: Vec<(Pinned, Bytes)>,
+}
 
-impl Check {
-    /// Takes in what has come.
-    ///
-    /// # Errors
-    /// If it is damaged, or of a newer version.
-    pub fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.check(bytes)
+impl Backup {
+    /// Of the only shard.
+    #[must_use]
+    pub fn of_one(snapshot: Pinned) -> Self {
+        Self { head: Bytes::new(), shards: vec![(snapshot, Bytes::new())] }
     }
 
-    /// Ends it.
-    ///
-    /// # Errors
-    /// If something is missing.
-    pub fn finish(&self) -> io::Result<()> {
-        self.0.finish()
+    /// Of all shards, each with entries behind its snapshot: at least those that were committed when the last of the snapshots began.
+    #[must_use]
+    pub fn of_several(shards: Vec<(Pinned, Vec<u8>)>) -> Self {
+        let row = |(snapshot, tail): &(Pinned, Vec<u8>)| bundle::Row {
+            last: (snapshot.index(), snapshot.term()),
+            snapshot_bytes: snapshot.file.bytes,
+            tail_bytes: tail.len() as u64,
+        };
+        let head = bundle::head(&shards.iter().map(row).collect::<Vec<_>>()).into();
+        Self { head, shards: shards.into_iter().map(|(snapshot, tail)| (snapshot, tail.into())).collect() }
     }
+
+    /// The last entry in the snapshot of the first shard.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.shards[0].0.index()
+    }
+
+    /// The term of that.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.shards[0].0.term()
+    }
+
+    /// How long it is.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let shards = self.shards.iter().map(|(snapshot, tail)| snapshot.file.bytes + tail.len() as u64);
+        self.head.len() as u64 + shards.sum::<u64>()
+    }
+
+    /// The next bytes from `offset` on; none at the end.
+    pub async fn read(&self, offset: u64) -> io::Result<Bytes> {
+        let some =
+            |bytes: &Bytes, at: u64| Ok(bytes.slice(at as usize..bytes.len().min(at as usize + READ_BYTES)));
+        let Some(mut at) = offset.checked_sub(self.head.len() as u64) else {
+            return some(&self.head, offset);
+        };
+        for (snapshot, tail) in &self.shards {
+            let Some(in_tail) = at.checked_sub(snapshot.file.bytes) else { return snapshot.read(at).await };
+            let Some(behind) = in_tail.checked_sub(tail.len() as u64) else { return some(tail, in_tail) };
+            at = behind;
+        }
+        Ok(Bytes::new())
+    }
+}
+
+/// What a backup has of a shard.
+pub(crate) struct Base {
+    pub(crate) keyspace: Keyspace,
+    /// Entries that follow.
+    pub(crate) tail: VecDeque<Entry>,
 }
 
 /// Who has not given a backup, or has compressed it, is told so.
@@ -106,14 +153,18 @@ fn check_kind(path: &Path, begin: &[u8]) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
-/// The state in a backup. Blocks.
+/// What a backup has of each shard. Blocks.
 ///
 /// # Errors
 /// If it is damaged, or of a newer version.
-pub fn state(env: &Env, path: &Path) -> io::Result<Keyspace> {
+pub(crate) fn bases(env: &Env, path: &Path) -> io::Result<Vec<Base>> {
     let bytes = env.disk.len(path)?.ok_or(io::ErrorKind::NotFound)?;
-    check_kind(path, &env.disk.read(path, 0, MAGIC.len())?)?;
-    load(Reader::open(env, &SnapshotFile { path: path.into(), bytes }, ANOTHER_COPY)?)
+    let (file, begin) = (SnapshotFile { path: path.into(), bytes }, env.disk.read(path, 0, MAGIC.len())?);
+    if bundle::begins(&begin) {
+        return bundle::read(env, &file);
+    }
+    check_kind(path, &begin)?;
+    Ok(vec![Base { keyspace: load(Reader::open(env, &file, ANOTHER_COPY)?)?, tail: VecDeque::new() }])
 }
 
 /// Whether a backup can be restored to a folder.
@@ -175,7 +226,8 @@ pub async fn restore(env: &Env, mut state: Keyspace, dir: &Path) -> io::Result<N
     }
     writer.finish_pieces().await?;
     completed(|done| log.reset(SHARD, (last.1, last.0), done)).await?;
-    let last = go_on_alone(&log, (id, incarnation), &alone, last).await?;
+    let last = go_on_alone(&log, SHARD, (id, incarnation), &alone, last).await?;
+    close_trusted(&log).await?;
     let cluster = env.random.next_u64() | 1;
     Identity::found(env, dir, (id, incarnation), cluster, &Secret::generate(&*env.random))?;
     Ok(NewCluster { cluster, node_id: id, last, cut: None })

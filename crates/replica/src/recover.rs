@@ -12,6 +12,11 @@
 //! The new membership is the last entry of the log, in a term above all that the folder has seen; the vote for that
 //! term is the node's own. When the node starts, it is the only voter, leads, and thereby commits all that its log
 //! holds: also entries that the old cluster had not acknowledged.
+//!
+//! # Several shards
+//!
+//! Their logs end at different moments. Each is cut before its first entry that needs what another one lacks ([`Ends`]), and gets such a
+//! membership. The node then finishes or drops the transactions that hold something, as after any start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +24,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::{EntryPayload, entry::RaftEntry};
 use quorate_env::{Completion, Env};
+use quorate_keyspace::{Keyspace, Tid};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 use tokio::sync::oneshot;
 
@@ -26,14 +32,18 @@ use crate::identity::{Identity, Stored};
 use crate::snapshot::SnapshotStore;
 use crate::storage::{Kind, decode_entry, decode_vote, encode_entry};
 use crate::types::{Entry, Member, Membership, NodeId, Role, Vote, log_id, term_of};
-use crate::undo::{self, Point};
+use crate::undo::shards::misfit;
+use crate::undo::{self, Moment, Point};
 use crate::unsure::Doubts;
 use crate::wire5;
 
-/// The only shard so far.
+/// The shard that says who the members are.
 const SHARD: ShardId = ShardId(0);
 /// How much of the log is read at once.
 const READ_BYTES: usize = 1 << 20;
+const NO_DATA: &str = "it holds no data: neither entries nor a snapshot";
+/// So many keys of a transaction are named.
+const KEYS_NAMED_MAX: usize = 16;
 /// The segment that is begun holds one entry; the next start begins another.
 pub(crate) const SEGMENT_BYTES: u64 = 1 << 20;
 
@@ -105,6 +115,76 @@ pub struct NewCluster {
     pub cut: Option<LogDamage>,
 }
 
+/// Where the logs of several shards fit together. Empty if there is one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ends {
+    /// Of each shard.
+    pub shards: Vec<End>,
+    /// Transactions that may be left half done, because a snapshot cannot be cut.
+    pub halved: Vec<Halved>,
+}
+
+/// Where the log of a shard ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct End {
+    /// Term and index of its last entry.
+    pub last: (u64, u64),
+    /// The last entry that stays.
+    pub kept: u64,
+    /// The time of that, in milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+/// A transaction that other shards may have carried out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Halved {
+    /// Which.
+    pub tid: Tid,
+    /// The shard that never will.
+    pub shard: usize,
+    /// Some of its keys, as far as they are known.
+    pub keys: Vec<Vec<u8>>,
+}
+
+/// How many shards a log knows of.
+pub(crate) fn shard_count(log: &Log) -> u32 {
+    log.shards().iter().map(|shard| shard.0 + 1).max().unwrap_or(1)
+}
+
+fn snapshot_folder(dir: &Path, shard: ShardId) -> PathBuf {
+    match shard {
+        SHARD => dir.join("snapshots"),
+        ShardId(number) => dir.join("shards").join(number.to_string()).join("snapshots"),
+    }
+}
+
+/// The snapshots of a shard in the folder of a stopped node.
+pub(crate) fn snapshots_of(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<SnapshotStore> {
+    SnapshotStore::open(env, snapshot_folder(dir, shard), log.clone())
+}
+
+/// What [`accept_loss`] keeps of each shard. With several it reads all data into memory. Blocks, and changes nothing.
+///
+/// Errors: a log that does not go back to a snapshot, or to `point`; slots that none of the shards has, or two.
+pub fn ends(env: &Env, dir: &Path, point: Option<Point>) -> io::Result<Ends> {
+    let (log, mut ends) = (undo::look(env, dir)?, Ends::default());
+    if shard_count(&log) == 1 {
+        return point.map_or(Ok(()), |point| undo::check(env, dir, &log, point)).map(|()| ends);
+    }
+    let mut shards = undo::in_folder(env, dir, &log, point.map_or(Moment::Newest, Moment::Before))?;
+    for (shard, state) in (0..).zip(shards.states()) {
+        let last = Data::read(env, dir, &log, ShardId(shard))?.map_or((0, 0), |data| data.last);
+        ends.shards.push(End { last, kept: state.index(), time_ms: state.time_ms() });
+    }
+    for (tid, shard) in shards.doubts() {
+        let keys = shards.states().flat_map(|state| state.keys_of(tid)).take(KEYS_NAMED_MAX).collect();
+        ends.halved.push(Halved { tid, shard, keys });
+    }
+    shards.conclude(|_, _, _| {});
+    Keyspace::check_slots(&shards.states().collect::<Vec<_>>()).map_err(|error| misfit(&error))?;
+    Ok(ends)
+}
+
 /// Takes the lock of the folder, until the process ends. `ResourceBusy`: a node runs on it.
 pub fn lock(env: &Env, dir: &Path) -> io::Result<()> {
     if env.disk.len(&Identity::path(dir))?.is_none() {
@@ -124,7 +204,7 @@ pub fn survey(env: &Env, dir: &Path) -> io::Result<Survey> {
     if recovery.fresh {
         return Err(refused(dir, "it has an identity and no log: its data are lost"));
     }
-    let data = Data::read(env, dir, &log)?;
+    let data = Data::read(env, dir, &log, SHARD)?.ok_or_else(|| refused(dir, NO_DATA))?;
     let damage = damage_of(&recovery);
     let durable = recovery.durable.iter().find(|(shard, _)| *shard == SHARD).map(|(_, index)| *index);
     Ok(Survey {
@@ -154,10 +234,7 @@ pub fn survey(env: &Env, dir: &Path) -> io::Result<Survey> {
 pub async fn accept_loss(env: &Env, dir: &Path, point: Option<Point>) -> io::Result<NewCluster> {
     // Whatever can be refused is refused before anything is changed.
     let before = survey(env, dir)?;
-    if let Some(point) = point {
-        let look = Log::look(env.disk.clone(), &dir.join("log"), Options::default());
-        undo::check(env, dir, &look.map_err(io::Error::other)?.0, point)?;
-    }
+    let ends = ends(env, dir, point)?;
     let identity = Identity::open(env, dir)?;
     // Never 0, which is no cluster's, nor the old one.
     let cluster = std::iter::repeat_with(|| env.random.next_u64() | 1).find(|c| *c != before.cluster);
@@ -170,35 +247,48 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<Point>) -> io::Res
     if cut.is_some() {
         completed(|done| log.discard_damaged(done)).await?;
     }
-    if let Some(point) = point {
+    let behind = |(shard, end): (usize, &End)| Point { shard, entry: end.kept + 1, command: 1 };
+    let others = ends.shards.iter().enumerate().map(behind);
+    // The point itself goes last: who is interrupted finds the same moment again.
+    for point in others.filter(|end| point.is_none_or(|point| point.shard != end.shard)).chain(point) {
         undo::go_back(env, dir, &log, point).await?;
     }
-    let data = Data::read(env, dir, &log)?;
-    if log.state(SHARD).last.is_none_or(|(index, _)| index < data.last.1) {
-        // A snapshot that reaches beyond the log replaces all of it.
-        completed(|done| log.reset(SHARD, (data.last.1, data.last.0), done)).await?;
+    let (me, mut last) = ((before.node_id, identity.incarnation()), None);
+    for shard in (0..shard_count(&log)).rev().map(ShardId) {
+        last = None;
+        // One that was about to be born has nothing.
+        let Some(data) = Data::read(env, dir, &log, shard)? else { continue };
+        if log.state(shard).last.is_none_or(|(index, _)| index < data.last.1) {
+            // A snapshot that reaches beyond the log replaces all of it.
+            completed(|done| log.reset(shard, (data.last.1, data.last.0), done)).await?;
+        }
+        last = Some(go_on_alone(&log, shard, me, &data.membership, (data.term(), data.last.1)).await?);
     }
-    let (id, after) = (before.node_id, (data.term(), data.last.1));
-    let last = go_on_alone(&log, (id, identity.incarnation()), &data.membership, after).await?;
-    Ok(NewCluster { cluster, node_id: id, last, cut })
+    let last = last.ok_or_else(|| refused(dir, NO_DATA))?;
+    close_trusted(&log).await?;
+    Ok(NewCluster { cluster, node_id: me.0, last, cut })
 }
 
 /// Makes a node, with the incarnation of its folder, the only voter behind an entry with this term and index, or a greater term that
-/// the folder has seen. Closes the log. Returns term and index of the entry that says so.
+/// the folder has seen. Returns term and index of the entry that says so.
 pub(crate) async fn go_on_alone(
     log: &Log,
+    shard: ShardId,
     (id, incarnation): (NodeId, u64),
     old: &Membership,
     (term, index): (u64, u64),
 ) -> io::Result<(u64, u64)> {
     let (term, index) = (term + 1, index + 1);
     let entry = Entry::new(log_id(term, index), EntryPayload::Membership(only_voter(id, old, incarnation)?));
-    completed(|done| log.save_vote(SHARD, wire5::encode(&Vote::new(term, id)), done)).await?;
-    completed(|done| log.append(SHARD, vec![encode_entry(&entry)], done)).await?;
-    // There is nobody else whose log could be better.
-    completed(|done| log.trust(done)).await?;
-    completed(|done| log.close_clean(done)).await?;
+    completed(|done| log.save_vote(shard, wire5::encode(&Vote::new(term, id)), done)).await?;
+    completed(|done| log.append(shard, vec![encode_entry(&entry)], done)).await?;
     Ok((term, index))
+}
+
+/// Closes the log of an only voter: there is nobody else whose log could be better.
+pub(crate) async fn close_trusted(log: &Log) -> io::Result<()> {
+    completed(|done| log.trust(done)).await?;
+    completed(|done| log.close_clean(done)).await
 }
 
 /// The membership in which `id` is the only voter and the only member.
@@ -237,9 +327,10 @@ struct Data {
 }
 
 impl Data {
-    fn read(env: &Env, dir: &Path, log: &Log) -> io::Result<Self> {
-        let vote = log.vote(SHARD).map(|bytes| decode_vote(&bytes)).transpose()?;
-        let snapshots = dir.join("snapshots");
+    /// `None`: nothing.
+    fn read(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Option<Self>> {
+        let vote = log.vote(shard).map(|bytes| decode_vote(&bytes)).transpose()?;
+        let snapshots = snapshot_folder(dir, shard);
         let has_snapshot = env.disk.list(&snapshots)?.iter().any(|name| name.ends_with(".snap"));
         let snapshot = if has_snapshot {
             SnapshotStore::open(env, snapshots, log.clone())?.newest()?.map(|s| s.0)
@@ -247,7 +338,7 @@ impl Data {
             None
         };
         let covered = snapshot.as_ref().and_then(|meta| meta.last_log_id).map(|id| (term_of(&id), id.index));
-        let state = log.state(SHARD);
+        let state = log.state(shard);
         if state.purged.is_some_and(|(purged, _)| covered.is_none_or(|(_, index)| index < purged)) {
             return Err(refused(
                 dir,
@@ -256,12 +347,12 @@ impl Data {
         }
         let in_log = state.last.map(|(index, term)| (term, index));
         let last = in_log.into_iter().chain(covered).max_by_key(|(_, index)| *index);
-        let last = last.ok_or_else(|| refused(dir, "it holds no data: neither entries nor a snapshot"))?;
+        let Some(last) = last else { return Ok(None) };
         let base = snapshot.map(|meta| meta.last_membership.membership().clone()).unwrap_or_default();
         let from =
             covered.map_or(0, |(_, index)| index + 1).max(state.purged.map_or(0, |(index, _)| index + 1));
-        let membership = last_membership(log, from, last.1)?.unwrap_or(base);
-        Ok(Self { vote, last, snapshot: covered.map(|(_, index)| index), membership })
+        let membership = last_membership(log, shard, from, last.1)?.unwrap_or(base);
+        Ok(Some(Self { vote, last, snapshot: covered.map(|(_, index)| index), membership }))
     }
 
     /// The greatest term that the folder has seen.
@@ -271,10 +362,10 @@ impl Data {
 }
 
 /// The last membership among the entries `from..=to`.
-fn last_membership(log: &Log, mut from: u64, to: u64) -> io::Result<Option<Membership>> {
+fn last_membership(log: &Log, shard: ShardId, mut from: u64, to: u64) -> io::Result<Option<Membership>> {
     let mut found = None;
     while from <= to {
-        let entries = log.read(SHARD, from..to + 1, READ_BYTES)?;
+        let entries = log.read(shard, from..to + 1, READ_BYTES)?;
         let Some(end) = entries.last().map(|entry| entry.index + 1) else { break };
         from = end;
         for record in entries.into_iter().filter(|entry| entry.kind == Kind::Membership as u8) {

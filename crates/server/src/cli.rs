@@ -617,10 +617,11 @@ fn parse_time(text: &str) -> Result<u64, String> {
 }
 
 fn parse_point(text: &str) -> Result<Point, String> {
+    let (shard, text) = text.split_once('/').unwrap_or(("0", text));
     let (entry, command) = text.split_once(':').unwrap_or((text, "1"));
-    match (entry.parse(), command.parse()) {
-        (Ok(entry), Ok(command)) => Ok(Point { entry, command }),
-        _ => Err("a point is an entry and a command in it, such as 48211:3".into()),
+    match (shard.parse::<u16>(), entry.parse(), command.parse()) {
+        (Ok(shard), Ok(entry), Ok(command)) => Ok(Point { shard: shard.into(), entry, command }),
+        _ => Err("a point is an entry and a command in it, such as 48211:3, or in shard 2: 2/48211:3".into()),
     }
 }
 

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use quorate_env::real;
 use quorate_replica::calendar::utc;
-use quorate_replica::recover::{self, NewCluster, Survey};
+use quorate_replica::recover::{self, Ends, Halved, NewCluster, Survey};
 use quorate_replica::undo::{self, Past};
 use serde_json::{Value, json};
 
@@ -20,19 +20,15 @@ pub(crate) fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         true => "stop the node first, and give the folder that was its --data-dir",
         false => "there is no such folder",
     })?;
-    ensure!(
-        !command.data_dir.join("shards").is_dir(),
-        "{} holds several shards, and `recover` knows only one so far: nothing was changed. Nodes that can be started bring all of them back",
-        command.data_dir.display()
-    );
     let found = recover::survey(&env, &command.data_dir)?;
     if command.deletions {
         return deletions(&undo::losses(&env, undo::From::Node(command.data_dir.clone()))?, command.json);
     }
+    let ends = recover::ends(&env, &command.data_dir, command.before).context("nothing was changed")?;
     if !command.accept_loss {
         let text = match command.json {
-            true => serde_json::to_string_pretty(&as_json(&found, None))?,
-            false => report(&found, command),
+            true => serde_json::to_string_pretty(&as_json(&found, &ends, None))?,
+            false => report(&found, &ends, command),
         };
         writeln!(io::stdout(), "{text}")?;
         return Ok(ExitCode::SUCCESS);
@@ -43,7 +39,10 @@ pub(crate) fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         }
         None if !command.yes => {
             let id = found.node_id;
-            bail!("nothing was changed: confirm with --node-id {id}, or with --yes\n\n{}", losses(&found))
+            bail!(
+                "nothing was changed: confirm with --node-id {id}, or with --yes\n\n{}",
+                shards(&ends) + &losses(&found)
+            )
         }
         _ => {}
     }
@@ -52,8 +51,8 @@ pub(crate) fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         .block_on(recover::accept_loss(&env, &command.data_dir, command.before))
         .context("not finished: do it again, which is safe")?;
     let text = match command.json {
-        true => serde_json::to_string_pretty(&as_json(&found, Some(&new)))?,
-        false => done(&found, &new, command),
+        true => serde_json::to_string_pretty(&as_json(&found, &ends, Some(&new)))?,
+        false => shards(&ends) + &done(&found, &new, command),
     };
     writeln!(io::stdout(), "{text}")?;
     Ok(ExitCode::SUCCESS)
@@ -68,7 +67,7 @@ pub(crate) fn deletions(past: &Past, as_json: bool) -> anyhow::Result<ExitCode> 
             .iter()
             .map(|loss| {
                 json!({
-                    "point": format!("{}:{}", loss.point.entry, loss.point.command),
+                    "point": loss.point.to_string(),
                     "time_ms": loss.time_ms,
                     "user": loss.user,
                     "command": loss.what,
@@ -85,7 +84,7 @@ pub(crate) fn deletions(past: &Past, as_json: bool) -> anyhow::Result<ExitCode> 
         writeln!(
             out,
             "{:<14} {}  keys {} -> {}  user {}: {}",
-            format!("{}:{}", loss.point.entry, loss.point.command),
+            loss.point.to_string(),
             utc(loss.time_ms),
             loss.before,
             loss.after,
@@ -126,7 +125,7 @@ fn doubts(found: &Survey) -> Vec<String> {
     reasons
 }
 
-fn as_json(found: &Survey, new: Option<&NewCluster>) -> Value {
+fn as_json(found: &Survey, ends: &Ends, new: Option<&NewCluster>) -> Value {
     let members: Vec<Value> = found
         .members
         .iter()
@@ -144,6 +143,11 @@ fn as_json(found: &Survey, new: Option<&NewCluster>) -> Value {
             "cut": new.cut.is_some(),
         })
     });
+    let shards = ends.shards.iter().map(|end| json!({"last": {"term": end.last.0, "index": end.last.1}, "kept": end.kept, "time_ms": end.time_ms}));
+    let halved = ends
+        .halved
+        .iter()
+        .map(|half| json!({"transaction": number(half), "shard": half.shard, "keys": keys(half)}));
     json!({
         "node": found.node_id,
         "cluster": format!("{:016x}", found.cluster),
@@ -161,12 +165,44 @@ fn as_json(found: &Survey, new: Option<&NewCluster>) -> Value {
         "damage": damage,
         "voters": found.voters,
         "members": members,
+        "shards": shards.collect::<Vec<_>>(),
+        "halved": halved.collect::<Vec<_>>(),
         "new_cluster": new,
     })
 }
 
-fn report(found: &Survey, command: &cli::Recover) -> String {
-    let mut text = facts(found);
+/// Node, start and number.
+fn number(half: &Halved) -> String {
+    format!("{}.{}.{}", half.tid.node, half.tid.start, half.tid.n)
+}
+
+fn keys(half: &Halved) -> Vec<String> {
+    half.keys.iter().map(|key| key.escape_ascii().to_string()).collect()
+}
+
+/// What stays of each of several shards, and what may be left half done.
+fn shards(ends: &Ends) -> String {
+    let mut text = String::new();
+    for (shard, end) in ends.shards.iter().enumerate() {
+        let (term, index) = end.last;
+        let _ = write!(text, "shard {shard:<12} term {term}, index {index}; kept up to {}", utc(end.time_ms));
+        let _ = match index.saturating_sub(end.kept) {
+            0 => writeln!(text),
+            cut => writeln!(text, ", without the last {cut} entries, which other shards do not reach"),
+        };
+    }
+    for half in &ends.halved {
+        let (number, shard, keys) = (number(half), half.shard, keys(half).join(" "));
+        let _ = writeln!(
+            text,
+            "MAY BE HALF DONE   transaction {number}: shard {shard} lacks its part. Keys: {keys}"
+        );
+    }
+    text
+}
+
+fn report(found: &Survey, ends: &Ends, command: &cli::Recover) -> String {
+    let mut text = facts(found) + &shards(ends);
     let _ = write!(text, "\n{}\n\n{}", losses(found), advice(found, command));
     text
 }

@@ -145,7 +145,7 @@ fn judge(mut steps: &[u8]) -> Outcome {
 
 impl Keyspace {
     /// Carries out steps at the transaction's time, within the command at hand. What they may do was judged before the verdict (R28).
-    fn carry_out(&mut self, time_ms: u64, mut steps: &[u8]) {
+    pub(crate) fn carry_out(&mut self, time_ms: u64, mut steps: &[u8]) {
         let (before_ms, caller) = (self.meta.time_ms, self.caller);
         let lacks = (self.memory_short, self.few_replicas);
         (self.meta.time_ms, self.caller) = (time_ms, NODE_USER);

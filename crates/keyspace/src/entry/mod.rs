@@ -9,6 +9,7 @@
 //! | `tend` | what happens in work queues because its time has come |
 //! | `bench` | commands that need keys of several shards |
 //! | `warm` | bringing what commands will need closer to the processor |
+//! | `words` | what an entry says of transactions over shards, for who restores them |
 
 pub mod batch;
 
@@ -19,3 +20,4 @@ pub(crate) mod serve;
 pub(crate) mod stop;
 pub(crate) mod tend;
 pub(crate) mod warm;
+pub(crate) mod words;

@@ -1,6 +1,7 @@
 //! A keyspace from the bytes of a snapshot, which may arrive in any pieces and may be hostile.
 
 mod holds;
+pub(crate) mod merge;
 pub(crate) mod reload;
 pub(crate) mod users;
 

@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::time::Duration;
 
-use quorate_env::clock;
+use quorate_env::{Instant, clock};
 use quorate_keyspace::level::NEWEST;
 use quorate_keyspace::{Keyspace, Random, Restore, RestoreError};
 use quorate_planted::{Bug, is_planted};
 use tokio::sync::oneshot;
 
 use crate::archive;
-use crate::backup::Backup;
+use crate::backup::Pinned;
 use crate::consensus::View;
 use crate::identity::Identity;
 use crate::other_version::other_version;
@@ -28,6 +29,8 @@ const REPLAY_BYTES_MAX: u64 = 16 << 20;
 const SNAPSHOT_SLICE_BYTES: usize = 32 << 10;
 /// How much of it is written at once.
 const SNAPSHOT_PIECE_BYTES: usize = 128 << 10;
+/// Whoever saves the log is expected back for so long.
+const FOLLOWED_TIME: Duration = Duration::from_secs(10);
 
 /// A snapshot being written.
 pub(super) struct Building {
@@ -56,6 +59,8 @@ pub(super) struct Growth {
     keeps_nothing: bool,
     /// What openraft was last told to give up.
     given_up: u64,
+    /// Behind which entry the log was last asked for to be saved, and when.
+    followed: Option<(u64, Instant)>,
 }
 
 impl Growth {
@@ -77,6 +82,12 @@ impl Growth {
     fn purgeable(&self, keep: u64) -> Option<u64> {
         let older = self.marks.partition_point(|(_, total)| total + keep < self.total);
         Some(self.marks.get(older.checked_sub(1)?)?.0)
+    }
+
+    /// Up to where a shard gives up its log for the sake of others: not what is about to be saved.
+    fn spare(&self, covered: u64) -> u64 {
+        let followed = self.followed.filter(|(_, at)| at.elapsed() < FOLLOWED_TIME);
+        followed.map_or(covered, |(index, _)| index.min(covered))
     }
 
     /// The log was given up to there.
@@ -186,7 +197,11 @@ impl Replica {
             let mut inner = self.shared.inner.borrow_mut();
             let keep = inner.options.log_keep_bytes.max(inner.growth.last_snapshot_bytes / 4);
             let keeps_nothing = std::mem::take(&mut inner.growth.keeps_nothing);
-            if keeps_nothing { Some(covered) } else { inner.growth.purgeable(keep) }
+            if keeps_nothing {
+                Some(inner.growth.spare(covered)).max(inner.growth.purgeable(keep))
+            } else {
+                inner.growth.purgeable(keep)
+            }
         };
         if let Some(upto) = upto.map(|i| i.min(covered)) {
             self.shared.inner.borrow_mut().growth.given_up = upto;
@@ -204,7 +219,7 @@ impl Replica {
             }
             let covered = inner.growth.covered;
             inner.growth.keeps_nothing = covered < inner.keyspace.index();
-            (!inner.growth.keeps_nothing).then_some(covered)
+            (!inner.growth.keeps_nothing).then(|| inner.growth.spare(covered))
         };
         match covered {
             Some(covered) => self.shared.consensus.purge(covered),
@@ -240,7 +255,7 @@ impl Replica {
     }
 
     /// The newest snapshot, for a backup. It stays on the disk as long as the backup lives.
-    pub async fn backup(&self) -> io::Result<Backup> {
+    pub async fn backup(&self) -> io::Result<Pinned> {
         let (snapshots, stage) = {
             let inner = self.shared.inner.borrow();
             (inner.snapshots.clone(), inner.options.stage.clone())
@@ -251,14 +266,15 @@ impl Replica {
             Ok::<_, io::Error>(newest.map(|(meta, file)| (meta, store.pin(&file), file)))
         });
         let (meta, pin, file) = newest.await?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(Backup { snapshots, file, meta, stage, _pin: pin })
+        Ok(Pinned { snapshots, file, meta, stage, _pin: pin })
     }
 
     /// Applied entries behind one with this term, durable and as an [archive] keeps them: some, or none yet. `None`: this node's
     /// log does not go on from there.
     pub async fn log_behind(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
         let (applied, stage) = {
-            let inner = self.shared.inner.borrow();
+            let mut inner = self.shared.inner.borrow_mut();
+            inner.growth.followed = Some((index, Instant::now()));
             (inner.keyspace.index(), inner.options.stage.clone())
         };
         if applied <= index {

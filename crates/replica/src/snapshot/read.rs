@@ -87,10 +87,20 @@ pub(crate) struct Reader {
 impl Reader {
     /// Begins with what the file covers.
     pub(crate) fn open(env: &Env, file: &SnapshotFile, way_out: &'static str) -> io::Result<Self> {
+        Self::open_at(env, file, 0, way_out)
+    }
+
+    /// The same of a snapshot that begins within a file.
+    pub(crate) fn open_at(
+        env: &Env,
+        file: &SnapshotFile,
+        offset: u64,
+        way_out: &'static str,
+    ) -> io::Result<Self> {
         let mut r = Self {
             env: env.clone(),
             file: file.clone(),
-            offset: 0,
+            offset,
             buf: BytesMut::new(),
             way_out,
             meta: SnapshotMeta { last_log_id: None, last_membership: Default::default() },

@@ -24,7 +24,7 @@ pub(crate) fn look(env: &Env, from: &str, keys: Option<PathBuf>) -> anyhow::Resu
         Ok(From::Backups(Archive::open(env, Box::new(found), one)?))
     };
     let (place, last) = from.trim_end_matches('/').rsplit_once('/').unwrap_or((".", from));
-    let one = Name::parse(last).filter(|name| name.first.is_none());
+    let one = Name::parse(last).filter(Name::is_backup);
     if from.starts_with("s3://") || path.is_file() && one.is_some() {
         return match one {
             Some(one) => archive(if place.is_empty() { "/" } else { place }, Some(one)),

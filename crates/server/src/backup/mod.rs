@@ -33,7 +33,7 @@ use anyhow::Context;
 
 use self::packing::Readers;
 pub(crate) use self::progress::{Figures, Progress};
-use self::saver::{PAUSE, Saver};
+use self::saver::{PAUSE, Saved, Saver};
 pub(crate) use self::schedule::{Schedule, see_to_it};
 use self::source::Remote;
 use self::store::Store;
@@ -58,9 +58,13 @@ pub(crate) fn run(command: &cli::Backup) -> anyhow::Result<()> {
         let Err(error) = follow(command, &saver);
         return Err(error);
     }
-    let (stored, bytes) = saver.backup(&mut Remote::connect(command, &command.addr)?)?;
+    let Saved { stored, bytes, marks } = saver.backup(&mut Remote::connect(command, &command.addr)?)?;
     let place = saver.store.place_of(&stored.name);
-    Ok(writeln!(io::stdout(), "{place}: {bytes} bytes, everything up to entry {}", stored.name.last)?)
+    let what = match marks.len() {
+        0 => format!("everything up to entry {}", stored.name.last),
+        others => format!("everything in {} shards", others + 1),
+    };
+    Ok(writeln!(io::stdout(), "{place}: {bytes} bytes, {what}")?)
 }
 
 /// Follows the cluster for ever. An error that comes before anything has worked ends it.

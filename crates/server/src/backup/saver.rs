@@ -1,12 +1,13 @@
 //! Saves a cluster: a backup now and then, and the log behind it all the time.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use quorate_env::wall_ms;
-use quorate_replica::archive::{self, End, Name};
+use quorate_replica::archive::{self, End, Name, Packing};
 use quorate_replica::backup::Check;
 use quorate_replica::calendar::stamp;
 
@@ -39,32 +40,41 @@ pub(crate) struct Saver {
     pub(crate) progress: Progress,
 }
 
+/// A backup that was made.
+pub(crate) struct Saved {
+    pub(crate) stored: Stored,
+    /// Its length before it was packed.
+    pub(crate) bytes: u64,
+    /// Where each shard but the first stands in it.
+    pub(crate) marks: Vec<Name>,
+}
+
 impl Saver {
-    /// Saves a snapshot, and removes old ones. Gives it with its length before it was packed.
-    pub(crate) fn backup(&self, source: &mut dyn Source) -> anyhow::Result<(Stored, u64)> {
+    /// Saves a snapshot, and removes old ones.
+    pub(crate) fn backup(&self, source: &mut dyn Source) -> anyhow::Result<Saved> {
         let saved = self.save_snapshot(source);
         source.release();
         self.progress.snapshot(None);
-        let (stored, bytes) = saved?;
-        let name = &stored.name;
+        let saved = saved?;
+        let name = &saved.stored.name;
         if let Some(keep) = self.keep {
             let names = self.store.list(Some(&name.cluster))?.into_iter().map(|stored| stored.name).collect();
             for old in too_many(names, keep) {
                 self.store.remove(&old)?;
-                if old.first.is_none() {
+                if old.is_backup() {
                     tracing::info!("{}: removed", self.store.place_of(&old));
                 }
             }
         }
-        Ok((stored, bytes))
+        Ok(saved)
     }
 
-    fn save_snapshot(&self, source: &mut dyn Source) -> anyhow::Result<(Stored, u64)> {
+    fn save_snapshot(&self, source: &mut dyn Source) -> anyhow::Result<Saved> {
         let asked = wall_ms();
         let offer = source.begin()?;
         let (last, term) = offer.last;
         let (time, packing) = (stamp(wall_ms()), self.readers.packing());
-        let name = Name { last, term, first: None, time, cluster: offer.cluster, packing };
+        let name = Name { shard: 0, last, term, first: None, time, cluster: offer.cluster, packing };
         let mut file = self.readers.pack(self.store.create(&name, offer.bytes)?)?;
         let (begun, mut check, mut offset) = (Instant::now(), Check::default(), 0);
         while offset < offer.bytes {
@@ -79,11 +89,27 @@ impl Saver {
             let due = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
             thread::sleep(due.saturating_sub(begun.elapsed()));
         }
-        check.finish()?;
+        let mark =
+            |(shard, &(last, term))| Name { shard, last, term, packing: Packing::default(), ..name.clone() };
+        let marks: Vec<Name> = (1..).zip(check.finish()?).map(mark).collect();
         let bytes = file.finish()?.finish(&name)?;
         self.progress.saved(offset, Some(asked));
         self.progress.backup();
-        Ok((Stored { name, bytes }, offset))
+        if !marks.is_empty() && stamp(wall_ms()) == name.time {
+            // While the first shard is idle, only the time tells the name of the next one from this.
+            thread::sleep(Duration::from_millis(1000 - wall_ms() % 1000));
+        }
+        Ok(Saved { stored: Stored { name, bytes }, bytes: offset, marks })
+    }
+
+    /// Saves a backup that the log will follow. Gives a file for each shard.
+    fn backup_with_marks(&self, source: &mut dyn Source) -> anyhow::Result<Vec<Stored>> {
+        let Saved { stored, marks, .. } = self.backup(source)?;
+        let mut files = vec![stored];
+        for name in marks {
+            files.push(Stored { bytes: self.store.create(&name, 0)?.finish(&name)?, name });
+        }
+        Ok(files)
     }
 
     /// Follows the log of a cluster for as long as `goes_on`. `begun` is called when it is known from where.
@@ -96,79 +122,123 @@ impl Saver {
         let cluster = source.cluster()?;
         // Asked once: of a year's files a list takes long, and some stores want to be paid for it.
         let mut files = self.store.list(Some(&cluster))?;
-        let mut ends = ends(&files);
-        if ends.is_empty() {
-            files.push(self.backup(source)?.0);
-            ends.extend(files.last().map(|backup| backup.name.clone()));
+        if !files.iter().any(|file| file.name.is_backup()) {
+            // Without a backup the log is of no use.
+            files = self.backup_with_marks(source)?;
         }
-        let mut end = ends.pop().expect("there is a backup");
+        let shards = files.last().map_or(1, |file| file.name.shard + 1).max(source.shards()?);
+        let mut trails: Vec<Trail> = (0..shards).map(|shard| Trail::of(&files, &cluster, shard)).collect();
         let mut latest = Latest::of(&files);
         drop(files);
         begun();
-        let (mut piece, mut written) = (Piece::default(), None::<Instant>);
+        let mut written = None::<Instant>;
         while goes_on() {
-            let (last, term) = piece.end.unwrap_or((end.last, end.term));
-            let known = source.known_ms();
-            let Some(entries) = source.log(last, term)? else {
-                latest.log += self.write(&mut piece, &mut end)?;
-                if let Some(later) = ends.pop() {
-                    end = later;
-                } else {
-                    tracing::warn!("the log does not go on from entry {last}: a new backup begins");
-                    let backup = self.backup(source)?.0;
-                    end = backup.name.clone();
-                    latest = Latest::of(&[backup]);
-                }
-                continue;
-            };
-            let is_behind = entries.len() >= MANY_BYTES;
-            piece.add(&entries, known)?;
-            let is_time = written.is_none_or(|written| written.elapsed() >= PIECE_TIME);
-            if piece.bytes.len() >= PIECE_BYTES || is_time && piece.end.is_some() {
-                written = Some(Instant::now());
-                latest.log += self.write(&mut piece, &mut end)?;
-                if latest.is_outdated(wall_ms()) {
-                    // The log goes on where it was: there is no moment between that cannot be had.
-                    latest = Latest::of(&[self.backup(source)?.0]);
-                }
+            let mut is_behind = false;
+            for shard in 0..trails.len() {
+                is_behind |= self.fetch(source, &mut trails, shard, &mut latest)?;
             }
-            if entries.is_empty() && piece.end.is_none() {
-                self.progress.saved(0, Some(known));
+            // Afterwards: what was fetched may tell of a shard that has just been born.
+            trails.extend((trails.len()..source.shards()?).map(|shard| Trail::of(&[], &cluster, shard)));
+            let bytes: usize = trails.iter().map(|trail| trail.piece.bytes.len()).sum();
+            let is_time = written.is_none_or(|written| written.elapsed() >= PIECE_TIME);
+            if bytes == 0 || bytes >= PIECE_BYTES || is_time {
+                latest.log += self.write_all(&mut trails)?;
+                if bytes > 0 {
+                    written = Some(Instant::now());
+                    if latest.is_outdated(wall_ms()) {
+                        // The log goes on where it was: there is no moment between that cannot be had.
+                        latest = self.renew(source, &mut trails)?;
+                    }
+                }
             }
             if !is_behind {
                 thread::sleep(PAUSE);
             }
         }
-        self.write(&mut piece, &mut end).map(|_| ())
+        self.write_all(&mut trails).map(|_| ())
     }
 
-    /// Writes what has come of the log since `end`. Gives the length of the file.
+    /// Asks for more of a shard's log. True: there is still more.
+    fn fetch(
+        &self,
+        source: &mut dyn Source,
+        trails: &mut [Trail],
+        shard: usize,
+        latest: &mut Latest,
+    ) -> anyhow::Result<bool> {
+        let trail = &mut trails[shard];
+        let (last, term) = trail.piece.end.unwrap_or((trail.end.last, trail.end.term));
+        let known = source.known_ms(shard);
+        if let Some(entries) = source.log(shard, last, term)? {
+            trail.piece.add(&entries, known)?;
+            return Ok(entries.len() >= MANY_BYTES);
+        }
+        latest.log += self.write_all(trails)?;
+        if trails[shard].later.as_ref().is_none_or(|later| later.last <= last) {
+            tracing::warn!(shard, "the log does not go on from entry {last}: a new backup begins");
+            *latest = self.renew(source, trails)?;
+        }
+        if let Some(later) = trails[shard].later.take() {
+            trails[shard].end = later;
+        }
+        Ok(true)
+    }
+
+    /// Makes a backup, behind which each log can go on if it must.
+    fn renew(&self, source: &mut dyn Source, trails: &mut [Trail]) -> anyhow::Result<Latest> {
+        let files = self.backup_with_marks(source)?;
+        trails.iter_mut().zip(&files).for_each(|(trail, file)| trail.later = Some(file.name.clone()));
+        Ok(Latest::of(&files))
+    }
+
+    /// Writes what has come of all logs. Gives the length of the files.
+    fn write_all(&self, trails: &mut [Trail]) -> anyhow::Result<u64> {
+        let stored = trails
+            .iter_mut()
+            .map(|trail| self.write(&mut trail.piece, &mut trail.end))
+            .sum::<anyhow::Result<u64>>()?;
+        if let Some(complete) = trails.iter().map(|trail| trail.piece.complete).min().flatten() {
+            self.progress.saved(0, Some(complete));
+        }
+        Ok(stored)
+    }
+
+    /// Writes what has come of a log since `end`. Gives the length of the file.
     fn write(&self, piece: &mut Piece, end: &mut Name) -> anyhow::Result<u64> {
-        let Piece { bytes, end: Some((last, term)), complete } = std::mem::take(piece) else { return Ok(0) };
-        let (first, time, cluster) = (Some(end.last + 1), stamp(wall_ms()), end.cluster.clone());
-        let name = Name { last, term, first, time, cluster, packing: self.readers.packing() };
+        let Some((last, term)) = piece.end.take() else { return Ok(0) };
+        let (first, time, bytes) = (Some(end.last + 1), stamp(wall_ms()), std::mem::take(&mut piece.bytes));
+        let name = Name { last, term, first, time, packing: self.readers.packing(), ..end.clone() };
         let mut file = self.readers.pack(self.store.create(&name, bytes.len() as u64)?)?;
         file.write_all(archive::MAGIC)?;
         file.write_all(&bytes)?;
         let stored = file.finish()?.finish(&name)?;
-        self.progress.saved(bytes.len() as u64, complete);
+        self.progress.saved(bytes.len() as u64, None);
         *end = name;
         Ok(stored)
     }
 }
 
-/// From where the log may go on, the best one last: where it ended, or else the newest backup.
-fn ends(files: &[Stored]) -> Vec<Name> {
-    let log = files.iter().rfind(|file| file.name.first.is_some());
-    let backup = files.iter().rfind(|file| file.name.first.is_none());
-    match (log, backup) {
-        (log, Some(backup)) => {
-            let newer = log.filter(|log| log.name.last >= backup.name.last);
-            let ends = [newer.is_none().then_some(backup), log];
-            ends.into_iter().flatten().map(|file| file.name.clone()).collect()
-        }
-        // Without a backup the log is of no use.
-        (_, None) => Vec::new(),
+/// How far the log of a shard is saved.
+struct Trail {
+    /// The file behind which it goes on,
+    end: Name,
+    /// or else, if the node has given that up, a later backup.
+    later: Option<Name>,
+    piece: Piece,
+}
+
+impl Trail {
+    fn of(files: &[Stored], cluster: &str, shard: usize) -> Self {
+        let mut names = files.iter().map(|file| &file.name).filter(|name| name.shard == shard);
+        let log = names.clone().rfind(|name| name.first.is_some());
+        let backup = names.rfind(|name| name.first.is_none());
+        // A shard that was born since the last backup is all in its log.
+        let end = log.or(backup).cloned().unwrap_or_else(|| Name {
+            shard,
+            cluster: cluster.to_owned(),
+            ..Name::default()
+        });
+        Self { later: backup.filter(|backup| backup.last > end.last).cloned(), end, piece: Piece::default() }
     }
 }
 
@@ -183,8 +253,9 @@ struct Latest {
 impl Latest {
     /// `files` has at least one.
     fn of(files: &[Stored]) -> Self {
-        let at = files.iter().rposition(|file| file.name.first.is_none()).expect("there is a backup");
-        let log = files[at + 1..].iter().map(|file| file.bytes).sum();
+        let at = files.iter().rposition(|file| file.name.is_backup()).expect("there is a backup");
+        let is_behind = |file: &&Stored| file.name.shard == 0 || file.name.time > files[at].name.time;
+        let log = files[at + 1..].iter().filter(is_behind).map(|file| file.bytes).sum();
         Self { time: files[at].name.time.clone(), bytes: files[at].bytes, log }
     }
 
@@ -197,9 +268,22 @@ impl Latest {
 /// The oldest backups beyond `keep`, and the log that no backup is left for.
 fn too_many(files: Vec<Name>, keep: usize) -> Vec<Name> {
     // By the log, which no clock sets back.
-    let backups: Vec<u64> = files.iter().filter(|name| name.first.is_none()).map(|name| name.last).collect();
+    let backups: Vec<&Name> = files.iter().filter(|name| name.is_backup()).collect();
     let Some(oldest) = backups.len().checked_sub(keep).map(|at| backups[at]) else { return Vec::new() };
-    let is_old = |name: &Name| if name.first.is_none() { name.last < oldest } else { name.last <= oldest };
+    let marks = files.iter().filter(|name| name.first.is_none() && name.time <= oldest.time);
+    let mut bounds = BTreeMap::<usize, Name>::new();
+    for mark in marks {
+        // Of two nodes that have saved in one second, the one that was behind counts.
+        if bounds.get(&mark.shard).is_none_or(|bound| bound.time < mark.time) {
+            bounds.insert(mark.shard, mark.clone());
+        }
+    }
+    bounds.insert(0, oldest.clone());
+    let is_old = |name: &Name| {
+        bounds
+            .get(&name.shard)
+            .is_some_and(|bound| if name.first.is_none() { name < bound } else { name.last <= bound.last })
+    };
     files.into_iter().filter(is_old).collect()
 }
 
@@ -235,7 +319,7 @@ mod tests {
 
     fn name(first: Option<u64>, last: u64) -> Name {
         let (time, cluster) = ("2026-12-18-10-15-30".into(), "c".into());
-        Name { last, term: 1, first, time, cluster, packing: Default::default() }
+        Name { shard: 0, last, term: 1, first, time, cluster, packing: Default::default() }
     }
 
     fn backup(last: u64) -> Name {
@@ -255,12 +339,30 @@ mod tests {
     }
 
     #[test]
+    fn the_log_of_another_shard_goes_by_its_marks() {
+        // The first shard is idle, and the third was born after the second backup.
+        let old = ["1.c.5-1.quorate", "1.c.shard1.3-1.mark", "1.c.shard1.4-7-1.log"];
+        let kept = [
+            "2.c.5-1.quorate",
+            "3.c.5-1.quorate",
+            "2.c.shard1.8-1.mark",
+            "2.c.shard1.8-9-1.log",
+            "3.c.shard1.9-1.mark",
+            "2.c.shard2.1-4-1.log",
+            "3.c.shard2.4-1.mark",
+        ];
+        let mut files: Vec<Name> = old.iter().chain(&kept).map(|name| Name::parse(name).unwrap()).collect();
+        files.sort();
+        assert_eq!(too_many(files, 2).iter().map(Name::to_string).collect::<Vec<_>>(), old);
+    }
+
+    #[test]
     fn the_log_goes_on_where_it_ended_or_behind_the_newest_backup() {
         let ends = |names: &[Name]| {
-            ends(&names.iter().map(|name| Stored { name: name.clone(), bytes: 1 }).collect::<Vec<_>>())
+            let files: Vec<_> = names.iter().map(|name| Stored { name: name.clone(), bytes: 1 }).collect();
+            let trail = Trail::of(&files, "c", 0);
+            trail.later.into_iter().chain([trail.end]).collect::<Vec<_>>()
         };
-        assert_eq!(ends(&[]), []);
-        assert_eq!(ends(&[log(6, 9)]), []);
         assert_eq!(ends(&[backup(5)]), [backup(5)]);
         assert_eq!(ends(&[backup(5), log(6, 9)]), [log(6, 9)]);
         // The log was behind when the backup was made.

@@ -11,7 +11,6 @@ use anyhow::Context;
 use quorate_cluster::Cluster;
 use quorate_cluster::config::Config;
 use quorate_env::wall_ms;
-use quorate_replica::Consensus;
 use quorate_session::Node;
 use std::rc::Rc;
 use tokio::sync::mpsc;
@@ -34,7 +33,8 @@ pub(crate) enum Ask {
     Begin(blocking::Sender<anyhow::Result<Offer>>),
     Read(u64, blocking::Sender<anyhow::Result<Vec<u8>>>),
     Release,
-    Log(u64, u64, blocking::Sender<anyhow::Result<Option<Vec<u8>>>>),
+    Shards(blocking::Sender<anyhow::Result<usize>>),
+    Log(usize, u64, u64, blocking::Sender<anyhow::Result<Option<Vec<u8>>>>),
 }
 
 /// The thread that sees to it.
@@ -73,8 +73,11 @@ pub(crate) async fn see_to_it(schedule: Schedule, node: Rc<Node>) {
                 let _ = answer.send(piece);
             }
             Ask::Release => backup = None,
-            Ask::Log(index, term, answer) => {
-                let entries = node.replica().log_behind(index, term).await;
+            Ask::Shards(answer) => {
+                let _ = answer.send(Ok(node.logs_to_save()));
+            }
+            Ask::Log(shard, index, term, answer) => {
+                let entries = node.log_to_save(shard, index, term).await;
                 let _ = answer.send(entries.context("the log cannot be read"));
             }
         }
@@ -155,9 +158,7 @@ impl Schedule {
     }
 
     fn inside(&self, asks: mpsc::UnboundedSender<Ask>) -> Inside {
-        let consensus = self.cluster.consensus().clone();
-        let cluster = format!("{:016x}", consensus.identity().cluster());
-        Inside { consensus, asks, cluster }
+        Inside { cluster: self.cluster.clone(), asks }
     }
 
     /// Whether it is this node that saves: the follower with the lowest number that is there, or else the leader.
@@ -172,9 +173,8 @@ impl Schedule {
 
 /// The node that this process is.
 struct Inside {
-    consensus: Consensus,
     asks: mpsc::UnboundedSender<Ask>,
-    cluster: String,
+    cluster: Cluster,
 }
 
 impl Inside {
@@ -187,7 +187,11 @@ impl Inside {
 
 impl Source for Inside {
     fn cluster(&mut self) -> anyhow::Result<String> {
-        Ok(self.cluster.clone())
+        Ok(format!("{:016x}", self.cluster.consensus().identity().cluster()))
+    }
+
+    fn shards(&mut self) -> anyhow::Result<usize> {
+        self.ask(Ask::Shards)
     }
 
     fn begin(&mut self) -> anyhow::Result<Offer> {
@@ -202,13 +206,13 @@ impl Source for Inside {
         let _ = self.asks.send(Ask::Release);
     }
 
-    fn known_ms(&mut self) -> u64 {
+    fn known_ms(&mut self, shard: usize) -> u64 {
         // The last linearizable read that was answered here says so.
-        let age = self.consensus.read_age();
+        let age = self.cluster.groups().get(shard).and_then(|group| group.read_age());
         age.map_or(0, |age| wall_ms().saturating_sub(age.as_millis() as u64 + 1))
     }
 
-    fn log(&mut self, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
-        self.ask(|answer| Ask::Log(index, term, answer))
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        self.ask(|answer| Ask::Log(shard, index, term, answer))
     }
 }

@@ -29,17 +29,19 @@ pub(crate) struct Offer {
 pub(crate) trait Source {
     /// The number of the cluster.
     fn cluster(&mut self) -> anyhow::Result<String>;
+    /// How many shards it has by now.
+    fn shards(&mut self) -> anyhow::Result<usize>;
     /// Writes a snapshot that holds everything acknowledged before. It stays until the next one, or [`Self::release`].
     fn begin(&mut self) -> anyhow::Result<Offer>;
     /// Its next bytes.
     fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>>;
     fn release(&mut self);
     /// Everything that was acknowledged before this time, in milliseconds since 1970, has come to the node: a follower may be behind.
-    fn known_ms(&mut self) -> u64 {
+    fn known_ms(&mut self, _shard: usize) -> u64 {
         0
     }
     /// Entries of the log behind one with this term: some, or none yet. `None`: it does not go on from there.
-    fn log(&mut self, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
 }
 
 /// A node that is asked from elsewhere.
@@ -51,13 +53,15 @@ pub(crate) struct Remote<'a> {
     quick: Client,
     /// For a snapshot.
     patient: Option<Client>,
+    /// Whether its version knows shards.
+    knows_shards: bool,
 }
 
 impl<'a> Remote<'a> {
     pub(crate) fn connect(command: &'a cli::Backup, addr: &str) -> anyhow::Result<Self> {
         let tls = command.tls.config()?;
         let quick = connect(command, addr, SILENCE_MAX, tls.as_ref())?;
-        Ok(Self { command, tls, addr: addr.to_owned(), quick, patient: None })
+        Ok(Self { command, tls, addr: addr.to_owned(), quick, patient: None, knows_shards: true })
     }
 
     pub(crate) fn client(&mut self) -> &mut Client {
@@ -81,6 +85,22 @@ impl Source for Remote<'_> {
         Ok(cluster.as_str().context("the node does not tell its cluster")?.to_owned())
     }
 
+    fn shards(&mut self) -> anyhow::Result<usize> {
+        if !self.knows_shards {
+            return Ok(1);
+        }
+        match self.quick.expect(&["QUORATE", "BACKUP", "SHARDS"]) {
+            Err(error) if error.to_string().contains("ERR usage") => {
+                self.knows_shards = false;
+                Ok(1)
+            }
+            reply => {
+                let count = reply?.as_int().and_then(|count| u16::try_from(count).ok());
+                Ok(count.context("the node does not tell its shards")?.into())
+            }
+        }
+    }
+
     fn begin(&mut self) -> anyhow::Result<Offer> {
         let mut client = connect(self.command, &self.addr, BACKUP_TIME, self.tls.as_ref())?;
         let offer = client.expect(&["QUORATE", "BACKUP", "BEGIN"]).map_err(explain)?;
@@ -98,9 +118,10 @@ impl Source for Remote<'_> {
         self.patient = None;
     }
 
-    fn log(&mut self, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
-        let words = ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string()];
-        Ok(self.quick.expect(&words)?.as_bytes().map(<[u8]>::to_vec))
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        let words = ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string(), &shard.to_string()];
+        let words = &words[..words.len() - usize::from(!self.knows_shards)];
+        Ok(self.quick.expect(words)?.as_bytes().map(<[u8]>::to_vec))
     }
 }
 

@@ -1,12 +1,15 @@
 //! `QUORATE BACKUP`: a snapshot that `quorate backup` fetches, piece by piece.
 
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_env::timeout;
-use quorate_keyspace::CommandError;
+use futures_util::future::{join_all, try_join_all};
+use quorate_env::{clock, timeout};
+use quorate_keyspace::{CommandError, Keyspace};
 use quorate_planted::{Bug, is_planted};
-use quorate_replica::backup::Backup;
+use quorate_replica::backup::{Backup, Pinned, TAIL_BYTES_MAX};
+use quorate_replica::{Replica, archive};
 
 use super::{count, save};
 use crate::connection::Connection;
@@ -14,9 +17,23 @@ use crate::node::Node;
 
 /// For how long the node may be behind what is acknowledged.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);
+/// How often it is looked whether snapshots have begun.
+const LOOK: Duration = Duration::from_millis(2);
+/// So often a backup is begun anew because a shard was born or a snapshot replaced meanwhile, after such a pause.
+const TRIES: (usize, Duration) = (20, Duration::from_millis(200));
 
-const USAGE: CommandError =
-    CommandError::fixed("ERR usage: QUORATE BACKUP BEGIN | READ offset | CLUSTER | LOG index term");
+const RESTLESS: CommandError = CommandError::fixed(
+    "TRYAGAIN the shards kept changing while their snapshots were written: there is no backup yet",
+);
+const TOO_BUSY: CommandError = CommandError::fixed(
+    "TRYAGAIN too much was written while the snapshots of the shards began: there is no backup yet",
+);
+const WHICH_SHARD: CommandError = CommandError::fixed(
+    "ERR this cluster has several shards, and the log of one is no backup: use `quorate backup` of its version",
+);
+const USAGE: CommandError = CommandError::fixed(
+    "ERR usage: QUORATE BACKUP BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard]",
+);
 const BEHIND: CommandError = CommandError::fixed(
     "CLUSTERDOWN this node cannot tell what was acknowledged last: a backup from it might lack writes",
 );
@@ -25,8 +42,8 @@ const NOT_BEGUN: CommandError =
 
 /// `QUORATE BACKUP BEGIN` writes a snapshot, and tells the cluster's number, the last entry in it, and how long it is.
 /// `QUORATE BACKUP READ offset` gives its next bytes; none: this is the end.
-/// `QUORATE BACKUP LOG index term` gives entries behind one with this term, if there are some yet; nil: this node's log does not go on
-/// from there. `QUORATE BACKUP CLUSTER` tells whose log it is.
+/// `QUORATE BACKUP LOG index term [shard]` gives entries behind one with this term, if there are some yet; nil: this node's log does not go on
+/// from there. `QUORATE BACKUP CLUSTER` tells whose log it is, `QUORATE BACKUP SHARDS` how many logs there are.
 pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let done = match &args[2..] {
         [word] if word.eq_ignore_ascii_case(b"begin") => begin(&node, &connection).await,
@@ -34,8 +51,12 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
             connection.reply(&mut |reply| reply.bulk(node.cluster_number().as_bytes()));
             Ok(())
         }
-        [word, index, term] if word.eq_ignore_ascii_case(b"log") => {
-            log(&node, &connection, index, term).await
+        [word] if word.eq_ignore_ascii_case(b"shards") => {
+            connection.reply(&mut |reply| reply.count(node.logs_to_save()));
+            Ok(())
+        }
+        [word, index, term, shard @ ..] if word.eq_ignore_ascii_case(b"log") && shard.len() <= 1 => {
+            log(&node, &connection, index, term, shard.first().map(Vec::as_slice)).await
         }
         [word, offset] if word.eq_ignore_ascii_case(b"read") => read(&connection, offset).await,
         _ => Err(USAGE),
@@ -51,6 +72,18 @@ impl Node {
         begun(self).await.map_err(|error| error.text().to_owned())
     }
 
+    /// How many shards there are, with those that this node is about to open.
+    #[must_use]
+    pub fn logs_to_save(&self) -> usize {
+        self.shards.all().len()
+    }
+
+    /// [`Replica::log_behind`] of a shard. One that is not open yet has nothing so far.
+    pub async fn log_to_save(&self, shard: usize, index: u64, term: u64) -> std::io::Result<Option<Vec<u8>>> {
+        let Some(replica) = self.shards.all().get(shard).cloned() else { return Ok(Some(Vec::new())) };
+        replica.log_behind(index, term).await
+    }
+
     /// The number of the cluster, as names of backups have it.
     #[must_use]
     pub fn cluster_number(&self) -> String {
@@ -58,25 +91,83 @@ impl Node {
     }
 }
 
-/// A snapshot and a log are those of one shard: restoring them would leave out the others.
-fn refuse_shards(node: &Node) -> Result<(), CommandError> {
-    match node.shards.all().len() {
-        1 => Ok(()),
-        shards => Err(CommandError::new(format!(
-            "ERR this cluster has {shards} shards, and backups hold only one so far: nothing was written. SAVE on each node, and copies \
-             of the data folders of stopped nodes, hold all of them"
-        ))),
+async fn begun(node: &Rc<Node>) -> Result<Backup, CommandError> {
+    for _ in 0..TRIES.0 {
+        let shards = node.shards.all().to_vec();
+        // Everything that was acknowledged before is to be in it, on whatever node.
+        catch_up(&shards).await?;
+        let backup = match &shards[..] {
+            [only] => Some(Backup::of_one(snapshot(only).await?)),
+            several => of_several(several).await?,
+        };
+        match backup {
+            Some(backup) if node.logs_to_save() == shards.len() => return Ok(backup),
+            _ => clock::sleep(TRIES.1).await,
+        }
     }
+    Err(RESTLESS)
 }
 
-async fn begun(node: &Rc<Node>) -> Result<Backup, CommandError> {
-    refuse_shards(node)?;
-    // Everything that was acknowledged before is to be in it, on whatever node.
+async fn catch_up(shards: &[Replica]) -> Result<(), CommandError> {
     if !is_planted(Bug::BackupFromThePast) {
-        timeout(CATCH_UP_LIMIT, node.replica.catch_up()).await.map_err(|_| BEHIND)?;
+        timeout(CATCH_UP_LIMIT, join_all(shards.iter().map(Replica::catch_up))).await.map_err(|_| BEHIND)?;
     }
-    save::write_snapshot(node).await?;
-    node.replica.backup().await.map_err(|e| failed(&e))
+    Ok(())
+}
+
+async fn snapshot(replica: &Replica) -> Result<Pinned, CommandError> {
+    save::write_one(replica).await?;
+    replica.backup().await.map_err(|e| failed(&e))
+}
+
+/// The snapshots of shards are not of one moment. But whatever one of them knows of was committed when the last one began: each comes with
+/// its log up to then. `None`: one was replaced by a later one.
+async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> {
+    let begun = |shard: &Replica| shard.stats().snapshots + u64::from(shard.is_snapshotting());
+    let indexes = || shards.iter().map(|shard| shard.with_keyspace(Keyspace::index)).collect::<Vec<_>>();
+    // One that is under way is as good as a new one, and waiting for it would make the logs of the others long.
+    let before: Vec<u64> = shards.iter().map(|shard| shard.stats().snapshots).collect();
+    let (bounds, room) = (OnceCell::new(), Cell::new(TAIL_BYTES_MAX));
+    let bounding = async {
+        while shards.iter().zip(&before).any(|(shard, before)| begun(shard) == *before) {
+            clock::sleep(LOOK).await;
+        }
+        let latest = indexes();
+        catch_up(shards).await?;
+        bounds.get_or_init(|| (latest, indexes()));
+        Ok::<_, CommandError>(())
+    };
+    let each = shards.iter().enumerate().map(async |(n, shard)| {
+        save::write_until(shard, before[n] + 1).await?;
+        let snapshot = shard.backup().await.map_err(|e| failed(&e))?;
+        loop {
+            match bounds.get() {
+                Some((latest, _)) if snapshot.index() > latest[n] => return Ok(None),
+                Some((_, ends)) => return with_tail(shard, snapshot, ends[n], &room).await,
+                None => clock::sleep(LOOK).await,
+            }
+        }
+    });
+    let (each, ()) = tokio::try_join!(try_join_all(each), bounding)?;
+    Ok(each.into_iter().collect::<Option<_>>().map(Backup::of_several))
+}
+
+/// A snapshot with the entries behind it, at least up to `end`. `None`: they were given up.
+async fn with_tail(
+    shard: &Replica,
+    snapshot: Pinned,
+    end: u64,
+    room: &Cell<usize>,
+) -> Result<Option<(Pinned, Vec<u8>)>, CommandError> {
+    let (mut tail, mut last) = (Vec::new(), (snapshot.index(), snapshot.term()));
+    while last.0 < end {
+        let entries = shard.log_behind(last.0, last.1).await.map_err(|e| unread(&e))?.unwrap_or_default();
+        let Some(reached) = archive::check(&entries).map_err(|e| unread(&e))? else { return Ok(None) };
+        room.set(room.get().checked_sub(entries.len()).ok_or(TOO_BUSY)?);
+        tail.extend(entries);
+        last = (reached.index, reached.term);
+    }
+    Ok(Some((snapshot, tail)))
 }
 
 async fn begin(node: &Rc<Node>, connection: &Rc<Connection>) -> Result<(), CommandError> {
@@ -110,15 +201,23 @@ async fn log(
     connection: &Rc<Connection>,
     index: &[u8],
     term: &[u8],
+    shard: Option<&[u8]>,
 ) -> Result<(), CommandError> {
-    refuse_shards(node)?;
-    let entries = node.replica.log_behind(count(index)?, count(term)?).await;
-    let entries = entries.map_err(|e| CommandError::new(format!("ERR the log cannot be read: {e}")))?;
+    let shard = match shard {
+        Some(shard) => count(shard)? as usize,
+        None if node.logs_to_save() == 1 => 0,
+        None => return Err(WHICH_SHARD),
+    };
+    let entries = node.log_to_save(shard, count(index)?, count(term)?).await.map_err(|e| unread(&e))?;
     connection.reply(&mut |reply| match &entries {
         Some(entries) => reply.bulk(entries),
         None => reply.null(),
     });
     Ok(())
+}
+
+fn unread(error: &std::io::Error) -> CommandError {
+    CommandError::new(format!("ERR the log cannot be read: {error}"))
 }
 
 fn failed(error: &std::io::Error) -> CommandError {

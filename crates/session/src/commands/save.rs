@@ -27,10 +27,14 @@ pub(crate) async fn write_snapshot(node: &Node) -> Result<(), CommandError> {
     Ok(())
 }
 
-async fn write_one(replica: &Replica) -> Result<(), CommandError> {
-    const FAILED: CommandError = CommandError::fixed("ERR no snapshot could be written, see the node's log");
+pub(super) async fn write_one(replica: &Replica) -> Result<(), CommandError> {
     // One that is under way may have begun before what the client has just written.
-    let wanted = replica.stats().snapshots + 1 + u64::from(replica.is_snapshotting());
+    write_until(replica, replica.stats().snapshots + 1 + u64::from(replica.is_snapshotting())).await
+}
+
+/// Has snapshots written until the shard has counted so many.
+pub(super) async fn write_until(replica: &Replica, wanted: u64) -> Result<(), CommandError> {
+    const FAILED: CommandError = CommandError::fixed("ERR no snapshot could be written, see the node's log");
     let mut asked = None;
     let mut deadline = Instant::now() + LIMIT;
     while replica.stats().snapshots < wanted {

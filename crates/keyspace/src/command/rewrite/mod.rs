@@ -132,7 +132,10 @@ impl Keyspace {
     fn put_steps(&mut self, done: &Done<'_>, touched: &BTreeSet<usize>, begun: &Begun, has_acted: bool) {
         let all = 0..self.notebook.as_ref().map_or(0, |notebook| notebook.shards);
         match touched.len() {
-            0 => all.for_each(|shard| self.put_line(shard, done, done.args)),
+            0 => all.for_each(|shard| {
+                self.put_caller(shard, done);
+                self.put_line(shard, done, done.args);
+            }),
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
                 self.put_line(*shard, done, done.args);
@@ -146,9 +149,9 @@ impl Keyspace {
         }
     }
 
-    /// Says whose command follows, if it keeps that or asks for it.
+    /// Says whose command follows, if it keeps that or asks for it, or an operator may (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &Done<'_>) {
-        if ["qadd", "qsaga", "sort", "xcfgset"].contains(&done.command.name) {
+        if ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb"].contains(&done.command.name) {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
         }

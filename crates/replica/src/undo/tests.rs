@@ -1,0 +1,159 @@
+//! Logs of three shards whose clocks differ, with transfers between them, begun and ended anywhere.
+
+use std::collections::VecDeque;
+
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::{Keyspace, NoHost, Random, Tid, level, put_step};
+use quorate_log::Entry;
+use quorate_planted::{Bug, plant};
+
+use super::shards::{Shards, Way};
+use super::{Moment, Point};
+use crate::backup::Base;
+use crate::storage::Kind;
+
+const SHARDS: usize = 3;
+
+/// A transaction writes a key in each shard and, after a second round of holds, one more.
+const KEYS: usize = SHARDS + 1;
+
+#[derive(Default)]
+struct History {
+    logs: [Vec<Entry>; SHARDS],
+    /// After each entry: how long the logs were, and how many transactions had happened.
+    moments: Vec<([usize; SHARDS], usize)>,
+    times_ms: [u64; SHARDS],
+    happened: usize,
+}
+
+impl History {
+    /// Up to four transactions are under way at a time.
+    fn new(draw: &mut impl FnMut(usize) -> usize) -> Self {
+        let (mut history, skews) = (Self::default(), [(); SHARDS].map(|()| draw(6) as u64));
+        let mut running: Vec<_> = (0..4).map(|n| (n, 0, 0)).collect();
+        for now in 0..160 {
+            let (n, stage, time_ms) = &mut running[draw(4)];
+            let shard = history.say(*n, *stage, time_ms, |shard| 1000 + now / 2 + skews[shard]);
+            history.times_ms[shard] = history.times_ms[shard].max(*time_ms);
+            *stage += 1;
+            if *stage == 9 {
+                (*n, *stage, *time_ms) = (*n + 4, 0, 0);
+            }
+            history.moments.push((history.logs.each_ref().map(Vec::len), history.happened));
+        }
+        history
+    }
+
+    /// Appends the next word of transaction `n`; to which log.
+    fn say(&mut self, n: u64, stage: usize, time_ms: &mut u64, clock: impl Fn(usize) -> u64) -> usize {
+        let key = |place: usize| format!("{n}:{place}").into_bytes();
+        let steps = |places: &[usize]| {
+            let mut steps = Vec::new();
+            places.iter().for_each(|place| put_step(&mut steps, 0, 0, 0, &[b"SET", &key(*place), b"x"]));
+            steps
+        };
+        if stage == 4 {
+            *time_ms = self.times_ms.into_iter().max().unwrap();
+            self.happened += 1;
+        }
+        let (text, time) = (|n: u64| n.to_string().into_bytes(), time_ms.to_string().into_bytes());
+        let (shard, name, rest): (usize, &[u8], _) = match stage {
+            0..4 => {
+                ([1, 0, 2, 2][stage], b"\0hold", vec![text(0), text(n), text(0), key([1, 0, 2, 3][stage])])
+            }
+            4 => (0, b"\0verdict", vec![time, steps(&[0]), text(1), steps(&[1]), text(2), steps(&[2, 3])]),
+            5 => (1, b"\0part", vec![time, steps(&[1])]),
+            6 => (2, b"\0part", vec![time, steps(&[2, 3])]),
+            7 => (0, b"\0settled", vec![text(1), text(2)]),
+            _ => (0, b"\0settled", Vec::new()),
+        };
+        let (tid, mut batch) = (Tid { node: 1, start: 1, n }.to_bytes(), BatchBuilder::new());
+        batch.command(0, &[name, &tid].into_iter().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        let (index, time_ms) = (self.logs[shard].len() as u64 + 1, clock(shard));
+        let header = Header {
+            semantics: level::NEWEST,
+            time_ms,
+            term: 1,
+            origin_node: 1,
+            origin_start: 1,
+            origin_seq: index,
+            ..Header::default()
+        };
+        self.logs[shard].push(Entry {
+            index,
+            term: 1,
+            kind: Kind::Batch as u8,
+            payload: batch.finish(&header).into(),
+        });
+        self.times_ms[shard] = self.times_ms[shard].max(time_ms);
+        shard
+    }
+
+    /// A snapshot of one moment, and the log up to another.
+    fn base(&self, shard: usize, from: usize, to: usize) -> Base {
+        let mut tail: VecDeque<Entry> =
+            self.logs[shard][..self.moments[to].0[shard]].iter().cloned().collect();
+        let mut keyspace = Keyspace::new(1);
+        for entry in tail.drain(..self.moments[from].0[shard]) {
+            keyspace.apply(entry.index, entry.term, &entry.payload, &mut NoHost);
+        }
+        Base { keyspace, tail }
+    }
+}
+
+/// The transactions of which some keys are there, and not all.
+fn halves(state: &Keyspace) -> Vec<u64> {
+    let keys = |n: &u64| {
+        (0..KEYS).filter(|place| state.dump(0, format!("{n}:{place}").as_bytes()).is_some()).count()
+    };
+    (0..100).filter(|n| keys(n) % KEYS != 0).collect()
+}
+
+/// Whether a backup gives a moment with nothing half done, and as its newest one all that had happened when it was made. `None`: it has
+/// no such moment.
+fn is_whole(seed: u64) -> Option<bool> {
+    let mut random = Random::new(seed);
+    let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
+    let (history, made) = (History::new(&mut draw), 30 + draw(60));
+    let bases = (0..SHARDS).map(|shard| history.base(shard, made - draw(30), made + draw(70))).collect();
+    let mut shards = Shards::behind(bases, None);
+    let shard = draw(SHARDS);
+    let point = Point { shard, entry: history.moments[made + draw(40)].0[shard] as u64, command: 1 };
+    let moment =
+        [Moment::Newest, Moment::Time(1000 + (made / 2 + draw(30)) as u64), Moment::Before(point)][draw(3)];
+    shards.go_to(moment).ok().filter(|way| *way == Way::There)?;
+    let state = shards.merge().unwrap();
+    Some(
+        halves(&state).is_empty()
+            && (moment != Moment::Newest || state.keys() >= history.moments[made].1 * KEYS),
+    )
+}
+
+#[test]
+fn no_moment_has_half_a_transaction() {
+    let found: Vec<_> = (0..200).filter_map(|seed| Some((seed, is_whole(seed)?))).collect();
+    let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
+    assert!(found.len() > 100 && broken.is_empty(), "of {}: {broken:?}", found.len());
+}
+
+#[test]
+fn shards_that_are_restored_apart_are_caught() {
+    let _planted = plant(Some(Bug::ShardsRestoredApart));
+    assert!((0..20).any(|seed| is_whole(seed) == Some(false)));
+}
+
+#[test]
+fn a_snapshot_that_is_ahead_of_another_log_is_doubted() {
+    // One transaction alone: shard 1 has done its part, and the log of home ends before the verdict.
+    let history = History::new(&mut |_| 0);
+    let bases = [(0, 3), (5, 5), (0, 3)]
+        .into_iter()
+        .enumerate()
+        .map(|(shard, (from, to))| history.base(shard, from, to));
+    let mut shards = Shards::behind(bases.collect(), None);
+    assert_eq!(shards.go_to(Moment::Newest).unwrap(), Way::There);
+    let tid = Tid { node: 1, start: 1, n: 0 };
+    assert_eq!(shards.doubts(), [(tid, 0)]);
+    assert_eq!(shards.each[0].keyspace.keys_of(tid), [b"0:0"]);
+    assert_eq!(halves(&shards.merge().unwrap()), [0]);
+}
