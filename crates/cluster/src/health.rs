@@ -48,7 +48,20 @@ pub(crate) struct Health {
 const SERVES: u8 = 1;
 const STOPS: u8 = 2;
 
+impl Health {
+    /// Whether the node has started, and does not stop yet.
+    pub(crate) fn serves(&self) -> bool {
+        self.phase.load(Ordering::Relaxed) == SERVES
+    }
+}
+
 impl Cluster {
+    /// Whether others should lead: this node stops, or its disk is nearly full.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.health().phase.load(Ordering::Relaxed) == STOPS
+            || self.consensus().room().is_some_and(|room| room.is_short)
+    }
+
     /// This node has applied what was committed before it was started: clients are served.
     pub fn set_serving(&self) {
         let _stops = self.health().phase.compare_exchange(0, SERVES, Ordering::Relaxed, Ordering::Relaxed);

@@ -9,6 +9,7 @@ mod census;
 pub mod config;
 mod folder;
 mod health;
+mod leaders;
 mod membership;
 mod room;
 mod shards;

@@ -3,7 +3,7 @@
 //! The second node stays a learner: two voters would be less available than one, and no safer to lose. When a
 //! third has caught up, both become voters in one joint change. Further nodes are learners until voters are
 //! removed, or `replication-factor` is raised; where it is lowered, voters become learners. One change at a time, begun
-//! only when the last one is committed and a majority of the new voters is caught up and reachable.
+//! only when the last one is committed and a majority of the new voters is caught up and reachable, in all shards.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,7 +27,12 @@ const LOOK: Duration = Duration::from_millis(250);
 /// Every so many of those looks it compares the timing of all members.
 const LOOKS_PER_TIMING: u32 = 20;
 /// A learner this many entries behind is caught up: it gets the rest while the change commits.
-const CAUGHT_UP_ENTRIES: u64 = 200;
+pub(crate) const CAUGHT_UP_ENTRIES: u64 = 200;
+
+/// Whether a member has nearly the whole log, as its leader sees it.
+pub(crate) fn has_caught_up(view: &View, id: NodeId) -> bool {
+    view.matched.get(&id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
+}
 
 /// The greatest number of a node: the ids of its clients begin with it.
 pub const NODE_ID_MAX: NodeId = u16::MAX as NodeId;
@@ -48,7 +53,7 @@ pub(crate) struct Inner {
     health: Health,
     register: Register,
     pub(crate) upgrade: Upgrade,
-    shards: Shards,
+    pub(crate) shards: Shards,
 }
 
 impl Cluster {
@@ -159,10 +164,14 @@ impl Cluster {
         self.inner.consensus()
     }
 
-    /// The cluster as this node sees it.
+    /// The cluster as this node sees it: the first shard, but a change of the voters is under way until all shards have made it.
     #[must_use]
     pub fn view(&self) -> View {
-        self.consensus().view()
+        let mut view = self.consensus().view();
+        if let Some(voters) = self.shards().voters_other_than(&view.voters) {
+            (view.voters, view.joint) = (voters, true);
+        }
+        view
     }
 
     /// This node's number.
@@ -199,17 +208,11 @@ impl Cluster {
 
     /// Hands leadership over, of each shard that this node leads and somebody else can. Before a clean stop.
     pub async fn step_aside(&self) {
-        for shard in self.groups().into_iter().skip(1) {
-            let (view, me) = (shard.view(), self.node_id());
-            let others = view.voters.iter().filter(|id| **id != me);
-            let best = others.max_by_key(|id| view.matched.get(id).copied());
-            if let Some(best) = best.filter(|_| view.is_leader)
-                && let Err(why) = shard.transfer(*best).await
-            {
-                tracing::warn!(shard = shard.shard().0, "leadership was not handed over: {why}");
-            }
-        }
-        let view = self.view();
+        futures_util::future::join(self.hand_on_shards(), self.hand_on_first()).await;
+    }
+
+    async fn hand_on_first(&self) {
+        let view = self.consensus().view();
         if view.is_leader && view.voters.len() > 1 {
             match self.inner.transfer(None).await {
                 Outcome::Done(text) => tracing::info!("{text}"),
@@ -311,7 +314,9 @@ impl Inner {
             return Outcome::Failed(format!("node {id} is not a member"));
         };
         if view.voters.contains(&id) {
-            return Outcome::Done(format!("node {id} votes already"));
+            let followed = self.until_shards_follow().await;
+            return followed
+                .map_or_else(Outcome::Failed, |()| Outcome::Done(format!("node {id} votes already")));
         }
         if member.role == Role::Reader {
             return Outcome::Failed(format!(
@@ -345,14 +350,23 @@ impl Inner {
                 other => other,
             };
         }
-        if view.voters.contains(&id) {
+        // Held to the end: as a learner it would be promoted again.
+        let one = self.changing.lock().await;
+        // Until then it does not know all shards.
+        if self.consensus().log().shards().len() > 1
+            && let Err(outcome) = self.catch_up().await
+        {
+            return outcome;
+        }
+        if self.consensus().view().voters.contains(&id) {
             let without = |voters: &[NodeId]| voters.iter().copied().filter(|v| *v != id).collect();
-            match self.change_voters(without, "").await {
+            match self.change_voters_under(&one, without, "").await {
                 Outcome::Done(_) => {}
                 other => return other,
             }
+        } else if let Err(why) = self.until_shards_follow().await {
+            return Outcome::Failed(format!("node {id} could not be removed: {why}"));
         }
-        let _one = self.changing.lock().await;
         match self.consensus().remove_learner(id).await {
             Ok(()) => Outcome::Done(format!("node {id} is no longer a member")),
             Err(why) => Outcome::Failed(format!("node {id} could not be removed: {why}")),
@@ -479,7 +493,21 @@ impl Inner {
 
     /// Changes the voters if a majority of the new ones is there.
     async fn change_voters(&self, change: impl Fn(&[NodeId]) -> Vec<NodeId>, done: &str) -> Outcome {
-        let _one = self.changing.lock().await;
+        self.change_voters_under(&self.changing.lock().await, change, done).await
+    }
+
+    /// The same for who has the lock. It begins when all shards have made the last change, and is done when they have made this one.
+    async fn change_voters_under(
+        &self,
+        _one: &tokio::sync::MutexGuard<'_, ()>,
+        change: impl Fn(&[NodeId]) -> Vec<NodeId>,
+        done: &str,
+    ) -> Outcome {
+        if !self.consensus().view().joint
+            && let Err(why) = self.until_shards_follow().await
+        {
+            return Outcome::Failed(format!("nothing was changed: {why}"));
+        }
         let view = self.consensus().view();
         let mut voters = change(&view.voters);
         voters.sort_unstable();
@@ -497,19 +525,25 @@ impl Inner {
                 voters.len()
             ));
         }
-        match self.consensus().set_voters(voters).await {
+        if let Err(why) = self.consensus().set_voters(voters).await {
+            return Outcome::Failed(why);
+        }
+        match self.until_shards_follow().await {
             Ok(()) => Outcome::Done(done.to_owned()),
-            Err(why) => Outcome::Failed(why),
+            Err(why) => Outcome::Failed(format!("the change of the voters is not done yet: {why}")),
         }
     }
 
-    /// Those of `nodes` that answer and have nearly the whole log.
+    /// Those of `nodes` that answer and have nearly the whole log of each shard.
     async fn there(&self, view: &View, nodes: &[NodeId]) -> Vec<NodeId> {
         let me = self.consensus().identity().node_id();
         let mut there = Vec::new();
         for &id in nodes {
-            let caught_up = view.matched.get(&id).is_some_and(|m| m + CAUGHT_UP_ENTRIES >= view.last);
-            if id == me || (caught_up && self.consensus().probe(id).await.is_ok()) {
+            if id == me
+                || (has_caught_up(view, id)
+                    && self.consensus().probe(id).await.is_ok()
+                    && self.shards.are_at(id).await)
+            {
                 there.push(id);
             }
         }
@@ -562,5 +596,9 @@ impl Handler for Inner {
 
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome> {
         Box::pin(self.carry_out(request))
+    }
+
+    fn would_lead(&self) -> bool {
+        self.health.serves() && !self.consensus().room().is_some_and(|room| room.is_short)
     }
 }

@@ -1,39 +1,116 @@
 //! The further shards of a node. Each is a consensus group of its own, and every member of the cluster has all of them: who
-//! belongs to a group, and who votes in it, follows the first shard. Leaders are spread over the voters.
+//! belongs to a group, and who votes in it, follows the first shard.
+//!
+//! So the first shard's membership is the plan, and outlives whoever made it. Its leader makes no further change, lets no member go and
+//! tells no operator that it is done, before all shards have followed (R19).
 
 use std::io;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_log::ShardId;
-use quorate_replica::{Consensus, Feed, NodeId, View, home_of};
+use quorate_planted::{Bug, is_planted};
+use quorate_replica::{Consensus, Feed, NOT_LEADING, NodeId, next_beat};
+use tracing::Instrument;
 
-use crate::membership::Cluster;
+use crate::membership::{CAUGHT_UP_ENTRIES, Cluster, Inner, has_caught_up};
 
 /// How often the leader of a shard looks whether it has the members that the first shard has.
-const LOOK: Duration = Duration::from_millis(250);
-/// A learner that is this many entries behind has caught up: it gets the rest while the change commits.
-const CAUGHT_UP_ENTRIES: u64 = 200;
-/// Leadership returns to where it belongs when that node has been there for so long: one that is about to stop has just given it
-/// away.
-const SETTLED: Duration = Duration::from_secs(3);
+const LOOK: Duration = Duration::from_millis(240);
+/// How long the leader of the first shard waits for the others to follow, and how often it looks.
+const FOLLOW_TIME: Duration = Duration::from_secs(8);
+const FOLLOW_LOOK: Duration = Duration::from_millis(25);
 
-/// Those that are open, without the first.
+/// The shards behind the first one.
 #[derive(Default)]
-pub(crate) struct Shards(Mutex<Vec<Consensus>>);
+pub(crate) struct Shards {
+    open: Mutex<Vec<Consensus>>,
+    /// How many the log of the first one has told of, as far as it is applied.
+    born: AtomicUsize,
+    /// When this node last named founders, and how many were open then.
+    conceived: Mutex<Option<(Instant, usize)>>,
+}
+
+impl Shards {
+    pub(crate) fn open(&self) -> Vec<Consensus> {
+        self.open.lock().expect("not poisoned").clone()
+    }
+
+    /// The voters of a shard that has others than these.
+    pub(crate) fn voters_other_than(&self, voters: &[NodeId]) -> Option<Vec<NodeId>> {
+        self.open.lock().expect("not poisoned").iter().find_map(|shard| shard.voters_other_than(voters))
+    }
+
+    /// Whether a member answers for each of them, and has nearly the whole log.
+    pub(crate) async fn are_at(&self, id: NodeId) -> bool {
+        let has = |shard: Consensus| async move {
+            let last = shard.view().last;
+            shard.probe(id).await.is_ok_and(|probe| probe.last + CAUGHT_UP_ENTRIES >= last)
+        };
+        join_all(self.open().into_iter().map(has)).await.into_iter().all(|has| has)
+    }
+}
+
+impl Inner {
+    /// Waits, on the leader of the first shard, until all others have its voters and are led by one of them. The error names one that has not.
+    pub(crate) async fn until_shards_follow(&self) -> Result<(), String> {
+        let end = Instant::now() + FOLLOW_TIME;
+        while let Some(shard) = self.straggler().await.filter(|_| !is_planted(Bug::VotersOutrunShards)) {
+            if !self.consensus().view().is_leader {
+                return Err(NOT_LEADING.to_owned());
+            }
+            if Instant::now() > end {
+                return Err(format!(
+                    "shard {shard} has no leader, or not yet the voters of the cluster. Keep all nodes running, and try again"
+                ));
+            }
+            clock::sleep(FOLLOW_LOOK).await;
+        }
+        Ok(())
+    }
+
+    /// The number of a shard that does not follow yet. One that is being born may have older founders.
+    async fn straggler(&self) -> Option<usize> {
+        let (first, open) = (self.consensus(), self.shards.open());
+        let conceived = *self.shards.conceived.lock().expect("not poisoned");
+        let is_due = conceived
+            .is_some_and(|(at, then)| then == open.len() && at.elapsed() < first.timing().write_timeout);
+        if is_due || open.len() < self.shards.born.load(Ordering::Relaxed) {
+            return Some(open.len() + 1);
+        }
+        let voters = first.view().voters;
+        let lags = |shard: &Consensus| {
+            shard.voters_other_than(&voters).is_some()
+                || shard.view().leader.is_none_or(|id| !voters.contains(&id))
+        };
+        if let Some(at) = open.iter().position(lags) {
+            return Some(at + 1);
+        }
+        let current = join_all(open.iter().map(Consensus::is_current)).await;
+        open.iter().zip(current).position(|(shard, is_current)| !is_current || lags(shard)).map(|at| at + 1)
+    }
+}
 
 impl Cluster {
     /// The consensus of all shards that are open here, the first one in front.
     #[must_use]
     pub fn groups(&self) -> Vec<Consensus> {
-        let others = self.shards().0.lock().expect("not poisoned").clone();
-        std::iter::once(self.consensus().clone()).chain(others).collect()
+        std::iter::once(self.consensus().clone()).chain(self.shards().open()).collect()
+    }
+
+    /// How many shards there are, the first one included, whether or not they are open here yet. Called when the log says so.
+    pub fn set_shards_born(&self, count: usize) {
+        self.shards().born.store(count.saturating_sub(1), Ordering::Relaxed);
     }
 
     /// Whom a shard begins with that is born now: the members of the first one, and who of them votes.
     #[must_use]
     pub fn founders(&self) -> Vec<u8> {
+        let open = self.shards().open.lock().expect("not poisoned").len();
+        *self.shards().conceived.lock().expect("not poisoned") = Some((Instant::now(), open));
         self.consensus().founders()
     }
 
@@ -44,88 +121,69 @@ impl Cluster {
         let identity = first.identity();
         let dir = identity.folder().join("shards").join(number.to_string()).join("snapshots");
         let (consensus, feed) = first.start_shard(ShardId(number), dir, founders, self.handler()).await?;
-        self.shards().0.lock().expect("not poisoned").push(consensus.clone());
-        tokio::spawn(tend(first.clone(), consensus.clone()));
+        self.shards().open.lock().expect("not poisoned").push(consensus.clone());
+        tokio::spawn(tend(self.clone(), consensus.clone()).instrument(consensus.span()));
         Ok((consensus, feed))
     }
 }
 
 /// Sees to it that a shard has the members of the first one, and that it is led where it belongs, for as long as the node runs.
-async fn tend(first: Consensus, shard: Consensus) {
-    let (mut said, mut settled) = (String::new(), None);
+async fn tend(cluster: Cluster, shard: Consensus) {
+    let first = cluster.consensus();
+    let (mut said, mut due) = (String::new(), Instant::now());
     while shard.until_leading().await {
         if shard.level() < first.level() {
             shard.raise(first.level()).await;
         }
-        clock::sleep(LOOK).await;
-        let view = shard.view();
-        if !view.is_leader {
-            settled = None;
-            continue;
+        cluster.place_leader(&shard, &mut due).await;
+        match follow(first, &shard).await {
+            Some(Ok(())) => {
+                said.clear();
+                clock::sleep(FOLLOW_LOOK).await;
+                continue;
+            }
+            Some(Err(why)) if why != said && why != NOT_LEADING => {
+                tracing::warn!("cannot change the members: {why}");
+                said = why;
+            }
+            _ => {}
         }
-        let why = follow(&first.view(), &view, &shard).await.err().unwrap_or_default();
-        if !why.is_empty() && why != said {
-            tracing::warn!(shard = shard.shard().0, "cannot change the members: {why}");
-        }
-        said = why;
-        hand_back(&first, &shard, &mut settled).await;
+        clock::sleep_until(next_beat(LOOK)).await;
     }
 }
 
-/// One change towards what the first shard has.
-async fn follow(wanted: &View, view: &View, shard: &Consensus) -> Result<(), String> {
-    if view.joint {
-        return shard.finish_change().await;
+/// One change towards what the first shard has. `None`: there is none to make now.
+async fn follow(first: &Consensus, shard: &Consensus) -> Option<Result<(), String>> {
+    let (wanted, view) = (first.view(), shard.view());
+    let is_alike = !view.joint && wanted.voters == view.voters && wanted.members == view.members;
+    if is_alike || !view.is_leader || !shard.is_current().await {
+        return None;
     }
-    if wanted.joint || wanted.members.is_empty() {
-        return Ok(());
+    if view.joint {
+        return Some(shard.finish_change().await);
+    }
+    // A node that is behind in the first shard would take changes back.
+    if !first.is_current().await {
+        return None;
+    }
+    let (wanted, view) = (first.view(), shard.view());
+    if first.voters_other_than(&wanted.voters).is_some() {
+        return None;
     }
     for (id, member) in &wanted.members {
         match view.members.get(id) {
             Some(known) if known == member => {}
-            Some(_) => return shard.set_member(*id, member.clone()).await,
-            None => return shard.add_learner(*id, member.clone()).await,
+            Some(_) => return Some(shard.set_member(*id, member.clone()).await),
+            None => return Some(shard.add_learner(*id, member.clone()).await),
         }
     }
-    let me = shard.identity().node_id();
-    let has_caught_up = |id: &NodeId| {
-        *id == me || view.matched.get(id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
-    };
     if view.voters != wanted.voters {
-        let new = wanted.voters.iter().filter(|id| !view.voters.contains(id));
-        let there = wanted.voters.iter().filter(|id| has_caught_up(id)).count();
-        if !new.clone().all(has_caught_up) || there * 2 <= wanted.voters.len() {
-            return Ok(());
+        let is_there = |id: &&NodeId| has_caught_up(&view, **id) && shard.has_heard(**id, crate::SILENCE_MAX);
+        if wanted.voters.iter().filter(is_there).count() * 2 <= wanted.voters.len() {
+            return None;
         }
-        return shard.set_voters(wanted.voters.clone()).await;
+        return Some(shard.set_voters(wanted.voters).await);
     }
-    match view.members.keys().find(|id| !wanted.members.contains_key(id)) {
-        Some(id) => shard.remove_learner(*id).await,
-        None => Ok(()),
-    }
-}
-
-/// Hands leadership to where it belongs. `settled`: since when that node has had nearly the whole log.
-async fn hand_back(first: &Consensus, shard: &Consensus, settled: &mut Option<(NodeId, Instant)>) {
-    let view = shard.view();
-    let home = home_of(shard.shard(), &view.voters, first.view().leader)
-        .filter(|id| *id != shard.identity().node_id());
-    let is_there = |id: &NodeId| {
-        view.matched.get(id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
-            && shard.has_heard(*id, LOOK * 2)
-    };
-    let Some(home) = home.filter(|id| !view.joint && is_there(id)) else {
-        *settled = None;
-        return;
-    };
-    let since = match *settled {
-        Some((id, since)) if id == home => since,
-        _ => settled.insert((home, Instant::now())).1,
-    };
-    if since.elapsed() >= SETTLED {
-        *settled = None;
-        if let Err(why) = shard.transfer(home).await {
-            tracing::debug!(shard = shard.shard().0, home, "leadership stays: {why}");
-        }
-    }
+    let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;
+    Some(shard.remove_learner(*gone).await)
 }

@@ -116,6 +116,12 @@ bugs! {
     EntryEndsProcess,
     /// A copy of a data folder that is started elsewhere takes the place of the member, which runs (R5).
     CopyTakesOver,
+    /// The voters change, and members go, whether or not the further shards have followed (R19).
+    VotersOutrunShards,
+    /// A node that comes back is asked only for what it has acknowledged in the first shard (R49).
+    OnlyFirstLogIsChecked,
+    /// A follower of a further shard that has heard a leader once never looks at its clock again.
+    CalmShardSleepsOn,
     /// An empty folder founds a cluster though members of another one call its address (R92).
     FoundsBesideMembers,
     /// Damage below what was durable is taken for the unfinished tail of a crash (R6).

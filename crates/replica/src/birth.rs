@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Instant, clock};
 use quorate_log::{Log, ShardId};
 
+use crate::bus::{Request, Response};
 use crate::consensus::Consensus;
 use crate::storage::{Storage, durable, encode_entry};
 use crate::types::{Entry, NodeId, log_id};
@@ -54,10 +55,13 @@ impl Consensus {
 
     /// Gives the home of a new shard a head start. It asks before it campaigns: the shard may be new only to this node.
     pub(crate) async fn let_home_lead(&self, first: &Self) {
+        while self.may_have_begun_elsewhere(first).await {
+            clock::sleep(self.timing.election.0).await;
+        }
         let end = Instant::now() + self.timing.election.1 * HEAD_START;
         while Instant::now() < end {
             let view = self.view();
-            if view.term > 0 {
+            if view.term > 0 || !view.voters.contains(&self.identity.node_id()) {
                 return;
             }
             if home_of(self.shard(), &view.voters, first.view().leader) == Some(self.identity.node_id()) {
@@ -65,6 +69,22 @@ impl Consensus {
             }
             clock::sleep(self.timing.heartbeat).await;
         }
+    }
+
+    /// An only founder needs nobody's vote. If others vote in the first shard by now, its folder may be from before a beginning that they
+    /// remember: all of them must say that they know of none.
+    async fn may_have_begun_elsewhere(&self, first: &Self) -> bool {
+        let me = self.identity.node_id();
+        if self.view().voters != [me] {
+            return false;
+        }
+        for id in first.view().voters.into_iter().filter(|id| *id != me) {
+            let answer = self.call(id, Request::Standing, self.timing.write_timeout).await;
+            if !matches!(answer, Ok(Response::Standing(standing)) if standing.term == 0) {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -21,6 +21,7 @@ use quorate_keyspace::level;
 use quorate_log::{Log, ShardId};
 use quorate_planted::{Bug, is_planted};
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 use crate::birth::begin_log;
 use crate::bus::door::Door;
@@ -136,6 +137,8 @@ pub trait Handler: Send + Sync {
     fn join(&self, id: NodeId, member: Member, pace: Pace, newest: u16) -> BoxFuture<'_, Outcome>;
     /// An operator's request.
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome>;
+    /// Whether this node would take over a further shard.
+    fn would_lead(&self) -> bool;
 }
 
 /// The way of a batch into the log of the leader.
@@ -236,6 +239,8 @@ struct Begin {
 #[derive(Clone, Default)]
 struct OfNode {
     clock: Option<Arc<Clock>>,
+    /// Those of the first shard.
+    peers: Option<Peers>,
     door: Arc<Door>,
     room: Arc<OwnRoom>,
     shards: Shards,
@@ -265,7 +270,7 @@ pub struct Consensus {
     pub(crate) probe: Arc<Mutex<Probe>>,
     pub(crate) proposals: Proposals,
     pub(crate) freshness: Arc<Freshness>,
-    leadership: Leadership,
+    pub(crate) leadership: Leadership,
     trust: Arc<Trust>,
     doubts: Doubts,
     secret: Secret,
@@ -337,8 +342,14 @@ impl Consensus {
     ) -> io::Result<(Self, Feed)> {
         let is_new = begin_log(&self.log, shard, founders).await?
             && self.log.vote(shard).is_none()
-            && !self.doubts.discarded;
-        let of_node = OfNode { clock: Some(self.clock.clone()), ..self.of_node.clone() };
+            && !self.doubts.discarded
+            && !self.of_node.unsure.lock().expect("not poisoned").contains(&shard);
+        let doubts = if is_new { Doubts::default() } else { self.doubts };
+        let of_node = OfNode {
+            clock: Some(self.clock.clone()),
+            peers: Some(self.peers.clone()),
+            ..self.of_node.clone()
+        };
         let begin = Begin {
             env: self.env.clone(),
             dir,
@@ -347,7 +358,7 @@ impl Consensus {
             identity: self.identity.of_shard(shard),
             secret: self.secret.clone(),
             timing: self.timing.clone(),
-            doubts: if is_new { Doubts::default() } else { self.doubts },
+            doubts: Doubts { distrusted: self.identity.was_distrusted(), ..doubts },
             of_node,
             born_of: is_new.then(|| self.clone()),
         };
@@ -371,7 +382,10 @@ impl Consensus {
         });
         let clock = of_node.clock.clone().unwrap_or_else(|| Arc::new(Clock::new(timing.clock_step_max)));
         let dialer = Dialer { env: env.clone(), identity: identity.clone(), secret: secret.clone() };
-        let peers = Peers::new(dialer, clock.clone());
+        let peers = match &of_node.peers {
+            Some(first) => first.of_shard(dialer),
+            None => Peers::new(dialer, clock.clone()),
+        };
         let tempo = Tempo::new(timing.heartbeat, timing.election.1);
         let is_silent = Arc::<AtomicBool>::default();
         let network = Network {
@@ -402,8 +416,14 @@ impl Consensus {
             level: Arc::new(level::OLDEST.into()),
             turn: Arc::default(),
         };
-        let leadership =
-            Leadership { raft: raft.clone(), peers: peers.clone(), tempo, timing: timing.clone(), is_silent };
+        let leadership = Leadership {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            tempo,
+            timing: timing.clone(),
+            is_silent,
+            heard_ns: Arc::default(),
+        };
         let probe = Arc::new(Mutex::new(Probe { pace: timing.pace(), ..Probe::default() }));
         let alone = Arc::new(AtomicBool::new(false));
         let this = Self {
@@ -430,9 +450,13 @@ impl Consensus {
         this.update_members(&alone);
         let is_free = !has_voted || (doubts.is_sure() && alone.load(Ordering::Relaxed));
         raft.runtime_config().elect(is_free && born_of.is_none());
-        tokio::spawn(this.clone().watch(alone.clone()));
-        tokio::spawn(leadership.clone().keep_time());
-        tokio::spawn(this.clone().keep_vote(votes_from, trust.clone(), born_of));
+        tokio::spawn(this.clone().watch(alone.clone()).instrument(this.span()));
+        if shard == ShardId(0) {
+            tokio::spawn(leadership.clone().keep_time());
+        } else {
+            tokio::spawn(leadership.clone().keep_pulse().instrument(this.span()));
+        }
+        tokio::spawn(this.clone().keep_vote(votes_from, trust.clone(), born_of).instrument(this.span()));
         if shard == ShardId(0) {
             tokio::spawn(this.clone().end_copy());
         }
@@ -561,7 +585,9 @@ impl Consensus {
         }
         if !view.members.is_empty() {
             self.peers.retain(&view.members);
-            self.clock.retain(&view.members);
+            if self.identity.is_first() {
+                self.clock.retain(&view.members);
+            }
         }
         let is_alone = view.voters == [self.identity.node_id()];
         alone.store(is_alone, Ordering::Relaxed);
@@ -570,17 +596,6 @@ impl Consensus {
             self.log.set_prompt(is_alone);
             self.identity.set_members(view.members);
         }
-    }
-
-    /// Returns when this node leads. False: it stops instead.
-    pub async fn until_leading(&self) -> bool {
-        let mut metrics = self.raft.server_metrics();
-        while metrics.borrow_watched().state != ServerState::Leader {
-            if metrics.changed().await.is_err() {
-                return false;
-            }
-        }
-        true
     }
 
     /// The state of consensus as this node sees it.
@@ -834,7 +849,9 @@ impl Consensus {
         while Instant::now() < end {
             clock::sleep(Duration::from_millis(10)).await;
             let view = self.view();
-            if view.leader == Some(to) {
+            // A further shard may have been handed on again already.
+            let is_rid = !self.identity.is_first() && !view.is_leader && view.leader.is_some();
+            if view.leader == Some(to) || is_rid {
                 return Ok(());
             }
         }

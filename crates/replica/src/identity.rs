@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use quorate_planted::{Bug, is_planted};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::bus::{Credentials, Refusal, Tail};
+use crate::bus::{Credentials, Group, Refusal, Tail};
 use crate::other_version::other_version;
 use crate::secret::Secret;
 use crate::types::{Member, NodeId};
@@ -72,7 +72,9 @@ pub struct Identity {
     /// The runs that are known of members have changed.
     runs: Arc<Notify>,
     /// Another member holds against this run that its folder is not what it was.
-    distrusted: Notify,
+    distrusted: Arc<Notify>,
+    /// That of each shard, and whether any was told: one log has them all.
+    all_distrusted: Arc<(Mutex<Vec<Arc<Notify>>>, AtomicBool)>,
     /// When a member first and last said that this node is none, since the start.
     expelled: Arc<Mutex<Option<(Instant, Instant)>>>,
     /// Another member says that this folder is a copy, and that its original runs.
@@ -100,8 +102,10 @@ struct Known {
 /// What is known of the logs of one shard.
 #[derive(Default)]
 struct Logs {
-    /// The term in which this node leads, or last led, and the last entry that each member acknowledged in it.
-    acknowledged: (u64, BTreeMap<NodeId, u64>),
+    /// The term in which this node leads, or last led, and the last entry that each member acknowledged in it, with its run.
+    acknowledged: (u64, BTreeMap<NodeId, (u64, Run)>),
+    /// What `position` told first.
+    opened: (u64, u64),
     /// Tells the last entry of this node's log and the term of its vote.
     position: Option<Box<dyn Fn() -> (u64, u64) + Send>>,
 }
@@ -158,6 +162,7 @@ impl Identity {
         });
         stored.start += 1;
         let nonce = env.random.next_u64();
+        let distrusted = Arc::<Notify>::default();
         let identity = Self {
             env: env.clone(),
             path,
@@ -169,7 +174,8 @@ impl Identity {
             known: Arc::default(),
             logs: Mutex::default(),
             runs: Arc::default(),
-            distrusted: Notify::new(),
+            all_distrusted: Arc::new((Mutex::new(vec![distrusted.clone()]), AtomicBool::new(false))),
+            distrusted,
             expelled: Arc::default(),
             copied: Arc::default(),
         };
@@ -179,6 +185,8 @@ impl Identity {
 
     /// The same node's, for another shard.
     pub(crate) fn of_shard(&self, shard: ShardId) -> Arc<Self> {
+        let distrusted = Arc::<Notify>::default();
+        self.all_distrusted.0.lock().expect("not poisoned").push(distrusted.clone());
         Arc::new(Self {
             env: self.env.clone(),
             path: self.path.clone(),
@@ -190,7 +198,8 @@ impl Identity {
             known: self.known.clone(),
             logs: Mutex::default(),
             runs: self.runs.clone(),
-            distrusted: Notify::new(),
+            distrusted,
+            all_distrusted: self.all_distrusted.clone(),
             expelled: self.expelled.clone(),
             copied: self.copied.clone(),
         })
@@ -397,7 +406,19 @@ impl Identity {
 
     /// How to tell the last entry of this node's log and the term of its vote.
     pub(crate) fn set_position(&self, position: impl Fn() -> (u64, u64) + Send + 'static) {
-        self.logs().position = Some(Box::new(position));
+        let mut logs = self.logs();
+        logs.opened = position();
+        logs.position = Some(Box::new(position));
+    }
+
+    /// What stands before this shard's messages on a control connection; nothing for the first one.
+    pub(crate) fn group(&self) -> Option<Group> {
+        (!self.is_first()).then(|| Group { shard: self.shard.0, opened: self.logs().opened })
+    }
+
+    /// Whether it is that of the first shard, which alone keeps the record of members and their runs.
+    pub(crate) fn is_first(&self) -> bool {
+        self.shard == ShardId(0)
     }
 
     /// A member does not let this node in. It may be because this one is none any more.
@@ -422,7 +443,17 @@ impl Identity {
         if why.starts_with(COPY) {
             self.copied.send_replace(Some(why.to_owned()));
         }
-        self.distrusted.notify_one();
+        let (all, was_told) = &*self.all_distrusted;
+        if was_told.swap(true, Ordering::Relaxed) {
+            self.distrusted.notify_one();
+        } else {
+            all.lock().expect("not poisoned").iter().for_each(|shard| shard.notify_one());
+        }
+    }
+
+    /// Whether that was said of this run, in any shard.
+    pub(crate) fn was_distrusted(&self) -> bool {
+        self.all_distrusted.1.load(Ordering::Relaxed)
     }
 
     /// Returns when another member says that this folder is a copy whose original runs: why this node must stop.
@@ -480,7 +511,7 @@ impl Identity {
         }
         if term == logs.acknowledged.0 {
             let last = logs.acknowledged.1.entry(id).or_default();
-            *last = index.max(*last);
+            *last = (index.max(last.0), run);
         }
         Ok(())
     }
@@ -522,6 +553,9 @@ impl Identity {
     /// start than this one, or of another run with the same number. Then this folder is a copy: it may have been let in by
     /// a node that had been started a moment ago and did not know that yet (R5).
     pub fn set_known_start(&self, id: NodeId, start: u64, nonce: u64) -> Result<(), String> {
+        if !self.is_first() {
+            return Ok(());
+        }
         let (me, mine) = (self.node_id(), self.run());
         if id == me
             && (start > mine.0 || start == mine.0 && nonce != mine.1)
@@ -545,6 +579,9 @@ impl Identity {
 
     /// Starts of members that the replicated record does not hold yet; the leader writes them down.
     pub fn unrecorded_starts(&self) -> Vec<(NodeId, u64, u64)> {
+        if !self.is_first() {
+            return Vec::new();
+        }
         let mut known = self.known();
         let (me, mine) = (self.node_id(), (self.start(), self.nonce));
         if me != 0 && known.starts.get(&me).is_none_or(|s| s.0 < mine.0) {
@@ -589,24 +626,36 @@ impl Identity {
             );
             return Err(Refusal { why, distrust: true });
         }
-        // The same run cannot have gone back; what it says here may be older than what it acknowledged since.
-        let is_new = newest != Some((it.start, it.nonce));
-        let logs = self.logs();
-        if let Some(acknowledged) = logs.acknowledged.1.get(&id).filter(|index| is_new && it.last < **index) {
-            let why = format!(
-                "node {id} comes back with less than it acknowledged: its log ends at {}, it had {acknowledged} on disk. Its \
-                 folder is an older copy or was damaged. Run QUORATE NODE REMOVE {id}, empty the folder, and start it \
-                 with --join",
-                it.last
-            );
-            // In a later term another leader may have cut its log back rightly.
-            return Err(Refusal { why, distrust: it.term <= logs.acknowledged.0 });
+        if !self.is_first() {
+            return self.check_log(id, it.run(), (it.last, it.term));
+        }
+        if newest != Some(it.run()) {
+            self.check_log(id, it.run(), (it.last, it.term))?;
         }
         if is_certain && newest.is_none_or(|(start, _)| start < it.start) && known.members.contains_key(&id) {
             known.seen.insert(id, (it.start, it.nonce));
             self.runs.notify_waiters();
         }
         Ok(())
+    }
+
+    /// Whether a run of a member has what its earlier ones have acknowledged in this shard, by its last entry and the term of its vote.
+    pub(crate) fn check_log(&self, id: NodeId, run: Run, (last, term): (u64, u64)) -> Result<(), Refusal> {
+        let logs = self.logs();
+        // The same run cannot have gone back; what it says here may be older than what it acknowledged since.
+        let lacking = logs.acknowledged.1.get(&id).filter(|(index, by)| *by != run && last < *index);
+        let Some((acknowledged, _)) = lacking else { return Ok(()) };
+        if !self.is_first() && is_planted(Bug::OnlyFirstLogIsChecked) {
+            return Ok(());
+        }
+        let of = if self.is_first() { String::new() } else { format!(" of shard {}", self.shard.0) };
+        let why = format!(
+            "node {id} comes back with less than it acknowledged: its log{of} ends at {last}, it had {acknowledged} on disk. Its \
+             folder is an older copy or was damaged. Run QUORATE NODE REMOVE {id}, empty the folder, and start it \
+             with --join"
+        );
+        // In a later term another leader may have cut its log back rightly.
+        Err(Refusal { why, distrust: term <= logs.acknowledged.0 })
     }
 
     fn stored(&self) -> std::sync::MutexGuard<'_, Stored> {

@@ -2,7 +2,7 @@
 //! network, and lets others lead when no majority answers it (R3, R55).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -32,6 +32,8 @@ pub(crate) struct Leadership {
     pub(crate) timing: Timing,
     /// While it is set, nobody hears that this node leads.
     pub(crate) is_silent: Arc<AtomicBool>,
+    /// When this node last took a heartbeat; 0: never. See [`crate::pulse`].
+    pub(crate) heard_ns: Arc<AtomicU64>,
 }
 
 impl Leadership {
@@ -56,42 +58,56 @@ impl Leadership {
         let mut silence = Silence::default();
         loop {
             clock::sleep(LOOK).await;
-            let me = self.peers.identity().node_id();
-            let (voters, heard) = {
-                let metrics = self.raft.metrics();
-                let metrics = metrics.borrow_watched();
-                let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-                let leads = metrics.state == ServerState::Leader && voters.len() > 1;
-                let heard = metrics.last_quorum_acked.map(|at| self.tempo.real(at.0));
-                (voters, leads.then_some((metrics.current_term, heard)))
-            };
-            self.follow_network(voters.into_iter().filter(|id| *id != me).collect());
-            let patience = self.tempo.stretch(self.timing.election.1) * 3;
-            let is_silent = silence.look(heard, HOLD_ON.max(patience), patience);
-            if is_silent && !self.is_silent.load(Ordering::Relaxed) {
-                tracing::warn!("no majority answers this node, which leads: it lets others try");
-            }
-            self.is_silent.store(is_silent && !is_planted(Bug::LeaderHoldsOn), Ordering::Relaxed);
+            self.look(&mut silence);
         }
     }
 
-    /// What counts is how long it takes until a majority has answered, this node included.
-    fn follow_network(&self, others: Vec<NodeId>) {
-        let needed = others.len().div_ceil(2);
-        let mut times = Vec::new();
-        for id in others {
-            let distance = self.peers.distance(id);
-            times.extend(distance.round_trip());
-            if distance.is_due() {
+    /// Follows the network, and is silent if that is due.
+    pub(crate) fn look(&self, silence: &mut Silence) {
+        let me = self.peers.identity().node_id();
+        let (voters, heard) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
+            let leads = metrics.state == ServerState::Leader && voters.len() > 1;
+            let heard = metrics.last_quorum_acked.map(|at| self.tempo.real(at.0));
+            (voters, leads.then_some((metrics.current_term, heard)))
+        };
+        self.follow_network(&voters.into_iter().filter(|id| *id != me).collect::<Vec<_>>());
+        let patience = self.tempo.stretch(self.timing.election.1) * 3;
+        let is_silent = silence.look(heard, HOLD_ON.max(patience), patience);
+        if is_silent && !self.is_silent.load(Ordering::Relaxed) {
+            tracing::warn!("no majority answers this node, which leads: it lets others try");
+        }
+        self.is_silent.store(is_silent && !is_planted(Bug::LeaderHoldsOn), Ordering::Relaxed);
+    }
+
+    /// How long it takes until a majority has answered, this node included. `None`: none does.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        let (me, metrics) = (self.peers.identity().node_id(), self.raft.metrics());
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let others: Vec<_> = membership.voter_ids().filter(|id| *id != me).collect();
+        if others.is_empty() { Some(Duration::ZERO) } else { self.round_trip_among(&others) }
+    }
+
+    fn round_trip_among(&self, others: &[NodeId]) -> Option<Duration> {
+        let mut times: Vec<_> =
+            others.iter().filter_map(|id| self.peers.distance(*id).round_trip()).collect();
+        times.sort_unstable();
+        times.get(others.len().div_ceil(2).checked_sub(1)?).copied()
+    }
+
+    fn follow_network(&self, others: &[NodeId]) {
+        for &id in others {
+            if self.peers.distance(id).is_due() {
                 let peers = self.peers.clone();
                 tokio::spawn(async move { drop(peers.call(id, Request::Probe, ANSWER_TIME).await) });
             }
         }
-        times.sort_unstable();
-        if let Some(round_trip) = needed.checked_sub(1).and_then(|last| times.get(last))
+        if let Some(round_trip) = self.round_trip_among(others)
             && !is_planted(Bug::TimeOutsAreFixed)
         {
-            self.tempo.follow(*round_trip);
+            self.tempo.follow(round_trip);
         }
     }
 }
@@ -99,7 +115,7 @@ impl Leadership {
 /// A leader whom a part of the others hears keeps these from electing somebody who reaches a majority, though it reaches none
 /// itself. So when it has been without one for long, it is silent for as long as an election takes, and then tries again.
 #[derive(Default)]
-struct Silence {
+pub(crate) struct Silence {
     /// The term that this node leads in, and since when it has been without a majority, or tries again.
     since: Option<(u64, Instant)>,
     until: Option<Instant>,

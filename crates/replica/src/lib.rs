@@ -26,6 +26,7 @@ mod freshness;
 mod full_digest;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod group;
 mod histogram;
 mod identity;
 mod leadership;
@@ -37,6 +38,7 @@ mod news;
 mod origins;
 mod other_version;
 mod outbox;
+mod pulse;
 mod reads;
 pub mod recover;
 mod replica;
@@ -71,12 +73,14 @@ pub use bus::{Admin, CalledBy, Kind, Listeners, Names, Probe, Publication, calle
 pub use clock::Clock;
 pub use consensus::{Consensus, Feed, Handler, NOT_LEADING, Outcome, Start, Timing, View};
 pub use full_digest::FullDigest;
+pub use group::Fitness;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use line::{Args, Lines};
 pub use memory::{LookAtMemory, Memory};
 pub use news::{Audience, OnNews, Post};
 pub use outbox::{Failure, Local, Token, Transaction, Watched};
+pub use pulse::next_beat;
 /// What the thread that the serving half lives on needs for its stack.
 pub use quorate_keyspace::STACK_BYTES;
 pub use replica::{Cores, Crew, EntryId, Lending, Task};

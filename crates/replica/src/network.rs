@@ -438,7 +438,8 @@ async fn transfer_snapshot(
 ) -> io::Result<Vote> {
     let file = snapshot.snapshot;
     let (bytes, last) = (file.bytes, snapshot.meta.last_log_id.map(|last| last.index));
-    tracing::info!(peer = to, bytes, "sending a snapshot");
+    let shard = peers.identity().group().map(|group| group.shard);
+    tracing::info!(peer = to, bytes, shard, "sending a snapshot");
     c.writer.push(&[&encode(&SnapshotHeader { vote, meta: snapshot.meta, bytes })]);
     let mut offset = 0;
     while offset < bytes {

@@ -273,6 +273,7 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
         }
         cluster.set_appendfsync(config.appendfsync());
         cluster.set_replication_factor(config.replication_factor());
+        cluster.set_shards_born(config.shards());
         cluster.set_upgrade_after(config.upgrade_after());
     })
 }

@@ -440,7 +440,7 @@ impl SimCluster {
 
     /// What a node's consensus sees. `None` while it does not serve.
     pub fn view(&self, n: usize) -> Option<View> {
-        self.look_at(n, |node| node.replica().consensus().view())
+        self.look_at(n, |node| node.cluster().view())
     }
 
     /// The same of each of its shards, with the index that it has applied there. Nothing while it does not serve.

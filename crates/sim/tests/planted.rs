@@ -12,6 +12,7 @@ mod clocks;
 mod disks;
 mod distances;
 mod folders;
+mod groups;
 mod health;
 mod lab;
 mod leases;
@@ -149,6 +150,14 @@ fn bugs_of_distances_are_caught() {
 #[test]
 fn bugs_of_logs_and_snapshots_are_caught() {
     prove(logs::SCENARIOS, |_| Promise::Heals);
+}
+
+#[test]
+fn bugs_of_the_groups_of_shards_are_caught() {
+    prove(groups::SCENARIOS, |bug| match bug {
+        Bug::OnlyFirstLogIsChecked => Promise::Assertions,
+        _ => Promise::Heals,
+    });
 }
 
 #[test]

@@ -84,3 +84,38 @@ fn commands_and_transactions_touch_keys_of_any_shards() {
         assert_eq!(call(line), expected, "{line}");
     }
 }
+
+/// How many shards each node leads.
+fn led(c: &SimCluster) -> Vec<usize> {
+    c.numbers().map(|n| c.shards(n).iter().filter(|(view, _)| view.is_leader).count()).collect()
+}
+
+#[test]
+fn leaders_are_spread_stay_while_idle_fail_over_and_return() {
+    log_if_asked();
+    let mut c = cluster(3, 6);
+    assert!(c.run_until(|c| led(c) == [2, 2, 2], 10 * SECOND), "{:?}", led(&c));
+    let terms = |c: &SimCluster| c.shards(1).iter().map(|(view, _)| view.term).collect::<Vec<_>>();
+    c.run_for(SECOND / 10);
+    let before = terms(&c);
+    c.run_for(2 * SECOND);
+    assert_eq!(terms(&c), before);
+
+    let all_are_led = |c: &SimCluster| led(c).iter().sum::<usize>() == 6;
+    c.crash(1);
+    assert!(c.run_until(all_are_led, SECOND), "{:?}", led(&c));
+    c.start(1);
+    let (mut client, end) = (c.connect(2), c.now() + 5 * SECOND);
+    for n in 0.. {
+        let reply = c.call(&mut client, &[b"INCR", format!("key{n}").as_bytes()], SECOND / 4);
+        assert_eq!(reply.unwrap(), Value::Int(1));
+        if c.run_until(|c| led(c) == [2, 2, 2], SECOND / 200) {
+            break;
+        }
+        assert!(c.now() < end, "{:?}", led(&c));
+    }
+
+    // Sooner than any election could be held.
+    c.stop(3);
+    assert!(c.run_until(|c| all_are_led(c) && led(c)[2] == 0, SECOND / 5), "{:?}", led(&c));
+}

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::distance::Distance;
 use super::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter};
 use super::handshake::Met;
 use super::listeners::Listeners;
-use super::{Class, Denied, Hello, MAGIC, PROTOCOL_VERSION, Request, Response, handshake};
+use super::{Class, Denied, Group, Hello, MAGIC, PROTOCOL_VERSION, Request, Response, handshake};
 use crate::clock::Clock;
 use crate::identity::{Identity, Run};
 use crate::machine::Event;
@@ -41,6 +41,10 @@ const WAITING: Duration = Duration::from_millis(100);
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// How many control requests may wait for one peer.
 const CALLS_MAX: usize = 1024;
+/// Further shards ask in crowds, which are held up together: one question in so long tells how far the peer is.
+const SAMPLE_PAUSE: Duration = Duration::from_millis(25);
+/// For so long after a control request of a further shard has failed, that shard opens no connection to the peer.
+const ABSENT: Duration = Duration::from_millis(150);
 /// Who knows no later level takes a connection for any shard for one of the first.
 const SHARDS_SINCE_LEVEL: u16 = 6;
 
@@ -120,11 +124,15 @@ impl Dialer {
     }
 }
 
-/// The other members and the connections to them. Shared by all of consensus.
+/// The other members and the connections to them. Shared by all of the consensus of one shard.
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(super) dialer: Dialer,
+    /// Who this node is in the first shard.
+    first: Arc<Identity>,
     links: Arc<Mutex<BTreeMap<NodeId, Peer>>>,
+    /// Those that any shard of the node has.
+    routes: Arc<Mutex<BTreeMap<NodeId, Weak<Route>>>>,
     /// Where others say that members may be.
     pub(super) places: Arc<Mutex<BTreeSet<String>>>,
     listeners: Listeners,
@@ -132,28 +140,46 @@ pub(crate) struct Peers {
     clock: Arc<Clock>,
 }
 
-#[derive(Clone)]
-struct Peer {
-    /// Where the membership says that it is reached.
-    home: String,
-    /// Where it is: that, or where it was found.
+/// The way to a member, which all shards share.
+struct Route {
+    /// Where it is: where the membership of the first shard says, or where it was found.
     addr: Arc<Mutex<String>>,
     control: Rpc,
-    /// Tells it who listens here: one shard's connections do for all.
-    _telling: Option<Arc<AbortOnDrop>>,
-    /// When it last sent something here whose outcome it learns from the log (nanoseconds of `env`'s clock).
-    waits_since: Arc<AtomicU64>,
     /// Nobody listens at its address: its process has ended.
     is_down: Arc<AtomicBool>,
     distance: Distance,
+}
+
+struct Peer {
+    /// Where the membership says that it is reached.
+    home: String,
+    route: Arc<Route>,
+    /// Tells it who listens here: one shard's connections do for all.
+    _telling: Option<AbortOnDrop>,
+    /// When it last sent something here whose outcome it learns from the log.
+    waits_since: Option<Instant>,
+    /// When the last control request of a further shard failed, if it did.
+    missed: Option<Instant>,
+    /// Why it was last reported that one of the two does not let the other into that shard.
+    refused: String,
     /// Tells the stream of entries to it to end.
-    log_ends: Arc<watch::Sender<()>>,
+    log_ends: watch::Sender<()>,
 }
 
 impl Peers {
     pub(crate) fn new(dialer: Dialer, clock: Arc<Clock>) -> Self {
-        let (links, places, listeners) = Default::default();
-        Self { dialer, links, places, listeners, clock }
+        let (links, routes, places, listeners) = Default::default();
+        let first = dialer.identity.clone();
+        Self { dialer, first, links, routes, places, listeners, clock }
+    }
+
+    /// Those of a further shard.
+    pub(crate) fn of_shard(&self, dialer: Dialer) -> Self {
+        Self {
+            first: self.first.clone(),
+            routes: self.routes.clone(),
+            ..Self::new(dialer, self.clock.clone())
+        }
     }
 
     /// Who listens to what at the other nodes.
@@ -169,51 +195,57 @@ impl Peers {
     /// The present address of a member; connections made from now on use it.
     pub(crate) fn set_addr(&self, id: NodeId, member: &Member) {
         let mut links = self.links.lock().expect("not poisoned");
-        match links.get_mut(&id) {
-            // What was found out since stays.
-            Some(peer) if peer.home == member.bus => {}
-            Some(peer) => {
-                member.bus.clone_into(&mut peer.home);
-                member.bus.clone_into(&mut peer.addr.lock().expect("not poisoned"));
+        let is_first = self.identity().is_first();
+        let peer = links.entry(id).or_insert_with(|| {
+            let route = self.make_route(id, member);
+            let telling = is_first.then(|| {
+                let telling = self.listeners.clone().tell(self.dialer.clone(), id, route.addr.clone());
+                AbortOnDrop(tokio::spawn(telling).abort_handle())
+            });
+            let (home, waits_since, missed, refused) = Default::default();
+            Peer {
+                home,
+                route,
+                _telling: telling,
+                waits_since,
+                missed,
+                refused,
+                log_ends: watch::Sender::new(()),
             }
-            None => {
-                let addr = Arc::new(Mutex::new(member.bus.clone()));
-                let is_down = Arc::<AtomicBool>::default();
-                let distance = Distance::default();
-                let link = Link {
-                    dialer: self.dialer.clone(),
-                    to: id,
-                    addr: addr.clone(),
-                    is_down: is_down.clone(),
-                    distance: distance.clone(),
-                    clock: self.clock.clone(),
-                };
-                let control = Rpc::start(link);
-                let telling = (self.dialer.identity.shard() == ShardId(0)).then(|| {
-                    let telling = self.listeners.clone().tell(self.dialer.clone(), id, addr.clone());
-                    Arc::new(AbortOnDrop(tokio::spawn(telling).abort_handle()))
-                });
-                links.insert(
-                    id,
-                    Peer {
-                        home: member.bus.clone(),
-                        addr,
-                        control,
-                        _telling: telling,
-                        waits_since: Arc::default(),
-                        is_down,
-                        distance,
-                        log_ends: Arc::new(watch::Sender::new(())),
-                    },
-                );
-            }
+        });
+        // Otherwise what was found out since stays.
+        if is_first && peer.home != member.bus {
+            member.bus.clone_into(&mut peer.home);
+            member.bus.clone_into(&mut peer.route.addr.lock().expect("not poisoned"));
         }
+    }
+
+    /// That of another shard, or a new one.
+    fn make_route(&self, to: NodeId, member: &Member) -> Arc<Route> {
+        let mut routes = self.routes.lock().expect("not poisoned");
+        routes.retain(|_, route| route.strong_count() > 0);
+        if let Some(route) = routes.get(&to).and_then(Weak::upgrade) {
+            return route;
+        }
+        let addr = Arc::new(Mutex::new(member.bus.clone()));
+        let (is_down, distance) = (Arc::<AtomicBool>::default(), Distance::default());
+        let control = Rpc::start(Link {
+            dialer: Dialer { identity: self.first.clone(), ..self.dialer.clone() },
+            to,
+            addr: addr.clone(),
+            is_down: is_down.clone(),
+            distance: distance.clone(),
+            clock: self.clock.clone(),
+        });
+        let route = Arc::new(Route { addr, control, is_down, distance });
+        routes.insert(to, Arc::downgrade(&route));
+        route
     }
 
     /// A member was found at this address; connections made from now on use it.
     pub(crate) fn found(&self, id: NodeId, addr: &str) {
-        let Ok(peer) = self.peer(id) else { return };
-        let mut known = peer.addr.lock().expect("not poisoned");
+        let Ok(route) = self.route(id) else { return };
+        let mut known = route.addr.lock().expect("not poisoned");
         if *known != addr {
             tracing::info!(peer = id, addr, "found a member at another address");
             addr.clone_into(&mut known);
@@ -223,43 +255,40 @@ impl Peers {
     /// Where the other members are, as far as this node knows.
     pub(super) fn addrs(&self) -> Vec<String> {
         let links = self.links.lock().expect("not poisoned");
-        let addr = |peer: &Peer| peer.addr.lock().expect("not poisoned").clone();
+        let addr = |peer: &Peer| peer.route.addr.lock().expect("not poisoned").clone();
         links.values().flat_map(|peer| [peer.home.clone(), addr(peer)]).collect()
     }
 
     /// Notes that a member waits for what this node commits: a forwarded batch, a read.
     pub(crate) fn note_waiting(&self, id: NodeId) {
-        if let Ok(peer) = self.peer(id) {
-            peer.waits_since.store(Instant::now().as_nanos(), Ordering::Relaxed);
-        }
+        self.with_peer(id, |peer| peer.waits_since = Some(Instant::now()));
     }
 
     /// Whether a member has lately waited for what this node commits.
     pub(crate) fn is_waiting(&self, id: NodeId) -> bool {
-        let since = self.peer(id).map_or(0, |p| p.waits_since.load(Ordering::Relaxed));
-        since > 0 && Instant::from_nanos(since).elapsed() < WAITING
+        self.with_peer(id, |peer| peer.waits_since).flatten().is_some_and(|since| since.elapsed() < WAITING)
     }
 
     /// The members whose machines answered, when last asked, that nobody listens there.
     pub(crate) fn down(&self) -> BTreeSet<NodeId> {
         let links = self.links.lock().expect("not poisoned");
-        let down = links.iter().filter(|(_, peer)| peer.is_down.load(Ordering::Relaxed));
+        let down = links.iter().filter(|(_, peer)| peer.route.is_down.load(Ordering::Relaxed));
         down.map(|(id, _)| *id).collect()
     }
 
     /// How long a member takes to answer. Unknown for one that is none.
     pub(crate) fn distance(&self, id: NodeId) -> Distance {
-        self.peer(id).map(|peer| peer.distance).unwrap_or_default()
+        self.route(id).map(|route| route.distance.clone()).unwrap_or_default()
     }
 
     /// Hears when the stream of entries to a member is to [end](Self::end_log).
     pub(crate) fn log_ends(&self, id: NodeId) -> io::Result<watch::Receiver<()>> {
-        Ok(self.peer(id)?.log_ends.subscribe())
+        self.with_peer(id, |peer| peer.log_ends.subscribe()).ok_or_else(no_member)
     }
 
     /// Ends the stream of entries to a member: openraft then decides anew what to send. False: there is none.
     pub(crate) fn end_log(&self, id: NodeId) -> bool {
-        self.peer(id).is_ok_and(|peer| peer.log_ends.send(()).is_ok())
+        self.with_peer(id, |peer| peer.log_ends.send(()).is_ok()).unwrap_or(false)
     }
 
     /// Forgets everybody who is not in `members`.
@@ -272,34 +301,61 @@ impl Peers {
         self.links.lock().expect("not poisoned").keys().copied().collect()
     }
 
-    fn peer(&self, id: NodeId) -> io::Result<Peer> {
-        let links = self.links.lock().expect("not poisoned");
-        links.get(&id).cloned().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "not a member"))
+    fn with_peer<T>(&self, id: NodeId, act: impl FnOnce(&mut Peer) -> T) -> Option<T> {
+        self.links.lock().expect("not poisoned").get_mut(&id).map(act)
+    }
+
+    fn route(&self, id: NodeId) -> io::Result<Arc<Route>> {
+        self.routes.lock().expect("not poisoned").get(&id).and_then(Weak::upgrade).ok_or_else(no_member)
     }
 
     /// Sends a control request and waits for its answer.
     pub(crate) async fn call(&self, to: NodeId, request: Request, limit: Duration) -> io::Result<Response> {
-        let control = self.peer(to)?.control;
+        let control = self.route(to)?.control.clone();
         let term = match &request {
             Request::Heartbeat(request) => request.vote.leader_id().term,
             _ => 0,
         };
         let is_prompt = matches!(request, Request::Heartbeat(_) | Request::PreVote(_) | Request::Probe);
-        let call = control.call(encode(&request), term, is_prompt);
-        timeout(limit, call).await.map_err(|_| io::ErrorKind::TimedOut)?
+        let Some(group) = self.identity().group() else {
+            let call = control.call(encode(&request), None, term, is_prompt);
+            return timeout(limit, call).await.map_err(|_| io::ErrorKind::TimedOut)?;
+        };
+        // It would close the connection at a request that it does not know (R86).
+        if self.first.newest_of(to) < SHARDS_SINCE_LEVEL {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let request = encode(&(Request::For(group), request));
+        let call = control.call(request, Some(self.identity().clone()), term, is_prompt);
+        let answer = timeout(limit, call).await.map_err(|_| io::ErrorKind::TimedOut)?;
+        self.with_peer(to, |peer| {
+            peer.missed = answer.is_err().then(Instant::now);
+            if let Err(error) = &answer {
+                report_refusal(to, &peer.route.addr.lock().expect("not poisoned"), error, &mut peer.refused);
+            }
+        });
+        answer
     }
 
     /// Opens a connection of its own.
     pub(crate) async fn dial(&self, to: NodeId, class: Class) -> io::Result<Connection> {
-        let peer = self.peer(to)?;
-        let addr = peer.addr.lock().expect("not poisoned").clone();
+        if self.with_peer(to, |peer| peer.missed).flatten().is_some_and(|at| at.elapsed() < ABSENT) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
+        let addr = self.route(to)?.addr.lock().expect("not poisoned").clone();
         self.dialer.dial(to, &addr, class).await
     }
+}
+
+fn no_member() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "not a member")
 }
 
 /// A control request on its way.
 struct Call {
     request: Bytes,
+    /// Who asks, unless it is the first shard.
+    further: Option<Arc<Identity>>,
     /// Of the leader whose log the answer may acknowledge; 0 if it is about something else.
     term: u64,
     /// It is answered at once: its time says how far the peer is.
@@ -339,10 +395,16 @@ impl Rpc {
         Self { calls: tx, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
-    async fn call(&self, request: Bytes, term: u64, is_prompt: bool) -> io::Result<Response> {
+    async fn call(
+        &self,
+        request: Bytes,
+        further: Option<Arc<Identity>>,
+        term: u64,
+        is_prompt: bool,
+    ) -> io::Result<Response> {
         let (answer, rx) = oneshot::channel();
         let busy = |_| io::Error::new(io::ErrorKind::WouldBlock, "too many requests wait for this peer");
-        self.calls.try_send(Call { request, term, is_prompt, answer }).map_err(busy)?;
+        self.calls.try_send(Call { request, further, term, is_prompt, answer }).map_err(busy)?;
         rx.await.map_err(|_| io::Error::from(io::ErrorKind::ConnectionReset))?
     }
 }
@@ -357,16 +419,21 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
                 is_down.store(false, Ordering::Relaxed);
                 refused.clear();
                 let run = connection.run;
-                let note = |call: &Waiting, answer: &Response, shown_ms: Option<u64>| {
-                    if let Some(shown_ms) = shown_ms {
+                let note = |call: &Waiting, Answer { group, response, shown_ms }: Answer| {
+                    if let Some(shown_ms) = shown_ms.filter(|_| call.further.is_none()) {
                         clock.heard(to, shown_ms, call.sent.elapsed());
                     }
-                    match answer {
-                        Response::Append(Ok(Some(last))) => {
-                            dialer.identity.note_acknowledged(call.term, to, run, last.index)
-                        }
-                        _ => dialer.identity.check_run(to, run),
+                    let identity = call.further.as_ref().unwrap_or(&dialer.identity);
+                    if let Some(Err(refusal)) = group.map(|group| identity.check_log(to, run, group.opened)) {
+                        return Ok(Err(Denied::proven(refusal.why)));
                     }
+                    match &response {
+                        Response::Append(Ok(Some(last))) => {
+                            identity.note_acknowledged(call.term, to, run, last.index)?;
+                        }
+                        _ => identity.check_run(to, run)?,
+                    }
+                    Ok(welcome(identity, response))
                 };
                 let error = run_connection(connection, first, &mut calls, &distance, note).await;
                 distance.lost();
@@ -376,6 +443,8 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
                 distance.lost();
                 is_down.store(error.kind() == io::ErrorKind::ConnectionRefused, Ordering::Relaxed);
                 report_refusal(to, &target, &error, &mut refused);
+                // That is reported once for all shards.
+                let error = if first.further.is_some() { io::ErrorKind::NotConnected.into() } else { error };
                 let _ = first.answer.send(Err(error));
                 let pause = quorate_env::sleep(RECONNECT_PAUSE);
                 tokio::pin!(pause);
@@ -395,6 +464,18 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
     }
 }
 
+/// The answer, unless a further shard does not let this node in.
+fn welcome(identity: &Identity, response: Response) -> io::Result<Response> {
+    match response {
+        Response::Unwelcome(refusal) if refusal.distrust => {
+            identity.set_distrusted(&refusal.why);
+            Err(Denied::proven(refusal.why))
+        }
+        Response::Unwelcome(refusal) => Err(io::Error::other(refusal.why)),
+        response => Ok(response),
+    }
+}
+
 /// Tells the operator once why a peer does not let this node in.
 fn report_refusal(to: NodeId, addr: &str, error: &io::Error, last: &mut String) {
     let text = error.to_string();
@@ -406,24 +487,35 @@ fn report_refusal(to: NodeId, addr: &str, error: &io::Error, last: &mut String) 
 
 /// A control request that has been sent.
 struct Waiting {
+    further: Option<Arc<Identity>>,
     term: u64,
     sent: Instant,
     answer: oneshot::Sender<io::Result<Response>>,
 }
 
-/// An answer, and what the clock of whoever gave it showed, if it says so.
-fn decode_answer(bytes: &[u8]) -> io::Result<(Response, Option<u64>)> {
-    let (answer, rest) = decode_first(bytes)?;
-    Ok((answer, rest.first_chunk().map(|ms| u64::from_le_bytes(*ms))))
+/// What comes back on a control connection.
+struct Answer {
+    group: Option<Group>,
+    response: Response,
+    /// What the clock of whoever gave it showed, if it says so.
+    shown_ms: Option<u64>,
 }
 
-/// `note` takes each answer before the caller does, with the request and the clock that came with it; its error ends the connection.
+fn decode_answer(bytes: &[u8]) -> io::Result<Answer> {
+    let (group, (response, rest)) = match decode_first(bytes)? {
+        (Response::For(group), rest) => (Some(group), decode_first(rest)?),
+        plain => (None, plain),
+    };
+    Ok(Answer { group, response, shown_ms: rest.first_chunk().map(|ms| u64::from_le_bytes(*ms)) })
+}
+
+/// `note` takes each answer with its request, and says what the caller gets; its error ends the connection.
 async fn run_connection(
     c: Connection,
     first: Call,
     calls: &mut mpsc::Receiver<Call>,
     distance: &Distance,
-    note: impl Fn(&Waiting, &Response, Option<u64>) -> Result<(), String>,
+    note: impl Fn(&Waiting, Answer) -> Result<io::Result<Response>, String>,
 ) -> io::Error {
     let Connection { mut reader, mut writer, .. } = c;
     let mut waiting: BTreeMap<u64, Waiting> = BTreeMap::new();
@@ -432,19 +524,31 @@ async fn run_connection(
     let mut next = 0u64;
     let mut send = Some(first);
     let mut heard = Instant::now();
+    let mut sampled = heard;
     loop {
-        if let Some(call) = send.take() {
+        while let Some(call) = send.take() {
+            let is_further = call.further.is_some();
+            if is_further {
+                send = calls.try_recv().ok();
+                if call.answer.is_closed() {
+                    continue;
+                }
+            }
             let sent = Instant::now();
             if waiting.is_empty() {
                 heard = sent;
             }
             next += 1;
             writer.push(&[&next.to_le_bytes(), &call.request]);
-            waiting.insert(next, Waiting { term: call.term, sent, answer: call.answer });
-            if call.is_prompt {
+            waiting
+                .insert(next, Waiting { further: call.further, term: call.term, sent, answer: call.answer });
+            if call.is_prompt && (!is_further || sent - sampled >= SAMPLE_PAUSE) {
+                sampled = sent;
                 prompt.push_back((next, sent));
                 distance.waits_since(prompt.front().map(|(_, sent)| *sent));
             }
+        }
+        if writer.gathered() > 0 {
             // Callers that gave up leave their entry behind: the answer or the end of the link clears it.
             match timeout(SILENCE_MAX, writer.flush()).await {
                 Ok(Ok(())) => {}
@@ -465,11 +569,11 @@ async fn run_connection(
                         distance.waits_since(prompt.front().map(|(_, sent)| *sent));
                     }
                     match decode_answer(&m[8..]) {
-                        Ok((answer, shown_ms)) => if let Some(call) = waiting.remove(&id) {
-                            if let Err(why) = note(&call, &answer, shown_ms) {
-                                return io::Error::other(why);
+                        Ok(answer) => if let Some(call) = waiting.remove(&id) {
+                            match note(&call, answer) {
+                                Ok(answer) => drop(call.answer.send(answer)),
+                                Err(why) => return io::Error::other(why),
                             }
-                            let _ = call.answer.send(Ok(answer));
                         },
                         Err(e) => return e,
                     }

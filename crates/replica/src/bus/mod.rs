@@ -5,7 +5,7 @@
 //! [`Class::Log`] (entries), [`Class::Forward`] (batches on their way to the leader), [`Class::Snapshot`] and
 //! [`Class::Messages`] (what clients publish). A connection begins with a [`handshake`]: both ends know the secret of the
 //! cluster ([`crate::secret`]), and both are who the membership says (R5). Until then few bytes of few strangers are read
-//! ([`door`]).
+//! ([`door`]). All shards share the control connection ([`Group`]).
 
 mod append;
 mod client;
@@ -226,6 +226,19 @@ pub(crate) enum Request {
     Sync,
     /// How much room the node has on its disk. Nodes know it from level 6 on.
     Room,
+    /// Whether the node would lead a further shard.
+    Willing,
+    /// The request that stands behind this one is for a further shard.
+    For(Group),
+}
+
+/// Which further shard a message on a control connection is about. It says of the sender's log what a greeting says of the first
+/// shard's (R49).
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Group {
+    pub(crate) shard: u32,
+    /// The last entry and the term of the vote that the sender found when it opened the shard.
+    pub(crate) opened: (u64, u64),
 }
 
 /// A node asks to become a member.
@@ -302,6 +315,12 @@ pub(crate) enum Response {
     Refused(String),
     /// `None`: the node does not know.
     Room(Option<DiskRoom>),
+    /// How many milliseconds a majority takes to answer it. `None`: it would not lead.
+    Willing(Option<u64>),
+    /// The answer that stands behind this one is that of a further shard.
+    For(Group),
+    /// That shard does not let the caller in.
+    Unwelcome(Refusal),
 }
 
 /// What a linearizable read must wait for.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{StreamAppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest, VoteResponse};
 use quorate_env::{Instant, Listener, Stream, wall_ms};
 use quorate_keyspace::batch::HEADER_LEN;
 use quorate_log::{Log, ShardId};
@@ -23,8 +23,8 @@ use super::door::{Door, Place};
 use super::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter};
 use super::handshake::{self, Heard};
 use super::{
-    Class, Credentials, Hello, Inbox, JOIN_BYTES_MAX, Peers, Probe, ReadIndex, Refusal, Request, Response,
-    SnapshotHeader, Tail, decode_append, encode_append_reply,
+    Class, Credentials, Group, Hello, Inbox, JOIN_BYTES_MAX, Peers, Probe, ReadIndex, Refusal, Request,
+    Response, SnapshotHeader, Tail, decode_append, encode_append_reply,
 };
 use crate::clock::Clock;
 use crate::consensus::{Handler, Proposals, matched};
@@ -33,7 +33,7 @@ use crate::leadership::Leadership;
 use crate::room::OwnRoom;
 use crate::secret::Secret;
 use crate::snapshot::SnapshotStore;
-use crate::storage::{decode, encode};
+use crate::storage::{decode, decode_first, encode};
 use crate::tempo;
 use crate::types::{NodeId, Raft, Snapshot, TypeConfig, log_id};
 use crate::unsure::{Trust, standing};
@@ -153,16 +153,22 @@ impl Server {
             return tokio::select! {
                 biased;
                 () = open.told() => Ok(()),
-                ended = server.greeted(heard, stream, secret) => ended,
+                ended = server.greeted(&self, heard, stream, secret) => ended,
             };
         }
-        self.greeted(heard, stream, secret).await
+        self.clone().greeted(&self, heard, stream, secret).await
     }
 
-    /// The connection of a caller that knows the secret.
-    async fn greeted(self: Arc<Self>, heard: Heard, mut stream: Stream, secret: Secret) -> io::Result<()> {
+    /// The connection of a caller that knows the secret. `first`: that of the first shard.
+    async fn greeted(
+        self: Arc<Self>,
+        first: &Self,
+        heard: Heard,
+        mut stream: Stream,
+        secret: Secret,
+    ) -> io::Result<()> {
         let Heard { hello, caller, .. } = &heard;
-        if let Err(refusal) = self.admit(hello, caller).await {
+        if let Err(refusal) = self.admit(first, hello, caller).await {
             self.report_refusal(hello.from, &refusal.why);
             return heard.answer(&mut stream, &secret, Err(refusal)).await;
         }
@@ -213,7 +219,7 @@ impl Server {
     }
 
     /// Whether a caller that knows the secret may talk to this node.
-    async fn admit(&self, hello: &Hello, caller: &Credentials) -> Result<(), Refusal> {
+    async fn admit(&self, first: &Self, hello: &Hello, caller: &Credentials) -> Result<(), Refusal> {
         self.proposals.check_newest(hello.newest())?;
         if hello.class == Class::Join {
             return Ok(());
@@ -224,7 +230,7 @@ impl Server {
         if hello.to != self.identity.node_id() {
             return Err(format!("this is node {}, not node {}", self.identity.node_id(), hello.to).into());
         }
-        let is_certain = self.judge(hello.from, caller).await?;
+        let is_certain = first.judge(hello.from, caller).await?;
         self.identity.check(hello.from, caller, is_certain)?;
         self.identity.note_newest(hello.from, hello.tail);
         Ok(())
@@ -240,14 +246,19 @@ impl Server {
         R: AsyncRead + Unpin + Send,
         W: AsyncWrite + Unpin + Send,
     {
-        let (tx, mut rx) = mpsc::channel::<(u64, Response)>(ANSWERS_MAX);
+        let (tx, mut rx) = mpsc::channel::<(u64, Option<Group>, Response)>(ANSWERS_MAX);
         loop {
             tokio::select! {
                 biased;
                 answer = rx.recv() => {
-                    let (id, response) = answer.expect("this function holds a sender");
-                    // Who does not know of the clock behind it does not look there.
-                    writer.push(&[&id.to_le_bytes(), &encode(&response), &wall_ms().to_le_bytes()]);
+                    let mut next = answer;
+                    while let Some((id, group, response)) = next {
+                        let head = group.map(|group| encode(&Response::For(group))).unwrap_or_default();
+                        // Who does not know of the clock behind it does not look there.
+                        writer.push(&[&id.to_le_bytes(), &head, &encode(&response), &wall_ms().to_le_bytes()]);
+                        // Those of further shards come in crowds.
+                        next = group.and_then(|_| rx.try_recv().ok());
+                    }
                     writer.flush().await?;
                 }
                 message = reader.next() => {
@@ -255,7 +266,7 @@ impl Server {
                     self.check_run(from)?;
                     let id = m.get(..8).ok_or(io::ErrorKind::InvalidData)?;
                     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
-                    let mut request = decode::<Request>(&m[8..])?;
+                    let (mut request, rest) = decode_first::<Request>(&m[8..])?;
                     // Who has no number yet was not asked which folder it runs on (R5).
                     if from.id == 0 && !matches!(request, Request::Join(_)) {
                         return Err(io::ErrorKind::InvalidData.into());
@@ -263,20 +274,54 @@ impl Server {
                     if let Request::Join(join) = &mut request {
                         join.newest = from.newest;
                     }
-                    if matches!(request, Request::ReadIndex) {
-                        self.peers.note_waiting(from.id);
+                    let mut server = Ok(self.clone());
+                    if let Request::For(group) = request {
+                        (server, request) = (self.shard_for(from, group), decode(rest)?);
                     }
-                    let (server, tx, open) = (self.clone(), tx.clone(), self.closing.begin());
+                    let server = match server {
+                        Ok(server) => server,
+                        Err(refusal) => {
+                            // Without room for it, the caller runs out of patience instead.
+                            let _ = tx.try_send((id, None, Response::Unwelcome(refusal)));
+                            continue;
+                        }
+                    };
+                    if matches!(request, Request::ReadIndex) {
+                        server.peers.note_waiting(from.id);
+                    }
+                    let (group, tx, open) = (server.identity.group(), tx.clone(), server.closing.begin());
                     tokio::spawn(async move {
                         tokio::select! {
                             biased;
                             () = open.told() => {}
-                            response = server.answer(request) => drop(tx.send((id, response)).await),
+                            response = server.answer(request) => drop(tx.send((id, group, response)).await),
                         }
                     });
                 }
             }
         }
+    }
+
+    /// The further shard that a request is for, if it lets the caller in.
+    fn shard_for(&self, from: Caller, group: Group) -> Result<Arc<Self>, Refusal> {
+        let server = self.shards.get(ShardId(group.shard));
+        let server = server.ok_or_else(|| format!("shard {} is not open there yet", group.shard))?;
+        let checked = server.identity.check_log(from.id, from.run, group.opened);
+        checked.inspect_err(|refusal| server.report_refusal(from.id, &refusal.why))?;
+        Ok(server)
+    }
+
+    /// Takes the heartbeat of a further shard, without the task that a stream costs.
+    async fn beat(&self, request: AppendEntriesRequest<TypeConfig>) -> Response {
+        let matching = request.prev_log_id;
+        let result = match self.raft.append_entries(request).await {
+            Ok(response) => response.into_stream_result(matching, matching),
+            Err(error) => return Response::Failed(error.to_string()),
+        };
+        if result.is_ok() {
+            self.leadership.note_heartbeat();
+        }
+        Response::Append(result)
     }
 
     async fn answer(&self, request: Request) -> Response {
@@ -290,6 +335,7 @@ impl Server {
             }
             Request::Vote(r) => self.raft.vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
             Request::PreVote(r) => self.raft.pre_vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
+            Request::Heartbeat(r) if !self.identity.is_first() => self.beat(r).await,
             Request::Heartbeat(r) => {
                 let input = futures_util::stream::iter([r]);
                 let mut output = std::pin::pin!(self.raft.stream_append(input));
@@ -312,6 +358,12 @@ impl Server {
             Request::Admin(a) => self.handler.admin(a).await.into_response(),
             Request::Probe => Response::Probe(self.probe()),
             Request::Room => Response::Room(self.room.get()),
+            Request::Willing => {
+                let is_willing = self.trust.is_sure() && self.handler.would_lead();
+                let round_trip = self.leadership.round_trip().filter(|_| is_willing);
+                Response::Willing(round_trip.map(|time| time.as_millis() as u64))
+            }
+            Request::For(_) => failed(&"a request is for one shard"),
             Request::Sync => self.sync().await.map_or_else(|e| failed(&e), Response::Synced),
             Request::Standing => {
                 let own = standing(&self.raft, self.identity.run(), self.trust.doubts());

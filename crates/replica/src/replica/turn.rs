@@ -236,16 +236,20 @@ impl Replica {
     fn sweep_if_due(&self, inner: &mut Inner) {
         if Instant::now() >= inner.next_sweep {
             if let Some(late) = Vigil::standstill(inner.next_sweep) {
-                tracing::warn!(
-                    ms = late.as_millis() as u64,
-                    "this node stood still: a command took long, or the machine gave it no processor time"
-                );
+                if inner.identity.is_first() {
+                    tracing::warn!(
+                        ms = late.as_millis() as u64,
+                        "this node stood still: a command took long, or the machine gave it no processor time"
+                    );
+                }
                 // That nothing was heard of others meanwhile says nothing of them.
                 inner.origins.begin_anew();
                 inner.outbox.forgive(late);
                 inner.reads.forgive(late);
             }
-            inner.next_sweep = Instant::now() + SWEEP;
+            // Further shards sweep at one moment, so that what they ask their leaders travels together.
+            inner.next_sweep =
+                if inner.identity.is_first() { Instant::now() + SWEEP } else { crate::next_beat(SWEEP) };
             self.note_clock(inner);
             self.sweep(inner);
         }
@@ -436,7 +440,8 @@ impl Replica {
             inner.fail_run(run);
         }
         inner.reads.keep_asking(ASK_AFTER);
-        match inner.vigil.look_at_disk(&self.shared.consensus.log.stats()) {
+        let log = inner.identity.is_first().then(|| self.shared.consensus.log.stats());
+        match log.and_then(|log| inner.vigil.look_at_disk(&log)) {
             Some(Notice::DiskHangs(time)) => tracing::warn!(
                 ms = time.as_millis() as u64,
                 "the disk hangs: one write or fsync of the log has taken this long and is not done"
