@@ -35,9 +35,11 @@ fn key_in(shard: usize, name: &str) -> String {
 /// Runs until each shard is led by the node of its number.
 fn wait_for_leaders(c: &mut SimCluster) {
     let leads = |c: &SimCluster, n: usize| c.shards(n).get(n - 1).is_some_and(|(view, _)| view.is_leader);
-    // Nobody hands back the first one.
-    let is_there =
-        |c: &SimCluster| c.numbers().all(|n| c.shards(n).len() == SHARDS && (n == 1 || leads(c, n)));
+    // Nobody hands back the first one, and the homes of the others depend on it.
+    assert!(c.run_until(|c| c.not_ready(1).is_none(), 30 * SECOND), "{}", c.describe());
+    let mut operator = c.connect(1);
+    c.call(&mut operator, &[b"QUORATE", b"FAILOVER", b"1"], 5 * SECOND).unwrap();
+    let is_there = |c: &SimCluster| c.numbers().all(|n| c.shards(n).len() == SHARDS && leads(c, n));
     assert!(c.run_until(is_there, 30 * SECOND), "leaders are not where they belong{}", c.describe());
 }
 

@@ -52,7 +52,12 @@ pub struct Runner {
 
 impl Runner {
     /// Turns until consensus stops. The error says why the node must stop.
-    pub async fn run(mut self) -> io::Result<()> {
+    pub async fn run(self) -> io::Result<()> {
+        let span = self.replica.consensus().span();
+        tracing::Instrument::instrument(self.turns(), span).await
+    }
+
+    async fn turns(mut self) -> io::Result<()> {
         let shared = self.replica.shared.clone();
         loop {
             let sleep = clock::sleep_until(self.replica.next_timer());
