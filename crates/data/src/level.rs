@@ -50,6 +50,8 @@ pub struct Behaviour {
     pub reclaims_in_proportion: bool,
     /// Entries may say how many listen to a channel: PUBLISH answers it within transactions and scripts.
     pub tells_listeners: bool,
+    /// There may be several shards.
+    pub knows_shards: bool,
 }
 
 impl Behaviour {
@@ -72,6 +74,7 @@ impl Behaviour {
             compares_strings: six,
             reclaims_in_proportion: six,
             tells_listeners: six,
+            knows_shards: six,
         }
     }
 }

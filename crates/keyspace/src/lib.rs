@@ -67,6 +67,7 @@ pub use self::{
         context::{ReadCtx, WriteCtx},
         execute::ReadOutcome,
         meter::{Meter, Metered, Place},
+        reach::{Spread, keys_of},
         reply::{Begun, Mark, Open, Reply},
         steps::{Step, put_step, take_step},
     },
@@ -74,7 +75,7 @@ pub use self::{
         apply::{Applied, Host, NoHost, Outcome},
         batch::{self, Element},
         bench::{Bench, Ran, Waits},
-        tend::{Fate, QueueFigures},
+        tend::{DueCall, Fate, QueueFigures},
         warm::KeyName,
         words::Word,
     },
@@ -82,6 +83,7 @@ pub use self::{
     state::{
         changes::RECLAIM_MAX,
         counters::Usage,
+        division::{DIVISION_SETTING, Division, FOUNDERS_PREFIX, Move, SHARDS_MAX},
         evict::{Chooser, Order, Policy, Victim},
         holding::Parts,
         holds::Tid,
@@ -90,7 +92,7 @@ pub use self::{
         notebook::All,
         settings::Settings,
         slot::{SLOTS, shard, slot},
-        waiters::{Release, WaiterId},
+        waiters::{Release, WaiterId, WaitsFor},
     },
 };
 

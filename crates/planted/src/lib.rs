@@ -229,6 +229,28 @@ bugs! {
     VerdictNotSynced,
     /// A command that stands behind one that a hold has stopped runs (R40).
     RunsBehindStopped,
+    /// A new shard gets no users of its own, as if it could ask the first one (R23).
+    BornWithoutUsers,
+    /// What all shards have in common changes in the first one, while the others go on as before (R24).
+    CommonInOneShard,
+    /// A shard that is short of memory refuses its part of a transaction that has happened (R28).
+    PartRefused,
+    /// A shard does its part at its own time, not at that of the transaction (R30).
+    PartAtOwnTime,
+    /// A transaction that is refused a key keeps the others, and asks again (R32).
+    WaitsWhileHolding,
+    /// What is released goes to whoever comes first (R33).
+    ReleasedToAnybody,
+    /// What would release a key is stopped behind a command that waits for it (R34).
+    ReleaseBehindWaiting,
+    /// Who waits for keys of several shards looks at them only some time after it has found nothing (R38).
+    WakeUpLost,
+    /// A home remembers any number of parts that are not done (R39).
+    VerdictsWithoutBound,
+    /// A shard carries out what is sent to it, though the key has moved (R44).
+    OldDivisionCounts,
+    /// A key that is made while its slot is about to move does not move.
+    NewKeyLeftBehind,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].

@@ -1,14 +1,16 @@
 //! What stands aside: commands of this node's clients that met a key which a transaction over several shards holds, or that need
 //! keys of other shards. Nothing of them has happened. What their connections have sent behind them waits with them (R40).
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::Element;
 use quorate_keyspace::batch::{BatchBuilder, only_element};
+use quorate_keyspace::{Element, Keyspace};
 
 use crate::outbox::Local;
+use crate::waiting::Nobody;
 use crate::{AtPlace, Client};
 
 /// One of them, in the order of its connection.
@@ -49,6 +51,49 @@ pub struct Strayed {
     pub rest: Run,
 }
 
+impl Strayed {
+    /// It and the rest, for another shard.
+    #[must_use]
+    pub fn into_run(mut self) -> Run {
+        self.rest.items.insert(0, Again::Write(self.payload, self.locals));
+        self.rest
+    }
+}
+
+/// What several clients have under way, sorted by client. Of those without a number each command stands alone.
+#[derive(Default)]
+pub(crate) struct Runs {
+    pub(crate) all: Vec<Run>,
+    places: BTreeMap<u64, usize>,
+}
+
+impl Runs {
+    fn of(&mut self, client: u64) -> &mut Run {
+        let next = self.all.len();
+        let place = if client == 0 { next } else { *self.places.entry(client).or_insert(next) };
+        if place == next {
+            self.all.push(Run::new(Rc::new(Nobody), 0, false));
+        }
+        &mut self.all[place]
+    }
+
+    pub(crate) fn write(&mut self, client: Rc<dyn Client>, element: &Element<'_>, locals: Vec<Local>) {
+        let run = self.of(client.id());
+        run.items.push(Again::Write(payload_of(element), locals));
+        run.client = client;
+    }
+
+    /// It goes through the log from now on.
+    pub(crate) fn read(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) {
+        let element = Element::Command { user: client.user(), follows: false, db, args: args.into() };
+        self.write(client, &element, Vec::new());
+    }
+
+    pub(crate) fn local(&mut self, client: u64, f: AtPlace) {
+        self.of(client).items.push(Again::Local(f));
+    }
+}
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Aside(Vec<Run>);
@@ -62,9 +107,19 @@ impl Aside {
         self.0.push(run);
     }
 
-    /// Those that may run now that so much has been released.
-    pub(crate) fn take_released(&mut self, releases: u64) -> Vec<Run> {
-        self.0.extract_if(.., |run| run.releases != releases).collect()
+    /// Those that may run now.
+    pub(crate) fn take_released(&mut self, keyspace: &Keyspace) -> Vec<Run> {
+        let is_held = |first: &Again| matches!(first, Again::Write(payload, _) if keyspace.would_stop(&only_element(payload)));
+        let releases = keyspace.releases();
+        self.0
+            .extract_if(.., |run| {
+                std::mem::replace(&mut run.releases, releases) != releases && !is_held(&run.items[0])
+            })
+            .collect()
+    }
+
+    pub(crate) fn take_all(&mut self) -> Vec<Run> {
+        std::mem::take(&mut self.0)
     }
 
     /// Those that have waited for longer than `limit`.

@@ -63,6 +63,10 @@ mod waiting;
 mod watch;
 mod wire5;
 
+use std::pin::Pin;
+use std::time::Duration;
+
+use quorate_env::Instant;
 use quorate_keyspace::acl::DEFAULT_USER;
 use quorate_keyspace::{Keyspace, Release, Reply, WaiterId};
 use quorate_resp::Protocol;
@@ -87,6 +91,7 @@ pub use replica::{Cores, Crew, EntryId, Lending, Task};
 pub use replica::{Lap, OnDirectory, OnLap, OnLeader, OnUsers, Options, Replica, Runner, Stats};
 pub use room::DiskRoom;
 pub use runtime::seed_thread;
+pub use script_log::report as report_script_line;
 pub use secret::Secret;
 pub use stage::{Inline, Stage, Work, on_stage};
 pub use timing::Pace;
@@ -138,9 +143,24 @@ pub trait Client {
     /// It waits for keys of several shards from now on, or does not any more.
     fn awaits(&self, _begins: bool) {}
 
-    /// Why it waits no longer, if so.
-    fn is_over(&self) -> Option<Release> {
-        None
+    /// Resolves when it waits for them no longer.
+    fn gives_up(&self) -> Pin<Box<dyn Future<Output = Release> + '_>> {
+        Box::pin(std::future::pending())
+    }
+
+    /// All that it has under way is among the writes of this shard from now on.
+    fn goes_to(&self, _shard: usize) {}
+
+    /// When the command at hand began to wait for a key: now, unless it has waited in another shard.
+    fn waits_since(&self) -> Instant {
+        Instant::now()
+    }
+
+    /// When it has waited for so long. 0, and what is longer than anything runs, is for ever.
+    fn deadline(&self, timeout_ms: u64) -> Option<Instant> {
+        (1..u64::MAX / 2_000_000)
+            .contains(&timeout_ms)
+            .then(|| self.waits_since() + Duration::from_millis(timeout_ms))
     }
 
     /// The answer is complete. `index` is the entry that it holds at.

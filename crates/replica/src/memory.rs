@@ -22,6 +22,8 @@ pub struct Memory {
     pub samples: usize,
     /// 0 to 100: how much is evicted at a time.
     pub tenacity: u32,
+    /// Keys of other shards that may be evicted.
+    pub elsewhere: u64,
 }
 
 impl Memory {
@@ -91,7 +93,9 @@ impl Evictor {
         }
         let over = over(keyspace, memory);
         let mut frees = |lead: &mut Self| {
-            keyspace.policy() != Policy::Refuse && lead.evict(keyspace, over, memory, &mut write)
+            keyspace.policy() != Policy::Refuse
+                && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
+                    || memory.elsewhere > 0)
         };
         let is_short = over > 0 && !frees(self);
         self.seen_version = keyspace.version();
@@ -133,8 +137,8 @@ impl Evictor {
         memory: &Memory,
         write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
     ) -> bool {
-        if keyspace.garbage_len() > 0 {
-            // What was dropped is not all freed yet.
+        if keyspace.garbage_len() > 0 || keyspace.is_held_whole() {
+            // What was dropped is not all freed yet, or nothing can be chosen for a moment.
             return true;
         }
         // Many small writes at once must not outrun it.
@@ -179,6 +183,12 @@ impl Evictor {
 /// Bytes above the limit that evictions can bring back.
 fn over(keyspace: &Keyspace, memory: &Memory) -> u64 {
     memory.over().saturating_sub(keyspace.held_back_bytes() as u64)
+}
+
+/// How many of these bytes this shard has to bring back: the leaders of the others do the rest.
+fn share(keyspace: &Keyspace, over: u64, memory: &Memory) -> u64 {
+    let own = u128::from(keyspace.evictable().max(1));
+    (u128::from(over) * own).div_ceil(own + u128::from(memory.elsewhere)) as u64
 }
 
 /// Waits for the answer to one command.

@@ -17,7 +17,7 @@ use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
 use quorate_keyspace::{CommandError, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 
-use crate::aside::{Again, Run, put_again};
+use crate::aside::{Again, Run, Runs, put_again};
 use crate::line::{self, Lines, Pace};
 use crate::waiting::Nobody;
 use crate::{AtPlace, Client};
@@ -160,6 +160,8 @@ pub(crate) struct Batch {
     /// The reads' command lines, in the order of the items.
     pub(crate) reads: Vec<u8>,
     pub(crate) items: VecDeque<Item>,
+    /// The clients of the items that are [`Item::Local`].
+    owners: Vec<u64>,
     /// It drives transactions over several shards (R35).
     synced: bool,
     since: Instant,
@@ -181,6 +183,7 @@ impl Batch {
             entry: BatchBuilder::with_buffer(Vec::with_capacity(capacity)),
             reads: Vec::new(),
             items: VecDeque::new(),
+            owners: Vec::new(),
             synced: false,
             since: Instant::now(),
             charged: 0,
@@ -310,9 +313,9 @@ pub(crate) struct Target {
     pub(crate) leader: Option<u64>,
 }
 
-/// Whether a command drives a transaction over several shards.
+/// Whether other shards rely on a command.
 fn drives_transaction(name: &[u8]) -> bool {
-    matches!(name, b"\0hold" | b"\0verdict" | b"\0part" | b"\0settled" | b"\0void")
+    matches!(name, b"\0hold" | b"\0join" | b"\0verdict" | b"\0part" | b"\0settled" | b"\0void" | b"\0divide")
 }
 
 /// What a command takes in a batch, about.
@@ -340,6 +343,8 @@ pub(crate) struct Outbox {
     last: Option<u64>,
     /// There are other shards.
     is_sharded: bool,
+    /// What is added stays in one batch, however large that gets.
+    is_together: bool,
 }
 
 impl Outbox {
@@ -358,13 +363,46 @@ impl Outbox {
             resend_at: None,
             last: None,
             is_sharded: false,
+            is_together: false,
         }
     }
 
     /// From now on there are other shards: what meets a hold of a transaction over several of them takes what its connection has sent
-    /// behind it along.
+    /// behind it along. What is on its way does not say what belongs together, and is passed over: it is gathered anew.
     pub(crate) fn set_sharded(&mut self) {
-        self.is_sharded = true;
+        if std::mem::replace(&mut self.is_sharded, true) {
+            return;
+        }
+        (self.epoch, self.next_seq) = (batch::DIVIDED_EPOCH, 1);
+        self.close();
+        let mut runs = Runs::default();
+        for old in self.in_flight.drain(..).chain(self.closed.drain(..)) {
+            self.bytes -= old.charged;
+            let payload = old.wire.unwrap_or_else(|| old.entry.finish_alone().into());
+            let (mut elements, mut reads, mut owners) =
+                (batch::elements(&payload), &old.reads[..], old.owners.into_iter());
+            for item in old.items {
+                match item {
+                    Item::Write(client, locals) => {
+                        runs.write(client, &elements.next().expect("one for each write"), locals)
+                    }
+                    Item::Read(client) => {
+                        let (db, args, rest) = line::take(reads);
+                        runs.read(client, db, &args);
+                        reads = rest;
+                    }
+                    Item::Local(f) => runs.local(owners.next().unwrap_or(0), f),
+                    Item::Waits => unreachable!("nothing of it was applied"),
+                }
+            }
+        }
+        runs.all.into_iter().for_each(|run| self.again(run));
+    }
+
+    /// Whether what is added from now on stays in one batch.
+    pub(crate) fn keep_together(&mut self, together: bool) {
+        self.is_together = together;
+        self.close_if_full();
     }
 
     /// Whether what a client adds now stands right behind its last command, so that neither runs without the other.
@@ -405,6 +443,7 @@ impl Outbox {
                 }
             }
         }
+        self.last = None;
         self.close_if_full();
     }
 
@@ -415,6 +454,8 @@ impl Outbox {
         self.gathering.entry.command_by(client.user(), db, args);
         if self.is_sharded {
             self.note_client(client.id(), at);
+        }
+        if args[0].first() == Some(&0) {
             self.gathering.synced |= drives_transaction(args[0]) && !is_planted(Bug::VerdictNotSynced);
         }
         self.gathering.items.push_back(Item::Write(client, Vec::new()));
@@ -487,8 +528,9 @@ impl Outbox {
     }
 
     /// Adds something to be done at this place.
-    pub(crate) fn local(&mut self, f: AtPlace) {
+    pub(crate) fn local(&mut self, client: u64, f: AtPlace) {
         self.begin();
+        self.gathering.owners.push(client);
         self.charge(0);
         self.gathering.items.push_back(Item::Local(f));
     }
@@ -567,7 +609,7 @@ impl Outbox {
     }
 
     fn close_if_full(&mut self) {
-        if self.gathering.entry.len() >= BATCH_BYTES_MAX {
+        if self.gathering.entry.len() >= BATCH_BYTES_MAX && !self.is_together {
             self.close();
         }
     }

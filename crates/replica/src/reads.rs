@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_env::Instant;
 
+use crate::aside::Runs;
 use crate::bus::ReadIndex;
 use crate::freshness::Freshness;
 use crate::{AtPlace, Client, line};
@@ -72,16 +73,6 @@ pub(crate) struct Reads {
     chunks: VecDeque<Chunk>,
     next: u64,
     freshness: Arc<Freshness>,
-    held: Option<Held>,
-}
-
-/// Reads of keys that a transaction over several shards holds, and what their connections have asked for since.
-struct Held {
-    chunk: Chunk,
-    clients: BTreeSet<u64>,
-    now_ms: u64,
-    /// How often something had been released when the last of them met a hold.
-    releases: u64,
 }
 
 impl Reads {
@@ -97,36 +88,39 @@ impl Reads {
         }
     }
 
-    /// Whether a client waits for what is held.
-    pub(crate) fn is_held(&self, client: u64) -> bool {
-        self.held.as_ref().is_some_and(|held| held.clients.contains(&client))
-    }
-
-    /// Whether anybody does.
-    pub(crate) fn are_held(&self) -> bool {
-        self.held.is_some()
-    }
-
-    /// Sets something aside that meets a hold, or stands behind such a read of its client. `line`: that of a command.
-    pub(crate) fn hold(&mut self, client: u64, read: Read, line: &[u8], now_ms: u64, releases: u64) {
-        let held = self.held.get_or_insert_with(|| Held {
-            chunk: Chunk::new(),
-            clients: BTreeSet::new(),
-            now_ms,
-            releases,
-        });
-        held.clients.insert(client);
-        held.chunk.commands += u64::from(matches!(read, Read::Command(_)));
-        held.chunk.lines.extend_from_slice(line);
-        held.chunk.items.push_back(read);
-        (held.now_ms, held.releases) = (held.now_ms.max(now_ms), releases);
-    }
-
-    /// What was held is tried again, before everything else, if something was released since.
-    pub(crate) fn release(&mut self, releases: u64) {
-        if let Some(held) = self.held.take_if(|held| held.releases != releases) {
-            self.go_on_with(held.chunk, held.now_ms);
+    /// Takes out the reads of `first`, the oldest ones, that are turned away, with all else that their clients have here.
+    pub(crate) fn turn_away(&mut self, first: &mut Chunk, is_turned_away: impl Fn(&[&[u8]]) -> bool) -> Runs {
+        let (mut lines, mut clients, mut runs) =
+            (&first.lines[first.done..], BTreeSet::new(), Runs::default());
+        for item in &first.items {
+            let Read::Command(client) = item else { continue };
+            let (_, args, rest) = line::take(lines);
+            if client.id() != 0 && is_turned_away(&args) {
+                clients.insert(client.id());
+            }
+            lines = rest;
         }
+        for chunk in std::iter::once(first).chain(&mut self.chunks) {
+            let old = std::mem::take(&mut chunk.lines);
+            let mut lines = &old[std::mem::take(&mut chunk.done)..];
+            for item in std::mem::take(&mut chunk.items) {
+                if let Read::Command(client) = &item {
+                    let (db, args, rest) = line::take(lines);
+                    lines = rest;
+                    if clients.contains(&client.id()) || client.id() == 0 && is_turned_away(&args) {
+                        chunk.commands -= 1;
+                        runs.read(client.clone(), db, &args);
+                        continue;
+                    }
+                    line::put(&mut chunk.lines, db, &args);
+                }
+                match item {
+                    Read::Local(client, f) if clients.contains(&client) => runs.local(client, f),
+                    item => chunk.items.push_back(item),
+                }
+            }
+        }
+        runs
     }
 
     /// All of these are executed.
@@ -244,7 +238,6 @@ impl Reads {
     /// Gives up reads that waited for longer than `limit`.
     pub(crate) fn expire(&mut self, limit: Duration) -> Vec<Chunk> {
         let mut lost = Vec::new();
-        lost.extend(self.held.take_if(|held| held.chunk.since.elapsed() > limit).map(|held| held.chunk));
         while self.chunks.front().is_some_and(|c| c.since.elapsed() > limit) {
             lost.extend(self.chunks.pop_front());
         }

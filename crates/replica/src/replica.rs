@@ -24,7 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_env::{Budget, Charge, Instant, Part, clock, wall_ms};
 use quorate_keyspace::acl::{Acl, NODE_USER};
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, Release, Reply, WaiterId};
+use quorate_keyspace::{DATABASES_DEFAULT, DueCall, Keyspace, Release, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 use quorate_resp::Protocol;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -171,6 +171,8 @@ struct Shared {
     answers: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
     inner: RefCell<Inner>,
     ready: Cell<bool>,
+    /// How often [`Replica::read_now`] was called.
+    read_now: Cell<u64>,
     /// Commands that are to wait no longer, as sessions have asked.
     released: RefCell<Vec<(WaiterId, Release)>>,
 }
@@ -328,6 +330,7 @@ impl Replica {
             answers,
             inner: RefCell::new(inner),
             ready: Cell::new(false),
+            read_now: Cell::new(0),
             released: RefCell::default(),
         };
         let this = Self { shared: Rc::new(shared) };
@@ -419,27 +422,42 @@ impl Replica {
         shared.kick.notify_one();
     }
 
-    /// Writes on the node's own behalf; the encoded answer (RESP2).
-    pub async fn write_internal(&self, args: &[&[u8]]) -> Vec<u8> {
-        self.write_internal_by(NODE_USER, args).await
+    /// Writes on the node's own behalf, whether anybody waits for it or not; the encoded answer (RESP2).
+    pub fn write_internal(&self, args: &[&[u8]]) -> impl Future<Output = Vec<u8>> + use<> {
+        self.write_internal_by(NODE_USER, args)
     }
 
     /// The same for a user who has asked for it.
-    pub async fn write_internal_by(&self, user: u64, args: &[&[u8]]) -> Vec<u8> {
+    pub fn write_internal_by(&self, user: u64, args: &[&[u8]]) -> impl Future<Output = Vec<u8>> + use<> {
         let waiter = Rc::new(Waiter { user, ..Waiter::default() });
-        let client: Rc<dyn Client> = waiter.clone();
-        self.write(&client, 0, args);
-        waiter.done.notified().await;
-        waiter.answer.take()
+        self.write(&(waiter.clone() as Rc<dyn Client>), 0, args);
+        waiter.answered()
     }
 
     /// Reads on the node's own behalf, with the rights of a user; the encoded answer (RESP2).
-    pub async fn read_internal_by(&self, user: u64, db: usize, args: &[&[u8]]) -> Vec<u8> {
+    pub fn read_internal_by(
+        &self,
+        user: u64,
+        db: usize,
+        args: &[&[u8]],
+    ) -> impl Future<Output = Vec<u8>> + use<> {
         let waiter = Rc::new(Waiter { user, ..Waiter::default() });
-        let client: Rc<dyn Client> = waiter.clone();
-        self.read(&client, db, args);
-        waiter.done.notified().await;
-        waiter.answer.take()
+        self.read(&(waiter.clone() as Rc<dyn Client>), db, args);
+        waiter.answered()
+    }
+
+    /// Answers a read with what is here. The caller knows that this is right, and that none of its keys expires until `now_ms`.
+    pub fn read_now(&self, client: &dyn Client, db: usize, args: &[&[u8]], now_ms: u64) {
+        let (keyspace, seed) = (&self.shared.inner.borrow().keyspace, self.seed());
+        let read = |now_ms| answers::read_for(keyspace, client, (db, args), now_ms, seed);
+        read(now_ms).or_else(|| read(keyspace.time_ms()));
+        self.shared.read_now.set(self.shared.read_now.get() + 1);
+        client.done(keyspace.index());
+    }
+
+    /// The next job whose command needs a transaction over shards.
+    pub fn take_due_call(&self) -> Option<DueCall> {
+        self.shared.inner.borrow_mut().keyspace.take_due_call()
     }
 
     /// How many other replicas have entry `index` on disk, as far as the leader tells.
@@ -493,9 +511,11 @@ impl Replica {
         probes
     }
 
-    /// From now on there are other shards.
-    pub fn set_sharded(&self) {
-        self.shared.inner.borrow_mut().outbox.set_sharded();
+    /// What `write` adds stands in one entry.
+    pub fn together(&self, write: impl FnOnce()) {
+        self.shared.inner.borrow_mut().outbox.keep_together(true);
+        write();
+        self.shared.inner.borrow_mut().outbox.keep_together(false);
     }
 
     /// Whether a command that a client with commands under way adds now stands right behind its last one. With several shards none may
@@ -508,7 +528,7 @@ impl Replica {
     /// What was sent behind a command that has strayed goes on.
     pub fn go_on(&self, rest: Run) {
         if !rest.items.is_empty() {
-            self.shared.inner.borrow_mut().outbox.again(rest);
+            self.shared.inner.borrow_mut().go_on(rest);
             self.shared.kick.notify_one();
         }
     }
@@ -562,8 +582,8 @@ impl Replica {
     }
 
     /// Calls `f` with the state and its index behind the writes of its connection that are under way.
-    pub fn local_behind_writes(&self, f: AtPlace) {
-        self.shared.inner.borrow_mut().outbox.local(f);
+    pub fn local_behind_writes(&self, client: u64, f: AtPlace) {
+        self.shared.inner.borrow_mut().outbox.local(client, f);
         self.shared.kick.notify_one();
     }
 
@@ -600,7 +620,7 @@ impl Replica {
     /// Counters since the start.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.shared.inner.borrow().stats
+        self.shared.inner.borrow().stats + Stats { reads: self.shared.read_now.get(), ..Stats::default() }
     }
 
     /// Whether the next start would take long, for want of a newer snapshot.
@@ -717,6 +737,13 @@ struct Waiter {
     user: u64,
     answer: RefCell<Vec<u8>>,
     done: Notify,
+}
+
+impl Waiter {
+    async fn answered(self: Rc<Self>) -> Vec<u8> {
+        self.done.notified().await;
+        self.answer.take()
+    }
 }
 
 impl Client for Waiter {

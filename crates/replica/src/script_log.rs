@@ -3,7 +3,7 @@
 use quorate_keyspace::{LogLevel, LogLine};
 
 /// Writes a line of `redis.log`, as loud as the script wants it.
-pub(crate) fn report(line: &LogLine) {
+pub fn report(line: &LogLine) {
     let text = &line.text;
     match line.level {
         LogLevel::Debug => tracing::trace!(target: "quorate::script", "{text}"),

@@ -56,12 +56,7 @@ impl Waiting {
         // Nobody wants it: it ends as soon as possible, and takes nothing unless it is served before.
         let ends = client.as_ref().map_or(Some(Release::Timeout), |client| client.waits(id, timeout_ms > 0));
         let release = ends.or((timeout_ms > 0).then_some(Release::Timeout));
-        let timer = match (ends, timeout_ms) {
-            (Some(_), _) => Some(now),
-            (None, 0) => None,
-            // Longer than anything runs: for ever.
-            (None, ms) => (ms < u64::MAX / 2_000_000).then(|| now + Duration::from_millis(ms)),
-        };
+        let timer = ends.map(|_| now).or_else(|| client.as_ref()?.deadline(timeout_ms));
         let open = Open { client, release, timer, is_ending: ends.is_some(), is_fetching: Rc::default() };
         self.open.insert(id, open);
         self.timers.extend(timer.map(|at| (at, id)));
@@ -89,6 +84,20 @@ impl Waiting {
         } else {
             client.postpone();
         }
+    }
+
+    /// A command waits here no more, because its keys have moved. Its client, unless it is about to end anyway.
+    pub(crate) fn displace(&mut self, id: WaiterId, index: u64) -> Option<Rc<dyn Client>> {
+        self.clear_timer(id);
+        let Open { client, release, is_ending, .. } = self.open.remove(&id)?;
+        if !is_ending {
+            return client;
+        }
+        client?.answer(index, &mut |reply| match release.and_then(Release::error) {
+            Some(error) => reply.error(&error),
+            None => reply.null_array(),
+        });
+        None
     }
 
     /// Something is there for a command: it is fetched at the next turn, once, unless nobody wants it any more (R57).

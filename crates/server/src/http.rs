@@ -112,7 +112,7 @@ pub(crate) struct ShardStatus {
     /// Counted from 0.
     pub(crate) shard: usize,
     /// First and last slot.
-    pub(crate) slots: [u16; 2],
+    pub(crate) slots: Vec<[u16; 2]>,
     /// Who leads it, if anybody does.
     pub(crate) leader: Option<u64>,
     /// How many keys there are.
@@ -129,7 +129,7 @@ impl From<&ShardSeen> for ShardStatus {
     fn from(seen: &ShardSeen) -> Self {
         Self {
             shard: seen.number,
-            slots: [seen.slots.start, seen.slots.end.saturating_sub(1)],
+            slots: seen.slots.iter().map(|slots| [slots.start, slots.end - 1]).collect(),
             leader: seen.leader,
             keys: seen.keys,
             bytes: seen.bytes,

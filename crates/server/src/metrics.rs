@@ -61,6 +61,26 @@ struct Figures {
     origins: Vec<origins::Figures>,
 }
 
+impl Figures {
+    /// Counts a further shard in.
+    fn add_shard(&mut self, shard: &quorate_replica::Replica) {
+        self.pending_bytes += shard.pending_bytes();
+        self.log_kept = self.log_kept.into_iter().chain(shard.log_kept()).max_by_key(|(_, bytes)| *bytes);
+        self.snapshot_ms = self.snapshot_ms.min(shard.last_snapshot_ms());
+        let (writes, reads) = shard.took();
+        self.took.0.add(&writes);
+        self.took.1.add(&reads);
+        let (queues, claims) = shard.with_keyspace(|k| (k.queues(QUEUES_MAX, wall_ms()), k.claims()));
+        self.queues.extend(queues);
+        self.queues.sort_by_key(|queue| std::cmp::Reverse(queue.jobs.iter().sum::<usize>()));
+        self.queues.truncate(QUEUES_MAX);
+        for ((kind, all), (_, more)) in self.claims.iter_mut().zip(claims) {
+            // All shards know a session.
+            *all = if *kind == "session" { more.max(*all) } else { *all + more };
+        }
+    }
+}
+
 /// What the dashboard shows of the past.
 #[derive(Default)]
 struct Told {
@@ -82,7 +102,7 @@ impl Board {
     ) {
         loop {
             let queues = node.replica().memory();
-            let figures = Figures {
+            let mut figures = Figures {
                 tally: node.tally(),
                 clients: node.connected(),
                 pending_bytes: node.replica().pending_bytes(),
@@ -103,6 +123,7 @@ impl Board {
                 queues: node.replica().with_keyspace(|k| k.queues(QUEUES_MAX, wall_ms())),
                 claims: node.replica().with_keyspace(|k| k.claims()),
             };
+            node.replicas()[1..].iter().for_each(|shard| figures.add_shard(shard));
             let sample = Sample {
                 at_ms: wall_ms(),
                 memory: figures.memory_bytes,

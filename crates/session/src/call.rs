@@ -80,7 +80,7 @@ impl Call {
         call
     }
 
-    fn new(memory: &Budget, client: Option<Rc<Connection>>) -> Rc<Self> {
+    pub(crate) fn new(memory: &Budget, client: Option<Rc<Connection>>) -> Rc<Self> {
         Rc::new(Self {
             client,
             answer: RefCell::default(),
@@ -130,6 +130,13 @@ impl Client for Call {
         if reply.is_over() {
             *answer = Vec::new();
             Reply::new(&mut answer, protocol).error(&REPLY_TOO_LARGE);
+        }
+    }
+
+    fn draft(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        match &self.client {
+            Some(client) => client.draft(out, run),
+            None => run(&mut Reply::new(out, Protocol::Resp2)),
         }
     }
 

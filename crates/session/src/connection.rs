@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_env::budget::STEP_BYTES;
@@ -100,6 +101,10 @@ pub struct Connection {
     pub(crate) may_block: Cell<bool>,
     /// It waits.
     pub(crate) blocked: Cell<Option<Blocked>>,
+    /// Since when, in whatever shard.
+    pub(crate) waits_since: Cell<Option<Instant>>,
+    /// Its answer is written elsewhere, and given later: what it is told meanwhile comes behind it (R42).
+    has_draft: Cell<bool>,
     /// WAIT or WAITAOF is under way.
     pub(crate) awaits_replicas: Cell<bool>,
     /// CLIENT UNBLOCK has ended it, or does as soon as the command under way begins to wait for a key.
@@ -108,6 +113,8 @@ pub struct Connection {
     pub(crate) ended: Cell<bool>,
     /// Told of that.
     pub(crate) gone: Notify,
+    /// Told when it is to wait for keys of several shards no longer.
+    impatient: Notify,
     /// The connection ends once this answer is written.
     pub(crate) quit: Cell<bool>,
     pub(crate) name: RefCell<Vec<u8>>,
@@ -207,10 +214,13 @@ impl Connection {
             is_waiting: Cell::new(false),
             may_block: Cell::new(false),
             blocked: Cell::new(None),
+            waits_since: Cell::new(None),
+            has_draft: Cell::new(false),
             awaits_replicas: Cell::new(false),
             unblocked: Cell::new(None),
             ended: Cell::new(false),
             gone: Notify::new(),
+            impatient: Notify::new(),
             quit: Cell::new(false),
             name: RefCell::default(),
             lib_name: RefCell::default(),
@@ -268,7 +278,7 @@ impl Connection {
             return;
         }
         match self.out.try_borrow_mut() {
-            Ok(mut out) if self.answer_from.get().is_none() => {
+            Ok(mut out) if self.answer_from.get().is_none() && !self.has_draft.get() => {
                 out.extend_from_slice(message);
                 self.check_told(&mut out);
                 self.check_output(&mut out);
@@ -375,6 +385,7 @@ impl Connection {
 
     /// No answer is being composed any more. Whether anything had to wait for that.
     fn tell_what_is_late(&self, out: &mut Vec<u8>) -> bool {
+        self.has_draft.set(false);
         let mut late = self.late.borrow_mut();
         let has_any = !late.is_empty();
         out.append(&mut late);
@@ -413,10 +424,22 @@ impl Connection {
 
     /// Has what it waits for end soon, unless it is served before. False: nothing to end.
     pub(crate) fn end_waiting(&self, replica: &Replica, release: Release) -> bool {
+        if self.blocked.get().is_none() && self.may_block.get() && self.unblocked.get().is_none() {
+            // It is on its way through a log, or waits for keys of several shards.
+            self.unblocked.set(Some(release));
+            self.impatient.notify_one();
+            return self.pending.get() > 0;
+        }
         let Some(blocked) = self.blocked.get().filter(|blocked| !blocked.is_ending) else { return false };
         self.blocked.set(Some(Blocked { is_ending: true, ..blocked }));
         replica.release(blocked.waiter, release);
         true
+    }
+
+    /// Why it is to wait for no key. A client that sends no more does not, as in Redis.
+    fn why_not_wait(&self) -> Option<Release> {
+        let is_gone = self.closing.get() || self.ended.get();
+        self.unblocked.get().or(is_gone.then_some(Release::Timeout))
     }
 
     /// Where its client is; None: it came by a Unix socket.
@@ -453,6 +476,7 @@ impl Connection {
     /// Ends the connection at its next turn.
     pub(crate) fn close(&self) {
         self.closing.set(true);
+        self.impatient.notify_one();
         self.wake.notify_one();
     }
 }
@@ -541,25 +565,54 @@ impl Client for Connection {
     }
 
     fn draft(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(&mut Reply::new(out, self.protocol.get()).metered(Some(self)));
-    }
-
-    fn awaits(&self, begins: bool) {
-        self.awaits_replicas.set(begins);
-        if begins {
-            self.unblocked.set(None);
+        self.has_draft.set(true);
+        let start = out.len();
+        let mut reply = Reply::new(out, self.protocol.get()).metered(Some(self));
+        run(&mut reply);
+        if reply.is_over() || out.len() > OUTPUT_BYTES_MAX {
+            out.truncate(start);
+            Reply::new(out, self.protocol.get()).error(&REPLY_TOO_LARGE);
         }
     }
 
-    fn is_over(&self) -> Option<Release> {
-        let is_gone = self.closing.get() || self.ended.get();
-        self.unblocked.get().or(is_gone.then_some(Release::Timeout))
+    fn awaits(&self, begins: bool) {
+        self.is_waiting.set(begins);
+    }
+
+    fn gives_up(&self) -> Pin<Box<dyn Future<Output = Release> + '_>> {
+        Box::pin(async {
+            loop {
+                match self.why_not_wait() {
+                    Some(release) => return release,
+                    None => self.impatient.notified().await,
+                }
+            }
+        })
+    }
+
+    fn goes_to(&self, shard: usize) {
+        self.lane.set(Lane::Writes);
+        self.shard.set(shard);
+        // Its end may have been asked for where it waits no more.
+        if self.blocked.take().is_some_and(|blocked| blocked.is_ending) {
+            self.unblocked.set(Some(Release::Timeout));
+        }
+    }
+
+    fn waits_since(&self) -> Instant {
+        let since = self.waits_since.get().unwrap_or_else(Instant::now);
+        self.waits_since.set(Some(since));
+        since
     }
 
     fn done(&self, index: u64) {
         let mut out = self.out.borrow_mut();
         let start = self.answer_from.take().unwrap_or(out.len());
-        if self.blocked.take().is_some() && self.ended.get() && is_null(&out[start..]) {
+        let was_blocked = self.blocked.take().is_some();
+        if self.ended.get()
+            && (was_blocked || self.is_waiting.get() && self.may_block.get())
+            && is_null(&out[start..])
+        {
             // It sends no more, and waited in vain: as in Redis that is the end of it, and no answer.
             out.truncate(start);
             self.quit.set(true);
@@ -619,9 +672,7 @@ impl Client for Connection {
     }
 
     fn waits(&self, waiter: WaiterId, has_timeout: bool) -> Option<Release> {
-        // A client that sends no more does not wait, as in Redis.
-        let is_gone = self.closing.get() || self.ended.get();
-        let ends = self.unblocked.get().or(is_gone.then_some(Release::Timeout));
+        let ends = self.why_not_wait();
         self.blocked.set(Some(Blocked { waiter, has_timeout, is_ending: ends.is_some() }));
         self.wake.notify_one();
         ends

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::{self, Command, Flags, Handler};
-use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply};
+use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply, Spread};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Client, Replica, Transaction};
 
@@ -122,7 +122,7 @@ impl State {
 
     /// Carries a command out, or hands it on.
     pub(crate) fn dispatch(&mut self, args: &[&[u8]]) -> Dispatch {
-        if self.node.shards.are_several() && self.gathered() == 0 && self.is_apart() {
+        if self.is_apart() {
             return Dispatch::WhenIdle;
         }
         if self.selects {
@@ -287,6 +287,7 @@ impl State {
         let is_logged = matches!(dispatched, Dispatch::Done | Dispatch::Large);
         if is_logged && self.connection.lane.get() == Lane::Writes && command.may_wait(args) {
             self.connection.unblocked.set(None);
+            self.connection.waits_since.set(None);
             self.connection.may_block.set(true);
         }
         dispatched
@@ -294,9 +295,13 @@ impl State {
 
     /// Whether others have written since the connection's last command, which is on its way: if that meets a hold, what would stand behind
     /// them would run before it (R40).
-    fn is_apart(&self) -> bool {
+    pub(crate) fn is_apart(&self) -> bool {
         let c = &self.connection;
-        c.pending.get() > 0 && c.lane.get() == Lane::Writes && !self.replica().continues(c.id)
+        self.node.shards.are_several()
+            && self.gathered() == 0
+            && c.pending.get() > 0
+            && c.lane.get() == Lane::Writes
+            && !self.replica().continues(c.id)
     }
 
     /// CLIENT CACHING holds for the next command, or the next transaction.
@@ -354,16 +359,22 @@ impl State {
     }
 
     fn write(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        if self.node.shards.are_several() && self.gathers(command, args) {
-            return Dispatch::Done;
+        let is_large = args.iter().map(|arg| arg.len()).sum::<usize>() >= LARGE_BYTES;
+        let mut shard = 0;
+        if self.node.shards.are_several() {
+            // It has an entry of its own, and could overtake what a hold stops.
+            if is_large && self.connection.pending.get() > 0 {
+                return Dispatch::WhenIdle;
+            }
+            shard = match self.route(command, args, !is_large) {
+                Ok(shard) => shard,
+                Err(dispatched) => return dispatched,
+            };
         }
-        let Some(shard) = self.node.shards.for_command(command, args) else {
-            return self.across(command, args);
-        };
         if !self.enter(Lane::Writes, shard) {
             return Dispatch::WhenIdle;
         }
-        if args.iter().map(|arg| arg.len()).sum::<usize>() >= LARGE_BYTES {
+        if is_large {
             return Dispatch::Large;
         }
         if self.may_publish(command, args) {
@@ -378,13 +389,19 @@ impl State {
         self.node.replica_of(&self.connection)
     }
 
-    /// A command that touches several shards.
-    fn across(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        if self.connection.pending.get() > 0 {
-            return Dispatch::WhenIdle;
+    /// The one of several shards that a command goes to now. Otherwise what has become of it.
+    fn route(&self, command: &'static Command, args: &[&[u8]], may_gather: bool) -> Result<usize, Dispatch> {
+        match self.node.shards.spread(command, args) {
+            Spread::Anywhere => Ok(0),
+            Spread::One(shard) if may_gather && self.gathers(command, args, shard) => Err(Dispatch::Done),
+            Spread::One(shard) => Ok(shard),
+            Spread::Several if self.connection.pending.get() > 0 => Err(Dispatch::WhenIdle),
+            Spread::Several => {
+                self.connection.begin_alone();
+                across::command(self.node.clone(), self.connection.clone(), command, args);
+                Err(Dispatch::Done)
+            }
         }
-        let (node, connection, args) = (self.node.clone(), self.connection.clone(), owned(args));
-        Dispatch::Async(across::command(node, connection, command, args))
     }
 
     /// Whether a command may ask, when it is carried out, how many listen to a channel, and anybody listens at all.
@@ -419,15 +436,18 @@ impl State {
 
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let (c, db) = (&self.connection, self.connection.db.get());
-        if self.node.shards.are_several() && !self.reads_here() && self.gathers(command, args) {
-            return Dispatch::Done;
+        let mut shard = 0;
+        if self.node.shards.are_several() {
+            shard = match self.route(command, args, !self.reads_here()) {
+                Ok(shard) => shard,
+                Err(dispatched) => return dispatched,
+            };
         }
-        let Some(shard) = self.node.shards.for_command(command, args) else {
-            return self.across(command, args);
-        };
         // Behind the verdict a shard may still have its part to do: what is held is waited for (R41).
         let is_held = || {
-            self.node.shards.all()[shard].with_keyspace(|k| k.has_holds() && k.meets_hold(args))
+            self.node.shards.are_several()
+                && self.node.shards.all()[shard]
+                    .with_keyspace(|k| k.division().is_none() || k.turns_away(args))
                 && !is_planted(Bug::HeldReadHere)
         };
         if self.reads_here() && !is_held() {
@@ -477,10 +497,26 @@ impl State {
             self.replica().with_keyspace(|k| read(k, args));
             return Dispatch::Done;
         }
-        let (replica, owned) = (self.replica().clone(), owned(args));
+        let (replica, owned, c) = (self.replica().clone(), owned(args), self.connection.clone());
         Dispatch::Async(Box::pin(async move {
-            let look = move |k: &Keyspace| read(k, &owned.iter().map(Vec::as_slice).collect::<Vec<_>>());
-            replica.look(look).await;
+            let look = move |k: &Keyspace| {
+                let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
+                // Its keys may have moved while it waited for the stage.
+                if k.division().is_some() && k.turns_away(&args) {
+                    return Some(owned);
+                }
+                read(k, &args);
+                None
+            };
+            if let Some(owned) = replica.look(look).await {
+                c.lane.set(Lane::Reads);
+                c.pending.set(1);
+                replica.read(
+                    &(c.clone() as Rc<dyn Client>),
+                    c.db.get(),
+                    &owned.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+                );
+            }
         }))
     }
 
@@ -530,7 +566,7 @@ impl State {
         let (c, id) = (self.connection.clone(), self.connection.id);
         let f = Box::new(move |k: &Keyspace, index| c.answer(index, &mut |reply| run(k, reply)));
         match lane {
-            Lane::Writes => self.replica().local_behind_writes(f),
+            Lane::Writes => self.replica().local_behind_writes(id, f),
             Lane::Reads => self.replica().local(id, f),
         }
     }

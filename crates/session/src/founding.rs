@@ -14,7 +14,6 @@ use quorate_keyspace::acl::Acl;
 use quorate_replica::{NodeId, Replica};
 
 use crate::node::Node;
-use crate::shards::SHARD_SETTING;
 
 /// Names in the directory under which the parameters of the cluster stand.
 const CONFIG_PREFIX: &str = "config.";
@@ -80,42 +79,6 @@ pub(crate) async fn found(env: &Env, replica: &Replica, config: &Config) {
         id.extend([0; 8]);
         let mut line = vec![b"\0bootstrap".to_vec(), secret, id];
         line.extend(given.iter().cloned().flat_map(setting));
-        // Until the log says so, this node has the default.
-        if let Some((_, count)) = given.iter().find(|(name, count)| *name == "shards" && count != "1") {
-            let place = format!("0 {count}");
-            line.extend([SHARD_SETTING.as_bytes().to_vec(), place.into_bytes()]);
-        }
-        write(replica, &line).await;
-    }
-}
-
-/// The founder of a cluster gives a further shard what the first one has: the same secret, settings and users.
-pub(crate) async fn found_shard(first: &Replica, replica: &Replica, number: usize, count: usize) {
-    while replica.with_keyspace(|k| k.cluster_id().is_none()) {
-        if !replica.leads() {
-            clock::sleep(Duration::from_millis(5)).await;
-            continue;
-        }
-        replica.consensus().raise(first.with_keyspace(|k| k.level().level)).await;
-        let users = first.with_keyspace(|k| k.users().clone());
-        // Commands name users by their numbers, which follow from the order in which they are made.
-        let mut users: Vec<_> = users.iter().cloned().collect();
-        users.sort_by_key(|user| user.number());
-        for user in users {
-            let mut line =
-                vec![b"ACL".to_vec(), b"SETUSER".to_vec(), user.name().to_vec(), b"reset".to_vec()];
-            line.extend(user.line().split(|byte| *byte == b' ').skip(2).map(<[u8]>::to_vec));
-            write(replica, &line).await;
-        }
-        let mut line = first.with_keyspace(|k| {
-            let (secret, id) = k.secrets();
-            let mut line = vec![b"\0bootstrap".to_vec(), secret.to_vec(), id.to_vec()];
-            for (name, value) in k.directory().iter().filter(|(name, _)| name.starts_with(CONFIG_PREFIX)) {
-                line.extend([name.clone().into_bytes(), value.clone()]);
-            }
-            line
-        });
-        line.extend([SHARD_SETTING.as_bytes().to_vec(), format!("{number} {count}").into_bytes()]);
         write(replica, &line).await;
     }
 }

@@ -44,7 +44,7 @@ pub(crate) fn look(process: &Process, config: Config, budget: Budget, consensus:
             in_use
         };
         let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
-        Memory { used, limit, samples, tenacity }
+        Memory { used, limit, samples, tenacity, elsewhere: 0 }
     })
 }
 

@@ -10,13 +10,14 @@ use quorate_cluster::config::{AnnounceRole, Config};
 use quorate_cluster::{Cluster, NODE_ID_MAX};
 use quorate_env::{BoxFuture, Instant, Network, clock};
 use quorate_keyspace::acl::Acl;
-use quorate_keyspace::{Bench, CommandError, Tid};
+use quorate_keyspace::{CommandError, Tid};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Histogram, Member, NodeId, Replica, Tracer, View};
 use quorate_resp::{BULK_BYTES_MAX, Limits};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::access::Access;
+use crate::across::Across;
 use crate::channels::Channels;
 use crate::commands::MIGRATIONS_MAX;
 use crate::connection::Connection;
@@ -41,8 +42,8 @@ pub struct Node {
     pub(crate) run_id: String,
     pub(crate) connections: Rc<Connections>,
     next_client: Cell<u64>,
-    /// Where commands run that need keys of several shards.
-    pub(crate) bench: RefCell<Bench>,
+    /// For commands that need keys of several shards.
+    pub(crate) across: Rc<Across>,
     next_transaction: Cell<u64>,
     /// What was counted when CONFIG RESETSTAT set the counters back.
     since: Cell<Tally>,
@@ -200,6 +201,7 @@ impl Node {
         access: Rc<Access>,
         origins: Option<Rc<Origins>>,
         shards: Rc<Shards>,
+        across: Rc<Across>,
     ) -> Rc<Self> {
         let client_memory = ClientMemory::new(&config);
         let identity = replica.consensus().identity();
@@ -221,7 +223,7 @@ impl Node {
             run_id,
             connections,
             next_client: Cell::new(first_client),
-            bench: RefCell::default(),
+            across,
             next_transaction: Cell::new(0),
             since: Cell::default(),
             pause: Cell::new(None),
@@ -257,6 +259,12 @@ impl Node {
     #[must_use]
     pub fn replicas(&self) -> &[Replica] {
         self.shards.all()
+    }
+
+    /// How many slots have yet to move until there are as many shards as are wanted, each with its share.
+    #[must_use]
+    pub fn slots_to_move(&self) -> usize {
+        self.shards.division().slots_to_move(self.config.shards())
     }
 
     /// The shards as this node sees them.
@@ -426,7 +434,7 @@ impl Node {
             bytes_in: c.bytes_in.get(),
             bytes_out: c.bytes_out.get(),
             overloaded: c.overloaded.get(),
-            usage: self.shards.usage(),
+            usage: self.shards.usage() + self.across.usage(),
             stats: self.shards.stats(),
         };
         for c in self.clients() {
@@ -544,7 +552,10 @@ impl Node {
 
     /// The replica in which the commands of a connection are under way, or were last.
     pub(crate) fn replica_of(&self, connection: &Connection) -> &Replica {
-        &self.shards.all()[connection.shard.get()]
+        match connection.shard.get() {
+            0 => &self.replica,
+            shard => &self.shards.opened()[shard],
+        }
     }
 
     /// Up to which entry of each shard somebody has to come who is to see all that a connection has written (R41). With several shards that

@@ -135,7 +135,7 @@ impl Origins {
         args: &[&[u8]],
         reads_here: bool,
     ) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
-        let is_there = |key: &[u8]| node.replica.with_keyspace(|k| k.watch_token(DB, key, k.time_ms()).1);
+        let is_there = |key: &[u8]| node.shards.with_key(key).with_keyspace(|k| k.exists_at(DB, key, 0));
         let part = self.part_in(command, connection.db.get(), args, |key| reads_here && is_there(key))?;
         let (node, connection) = (node.clone(), connection.clone());
         let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();

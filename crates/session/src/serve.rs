@@ -8,16 +8,18 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_cluster::Cluster;
 use quorate_cluster::config::{Config, PARAMETERS, Scope};
 use quorate_env::{Env, Listener, Listening, Liveness, clock};
-use quorate_replica::{Feed, Lap, OnDirectory, OnLap, Options, Replica, Stage, Strayed, on_stage};
+use quorate_keyspace::Release;
+use quorate_replica::{Feed, Lap, Memory, OnDirectory, OnLap, Options, Replica, Stage, Strayed, on_stage};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
+
 use tokio::task::{JoinSet, spawn_local};
 
 use crate::access::Access;
-use crate::across;
+use crate::across::{self, Across};
 use crate::audience::audience;
 use crate::channels::Channels;
 use crate::commands::{announcer, log_in_again, write_snapshot};
@@ -27,7 +29,7 @@ use crate::node::{Node, Process};
 use crate::origins::{Origins, send_writes};
 use crate::registered::Registered;
 use crate::session::Session;
-use crate::shards::{self, Shards};
+use crate::shards::Shards;
 use crate::stats::Stats;
 use crate::tracking::{Connections, Tracking};
 
@@ -79,12 +81,14 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
     let channels = Rc::new(Channels::new(registered.clone(), cluster.consensus().listeners().clone()));
     let tracking = Rc::new(Tracking::new(connections.clone(), channels.interest(), registered));
     let origins = Origins::new(config.origins(), process.courier.clone());
-    let told_of_entries = origins.clone();
+    let (shards, across) = (Rc::new(Shards::new()), Rc::new(Across::default()));
+    let (told_of_entries, sleepers) = (origins.clone(), across.clone());
     let on_lap: OnLap = Rc::new(move |lap| {
         match lap {
             Lap::Begin(entry) => on_entry(entry),
             Lap::Applied => {
                 on_entry(None);
+                sleepers.applied();
                 if let Some(origins) = &told_of_entries {
                     origins.applied.notify_waiters();
                 }
@@ -100,7 +104,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         let node = place.clone();
         Rc::new(move |strayed| {
             if let Some(node) = node.get().and_then(Weak::upgrade) {
-                across::strayed(node, shard, strayed);
+                spawn_local(across::strayed(node, shard, strayed));
             }
         })
     };
@@ -119,21 +123,13 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         log_keep_bytes: config.log_keep_size(),
         follower_log_max: config.follower_log_max(),
     };
-    // Settings and users are those of the first shard, for all of them.
-    let (of_first, count) = (options.clone(), config.clone());
-    let of_shard = move |shard: usize| Options {
-        on_strayed: strayed(shard),
-        on_directory: Rc::new(|_| ()),
-        on_users: Rc::new(|_| ()),
-        on_leader: Rc::new(|_| ()),
-        pending_bytes_max: of_first.pending_bytes_max / count.shards().max(1),
-        ..of_first.clone()
-    };
+    let of_shard =
+        |shard| Options { on_strayed: strayed(shard), ..options_of(shard, options.clone(), &shards) };
+    let options = of_shard(0);
     let consensus = cluster.consensus().clone();
     let (replica, runner) = on_stage(&*stage, move || Replica::new(consensus, feed, options)).await?;
     let mut driver = spawn_local(runner.run());
-    let shards = Rc::new(Shards::new(replica.clone()));
-    let (shard_ended, mut ended_shards) = mpsc::unbounded_channel();
+    shards.add(replica.clone());
     spawn_local(cluster.clone().watch_disk(env.disk.clone(), config.clone()));
     let network = env.net.clone();
     let node = Node::new(
@@ -149,6 +145,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         access.clone(),
         origins,
         shards.clone(),
+        across,
     );
     let told = Rc::downgrade(&node);
     let _first = driver_of_all.set(told.clone());
@@ -166,30 +163,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         spawn_local(sample(node.clone()));
         spawn_local(limit_clients(node.clone()));
         spawn_local(tidy(node.clone()));
-        let loading = (replica.clone(), node.clone());
-        let opening = (shards.clone(), cluster.clone(), config.clone());
-        spawn_local(async move {
-            loading.0.catch_up().await;
-            let (shards, cluster, config) = opening;
-            let opened = shards::open(shards, cluster, config, of_shard, shard_ended.clone()).await;
-            if let Err(error) = opened {
-                let _ = shard_ended.send(Err(error));
-                return;
-            }
-            loading.1.forget_replay();
-            if loading.1.shards.are_several() {
-                spawn_local(across::tend(loading.1.clone()));
-            }
-            loading.1.access.caught_up();
-            settle(&loading.1).await;
-            tell_secured_address(&loading.1).await;
-            send_writes(&loading.1).await;
-            loading.1.is_settled.set(true);
-            log_in_again(&loading.1);
-            tracing::info!("caught up");
-            loading.1.cluster.set_serving();
-            on_ready(&loading.1);
-        });
+        spawn_local(become_ready(node.clone(), on_ready));
         // They end with this, and close their ports.
         let mut accepting = JoinSet::new();
         for (listener, socket) in doors {
@@ -213,7 +187,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         }
         // Whoever is connected, and whoever comes, is served while somebody else takes over.
         cluster.step_aside().await;
-        if replica.starts_slowly() {
+        if shards.all().iter().any(Replica::starts_slowly) {
             tracing::info!("writing a snapshot, so that the next start is quick");
             let _ = quorate_env::timeout(SNAPSHOT_LIMIT, write_snapshot(&node)).await;
         }
@@ -224,16 +198,17 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
             Ok(result) => result.and(Err(io::Error::other(why_stopped(&cluster)))),
             Err(panic) => Err(io::Error::other(format!("the serving half failed: {panic}"))),
         },
-        Some(ended) = ended_shards.recv() => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
+        ended = shards.keep_open(&cluster, of_shard) => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
         result = main => result,
         () = stopping => Ok(()),
         removed = cluster.removed() => Err(io::Error::new(io::ErrorKind::PermissionDenied, removed)),
     };
     if result.is_ok() {
         tracing::info!("stopping");
-        for replica in shards.all() {
-            replica.release_all(RELEASE_LIMIT).await;
+        for connection in node.clients().iter().filter(|connection| connection.blocked.get().is_none()) {
+            connection.end_waiting(node.replica_of(connection), Release::Stopped);
         }
+        join_all(shards.all().iter().map(|shard| shard.release_all(RELEASE_LIMIT))).await;
         // Before the replicas: what they hand over must still be taken.
         for shard in cluster.groups().into_iter().rev() {
             shard.stop().await;
@@ -250,6 +225,57 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
     .await;
     driver.abort();
     result
+}
+
+/// Those of a shard. Sessions go by the settings and users of the first one.
+fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Options {
+    if shard != 0 {
+        options = Options {
+            on_directory: Rc::new(|_| ()),
+            on_users: Rc::new(|_| ()),
+            on_leader: Rc::new(|_| ()),
+            ..options
+        };
+    }
+    let (follow, memory) = (options.on_directory, options.memory);
+    let (told, asked) = (Rc::downgrade(shards), Rc::downgrade(shards));
+    options.on_directory = Rc::new(move |directory| {
+        follow(directory);
+        if let Some(shards) = told.upgrade() {
+            shards.follow(directory);
+        }
+    });
+    options.memory = Rc::new(move || match memory() {
+        memory if memory.over() == 0 => memory,
+        memory => {
+            Memory { elsewhere: asked.upgrade().map_or(0, |shards| shards.evictable_beside(shard)), ..memory }
+        }
+    });
+    options
+}
+
+/// Catches up, and does what has to be done before the first client is served.
+async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
+    node.shards.catch_up().await;
+    across::begin(&node);
+    // The first client of a new cluster finds all of its shards.
+    let identity = node.replica.consensus().identity();
+    let is_new = identity.is_founder()
+        && identity.is_new()
+        && node.replica.with_keyspace(|k| k.keys() == 0 && k.level().knows_shards);
+    while is_new && node.slots_to_move() > 0 {
+        clock::sleep(Duration::from_millis(5)).await;
+    }
+    node.forget_replay();
+    node.access.caught_up();
+    settle(&node).await;
+    tell_secured_address(&node).await;
+    send_writes(&node).await;
+    node.is_settled.set(true);
+    log_in_again(&node);
+    tracing::info!("caught up");
+    node.cluster.set_serving();
+    on_ready(&node);
 }
 
 fn why_stopped(cluster: &Cluster) -> String {

@@ -174,6 +174,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                 let queued = state.queued_bytes();
                 let verdict = incoming.admit(decoder, &connection, queued, patience).await;
                 if verdict == Verdict::Refused {
+                    if state.is_apart() {
+                        idle(stream, &connection).await?;
+                    }
                     if decoder.skip() {
                         state.refuse(&NO_MEMORY);
                     }
@@ -305,6 +308,9 @@ async fn carry_out<S: AsyncRead + AsyncWrite + Unpin>(
     match node.renamed.line(args) {
         Ok(args) => carry_out_named(stream, state, &args).await,
         Err(error) => {
+            if state.is_apart() {
+                idle(stream, &state.connection).await?;
+            }
             state.refuse(&error);
             Ok(Carried::Done)
         }
@@ -421,7 +427,7 @@ async fn hand_on_gathered<S: AsyncRead + AsyncWrite + Unpin>(
     if !state.may_follow() {
         until_pending(stream, &state.connection, gathered).await?;
     }
-    Ok(state.hand_on_gathered())
+    Ok(!state.connection.closing.get() && state.hand_on_gathered())
 }
 
 /// Waits until everything under way is answered, and writes the answers meanwhile.

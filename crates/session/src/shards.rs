@@ -1,65 +1,101 @@
 //! The shards of a node: which replica has a key.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_cluster::Cluster;
-use quorate_cluster::config::Config;
 use quorate_env::clock;
-use quorate_keyspace::command::{Categories, Command, Flags};
-use quorate_keyspace::{Keyspace, SLOTS, Usage, slot};
+use quorate_keyspace::command::Command;
+use quorate_keyspace::{Division, FOUNDERS_PREFIX, Keyspace, SHARDS_MAX, Spread, Usage};
 use quorate_replica::{NodeId, Options, Replica, Stats, on_stage};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
-use crate::founding::found_shard;
-
-/// The setting of each shard that says which one it is, and of how many.
-pub(crate) const SHARD_SETTING: &str = "shards";
-/// How often it is looked whether what the others need is known.
-const LOOK: Duration = Duration::from_millis(10);
-
-/// Where something is carried out.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// It needs no keys.
-    #[default]
-    Anywhere,
-    /// In this shard.
-    One(usize),
-    /// It needs several.
-    Several,
-}
-
-impl Place {
-    /// The place of two things that happen at once.
-    pub(crate) fn and(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Anywhere, place) | (place, Self::Anywhere) => place,
-            (Self::One(a), Self::One(b)) if a == b => self,
-            _ => Self::Several,
-        }
-    }
-}
+/// How often it is looked whether shards are open that a node needs.
+const LOOK: Duration = Duration::from_millis(5);
 
 /// See the module.
 pub(crate) struct Shards {
-    first: Replica,
-    /// All of them, once they are open. With one shard that is never asked.
-    all: OnceCell<Vec<Replica>>,
+    /// The first one, the first two, and so on: what was lent stays as it is when there are more.
+    lists: [OnceCell<Vec<Replica>>; SHARDS_MAX],
+    open: Cell<usize>,
+    /// The newest division that any of them knows,
+    newest: RefCell<Arc<Division>>,
+    /// and the one by which commands are sent: all of its shards are open. A shard sends on what is not for it.
+    division: RefCell<Arc<Division>>,
+    is_divided: Cell<bool>,
+    /// Told when the settings of a shard have changed.
+    changed: Notify,
     /// How many commands were carried out in each, as of the last second and within it.
     rates: RefCell<Vec<(u64, u64)>>,
+    /// How many keys each had a moment ago that may be evicted.
+    evictable: RefCell<Vec<u64>>,
 }
 
 impl Shards {
-    pub(crate) fn new(first: Replica) -> Self {
-        Self { first, all: OnceCell::new(), rates: RefCell::default() }
+    /// The first one has to be [added](Self::add) before anything is asked.
+    pub(crate) fn new() -> Self {
+        Self {
+            lists: std::array::from_fn(|_| OnceCell::new()),
+            open: Cell::new(0),
+            newest: RefCell::default(),
+            division: RefCell::default(),
+            is_divided: Cell::new(false),
+            changed: Notify::new(),
+            rates: RefCell::default(),
+            evictable: RefCell::default(),
+        }
     }
 
-    /// All that are open, the first one in front.
+    /// The next one is open.
+    pub(crate) fn add(&self, replica: Replica) {
+        let list = self.opened().iter().cloned().chain([replica]).collect();
+        self.lists[self.open.replace(self.open.get() + 1)].get_or_init(|| list);
+        self.adopt();
+    }
+
+    /// Takes note of the settings of one of them.
+    pub(crate) fn follow(&self, directory: &BTreeMap<String, Vec<u8>>) {
+        let Some(division) = Division::of(directory) else { return };
+        self.is_divided.set(true);
+        if division.epoch() > self.newest.borrow().epoch() {
+            self.newest.replace(Arc::new(division));
+            self.adopt();
+        }
+        self.changed.notify_one();
+    }
+
+    fn adopt(&self) {
+        let newest = self.newest.borrow();
+        if newest.count() <= self.open.get() {
+            self.division.replace(newest.clone());
+        }
+    }
+
+    /// Which shard has which slots, as far as this node knows.
+    pub(crate) fn division(&self) -> Arc<Division> {
+        self.division.borrow().clone()
+    }
+
+    /// Whether no shard here knows a newer one.
+    pub(crate) fn is_newest(&self, division: &Division) -> bool {
+        division.epoch() == self.newest.borrow().epoch()
+    }
+
+    /// All that the database has, the first one in front.
     pub(crate) fn all(&self) -> &[Replica] {
-        self.all.get().map_or(std::slice::from_ref(&self.first), Vec::as_slice)
+        &self.opened()[..self.division.borrow().count()]
+    }
+
+    /// The same with those that are about to be born.
+    pub(crate) fn opened(&self) -> &[Replica] {
+        self.lists[self.open.get().saturating_sub(1)].get().map_or(&[], Vec::as_slice)
     }
 
     /// What was counted in all of them.
@@ -78,62 +114,61 @@ impl Shards {
         self.all().iter().map(of).sum()
     }
 
-    /// Whether there is more than one.
+    /// Whether there is more than one, or is about to be.
     pub(crate) fn are_several(&self) -> bool {
-        self.all.get().is_some()
+        self.is_divided.get()
     }
 
-    /// The shard that alone carries out a command; `None`: several do.
-    pub(crate) fn for_command(&self, command: &Command, args: &[&[u8]]) -> Option<usize> {
-        if !self.are_several() {
-            return Some(0);
-        }
-        match self.place_with(Place::Anywhere, command, args) {
-            Place::Anywhere => Some(0),
-            Place::One(shard) => Some(shard),
-            Place::Several => None,
-        }
-    }
-
-    /// The place of a key.
-    pub(crate) fn place_of(&self, key: &[u8]) -> Place {
-        Place::One(self.of(key))
-    }
-
-    /// The shard of all these keys, if it is one.
-    pub(crate) fn of_all<'a>(&self, mut keys: impl Iterator<Item = &'a [u8]>) -> Option<usize> {
-        if !self.are_several() {
-            return Some(0);
-        }
-        let first = keys.next().map_or(0, |key| self.of(key));
-        keys.all(|key| self.of(key) == first).then_some(first)
-    }
-
-    /// The place of something with another command in it.
-    pub(crate) fn place_with(&self, place: Place, command: &Command, args: &[&[u8]]) -> Place {
-        if !self.are_several() {
-            return Place::One(0);
-        }
-        let is_about_data = command.is_write() || command.flags.intersects(Flags::WRITE | Flags::READONLY);
-        let positions = match command.key_positions(args) {
-            Ok(positions) => positions,
-            // A script without keys and arguments.
-            Err(_) if command.categories.contains(Categories::SCRIPTING) => return Place::Several,
-            // What is wrong with the keys, any shard says.
-            Err(_) => return place,
-        };
-        // Every shard has the settings.
-        if positions.is_empty() && (is_about_data || command.name == "config|set") {
-            return Place::Several;
-        }
-        positions.iter().fold(place, |place, at| place.and(self.place_of(args[*at])))
+    /// The shards that a command needs.
+    pub(crate) fn spread(&self, command: &Command, args: &[&[u8]]) -> Spread {
+        if self.are_several() { self.division.borrow().spread(command, args) } else { Spread::One(0) }
     }
 
     /// The number of the shard that has a key.
     pub(crate) fn of(&self, key: &[u8]) -> usize {
-        match self.all.get() {
-            None => 0,
-            Some(all) => shard_of(slot(key), all.len()),
+        self.division.borrow().shard_of(key)
+    }
+
+    /// Its replica.
+    pub(crate) fn with_key(&self, key: &[u8]) -> &Replica {
+        &self.opened()[self.of(key)]
+    }
+
+    /// Waits until all have applied what was committed before.
+    pub(crate) async fn catch_up(&self) {
+        self.opened()[0].catch_up().await;
+        while !self.is_newest(&self.division()) {
+            clock::sleep(LOOK).await;
+        }
+        join_all(self.all()[1..].iter().map(Replica::catch_up)).await;
+    }
+
+    /// Opens the shards that the first one names, for as long as the node runs. Ends with why one of them cannot go on.
+    pub(crate) async fn keep_open(
+        &self,
+        cluster: &Cluster,
+        options: impl Fn(usize) -> Options,
+    ) -> io::Result<()> {
+        let (ended, mut why) = mpsc::unbounded_channel();
+        loop {
+            let number = self.open.get();
+            let name = format!("{FOUNDERS_PREFIX}{number}");
+            let Some(founders) = self.opened()[0].with_keyspace(|k| k.directory().get(&name).cloned()) else {
+                tokio::select! {
+                    biased;
+                    Some(why) = why.recv() => return why,
+                    () = self.changed.notified() => continue,
+                }
+            };
+            let (consensus, feed) = cluster.open_shard(number as u32, &founders).await?;
+            let options = options(number);
+            let stage = options.stage.clone();
+            let (replica, runner) = on_stage(&*stage, move || Replica::new(consensus, feed, options)).await?;
+            let (ended, driver) = (ended.clone(), spawn_local(runner.run()));
+            spawn_local(async move {
+                let _ = ended.send(driver.await.unwrap_or_else(|panic| Err(io::Error::other(panic))));
+            });
+            self.add(replica);
         }
     }
 }
@@ -144,7 +179,7 @@ pub struct ShardSeen {
     /// Counted from 0.
     pub number: usize,
     /// Its slots.
-    pub slots: std::ops::Range<u16>,
+    pub slots: Vec<Range<u16>>,
     /// Who leads it, if anybody does.
     pub leader: Option<NodeId>,
     /// How many keys there are.
@@ -157,30 +192,33 @@ pub struct ShardSeen {
     pub applied: u64,
 }
 
+impl ShardSeen {
+    /// Its slots for people: `0-99,200-299`.
+    #[must_use]
+    pub fn slots_text(&self) -> String {
+        let ranges = self.slots.iter().map(|slots| format!("{}-{}", slots.start, slots.end - 1));
+        ranges.collect::<Vec<_>>().join(",")
+    }
+}
+
 impl Shards {
     /// All of them as this node sees them.
     pub(crate) fn seen(&self) -> Vec<ShardSeen> {
-        let (all, rates) = (self.all(), self.rates.borrow());
-        let see = |(number, replica): (usize, &Replica)| {
+        let rates = self.rates.borrow();
+        let see = |(number, (replica, slots)): (usize, (&Replica, _))| {
             let (keys, bytes, applied) =
                 replica.with_keyspace(|k| (k.keys() as u64, k.about_bytes(), k.index()));
-            ShardSeen {
-                number,
-                slots: slots_of(number, all.len()),
-                leader: replica.consensus().view().leader,
-                keys,
-                bytes,
-                ops_per_second: rates.get(number).map_or(0, |(_, rate)| *rate),
-                applied,
-            }
+            let (leader, ops_per_second) =
+                (replica.consensus().view().leader, rates.get(number).map_or(0, |(_, rate)| *rate));
+            ShardSeen { number, slots, leader, keys, bytes, ops_per_second, applied }
         };
-        all.iter().enumerate().map(see).collect()
+        self.all().iter().zip(self.division().slots()).enumerate().map(see).collect()
     }
 
     /// Has a shard that is rarely written to give up the log that it keeps for all others, once that is more than `most` bytes (R48).
     pub(crate) fn look_at_log(&self, most: u64) {
-        let stats = self.first.consensus().log().stats();
-        let holder = stats.held_by.and_then(|shard| self.all().get(shard.0 as usize));
+        let stats = self.opened()[0].consensus().log().stats();
+        let holder = stats.held_by.and_then(|shard| self.opened().get(shard.0 as usize));
         if let Some(holder) = holder.filter(|_| self.are_several() && stats.bytes_on_disk > most) {
             holder.let_go_of_log();
         }
@@ -196,75 +234,16 @@ impl Shards {
             *rate = (now, now.saturating_sub(rate.0));
         }
     }
-}
 
-/// The shard that has a slot, of `count`.
-pub(crate) fn shard_of(slot: u16, count: usize) -> usize {
-    usize::from(slot) * count / usize::from(SLOTS)
-}
-
-/// The slots of a shard, of `count`.
-pub(crate) fn slots_of(shard: usize, count: usize) -> std::ops::Range<u16> {
-    let first = |shard: usize| (shard * usize::from(SLOTS)).div_ceil(count) as u16;
-    first(shard)..first(shard + 1)
-}
-
-/// Opens the shards that the cluster has beside the first one, and waits until they have caught up. `ended` hears why one
-/// cannot go on.
-pub(crate) async fn open(
-    shards: Rc<Shards>,
-    cluster: Cluster,
-    config: Config,
-    options: impl Fn(usize) -> Options,
-    ended: mpsc::UnboundedSender<std::io::Result<()>>,
-) -> std::io::Result<()> {
-    let count = config.shards();
-    if count == 1 {
-        return Ok(());
+    /// Counts the keys that may be evicted.
+    pub(crate) fn count_evictable(&self) {
+        self.evictable
+            .replace(self.all().iter().map(|shard| shard.with_keyspace(Keyspace::evictable)).collect());
     }
-    let mut all = vec![shards.first.clone()];
-    for number in 1..count {
-        let founders =
-            if cluster.consensus().identity().is_founder() { cluster.founders() } else { Vec::new() };
-        let (consensus, feed) = cluster.open_shard(number as u32, &founders).await?;
-        let options = options(number);
-        let stage = options.stage.clone();
-        let (replica, runner) = on_stage(&*stage, move || Replica::new(consensus, feed, options)).await?;
-        let ended = ended.clone();
-        spawn_local(async move {
-            let _ = ended.send(runner.run().await);
-        });
-        all.push(replica);
-    }
-    for (number, replica) in all.iter().enumerate().skip(1) {
-        if cluster.consensus().identity().is_founder() {
-            found_shard(&shards.first, replica, number, count).await;
-        }
-        replica.catch_up().await;
-        while replica.with_keyspace(|k| k.cluster_id().is_none()) {
-            clock::sleep(LOOK).await;
-        }
-    }
-    all.iter().for_each(Replica::set_sharded);
-    let _first = shards.all.set(all);
-    Ok(())
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_slot_belongs_to_one_shard() {
-        for count in [1, 2, 3, 7, 64] {
-            let mut next = 0;
-            for shard in 0..count {
-                let slots = slots_of(shard, count);
-                assert_eq!(slots.start, next);
-                assert!(slots.clone().all(|slot| shard_of(slot, count) == shard), "{shard} of {count}");
-                next = slots.end;
-            }
-            assert_eq!(next, SLOTS);
-        }
+    /// How many of them other shards than this one had then.
+    pub(crate) fn evictable_beside(&self, shard: usize) -> u64 {
+        let counts = self.evictable.borrow();
+        counts.iter().sum::<u64>() - counts.get(shard).unwrap_or(&0)
     }
 }

@@ -10,7 +10,6 @@ use quorate_replica::{Token, Transaction, Watched};
 use crate::connection::Connection;
 use crate::node::Node;
 use crate::registered::Share;
-use crate::shards::Place;
 
 /// A transaction may hold so many commands; one more is refused and EXEC then aborts.
 pub(crate) const QUEUED_MAX: usize = 1 << 20;
@@ -31,7 +30,7 @@ pub(crate) struct Queue {
     /// Whether there is a CLIENT TRACKING or CLIENT CACHING.
     pub(crate) tracks: bool,
     /// The shards that it needs.
-    pub(crate) place: Place,
+    pub(crate) place: quorate_keyspace::Spread,
     /// Whether a command in it may write.
     pub(crate) writes: bool,
     /// If a command in it may publish: what it may name as its channel.

@@ -99,6 +99,8 @@ pub enum Called {
     Refused(Vec<u8>),
     /// It could not be carried out now.
     NotNow,
+    /// It needs other shards. If nobody has carried it out there in a moment, it is due again.
+    Elsewhere,
 }
 
 /// So many jobs are looked at in one go because their time has come: a million may be due at nine.
@@ -612,6 +614,7 @@ impl Queue {
                 self.change(number, |job| job.due_ms = job.due_ms.max(now_ms + SHORT_PAUSE_MS));
             }
             Called::Refused(error) => self.fail(number, now_ms, &error),
+            Called::Elsewhere => self.change(number, |job| job.due_ms = now_ms + SHORT_PAUSE_MS),
             Called::NotNow => {
                 self.let_rest(number, now_ms, Some(SHORT_PAUSE_MS), b"short of memory or of replicas")
             }

@@ -75,9 +75,11 @@ pub(super) fn populate(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         ));
     }
     let prefix = if ctx.args.len() > 3 { ctx.arg(3) } else { b"key" };
+    // Each shard makes its own keys.
+    let count = if ctx.keyspace.notebook.is_some() { 0 } else { count };
     for n in 0..count {
         let key = [prefix, format!(":{n}").as_bytes()].concat();
-        if !ctx.exists(&key) {
+        if ctx.keyspace.owns(&key) && !ctx.exists(&key) {
             let mut value = format!("value:{n}").into_bytes();
             if size > 0 {
                 value.resize(size, 0);

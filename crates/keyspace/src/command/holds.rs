@@ -9,7 +9,7 @@ use quorate_planted::{Bug, is_planted};
 
 use crate::{
     command::{
-        Handler,
+        Flags, Handler,
         context::{ReadCtx, WriteCtx},
         reply::Reply,
         resolve_logged,
@@ -31,18 +31,19 @@ fn tid(ctx: &WriteCtx<'_>) -> Result<Tid, CommandError> {
     Tid::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)
 }
 
-fn number(arg: &[u8]) -> Result<u64, CommandError> {
+pub(super) fn number(arg: &[u8]) -> Result<u64, CommandError> {
     parse_i64(arg).and_then(|n| u64::try_from(n).ok()).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
 /// `\0hold tid home age-ms watches (db key version existed)*watches [key ...]`: the transaction holds these keys from now on, or
-/// without any key the whole shard. All or nothing.
+/// without any key the whole shard. All or nothing. `\0join tid home age-ms 0`: it holds nothing but what all shards have in common.
 pub(super) fn hold(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, home, age_ms) = (tid(ctx)?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let count = usize::try_from(number(ctx.arg(4))?).ok().and_then(|count| count.checked_mul(4));
     let rest = &ctx.args[5..];
     let (watches, keys) = count.and_then(|at| rest.split_at_checked(at)).ok_or(CommandError::SYNTAX)?;
-    let (mut part, mut is_broken) = (Part { whole: rest.is_empty(), ..Part::default() }, false);
+    let (mut part, mut is_broken) =
+        (Part { whole: rest.is_empty() && ctx.arg(0) == b"\0hold", ..Part::default() }, false);
     for [db, key, version, existed] in watches.as_chunks::<4>().0 {
         let db = usize::try_from(number(db)?).unwrap_or(usize::MAX);
         is_broken |= ctx.keyspace.watch_broken(db, key, number(version)?, number(existed)? == 1);
@@ -55,6 +56,8 @@ pub(super) fn hold(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let is_of_the_dead = keyspace.origin(tid.node).is_some_and(|origin| tid.start < origin.start);
     reply.simple(if keyspace.holds.is_barred(tid) || is_of_the_dead {
         "BARRED"
+    } else if !part.keys.iter().all(|key| keyspace.owns(key)) {
+        "REFUSED"
     } else if is_broken {
         "BROKEN"
     } else if !keyspace.holds.has_room() {
@@ -149,7 +152,10 @@ impl Keyspace {
         let (before_ms, caller) = (self.meta.time_ms, self.caller);
         let lacks = (self.memory_short, self.few_replicas);
         (self.meta.time_ms, self.caller) = (time_ms, NODE_USER);
-        (self.memory_short, self.few_replicas) = (false, false);
+        if is_planted(Bug::PartAtOwnTime) {
+            self.meta.time_ms = before_ms;
+        }
+        (self.memory_short, self.few_replicas) = (lacks.0 && is_planted(Bug::PartRefused), false);
         while let Ok(Some(step)) = take_step(&mut steps) {
             if let [BY, user] = step.args[..] {
                 self.caller = number(user).unwrap_or(NODE_USER);
@@ -157,6 +163,9 @@ impl Keyspace {
             }
             let command = resolve_logged(&step.args, self.level());
             let Some(command) = command.ok().filter(|_| step.db < self.databases()) else { continue };
+            if self.memory_short && command.flags.contains(Flags::DENYOOM) {
+                continue;
+            }
             // It is given the tokens that its client was told.
             let last_token = std::mem::replace(&mut self.meta.last_token, step.token);
             self.end_leases_for(command, step.db, &step.args);
@@ -171,6 +180,7 @@ impl Keyspace {
                 }
                 Handler::Connection(_) | Handler::Session | Handler::Container => Ok(()),
             };
+            self.write_notes();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }
         (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);

@@ -1,9 +1,9 @@
 //! Commands that only Quorate itself writes into the log.
 
-use quorate_data::{error::CommandError, number::parse_i64};
+use quorate_data::{error::CommandError, types::queue::Called};
 
 use crate::{
-    command::{context::WriteCtx, reply::Reply, rights::is_hash},
+    command::{context::WriteCtx, holds::number, reply::Reply, rights::is_hash},
     state::{
         captures::{Capture, Into},
         changes::RECLAIM_MAX,
@@ -95,7 +95,6 @@ pub(super) fn fetch(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(),
 /// `\0drop-waiters node start term`: nobody waits any more for what clients of this and earlier starts of a node asked for.
 /// So says the leader of that term; what another one takes over from it is void, because it knows better.
 pub(super) fn drop_waiters(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let number = |arg| parse_i64(arg).and_then(|n| u64::try_from(n).ok()).ok_or(CommandError::NOT_AN_INTEGER);
     let (node, start, term) = (number(ctx.arg(1))?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let is_valid = ctx.keyspace.term() == term;
     reply.count(if is_valid { ctx.keyspace.release_all(node, start) } else { 0 });
@@ -112,6 +111,41 @@ pub(super) fn capture(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         let (key, pattern) = (key.into(), pattern.into());
         ctx.keyspace.capture(&Capture { db, key, pattern, into: Into::Queue });
     }
+    reply.ok();
+    Ok(())
+}
+
+/// `\0note key word word [word word ...]`: a change of a key of another shard is written into this one.
+pub(super) fn note(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let words =
+        Some(&ctx.args[2..]).filter(|words| words.len().is_multiple_of(2)).ok_or(CommandError::SYNTAX)?;
+    if let Some(capture) = ctx.keyspace.capture_at(ctx.db(), ctx.arg(1)).cloned() {
+        ctx.keyspace.write_down(&capture, words);
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// `\0call queue job due-ms`, on a bench: carries out the command of a job that its shard has put off until then.
+pub(super) fn call(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let (db, key, job, seed) = (ctx.db(), ctx.arg(1), ctx.arg(2), ctx.random().next_u64());
+    let (caller, which) = (ctx.keyspace.caller, (number(job)?, number(ctx.arg(3))?));
+    let called = ctx.keyspace.call_put_off(db, key, which, seed);
+    ctx.keyspace.caller = caller;
+    let line: &[&[u8]] = match &called {
+        Some(Called::Done) => &[b"\0called", key, job],
+        Some(Called::Refused(error)) => &[b"\0called", key, job, error],
+        _ => &[b"PING"],
+    };
+    ctx.keyspace.execute(db, line, seed, reply);
+    Ok(())
+}
+
+/// `\0called queue job [error]`: what has become of that.
+pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let (db, key, job, now_ms) = (ctx.db(), ctx.arg(1), number(ctx.arg(2))?, ctx.time_ms());
+    let called = ctx.args.get(3).map_or(Called::Done, |error| Called::Refused(error.to_vec()));
+    ctx.keyspace.change_queue(db, key, |queue| queue.called(job, now_ms, called));
     reply.ok();
     Ok(())
 }

@@ -51,7 +51,8 @@ pub(super) fn extract(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Co
         }
     }
     reply.array(2);
-    reply.int(ctx.keyspace.version() as i64);
+    // That of a bench says nothing of any shard's.
+    reply.int(if ctx.keyspace.notebook.is_some() { 0 } else { ctx.keyspace.version() as i64 });
     reply.array(found.len());
     for (expire_at_ms, payload) in found {
         match payload {

@@ -120,6 +120,16 @@ pub(super) fn done(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
+/// Appends the step that [`done`] carries out.
+pub(super) fn put_done_step(steps: &mut Vec<u8>, token: u64, number: (u64, u64), done: &Done) {
+    let (session, n) = (number.0.to_string(), number.1.to_string());
+    let (user, hash) = (format!("{:x}", done.user), format!("{:x}", done.hash));
+    let mut line: Vec<&[u8]> = vec![b"\0done"];
+    line.extend([&session, &n, &user, &hash].map(|word| word.as_bytes()));
+    line.extend(done.reply.as_deref());
+    command::steps::put_step(steps, 0, token, 0, &line);
+}
+
 /// Of what a number stands for.
 pub(crate) fn hash_of(hash: u64, line: &[&[u8]]) -> u64 {
     line.iter().fold(hash ^ line.len() as u64, |hash, word| xxh3_64_with_seed(word, hash))

@@ -54,6 +54,7 @@ fn eval_source(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -
     let script = Script::new(source, sha)?;
     if !is_known {
         script.compile(ctx.keyspace)?;
+        ctx.keyspace.ask_first_shard();
         ctx.keyspace.remember_script(script.code.sha, source, false);
     } else if ctx.keyspace.level().keeps_used_scripts {
         ctx.keyspace.scripts.note_use(&script.code.sha);
@@ -65,7 +66,10 @@ fn eval_source(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -
 fn eval_known(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> Outcome {
     let sha = Sha::parse(ctx.arg(1)).ok_or(NOSCRIPT)?;
     let (keys, args) = keys_and_args(ctx.args, CommandError::NOT_AN_INTEGER)?;
-    let source = ctx.keyspace.scripts.source(&sha).ok_or(NOSCRIPT)?;
+    let Some(source) = ctx.keyspace.scripts.source(&sha) else {
+        ctx.keyspace.ask_first_shard();
+        return Err(NOSCRIPT);
+    };
     if ctx.keyspace.level().keeps_used_scripts {
         ctx.keyspace.scripts.note_use(&sha);
     }

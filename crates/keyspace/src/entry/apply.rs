@@ -15,7 +15,7 @@ use crate::{
         reply::{Begun, Reply},
     },
     entry::{
-        batch::{Args, BatchError, BatchReader, Element, Header, Step, Watch},
+        batch::{Args, BatchError, BatchReader, DIVIDED_EPOCH, Element, Header, Step, Watch},
         serve,
         stop::{self, Way},
     },
@@ -187,7 +187,10 @@ impl Keyspace {
             self.warm_elements(&group);
             let mut rest = &group[..];
             while !rest.is_empty() {
-                let done = match self.holds.weight() | self.settings.others() | usize::from(run.is_stopping) {
+                let done = match self.holds.weight()
+                    | usize::from(self.division.is_some())
+                    | usize::from(run.is_stopping)
+                {
                     0 => self.apply_freely(rest, &mut run, host),
                     _ => self.apply_carefully(rest, &mut run, host),
                 };
@@ -239,6 +242,7 @@ impl Keyspace {
             host.before(n, self);
             self.gazette.begin(Some(n));
             let way = match stop::is_internal(element) {
+                true if run.is_stopping && is_planted(Bug::ReleaseBehindWaiting) => Way::Stopped,
                 true => Way::Free,
                 false if run.is_stopping && element.follows() && !is_planted(Bug::RunsBehindStopped) => {
                     Way::Stopped
@@ -324,7 +328,7 @@ impl Keyspace {
         let follows = new == old && last.seq.checked_add(1) == Some(header.origin_seq);
         let is_unknown = old == (0, 0) && is_planted(Bug::ApplyTwiceAfterSnapshot);
         let begins = new > old && (header.origin_seq == 1 || is_unknown);
-        if !follows && !begins {
+        if !follows && !begins || self.division.is_some() && header.origin_epoch < DIVIDED_EPOCH {
             return Outcome::OutOfSequence;
         }
         if new.0 > old.0 {

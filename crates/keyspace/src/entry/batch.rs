@@ -29,6 +29,10 @@ use crate::state::{table::GROUP, users::DEFAULT_USER, waiters::WaiterId};
 /// Version of this layout.
 pub const FORMAT: u8 = 1;
 
+/// From this epoch on an origin knows that there are several shards, and says which commands follow each other. Where slots are divided,
+/// batches of earlier epochs are passed over: a hold could stop one command of a connection and not the next (R40).
+pub const DIVIDED_EPOCH: u32 = 1 << 31;
+
 /// The newest [level] that this software knows. Members agree on one before it is used (R12).
 pub const SEMANTICS: u16 = level::NEWEST;
 
@@ -402,6 +406,15 @@ impl BatchBuilder {
 pub fn only_element(payload: &[u8]) -> Element<'_> {
     let (_, mut reader) = BatchReader::new(payload).expect("written by this node");
     reader.next_element().ok().flatten().expect("it has one")
+}
+
+/// The elements of a payload that this node has made.
+///
+/// # Panics
+/// If it is damaged.
+pub fn elements(payload: &[u8]) -> impl Iterator<Item = Element<'_>> {
+    let (_, mut reader) = BatchReader::new(payload).expect("made by this node");
+    std::iter::from_fn(move || reader.next_element().expect("made by this node"))
 }
 
 const ELEMENT_COMMAND: u8 = 0;

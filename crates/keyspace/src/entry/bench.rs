@@ -13,32 +13,36 @@ mod needs;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use quorate_script::LogLine;
+use quorate_script::{LogLine, Sha};
 
 use self::needs::Needs;
 use crate::{
-    command::reply::Reply,
+    command::{reach::script_of, reply::Reply, steps::put_step},
     entry::{
         apply::{Host, NoHost},
         batch::{BatchBuilder, Element, Header, patch_header},
+        stop::lines,
     },
     state::{
+        captures::Capture,
         counters::Usage,
         database::Database,
+        division::Division,
         keyspace::{Keyspace, Meta},
         leases::Leases,
         news::Interest,
         notebook::{All, Notebook},
         sessions::Sessions,
+        settings::is_common,
         table::Record,
-        waiters::WaiterId,
+        waiters::{WaiterId, WaitsFor},
     },
 };
-
-/// The setting by which a shard knows which one it is.
-const SHARDS: &str = "shards";
 
 /// The term of a bench: it has no leaders.
 const TERM: u64 = 1;
@@ -63,6 +67,7 @@ struct Loaded {
     records: Vec<(usize, u64, Record)>,
     leases: Leases,
     sessions: Sessions,
+    captures: Vec<Capture>,
     last_token: u64,
     grace_ms: u64,
 }
@@ -87,6 +92,10 @@ pub struct Waits {
     pub timeout_ms: u64,
     /// What it is from now on: `$` of an XREAD, for example, means what was last when it came.
     pub line: Vec<Vec<u8>>,
+    /// The keys that it waits for,
+    pub keys: Vec<Vec<u8>>,
+    /// and what they have to hold.
+    pub kind: WaitsFor,
 }
 
 impl Ran {
@@ -114,12 +123,13 @@ impl Bench {
         Self { keyspace, payload, needs: Needs::default(), loaded: Loaded::default() }
     }
 
-    /// Begins anew, where there are so many shards, with a command or a transaction, before it perhaps a `\0listeners`. That watched keys
+    /// Begins anew, with commands or transactions, before them perhaps a `\0listeners`. That watched keys
     /// have not changed is looked at elsewhere.
-    pub fn begin(&mut self, shards: usize, elements: &[Element<'_>]) {
+    pub fn begin(&mut self, division: Arc<Division>, elements: &[Element<'_>]) {
         self.clear();
         self.needs = Needs::of(elements);
-        *self.notebook() = Notebook::new(shards, self.needs.numbers(shards));
+        let numbers = self.needs.numbers(&division);
+        self.notebook().begin(division, numbers);
         let mut batch = BatchBuilder::with_buffer(std::mem::take(&mut self.payload));
         elements.iter().for_each(|element| needs::put(&mut batch, element));
         self.payload = batch.finish(&Header::default());
@@ -130,10 +140,14 @@ impl Bench {
         if !self.notebook().learn(key) {
             return;
         }
-        let (number, hash) = (crate::shard(key, self.notebook().shards), shard.hash(key));
+        let (number, hash) = (self.notebook().division.shard_of(key), shard.hash(key));
+        let into_key = shard.gazette.notes.captures.iter().filter(|capture| *capture.key == *key);
+        self.notebook().captures.extend(into_key.cloned());
         let loaded = &mut self.loaded;
         for (db, database) in shard.databases.iter().enumerate() {
-            loaded.records.extend(database.table.get(hash, key).map(|record| (db, hash, record.clone())));
+            if !database.table.is_empty() {
+                loaded.records.extend(database.table.get(hash, key).map(|record| (db, hash, record.clone())));
+            }
             if let Some(lease) = shard.meta.leases.get(db, key) {
                 loaded.leases.put(db, key, lease);
             }
@@ -158,6 +172,8 @@ impl Bench {
         let loaded = &mut self.loaded;
         shard.meta.leases.iter().for_each(|((db, key), lease)| loaded.leases.put(*db, key, *lease));
         self.notebook().learn_all(number);
+        let into_own = shard.gazette.notes.captures.iter().filter(|capture| shard.owns(&capture.key));
+        self.notebook().captures.extend(into_own.cloned());
         self.follow(shard, number);
     }
 
@@ -166,23 +182,29 @@ impl Bench {
         let loaded = &mut self.loaded;
         loaded.last_token = loaded.last_token.max(shard.meta.last_token);
         loaded.grace_ms = loaded.grace_ms.max(shard.meta.grace_ms);
+        for capture in shard.gazette.notes.captures.iter() {
+            if !loaded.captures.contains(capture) {
+                loaded.captures.push(capture.clone());
+            }
+        }
         let numbers = self.keyspace.notebook.iter().flat_map(|notebook| &notebook.numbers);
         for ((session, n), _) in numbers.filter(|(_, remembers)| **remembers == number) {
             loaded.sessions.follow(&shard.meta.sessions, *session, *n);
         }
     }
 
-    /// Carries it out as an entry of the log would, with settings, users, scripts and functions as `home`, the first shard, has them now. Of
+    /// Carries it out as an entry of the log would, with settings, users, scripts and functions as `home`, one of the shards, has them now. Of
     /// the header count time, seed, and what there is too little of.
     ///
-    /// The host gets replies only if nothing is missing. It is not asked for reads between commands, and hears of nobody who waits.
+    /// What the host gets counts only if nothing is missing. It hears of nobody who waits.
     pub fn run(&mut self, home: &Keyspace, header: &Header, host: &mut dyn Host) -> Ran {
         let notebook = self.keyspace.notebook.get_or_insert_default();
         let missing: BTreeSet<_> = self.needs.keys.iter().filter(|key| !notebook.knows(key)).collect();
         if !missing.is_empty() {
             return Ran { missing: missing.iter().map(|key| key.to_vec()).collect(), ..Ran::default() };
         }
-        self.follow(home, 0);
+        notebook.teller = home.shard();
+        self.follow(home, home.shard());
         let semantics = home.meta.level;
         let header = Header {
             semantics,
@@ -195,25 +217,29 @@ impl Bench {
         };
         patch_header(&mut self.payload, &header);
         let mut slept_ms = 0;
-        let ran = if self.needs.may_search || self.needs.is_in_pieces {
-            // Nobody hears of it before it is known that nothing is missing.
+        if self.needs.may_search || self.needs.has_locals {
+            // Nothing is counted, or done to a session, before it is known that nothing is missing.
             let ran = self.apply(home, &mut NoHost, &mut 0);
-            if ran.is_whole() { self.apply(home, host, &mut slept_ms) } else { ran }
-        } else {
-            let mut ran = Ran::default();
-            host.reply(0, &mut |reply| {
-                let mark = reply.mark();
-                ran = self.apply(home, &mut Whole(reply), &mut slept_ms);
-                if !ran.is_whole() {
-                    reply.rollback(mark);
-                }
-            });
-            ran
-        };
+            if !ran.is_whole() {
+                return ran;
+            }
+        }
+        let ran = self.apply(home, host, &mut slept_ms);
         if slept_ms > 0 {
             host.debug_sleep(slept_ms);
         }
         ran
+    }
+
+    /// The steps that give a shard the scripts that have just run here, if it lacks them.
+    #[must_use]
+    pub fn scripts_for(&self, elements: &[Element<'_>], shard: &Keyspace) -> Vec<u8> {
+        let (mut steps, elements) = (Vec::new(), elements.iter().filter(|_| self.needs.has_scripts));
+        let lacking: BTreeSet<Sha> = elements.flat_map(|element| shard.lacking_scripts(element)).collect();
+        for source in lacking.iter().filter_map(|sha| self.keyspace.scripts.source(sha)) {
+            put_step(&mut steps, 0, 0, 0, &[b"\0script", &source]);
+        }
+        steps
     }
 
     /// What was looked up for clients, and how often something was answered again that was carried out once.
@@ -246,8 +272,10 @@ impl Bench {
         let mut stage = Stage { host, waits: None, slept_ms };
         self.keyspace.apply(self.keyspace.index() + 1, TERM, &self.payload, &mut stage);
         let waits = stage.waits.and_then(|(id, timeout_ms)| {
-            let (_, line) = self.keyspace.waiting_line(id)?;
-            Some(Waits { timeout_ms, line: line.into_iter().map(Vec::from).collect() })
+            let waiter = self.keyspace.waiters.get(self.keyspace.waiters.number_of(id)?)?;
+            let [line, keys] = [&waiter.args[..], waiter.keys()]
+                .map(|words| words.iter().map(|word| word.to_vec()).collect());
+            Some(Waits { timeout_ms, line, keys, kind: waiter.kind })
         });
         let notebook = self.notebook();
         let (missing, needs_all) = notebook.take_missing();
@@ -289,15 +317,14 @@ impl Bench {
             ..Meta::default()
         };
         // Here all keys are together.
-        let settings = || theirs.directory.iter().filter(|(name, _)| *name != SHARDS);
+        let settings = || theirs.directory.iter().filter(|(name, _)| is_common(name.as_bytes()));
         if keyspace.settings.rules.hash(b"") != home.settings.rules.hash(b"")
             || !settings().eq(&keyspace.meta.directory)
         {
             keyspace.meta.directory = settings().map(|(name, value)| (name.clone(), value.clone())).collect();
             keyspace.follow_settings();
         }
-        // What changes is written down in the shards.
-        keyspace.gazette.notes.captures = Default::default();
+        keyspace.gazette.notes.captures = loaded.captures.as_slice().into();
         if self.needs.has_scripts {
             keyspace.scripts.follow(&home.scripts);
         }
@@ -321,6 +348,10 @@ impl Host for Stage<'_> {
         self.host.reply(n, run);
     }
 
+    fn before(&mut self, n: usize, keyspace: &Keyspace) {
+        self.host.before(n, keyspace);
+    }
+
     fn local(&mut self, n: usize, number: u64) {
         self.host.local(n, number);
     }
@@ -334,11 +365,15 @@ impl Host for Stage<'_> {
     }
 }
 
-/// Has all that is written put into one reply, which can be taken back.
-struct Whole<'a, 'b>(&'a mut Reply<'b>);
+impl Keyspace {
+    /// Whether an element has to do with scripts of which only the first shard can tell: it knows all.
+    #[must_use]
+    pub fn lacks_scripts(&self, element: &Element<'_>) -> bool {
+        let asks = |args: &[&[u8]]| args[0].eq_ignore_ascii_case(b"script") || args[0] == b"\0call";
+        self.lacking_scripts(element).next().is_some() || lines(element).any(asks)
+    }
 
-impl Host for Whole<'_, '_> {
-    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(self.0);
+    fn lacking_scripts(&self, element: &Element<'_>) -> impl Iterator<Item = Sha> {
+        lines(element).filter_map(script_of).filter(|sha| self.scripts.source(sha).is_none())
     }
 }

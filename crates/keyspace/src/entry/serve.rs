@@ -5,10 +5,10 @@ use std::sync::Arc;
 use quorate_data::random::Random;
 
 use crate::{
-    command::{meter::Place, reply::Reply, resolve_logged},
+    command::{meter::Place, reach::named, reply::Reply, resolve_logged},
     entry::{
         apply::{Host, Replies},
-        batch::Args,
+        batch::{Args, BatchBuilder},
         fetch::{Left, Turn},
     },
     state::{
@@ -79,6 +79,35 @@ impl Keyspace {
     #[must_use]
     pub fn waiting_origins(&self) -> Vec<(u64, u64)> {
         self.waiters.origins()
+    }
+
+    /// Whether a key is worth a try for somebody who waits elsewhere: then a number that changes when it does.
+    #[must_use]
+    pub fn may_serve(&self, db: usize, key: &[u8], kind: WaitsFor) -> Option<u64> {
+        let database = self.databases.get(db)?;
+        let record = self.live(db, self.hash(key), key);
+        let serves = kind.is_served_by(record.map(|record| &record.value), self.queue_time());
+        serves.then(|| record.map_or(0, |record| record.version().max(database.swapped_version)))
+    }
+
+    /// Commands that need other shards now wait here no more. They have no answer: their nodes send them again.
+    pub(crate) fn displace_waiters(&mut self) {
+        let all: Vec<_> = self.waiters.iter().map(|(number, waiter)| (number, Arc::clone(waiter))).collect();
+        for (number, waiter) in all {
+            let args: Args<'_> = waiter.args.iter().map(|arg| &**arg).collect();
+            if named(&args).is_some_and(|command| self.is_elsewhere(command, &args)) {
+                self.forget(number);
+                self.pass_on(&waiter);
+                let mut batch = BatchBuilder::new();
+                batch.command_by(waiter.user, waiter.db, &args);
+                self.displaced.push((waiter.id, batch.finish_alone()));
+            }
+        }
+    }
+
+    /// Those since the last call, each alone in a payload.
+    pub fn take_displaced(&mut self) -> Vec<(WaiterId, Vec<u8>)> {
+        std::mem::take(&mut self.displaced)
     }
 
     /// Leaves a command waiting.

@@ -11,14 +11,14 @@ use std::sync::{
 
 use crate::{
     command::{
-        reach::{inner, is_script, may_look_further, named, needs_others},
+        reach::{Spread, changes_all, inner, is_script, keys_of, named, needs_others},
         reply::Reply,
     },
     entry::{
         apply::{Host, NoHost},
         batch::{Element, Header, Step},
     },
-    state::{holds::Part, keyspace::Keyspace, waiters::WaiterId},
+    state::{division::Division, holds::Part, keyspace::Keyspace, waiters::WaiterId},
 };
 
 /// What is to become of an element.
@@ -28,7 +28,7 @@ pub(super) enum Way {
     Free,
     /// It runs, and may turn out to look up what it may not.
     MayStray,
-    /// It would: it needs keys that it does not name.
+    /// It needs other shards.
     Strays,
     /// It meets a hold.
     Stopped,
@@ -37,39 +37,43 @@ pub(super) enum Way {
 impl Keyspace {
     /// What is to become of an element, as far as that shows before it runs.
     pub(super) fn way_of(&self, element: &Element<'_>) -> Way {
-        let holds = !self.holds.is_empty();
-        if !holds && !lines(element).any(|args| may_look_further(inner(args)[0])) {
-            return Way::Free;
-        }
-        let (mut may_stray, mut needs_more) = (false, false);
-        for args in lines(element) {
-            if holds && self.meets_hold(args) {
+        let (mut may_stray, mut strays) = (false, false);
+        for args in lines(element).map(inner) {
+            let Some(command) = named(args) else { continue };
+            if self.has_holds() && self.is_held_for(command, args) {
                 return Way::Stopped;
             }
-            let line = inner(args);
-            let Some(command) = named(line) else { continue };
             may_stray |= is_script(command);
-            needs_more |= needs_others(command, line);
-            may_stray |= command.name.starts_with("sort") && needs_others(command, line);
+            strays |= self.is_elsewhere(command, args);
         }
-        match element {
-            Element::Transaction { watches, .. } if watches.iter().any(|watch| self.holds.has(watch.key)) => {
-                Way::Stopped
-            }
-            _ if may_stray && needs_more => Way::Strays,
-            _ if may_stray => Way::MayStray,
-            _ => Way::Free,
+        // What concerns all keys cannot be undone.
+        let is_wide = |args| named(args).is_some_and(|command| needs_others(command, args));
+        if element.watched().any(|key| self.holds.has(key)) {
+            Way::Stopped
+        } else if strays
+            || element.watched().any(|key| !self.owns(key))
+            || may_stray && lines(element).map(inner).any(is_wide)
+        {
+            Way::Strays
+        } else if may_stray {
+            Way::MayStray
+        } else {
+            Way::Free
         }
     }
 
-    /// The same for the command of a job, which nobody sends to another shard.
+    /// Whether an element would meet a hold now.
+    #[must_use]
+    pub fn would_stop(&self, element: &Element<'_>) -> bool {
+        self.has_holds() && self.way_of(element) == Way::Stopped
+    }
+
+    /// The same for the command of a job.
     pub(super) fn way_of_line(&self, args: &[&[u8]]) -> Way {
-        if self.holds.is_empty() && self.settings.shards == 1 {
+        if self.holds.is_empty() && self.division.is_none() {
             return Way::Free;
         }
-        let element = Element::Command { user: 0, follows: false, db: 0, args: args.into() };
-        let is_elsewhere = named(args).is_some_and(|command| self.is_elsewhere(command, args));
-        if is_elsewhere { Way::Strays } else { self.way_of(&element) }
+        self.way_of(&Element::Command { user: 0, follows: false, db: 0, args: args.into() })
     }
 
     /// Carries out an element that may stray, and returns the hash of the replies; `None` if it has, and nothing has happened.
@@ -146,11 +150,11 @@ impl Host for Retractable<'_> {
 
 /// Whether only Quorate itself writes this, which is never stopped.
 pub(super) fn is_internal(element: &Element<'_>) -> bool {
-    matches!(element, Element::Command { args, .. } if args[0].first() == Some(&0))
+    matches!(element, Element::Command { args, .. } if args[0].first() == Some(&0) && !changes_all(args) && args[0] != b"\0extract")
 }
 
 /// The command lines of an element.
-fn lines<'e>(element: &'e Element<'_>) -> impl Iterator<Item = &'e [&'e [u8]]> {
+pub(super) fn lines<'e>(element: &'e Element<'_>) -> impl Iterator<Item = &'e [&'e [u8]]> {
     let (command, steps) = match element {
         Element::Command { args, .. } => (Some(&args[..]), &[][..]),
         Element::Transaction { steps, .. } => (None, &steps[..]),
@@ -164,15 +168,40 @@ fn lines<'e>(element: &'e Element<'_>) -> impl Iterator<Item = &'e [&'e [u8]]> {
 
 /// What an element needs, as far as it says.
 fn needed(element: &Element<'_>) -> Part {
-    let mut part = Part::default();
-    for args in lines(element).map(inner) {
-        let Some(command) = named(args) else { continue };
-        part.whole |= needs_others(command, args);
-        let positions = command.key_positions(args).unwrap_or_default();
-        part.keys.extend(positions.iter().map(|at| Box::from(args[*at])));
+    let is_wide = |args| named(args).is_some_and(|command| needs_others(command, args));
+    Part {
+        whole: lines(element).map(inner).any(is_wide),
+        keys: element.keys().chain(element.watched()).map(Into::into).collect(),
     }
-    if let Element::Transaction { watches, .. } = element {
-        part.keys.extend(watches.iter().map(|watch| Box::from(watch.key)));
+}
+
+impl Element<'_> {
+    /// Its command lines.
+    pub fn lines(&self) -> impl Iterator<Item = &[&[u8]]> {
+        lines(self)
     }
-    part
+
+    /// The keys that they name.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        lines(self).flat_map(keys_of)
+    }
+
+    /// The keys that it watches.
+    pub fn watched(&self) -> impl Iterator<Item = &[u8]> {
+        let watches = match self {
+            Self::Command { .. } => &[][..],
+            Self::Transaction { watches, .. } => watches,
+        };
+        watches.iter().map(|watch| watch.key)
+    }
+
+    /// The shards that it needs, as far as that shows before it runs.
+    #[must_use]
+    pub fn spread(&self, division: &Division) -> Spread {
+        let watched = self.watched().map(|key| Spread::One(division.shard_of(key)));
+        lines(self)
+            .map(|args| division.spread_of_line(args))
+            .chain(watched)
+            .fold(Spread::Anywhere, Spread::and)
+    }
 }

@@ -16,8 +16,11 @@ use crate::{command::reply::Reply, entry::stop::Way, state::keyspace::Keyspace};
 /// Commands of jobs that one entry carries out.
 const CALLS_MAX: u64 = 1000;
 
-/// The error of a command that nobody takes to where its keys are.
-const ELSEWHERE: &[u8] = b"CROSSSLOT the command of a job needs keys of other shards than the job's own";
+/// So many jobs are noted whose commands need other shards; further ones when they are due again.
+const DUE_CALLS_MAX: usize = 10_000;
+
+/// A command line, with its database, that carries out the command of a job over several shards.
+pub type DueCall = (usize, [Vec<u8>; 4]);
 
 /// Queues that are looked at for figures: that takes time from clients.
 const LOOKED_AT_MAX: usize = 1000;
@@ -148,12 +151,44 @@ impl Keyspace {
             {
                 calls += 1;
                 let called = self.call(db, &job, Random::for_command(seed, u64::MAX / 2 + calls, 0));
+                let is_noted = matches!(called, Called::Elsewhere);
                 self.change_queue(db, &key, |queue| queue.called(job.number, now.ms, called));
+                if is_noted && let Some(job) = self.queue(db, &key).and_then(|queue| queue.job(job.number)) {
+                    self.due_calls.insert((db, key.clone(), job.number), job.due_ms);
+                    if self.due_calls.len() > DUE_CALLS_MAX {
+                        self.due_calls.pop_last();
+                    }
+                }
             }
         }
     }
 
-    fn change_queue(&mut self, db: usize, key: &[u8], change: impl FnOnce(&mut Queue)) {
+    /// The next job whose command this shard cannot carry out alone, or not now.
+    pub fn take_due_call(&mut self) -> Option<DueCall> {
+        let ((db, key, number), due_ms) = self.due_calls.pop_first()?;
+        Some((db, [b"\0call".to_vec(), key.into(), number.to_string().into(), due_ms.to_string().into()]))
+    }
+
+    /// Whether there is one.
+    #[must_use]
+    pub fn has_due_calls(&self) -> bool {
+        !self.due_calls.is_empty()
+    }
+
+    /// Carries out its command, unless something has happened to the job since.
+    pub(crate) fn call_put_off(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        (number, due_ms): (u64, u64),
+        seed: u64,
+    ) -> Option<Called> {
+        let job = self.queue(db, key).filter(|queue| !queue.settings().is_paused)?.job(number)?.clone();
+        (job.due_ms == due_ms && !job.is_over() && job.task.caller.is_some())
+            .then(|| self.call(db, &job, seed))
+    }
+
+    pub(crate) fn change_queue(&mut self, db: usize, key: &[u8], change: impl FnOnce(&mut Queue)) {
         self.begin_command();
         if let Some(Value::Queue(queue)) = self.modify(db, self.hash(key), key) {
             change(queue);
@@ -176,16 +211,14 @@ impl Keyspace {
         let reply = &mut Reply::new(&mut out, Protocol::Resp2).bounded(self.level());
         match self.way_of_line(&args) {
             Way::Free => drop(self.execute(db, &args, seed, reply)),
-            Way::Stopped => return Called::NotNow,
-            Way::Strays => return Called::Refused(ELSEWHERE.to_vec()),
+            Way::Stopped | Way::Strays => return Called::Elsewhere,
             Way::MayStray => {
                 self.begin_undo();
                 let strayed = self.strayed();
                 self.execute(db, &args, seed, reply);
                 if strayed.load(Relaxed) {
                     self.undo();
-                    let is_held = self.has_holds();
-                    return if is_held { Called::NotNow } else { Called::Refused(ELSEWHERE.to_vec()) };
+                    return Called::Elsewhere;
                 }
                 self.end_undo();
             }

@@ -3,7 +3,6 @@
 mod holds;
 pub(crate) mod merge;
 pub(crate) mod reload;
-pub(crate) mod users;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,6 +19,7 @@ use quorate_script::{FunctionInfo, Library, Sha};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::command::claim_of;
+use crate::command::rights::stored::take_users;
 use crate::state::{
     key::Key,
     keyspace::{Keyspace, Meta, Origin},
@@ -204,7 +204,7 @@ impl Restore {
             (frame::HOLDS, None) if is_planted(Bug::HoldsNotInSnapshot) => {}
             (frame::HOLDS, None) => holds::take_hold(&mut keyspace.holds, body)?,
             (frame::ONCE, None) => take_once(&mut keyspace.meta, body)?,
-            (frame::USERS, None) => users::take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
+            (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
             (frame::TRACES, None) => take_traces(keyspace, body)?,
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
             (frame::LIBRARY, None) => take_library(keyspace, body)?,

@@ -34,6 +34,10 @@ impl Alarms {
         keys.iter().for_each(|key| [a, b].iter().for_each(|db| self.changed(*db, key)));
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.times.len()
+    }
+
     pub(crate) fn have_changed(&self) -> bool {
         !self.changed.is_empty()
     }

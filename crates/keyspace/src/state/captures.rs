@@ -3,7 +3,7 @@
 //!
 //! What is written down is a setting of the state, so all replicas do it alike, whatever their clients listen to.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use quorate_data::{
     error::CommandError,
@@ -17,6 +17,7 @@ use quorate_data::{
     varint::{put_bytes, put_varint, take_bytes, take_varint},
 };
 use quorate_planted::{Bug, is_planted};
+use smallvec::{SmallVec, smallvec};
 
 use crate::state::{
     keyspace::{Expiry, Keyspace, Meta},
@@ -32,6 +33,8 @@ const OF_DEADLINES: [&str; 3] = ["expire", "persist", "new"];
 
 pub(crate) const BEHIND: CommandError =
     CommandError::fixed("OVERLOADED too many writes wait for the source of this key: nothing was applied");
+
+type Words<'a> = SmallVec<[Cow<'a, [u8]>; 8]>;
 
 /// Which changes are written down, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,6 +166,18 @@ impl Keyspace {
         self.set_directory(&Capture::name(db, key), None)
     }
 
+    /// Has all shards know what is written into a key now.
+    pub(crate) fn share_capture(&mut self, db: usize, key: &[u8]) {
+        let value = self.capture_at(db, key).map(Capture::put);
+        self.put_capture(&Capture::name(db, key), value.as_deref());
+    }
+
+    /// The keys that changes of one with this name may be written into.
+    pub fn captured_into(&self, key: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let captures = self.gazette.notes.captures.iter();
+        captures.filter(move |capture| capture.matches(capture.db, key)).map(|capture| &*capture.key)
+    }
+
     /// How many there are.
     pub(crate) fn captures(&self) -> usize {
         self.gazette.notes.captures.len()
@@ -190,7 +205,11 @@ impl Keyspace {
     pub(crate) fn full_captures(&self, db: usize) -> impl Iterator<Item = &Capture> {
         self.gazette.notes.captures.iter().filter(move |capture| {
             let is_near = capture.into == Into::Queue && capture.db == db;
-            match self.live(db, self.hash(&capture.key), &capture.key).map(|record| &record.value) {
+            // A bench has the queue if it has a key of it.
+            match self
+                .live(db, self.settings.rules.hash(&capture.key), &capture.key)
+                .map(|record| &record.value)
+            {
                 Some(Value::Queue(queue)) => is_near && queue.len() as u64 >= queue.settings().most,
                 found => is_near && found.is_some(),
             }
@@ -207,9 +226,8 @@ impl Keyspace {
         let (noted, captures) = (std::mem::take(&mut notes.noted), notes.captures.clone());
         self.begin_command();
         for capture in &*captures {
-            match capture.into {
-                Into::Stream { values } => self.append_notes(capture, values, &noted),
-                Into::Queue => self.add_jobs(capture, &noted),
+            if self.owns(&capture.key) {
+                self.write_into(capture, &noted);
             }
         }
         self.end_command();
@@ -218,30 +236,48 @@ impl Keyspace {
         self.gazette.notes.may_be_gone = false;
     }
 
-    fn append_notes(&mut self, capture: &Capture, values: bool, noted: &[Noted]) {
-        let (db, key, hash) = (capture.db, &*capture.key, self.hash(&capture.key));
-        if !matches!(self.live(db, hash, key).map(|record| &record.value), Some(Value::Stream(_))) {
+    fn write_into(&mut self, capture: &Capture, noted: &[Noted]) {
+        let (db, key, is_bench) = (capture.db, &*capture.key, self.notebook.is_some());
+        let is_stream = || {
+            matches!(self.live(db, self.hash(key), key).map(|record| &record.value), Some(Value::Stream(_)))
+        };
+        if !is_bench && capture.into != Into::Queue && !is_stream() {
             self.end_capture(db, key);
             return;
         }
-        let (now_ms, rules) = (self.time_ms(), self.settings.rules);
-        for note in noted {
-            let of_key = note.key.as_deref();
-            if !of_key.is_none_or(|of_key| capture.matches(note.db, of_key)) {
-                continue;
-            }
-            let number = note.db.to_string();
-            let value = of_key.filter(|_| values).and_then(|of_key| self.value_of(note.db, of_key));
-            let mut pairs: Vec<&[u8]> = vec![b"event", note.event.as_bytes(), b"db", number.as_bytes()];
-            pairs.extend(of_key.into_iter().flat_map(|of_key| [b"key", of_key]));
-            pairs.extend(value.iter().flat_map(|(name, value)| [name.as_bytes(), value]));
-            if let Some(Value::Stream(stream)) = self.modify(db, hash, key)
-                && let Some(id) = stream.resolve(WantedId::Next, now_ms)
-            {
-                stream.append(id, &pairs, &rules);
-                stream.keep_to_config(now_ms);
+        for note in
+            noted.iter().filter(|note| note.key.as_ref().is_none_or(|key| capture.matches(note.db, key)))
+        {
+            let Some(words) = self.words_for(capture.into, note) else { continue };
+            let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
+            match &note.key {
+                Some(of_key) if is_bench => self.put_note(capture, of_key, &words),
+                None if is_bench => {}
+                _ => self.write_down(capture, &words),
             }
         }
+    }
+
+    /// What is written down of a change: fields and values for a stream, name and text of a job.
+    fn words_for<'a>(&self, into: Into, note: &'a Noted) -> Option<Words<'a>> {
+        let key = note.key.as_deref();
+        let Into::Stream { values } = into else {
+            let name = key.filter(|_| note.is_new)?;
+            let text = match self.live(note.db, self.hash(name), name).map(|record| &record.value) {
+                None => b"-".to_vec(),
+                Some(Value::String(text)) => [b"+", text.bytes(&mut [0; I64_TEXT_BYTES_MAX])].concat(),
+                Some(_) => return None,
+            };
+            return Some(smallvec![name.into(), text.into()]);
+        };
+        let value = key.filter(|_| values).and_then(|key| self.value_of(note.db, key));
+        let pairs =
+            [("event", Cow::from(note.event.as_bytes())), ("db", note.db.to_string().into_bytes().into())]
+                .into_iter();
+        let pairs = pairs
+            .chain(key.map(|key| ("key", key.into())))
+            .chain(value.map(|(name, value)| (name, value.into())));
+        Some(pairs.flat_map(|(name, value)| [name.as_bytes().into(), value]).collect())
     }
 
     /// The value of a key, unless it is large: a string as it is, others as RESTORE takes them.
@@ -256,28 +292,27 @@ impl Keyspace {
         Some(value).filter(|(_, bytes)| bytes.len() <= VALUE_BYTES_MAX)
     }
 
-    fn add_jobs(&mut self, capture: &Capture, noted: &[Noted]) {
+    /// Writes down what [`Self::words_for`] has said, here or in another shard.
+    pub(crate) fn write_down(&mut self, capture: &Capture, words: &[&[u8]]) {
         let (db, key, hash) = (capture.db, &*capture.key, self.hash(&capture.key));
-        for note in noted.iter().filter(|note| note.is_new) {
-            let Some(name) = note.key.as_deref().filter(|name| capture.matches(note.db, name)) else {
-                continue;
-            };
-            let text = match self.live(db, self.hash(name), name).map(|record| &record.value) {
-                None => b"-".to_vec(),
-                Some(Value::String(text)) => [b"+", text.bytes(&mut [0; I64_TEXT_BYTES_MAX])].concat(),
-                Some(_) => continue,
-            };
-            if self.live(db, hash, key).is_none() {
-                let mut queue = Box::<Queue>::default();
-                // The source has to hear of it, however long it is away.
-                queue.set(Settings { tries: u64::from(u32::MAX), ..queue.settings() });
-                self.set(db, hash, key, Value::Queue(queue), Expiry::Clear);
+        let (now_ms, rules) = (self.time_ms(), self.settings.rules);
+        if capture.into == Into::Queue && self.live(db, hash, key).is_none() {
+            let mut queue = Box::<Queue>::default();
+            // The source has to hear of it, however long it is away.
+            queue.set(Settings { tries: u64::from(u32::MAX), ..queue.settings() });
+            self.set(db, hash, key, Value::Queue(queue), Expiry::Clear);
+        }
+        match (self.modify(db, hash, key), capture.into, words) {
+            (Some(Value::Stream(stream)), Into::Stream { .. }, pairs) => {
+                if let Some(id) = stream.resolve(WantedId::Next, now_ms) {
+                    stream.append(id, pairs, &rules);
+                    stream.keep_to_config(now_ms);
+                }
             }
-            let task = Task { text: text.into(), ..Task::default() };
-            let job = Job::new(name, task, self.time_ms());
-            if let Some(Value::Queue(queue)) = self.modify(db, hash, key) {
-                queue.push(job, true);
+            (Some(Value::Queue(queue)), Into::Queue, [name, text]) => {
+                queue.push(Job::new(name, Task { text: (*text).into(), ..Task::default() }, now_ms), true);
             }
+            _ => {}
         }
     }
 }

@@ -142,6 +142,7 @@ impl Keyspace {
             record.touch(version);
             record.stamp.set_last_use(self.access.first_use(&self.settings));
             self.databases[db].insert(hash, record);
+            self.inventory.note(hash, key);
             self.trace(db, hash, Some(key), version);
             return;
         };
@@ -237,6 +238,33 @@ impl Keyspace {
         let Some((value, _)) = self.take(db, hash, key) else { return false };
         self.throw_away(value);
         true
+    }
+
+    /// A key comes from another shard, also if its time is over. For clients nothing changes.
+    pub(crate) fn arrive(&mut self, db: usize, key: &[u8], value: Value, expire_at_ms: u64) {
+        self.leave(db, key);
+        let hash = self.hash(key);
+        let version = self.change(Effect::Set, db, hash);
+        if matches!(value, Value::Queue(_)) {
+            self.alarms.changed(db, key);
+        }
+        let mut record = Record::new(Key::new(key), value, expire_at_ms, version);
+        record.touch(version);
+        record.stamp.set_last_use(self.access.first_use(&self.settings));
+        self.databases[db].insert(hash, record);
+        self.inventory.note(hash, key);
+    }
+
+    /// A key goes to another shard.
+    pub(crate) fn leave(&mut self, db: usize, key: &[u8]) {
+        let hash = self.hash(key);
+        let Some(record) = self.databases[db].remove(hash, key) else { return };
+        self.walks.keep(db, hash, &record, true);
+        self.change(Effect::Remove, db, hash);
+        if matches!(record.value, Value::Queue(_) | Value::Stream(_)) {
+            self.alarms.changed(db, key);
+        }
+        self.throw_away(record.value);
     }
 
     /// Removes all keys of a database.

@@ -291,6 +291,17 @@ fn may_go(record: &&Record) -> bool {
 }
 
 impl Keyspace {
+    /// How many keys may be evicted, about.
+    #[must_use]
+    pub fn evictable(&self) -> u64 {
+        let Policy::Evict { volatile, .. } = self.policy() else { return 0 };
+        let each = self
+            .databases
+            .iter()
+            .map(|d| if volatile { d.deadline_count() } else { d.table.len() }.saturating_sub(d.locks));
+        each.sum::<usize>().saturating_sub(if volatile { 0 } else { self.alarms.len() }) as u64
+    }
+
     /// `maxmemory-policy`, as the log says.
     #[must_use]
     pub fn policy(&self) -> Policy {

@@ -19,10 +19,22 @@ impl Keyspace {
         !self.holds.is_empty()
     }
 
+    /// Whether one holds all of it.
+    #[must_use]
+    pub fn is_held_whole(&self) -> bool {
+        self.holds.is_whole()
+    }
+
     /// Whether one holds this key.
     #[must_use]
     pub fn holds_key(&self, key: &[u8]) -> bool {
         self.holds.has(key)
+    }
+
+    /// The transaction that holds a key.
+    #[must_use]
+    pub fn holder(&self, key: &[u8]) -> Option<Tid> {
+        self.holds.holder(key)
     }
 
     /// Whether a transaction holds something here.
@@ -82,6 +94,9 @@ impl Keyspace {
         for key in &part.keys {
             let hash = self.hash(key);
             for db in 0..self.databases() {
+                if self.databases[db].table.is_empty() {
+                    continue;
+                }
                 if !is_planted(Bug::HeldKeyExpires) {
                     self.databases[db].hide_deadline(hash, key);
                 }
@@ -98,9 +113,13 @@ impl Keyspace {
         for key in &hold.part.keys {
             let hash = self.hash(key);
             for db in 0..self.databases() {
-                self.databases[db].show_deadline(hash, key);
-                self.wake_alarm(db, key);
-                self.waiters.signal(db, key, false);
+                if !self.databases[db].table.is_empty() {
+                    self.databases[db].show_deadline(hash, key);
+                    self.wake_alarm(db, key);
+                }
+                if !self.waiters.is_empty() {
+                    self.waiters.signal(db, key, false);
+                }
             }
         }
         if hold.part.whole {

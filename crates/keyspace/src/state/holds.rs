@@ -67,9 +67,8 @@ pub(crate) struct Part {
 
 impl Part {
     fn meets(&self, other: &Self) -> bool {
-        let is_something = |part: &Self| part.whole || !part.keys.is_empty();
         if self.whole || other.whole {
-            return is_something(self) && is_something(other);
+            return true;
         }
         let (few, many) = if self.keys.len() < other.keys.len() { (self, other) } else { (other, self) };
         few.keys.iter().any(|key| many.keys.contains(key))
@@ -159,9 +158,14 @@ impl Holds {
         self.whole.is_some() || self.by_key.contains_key(key)
     }
 
+    /// Who does.
+    pub(crate) fn holder(&self, key: &[u8]) -> Option<Tid> {
+        self.whole.or_else(|| self.by_key.get(key).copied())
+    }
+
     /// Whether there is room for more (R39).
     pub(crate) fn has_room(&self) -> bool {
-        self.bytes < BYTES_MAX
+        self.bytes < BYTES_MAX || is_planted(Bug::VerdictsWithoutBound)
     }
 
     /// Whether a transaction can hold nothing any more (R26).
@@ -187,7 +191,7 @@ impl Holds {
         let is_older = |(wisher, wish): (&Wisher, &Wish)| {
             *wisher < me && now_ms <= wish.until_ms && wish.part.meets(&part)
         };
-        is_free &= !self.wishes.iter().any(is_older);
+        is_free &= !self.wishes.iter().any(is_older) || is_planted(Bug::ReleasedToAnybody);
         if !is_free {
             let wish = if refused == Part::default() { part } else { refused };
             self.wish(me, wish, now_ms);

@@ -13,9 +13,11 @@ use crate::state::{
     counters::{Counters, Usage},
     database::{Database, NEVER_MS},
     digest::ContentDigest,
+    division::Division,
     estimates::Estimates,
     garbage::Garbage,
     holds::Holds,
+    inventory::Inventory,
     leases::Leases,
     listeners::Listeners,
     news::{Events, Gazette, Interest, News},
@@ -55,6 +57,14 @@ pub struct Keyspace {
     pub(crate) alarms: Alarms,
     /// What transactions over several shards hold.
     pub(crate) holds: Holds,
+    /// Which shard has which slots, if there are several, or will be. It follows from the settings.
+    pub(crate) division: Option<Arc<Division>>,
+    /// Of this node; not part of the state.
+    pub(crate) inventory: Inventory,
+    /// Commands that waited for keys which have moved, each alone in a payload; not part of the state.
+    pub(crate) displaced: Vec<(WaiterId, Vec<u8>)>,
+    /// Jobs whose commands this shard cannot carry out alone; not part of the state.
+    pub(crate) due_calls: DueCalls,
     /// The snapshot and the digest under way.
     pub(crate) walks: Walks,
     /// What has gone from it and is freed in slices.
@@ -88,6 +98,9 @@ pub struct Keyspace {
     /// Only a [`Bench`](crate::Bench) has one.
     pub(crate) notebook: Option<Box<Notebook>>,
 }
+
+/// By database, key and number of a job: until when it was put off.
+pub(crate) type DueCalls = BTreeMap<(usize, Box<[u8]>, u64), u64>;
 
 /// The part of the state that is not keys.
 #[derive(Clone, Debug)]
@@ -249,6 +262,10 @@ impl Keyspace {
             waiters: Waiters::default(),
             alarms: Alarms::default(),
             holds: Holds::default(),
+            division: None,
+            inventory: Inventory::default(),
+            displaced: Vec::new(),
+            due_calls: DueCalls::default(),
             walks: Walks::default(),
             garbage: Vec::new(),
             changed: false,
@@ -316,10 +333,28 @@ impl Keyspace {
         (self.meta.cluster_id != [0; 16]).then_some(self.meta.cluster_id)
     }
 
-    /// The secret of all hashes, and the id of the cluster, for a further shard of it.
+    /// Which shard has which slots, as far as this one knows. `None`: it is the only one.
     #[must_use]
-    pub fn secrets(&self) -> ([u8; 16], [u8; 16]) {
-        (self.meta.hash_key, self.meta.cluster_id)
+    pub fn division(&self) -> Option<&Division> {
+        self.division.as_deref()
+    }
+
+    /// The number of this shard.
+    #[must_use]
+    pub fn shard(&self) -> usize {
+        self.settings.shard as usize
+    }
+
+    /// How many shards this one knows of: the first one knows of all.
+    #[must_use]
+    pub fn shard_count(&self) -> usize {
+        self.division().map_or(1, Division::count)
+    }
+
+    /// Whether a key belongs to this shard.
+    #[must_use]
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.division().is_none_or(|division| division.shard_of(key) == self.shard())
     }
 
     /// The replicated settings, by name.
@@ -455,9 +490,22 @@ impl Keyspace {
     /// What WATCH remembers of a key: the present version, and whether the key exists at `now_ms`.
     #[must_use]
     pub fn watch_token(&self, db: usize, key: &[u8], now_ms: u64) -> (u64, bool) {
-        let now_ms = now_ms.max(self.meta.time_ms);
+        // Of a key that has moved, or may be moving, nothing is known here.
+        let is_known = self.owns(key) && !self.holds.is_whole();
+        (if is_known { self.meta.version } else { 0 }, self.exists_at(db, key, now_ms))
+    }
+
+    /// Whether a key exists at `now_ms`, or at the log's time if that is later.
+    #[must_use]
+    pub fn exists_at(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
-        (self.meta.version, record.is_some_and(|record| !is_past(record.expire_at_ms(), now_ms)))
+        record.is_some_and(|record| !is_past(record.expire_at_ms(), now_ms.max(self.meta.time_ms)))
+    }
+
+    /// Whether the cluster had too few voters for writes at the last entry.
+    #[must_use]
+    pub fn lacks_replicas(&self) -> bool {
+        self.few_replicas
     }
 
     /// Whether a key may have changed since its watch token was taken (R16). Never false when it has.
@@ -470,7 +518,7 @@ impl Keyspace {
                 let exists = !is_past(record.expire_at_ms(), self.meta.time_ms);
                 exists != existed || database.version_of(record) > as_of_version
             }
-            None => existed || database.traces.last(hash) > as_of_version,
+            None => existed || database.traces.last(hash).max(self.settings.arrived_version) > as_of_version,
         }
     }
 
@@ -664,10 +712,7 @@ impl Keyspace {
     /// Takes from the settings what follows from them.
     pub(crate) fn follow_settings(&mut self) {
         self.settings = Settings::of(&self.meta);
-        if self.notebook.is_some() {
-            // A bench has keys of all shards.
-            (self.settings.shard, self.settings.shards) = (0, 1);
-        }
+        self.division = Division::of(&self.meta.directory).map(Arc::new);
         let events = self.meta.directory.get(EVENTS_SETTING);
         let events = events.and_then(|text| Events::parse(std::str::from_utf8(text).ok()?));
         self.gazette.events = events.unwrap_or_default();

@@ -21,7 +21,7 @@
 //! | `walk`, `contents` | going through the state while it changes |
 //! | `snapshot` | the whole state in slices |
 //! | `digest` | a hash over the whole state in slices |
-//! | `slot` | hash slots of keys |
+//! | `slot`, `division`, `inventory` | hash slots of keys; which shard has which; the keys of those that are about to move |
 
 pub(crate) mod access;
 pub(crate) mod alarms;
@@ -31,11 +31,13 @@ pub(crate) mod contents;
 pub(crate) mod counters;
 pub(crate) mod database;
 pub(crate) mod digest;
+pub(crate) mod division;
 pub(crate) mod estimates;
 pub(crate) mod evict;
 pub(crate) mod garbage;
 pub(crate) mod holding;
 pub(crate) mod holds;
+pub(crate) mod inventory;
 pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod leases;

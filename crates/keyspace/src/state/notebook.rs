@@ -2,10 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::state::{leases::Leases, slot::shard};
+use crate::state::{captures::Capture, division::Division, leases::Leases};
 
 /// What is to happen to all keys of all shards before a command can run that depends on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,8 +19,11 @@ pub enum All {
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Notebook {
-    /// How many shards there are.
-    pub(crate) shards: usize,
+    pub(crate) division: Arc<Division>,
+    /// The shard that tells messages (R43).
+    pub(crate) teller: usize,
+    /// What is captured into keys that are known, as their own shards say.
+    pub(crate) captures: Vec<Capture>,
     /// Keys of which the bench has all that there is,
     known: BTreeSet<Box<[u8]>>,
     /// and shards of which it has all keys.
@@ -63,8 +66,18 @@ impl Notebook {
     }
 
     /// Nothing is known yet.
-    pub(crate) fn new(shards: usize, numbers: BTreeMap<(u64, u64), usize>) -> Self {
-        Self { shards, numbers, ..Self::default() }
+    pub(crate) fn begin(&mut self, division: Arc<Division>, numbers: BTreeMap<(u64, u64), usize>) {
+        (self.division, self.numbers, self.holds_all) = (division, numbers, false);
+        self.captures.clear();
+        self.known.clear();
+        self.whole.clear();
+    }
+
+    /// A key has to be held, though no command looks for it.
+    pub(crate) fn require(&self, key: &[u8]) {
+        if !self.knows(key) {
+            self.looks().missing.insert(key.into());
+        }
     }
 
     /// Forgets what was noted, and not what is known.
@@ -85,14 +98,15 @@ impl Notebook {
     }
 
     pub(crate) fn knows(&self, key: &[u8]) -> bool {
-        self.known.contains(key) || self.whole.contains(&shard(key, self.shards))
+        self.known.contains(key)
+            || !self.whole.is_empty() && self.whole.contains(&self.division.shard_of(key))
     }
 
     /// A command looks for a key.
     #[cold]
     pub(crate) fn look_up(&self, key: &[u8]) {
         let mut looks = self.looks();
-        looks.shards.insert(shard(key, self.shards));
+        looks.shards.insert(self.division.shard_of(key));
         if !self.knows(key) {
             looks.missing.insert(key.into());
         }
@@ -100,7 +114,7 @@ impl Notebook {
 
     /// A command depends on all keys.
     pub(crate) fn look_at_all(&self, need: All) {
-        let has_all = self.whole.len() == self.shards || need == All::Held && self.holds_all;
+        let has_all = self.whole.len() == self.division.count() || need == All::Held && self.holds_all;
         let needs_all = &mut self.looks().needs_all;
         *needs_all = (*needs_all).max((!has_all).then_some(need));
     }

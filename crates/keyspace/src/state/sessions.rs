@@ -57,6 +57,13 @@ impl Session {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Forgotten;
 
+/// What another shard has to learn of a session.
+pub(crate) enum Handed<'a> {
+    Begin,
+    End,
+    Done(u64, &'a Done),
+}
+
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sessions {
@@ -75,7 +82,7 @@ impl Sessions {
     }
 
     pub(crate) fn begin(&mut self, token: u64, now_ms: u64) {
-        self.keep(token);
+        self.end(token);
         self.by_token.insert(token, Session { last_ms: now_ms, ..Session::default() });
         self.by_use.insert((now_ms, token));
         self.bytes += RECORD_BYTES;
@@ -101,7 +108,7 @@ impl Sessions {
         let Some(session) = self.by_token.get_mut(&token) else { return };
         self.bytes += done.bytes();
         session.newest = session.newest.max(n);
-        session.done.insert(n, done);
+        self.bytes -= session.done.insert(n, done).map_or(0, |old| old.bytes());
         while let Some(first) =
             session.done.first_entry().filter(|first| first.key() + WINDOW <= session.newest)
         {
@@ -150,14 +157,42 @@ impl Sessions {
         }
     }
 
+    /// Tells what `others` have to learn who get keys from here. What either has forgotten, they do not know afterwards, unless they
+    /// are new.
+    pub(crate) fn hand_over(&self, others: &Self, are_new: bool, mut tell: impl FnMut(u64, Handed<'_>)) {
+        for token in others.by_token.keys().filter(|token| !self.by_token.contains_key(token)) {
+            tell(*token, Handed::End);
+        }
+        let none = Session::default();
+        for (token, ours) in &self.by_token {
+            let theirs = match others.by_token.get(token) {
+                Some(theirs) => theirs,
+                None if are_new => {
+                    tell(*token, Handed::Begin);
+                    &none
+                }
+                None => continue,
+            };
+            let lacks = |n: u64| n + WINDOW > theirs.newest && !theirs.done.contains_key(&n);
+            for (n, done) in ours.done.iter().filter(|(n, _)| lacks(**n)) {
+                tell(*token, Handed::Done(*n, done));
+            }
+        }
+    }
+
+    pub(crate) fn end(&mut self, token: u64) {
+        self.keep(token);
+        if let Some(gone) = self.by_token.remove(&token) {
+            self.by_use.remove(&(gone.last_ms, token));
+            self.bytes -= gone.bytes();
+        }
+    }
+
     fn forget(&mut self, now_ms: u64) {
         while let Some(&(last_ms, token)) = self.by_use.first()
             && (last_ms + IDLE_MS < now_ms || self.bytes > BYTES_MAX)
         {
-            self.keep(token);
-            self.by_use.pop_first();
-            let gone = self.by_token.remove(&token).unwrap_or_default();
-            self.bytes -= gone.bytes();
+            self.end(token);
         }
     }
 

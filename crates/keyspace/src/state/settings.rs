@@ -2,7 +2,7 @@
 
 use quorate_data::{number::parse_i64, rules::Rules};
 
-use crate::state::{evict::Policy, keyspace::Meta, slot::SLOTS};
+use crate::state::{evict::Policy, keyspace::Meta};
 
 /// Setting: scripts may call DEBUG.
 pub(crate) const SCRIPTS_MAY_DEBUG: &str = "debug.disable-deny-scripts";
@@ -13,8 +13,16 @@ pub(crate) const SKIPS_CHECKSUMS: &str = "debug.skip-checksum-validation";
 /// Setting: keys past their deadline are freed only after somebody has looked for one.
 pub(crate) const RECLAIMS_LAZILY: &str = "debug.lazy-expire";
 
-/// Setting: the number of this shard, and how many there are. Without it, there is one.
-pub(crate) const SHARDS: &str = "shards";
+/// Setting: the number of this shard, unless it is the first.
+pub(crate) const SHARD: &str = "shards.number";
+
+/// Setting: the version at which slots last came from another shard.
+pub(crate) const ARRIVED: &str = "shards.arrived";
+
+/// Whether all shards have a setting of this name alike.
+pub(crate) fn is_common(name: &[u8]) -> bool {
+    [&b"config."[..], b"debug.", b"capture."].iter().any(|prefix| name.starts_with(prefix))
+}
 
 /// All of it follows from the log (R12).
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +50,8 @@ pub struct Settings {
     pub(crate) reclaims_lazily: bool,
     /// Number of this shard, from 0.
     pub(crate) shard: u64,
-    /// How many there are.
-    pub(crate) shards: u64,
+    /// [`ARRIVED`]
+    pub(crate) arrived_version: u64,
 }
 
 /// Those that are no [`Rules`].
@@ -60,11 +68,6 @@ impl Settings {
         Rules::DEFAULTS.into_iter().chain(DEFAULTS)
     }
 
-    /// 0 if this is the only shard.
-    pub(crate) fn others(&self) -> usize {
-        self.shards as usize - 1
-    }
-
     /// Those of a state.
     pub(crate) fn of(meta: &Meta) -> Self {
         let set = |name: &str| meta.directory.get(&format!("config.{name}")).map(Vec::as_slice);
@@ -77,7 +80,8 @@ impl Settings {
         let policy = Policy::of(&String::from_utf8_lossy(text("maxmemory-policy")));
         let is_limited = parse_i64(text("maxmemory")).is_some_and(|bytes| bytes > 0);
         let mut rules = Rules::new(meta.hash_key, set);
-        let (shard, shards) = place_among_shards(meta).unwrap_or((0, 1));
+        let number =
+            |name| meta.directory.get(name).and_then(|text| parse_i64(text)).map_or(0, i64::unsigned_abs);
         rules.skips_checksums = meta.directory.contains_key(SKIPS_CHECKSUMS);
         Self {
             rules,
@@ -92,16 +96,8 @@ impl Settings {
                 .unwrap_or(0),
             scripts_may_debug: meta.directory.contains_key(SCRIPTS_MAY_DEBUG),
             reclaims_lazily: meta.directory.contains_key(RECLAIMS_LAZILY),
-            shard,
-            shards,
+            shard: number(SHARD),
+            arrived_version: number(ARRIVED),
         }
     }
-}
-
-/// What [`SHARDS`] says, if that can be.
-fn place_among_shards(meta: &Meta) -> Option<(u64, u64)> {
-    let text = std::str::from_utf8(meta.directory.get(SHARDS)?).ok()?;
-    let (shard, shards) = text.split_once(' ')?;
-    let (shard, shards) = (shard.parse().ok()?, shards.parse().ok()?);
-    (shard < shards && shards <= u64::from(SLOTS)).then_some((shard, shards))
 }

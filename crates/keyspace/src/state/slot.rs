@@ -9,7 +9,7 @@ pub fn slot(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS
 }
 
-/// The shard of a key, if there are so many.
+/// The shard of a key, if so many have [one range each](crate::Division::even).
 #[must_use]
 pub fn shard(key: &[u8], shards: usize) -> usize {
     usize::from(slot(key)) * shards / usize::from(SLOTS)

@@ -99,9 +99,9 @@ impl Release {
 }
 
 /// What can serve a command that waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub(crate) enum WaitsFor {
+pub enum WaitsFor {
     /// A list.
     List,
     /// A sorted set.
@@ -127,7 +127,7 @@ impl WaitsFor {
     }
 
     /// Whether a key that holds this (or nothing) is worth a try.
-    fn is_served_by(self, value: Option<&Value>, now: Now) -> bool {
+    pub(crate) fn is_served_by(self, value: Option<&Value>, now: Now) -> bool {
         match self {
             Self::List => matches!(value, Some(Value::List(_))),
             Self::SortedSet => matches!(value, Some(Value::SortedSet(_))),

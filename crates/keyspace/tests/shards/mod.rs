@@ -1,8 +1,8 @@
 //! Shards of one database, each a log of its own and two replicas, of which one is restored from snapshots all the time.
 
 use quorate_keyspace::{
-    Element, Host, Keyspace, NoHost, Outcome, Reply, Tid, WaiterId,
-    batch::{BatchBuilder, Header, SEMANTICS},
+    DIVISION_SETTING, Division, Element, Host, Keyspace, NoHost, Outcome, Reply, Tid, WaiterId,
+    batch::{BatchBuilder, DIVIDED_EPOCH, Header, SEMANTICS},
     put_step,
 };
 use quorate_resp::Protocol;
@@ -92,8 +92,13 @@ impl Shard {
     /// Number `shard` of `shards`.
     pub(crate) fn new(shard: usize, shards: usize) -> Self {
         let mut new = Self { keyspace: Keyspace::new(16), twin: Keyspace::new(16), time_ms: START_MS };
-        let place = format!("{shard} {shards}").into_bytes();
-        let settings = [b"shards".to_vec(), place];
+        let settings = [
+            "shards.number".into(),
+            shard.to_string(),
+            DIVISION_SETTING.into(),
+            Division::even(shards).to_string(),
+        ]
+        .map(String::into_bytes);
         let secrets = [b"\0bootstrap".to_vec(), vec![5; 16], vec![7; 16]];
         assert_eq!(new.run_line(secrets.into_iter().chain(settings).collect()), "+OK");
         new
@@ -109,6 +114,7 @@ impl Shard {
             term: TERM,
             origin_node: node,
             origin_start: start,
+            origin_epoch: DIVIDED_EPOCH,
             origin_seq: last.map_or(1, |origin| origin.seq + 1),
             ..Header::default()
         }

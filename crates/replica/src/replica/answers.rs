@@ -45,6 +45,20 @@ pub(super) fn answer_read(
     seed: u64,
 ) -> Option<(usize, usize)> {
     let (db, args, rest) = line::take(lines);
+    let length = read_for(keyspace, client, (db, &args), now_ms, seed)?;
+    client.done(index);
+    Some((rest.len(), length))
+}
+
+/// Writes the reply to a read; how long it is.
+#[inline]
+pub(super) fn read_for(
+    keyspace: &Keyspace,
+    client: &dyn Client,
+    (db, args): (usize, &[&[u8]]),
+    now_ms: u64,
+    seed: u64,
+) -> Option<usize> {
     // What came of it, and the size of an answer that is too large to be written without asking.
     let read = |draft: usize| {
         let (mut outcome, mut size) = (ReadOutcome::Done, None);
@@ -52,7 +66,7 @@ pub(super) fn answer_read(
             client.write(&mut |reply| {
                 let begin = reply.mark();
                 reply.draft(draft);
-                outcome = keyspace.read_by(client.user(), db, &args, now_ms, seed, reply);
+                outcome = keyspace.read_by(client.user(), db, args, now_ms, seed, reply);
                 if reply.is_cut() && !reply.is_over() {
                     size = Some(reply.size());
                     reply.rollback(begin);
@@ -76,8 +90,7 @@ pub(super) fn answer_read(
         if length.is_none() {
             client.write(&mut |reply| reply.error(&REPLY_TOO_LARGE));
         }
-        client.done(index);
-        return Some((rest.len(), length.unwrap_or(0)));
+        return Some(length.unwrap_or(0));
     }
     client.postpone();
     None
@@ -91,7 +104,7 @@ impl Inner {
             return false;
         }
         let mut room = READ_BYTES_PER_TURN;
-        self.reads.release(self.keyspace.releases());
+
         while let Some((mut chunk, now_ms)) = self.reads.take_ready(self.keyspace.index()) {
             (self.options.on_lap)(Lap::Begin(None));
             match self.execute(&mut chunk, now_ms, &mut room) {
@@ -122,19 +135,16 @@ impl Inner {
 
     fn execute(&mut self, chunk: &mut Chunk, now_ms: u64, room: &mut usize) -> Executed {
         let index = self.keyspace.index();
-        let mut warmed = 0;
+        let (mut warmed, is_divided) = (0, self.keyspace.division().is_some() || self.keyspace.has_holds());
         while let Some(item) = chunk.items.pop_front() {
             match item {
-                Read::Local(client, f) => match self.reads.is_held(client) {
-                    true => {
-                        let releases = self.keyspace.releases();
-                        self.reads.hold(client, Read::Local(client, f), &[], now_ms, releases);
-                    }
-                    false => f(&self.keyspace, index),
-                },
-                Read::Command(client)
-                    if (self.keyspace.has_holds() || self.reads.are_held())
-                        && self.hold_read(&client, chunk, now_ms) => {}
+                Read::Local(_, f) => f(&self.keyspace, index),
+                Read::Command(_)
+                    if is_divided && self.keyspace.turns_away(&line::take(&chunk.lines[chunk.done..]).1) =>
+                {
+                    chunk.items.push_front(item);
+                    self.turn_away(chunk);
+                }
                 Read::Command(client) => {
                     if warmed == 0 {
                         warmed = WARM_READS;
@@ -161,27 +171,41 @@ impl Inner {
         Executed::All
     }
 
-    /// Sets a read aside if it needs what is held, or stands behind one that does. Whether it did.
-    fn hold_read(&mut self, client: &Rc<dyn Client>, chunk: &mut Chunk, now_ms: u64) -> bool {
-        let lines = &chunk.lines[chunk.done..];
-        let (_, args, rest) = line::take(lines);
-        let is_held = self.reads.is_held(client.id()) || self.keyspace.meets_hold(&args);
-        if is_held {
-            let (line, releases) = (&lines[..lines.len() - rest.len()], self.keyspace.releases());
-            self.reads.hold(client.id(), Read::Command(client.clone()), line, now_ms, releases);
-            chunk.done += line.len();
-            chunk.commands -= 1;
+    /// Reads that meet a hold, or whose keys have moved, go through the log: there they get their turn (R33), or are sent on.
+    fn turn_away(&mut self, chunk: &mut Chunk) {
+        for run in self.reads.turn_away(chunk, |args| self.keyspace.turns_away(args)).all {
+            self.go_on(run);
         }
-        is_held
+    }
+
+    /// Has what a client has under way go through the log of this shard.
+    pub(super) fn go_on(&mut self, run: Run) {
+        run.client.goes_to(self.identity.shard().0 as usize);
+        self.outbox.again(run);
+    }
+
+    /// Follows a change of which shard has which slots.
+    pub(super) fn follow_division(&mut self) {
+        if self.keyspace.division().is_some() || self.identity.shard().0 != 0 {
+            self.outbox.set_sharded();
+        }
+        for (id, payload) in self.keyspace.take_displaced() {
+            if let Some(client) = self.waiting.displace(id, self.keyspace.index()) {
+                let mut run = Run::new(client, 0, false);
+                run.items.push(Again::Write(payload, Vec::new()));
+                self.go_on(run);
+            }
+        }
     }
 
     /// Answers a command that there is no room for, behind the writes of its connection.
     pub(super) fn refuse(&mut self, client: Rc<dyn Client>, failure: Failure) {
         self.stats.overloaded += u64::from(failure == Failure::Overloaded);
+        let id = client.id();
         let answer = move |_: &Keyspace, index| {
             client.answer(index, &mut |reply| reply.error(&failure.error()));
         };
-        self.outbox.local(Box::new(answer));
+        self.outbox.local(id, Box::new(answer));
     }
 
     pub(super) fn fail_batch(&mut self, batch: Batch, failure: Failure) {

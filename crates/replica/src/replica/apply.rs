@@ -358,10 +358,6 @@ impl Inner {
             self.go_on_with(aside);
         }
         self.follow_directory()?;
-        if self.reads.are_held() {
-            // The next entry may hold again what this one has released.
-            self.execute_reads();
-        }
         Ok(clock::stand_still(pause))
     }
 
@@ -378,7 +374,7 @@ impl Inner {
             let client = run.client.clone();
             (self.options.on_strayed)(Strayed { client, payload, locals, rest: run });
         }
-        for run in self.aside.take_released(self.keyspace.releases()) {
+        for run in self.aside.take_released(&self.keyspace) {
             self.outbox.again(run);
         }
     }
@@ -390,6 +386,7 @@ impl Inner {
         let now = Some(self.keyspace.directory_changes());
         if now != self.directory_seen {
             self.directory_seen = now;
+            self.follow_division();
             (self.options.on_directory)(self.keyspace.directory());
             for (name, value) in self.keyspace.directory().range(START_PREFIX.to_owned()..) {
                 let Some(id) = name.strip_prefix(START_PREFIX) else { break };

@@ -346,8 +346,8 @@ impl Replica {
         }
         inner.desk.deliver(index);
         // What was held may be free, and the new state counts releases anew.
-        inner.reads.release(u64::MAX);
-        for run in inner.aside.take_released(u64::MAX) {
+
+        for run in inner.aside.take_all() {
             inner.outbox.again(run);
         }
         inner.digests.begin_anew();

@@ -1,21 +1,16 @@
 //! What every shard answers for itself, each at its own moment between call and reply: the answers are put together.
 
 use std::rc::Rc;
-use std::time::Duration;
 
-use futures_util::future::join_all;
-use quorate_env::{Instant, clock};
+use quorate_env::Instant;
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{CommandError, Keyspace, Metered, Place, Reply};
+use quorate_keyspace::{CommandError, Keyspace, Metered, Place, ReadOutcome, Reply};
 use quorate_replica::{Client as _, Failure};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits, parse_integer};
 
-use super::reading::barrier;
+use super::reading::{barrier, until};
 use crate::connection::Connection;
 use crate::node::Node;
-
-/// How often it is looked whether something is released.
-const LOOK: Duration = Duration::from_millis(1);
 
 /// Whether a command is one of these.
 pub(super) fn answers(command: &Command) -> bool {
@@ -29,55 +24,99 @@ pub(super) async fn answer(
     command: &'static Command,
     args: Vec<Vec<u8>>,
 ) {
-    let (node, db) = (&node, connection.db.get());
-    let args: &[&[u8]] = &args.iter().map(Vec::as_slice).collect::<Vec<_>>();
-    let begun = node.stats.restart();
-    let user = connection.user();
-    let all = (0..node.shards.all().len()).map(|shard| ask(node, shard, user, db, args));
-    let answers: Vec<Value> = join_all(all).await.iter().map(|bytes| parsed(bytes)).collect();
-    let error = answers.iter().find_map(Value::as_error).map(|text| CommandError::new(text.to_owned()));
-    connection.reply(&mut |reply| match (&error, command.name) {
-        (Some(error), _) => reply.error(error),
-        (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),
-        (None, "keys") => put_all(reply, answers.iter().flat_map(items)),
-        (None, "scan") => put_portion(node, reply, &answers),
-        _ => put_any(node, reply, &answers),
-    });
-    let error = error.is_some().then_some(&b"ERR"[..]);
-    let metered = Metered { begun, command, args, place: Place::Client, error, sleep_ms: 0 };
-    node.stats.ended(&connection, &metered);
+    let (args, began) = (Rc::new(args), Instant::now());
+    let mut now_ms = node.now_ms();
+    let error = loop {
+        let count = node.shards.all().len();
+        if let Err(error) = settle(&node, count).await {
+            break error;
+        }
+        let (at, client, args) = (node.clone(), connection.clone(), args.clone());
+        let Err(late) =
+            node.replica.look(move |_| answer_now(&at, &client, command, &args, count, now_ms)).await
+        else {
+            return;
+        };
+        if began.elapsed() > node.config.write_timeout() {
+            break Failure::Held.error();
+        }
+        for entry in late
+            .iter()
+            .map(|shard| node.shards.opened()[*shard].write_internal(&[b"PING"]))
+            .collect::<Vec<_>>()
+        {
+            entry.await;
+        }
+        // These entries have brought the time of their leaders (R2).
+        now_ms = 0;
+    };
+    connection.answer(connection.written.get(), &mut |reply| reply.error(&error));
 }
 
-/// Asks a shard. What is held when it is asked may have happened, and been told to somebody: that is waited for, and nothing that is held later.
-async fn ask(node: &Node, shard: usize, user: u64, db: usize, args: &[&[u8]]) -> Vec<u8> {
-    if let Err(error) = barrier(node, shard).await {
-        return error;
-    }
-    let (replica, since) = (&node.shards.all()[shard], Instant::now());
-    let mut held = replica.with_keyspace(|k| k.overdue_holds(u64::MAX));
-    let (mut answer, seed) = (Vec::new(), node.random());
-    loop {
-        replica.with_keyspace(|k| held.retain(|(tid, _)| k.is_held_by(*tid)));
-        if held.is_empty() {
-            break;
+/// What is held when the shards are asked may have happened, and been told to somebody: that is waited for, and nothing that is held later.
+async fn settle(node: &Node, count: usize) -> Result<(), CommandError> {
+    barrier(node, 0..count).await?;
+    let shards = node.shards.all().iter();
+    let mut held: Vec<_> = shards
+        .flat_map(|shard| {
+            shard.with_keyspace(|k| k.overdue_holds(u64::MAX)).into_iter().map(move |(tid, _)| (shard, tid))
+        })
+        .collect();
+    until(node, || {
+        held.retain(|(shard, tid)| shard.with_keyspace(|k| k.is_held_by(*tid)));
+        held.is_empty()
+    })
+    .await
+}
+
+/// Answers, if there are still so many shards, and each slot is in one of them here (R45). Otherwise the shards that need another entry.
+fn answer_now(
+    node: &Node,
+    connection: &Connection,
+    command: &'static Command,
+    args: &[Vec<u8>],
+    count: usize,
+    now_ms: u64,
+) -> Result<(), Vec<usize>> {
+    let (division, db, begun) = (node.shards.division(), connection.db.get(), node.stats.restart());
+    let args: &[&[u8]] = &args.iter().map(Vec::as_slice).collect::<Vec<_>>();
+    let (mut answers, mut late) = (Vec::new(), Vec::new());
+    for (number, shard) in node.shards.all().iter().enumerate() {
+        let mut bytes = Vec::new();
+        let read = |k: &Keyspace| {
+            let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
+            k.division().is_some_and(|own| own.agrees_on(&division, number))
+                && k.read_by(connection.user(), db, args, now_ms, node.random(), reply) == ReadOutcome::Done
+        };
+        if number < count && shard.with_keyspace(read) {
+            answers.push(parsed(&bytes));
+        } else {
+            late.push(number);
         }
-        if since.elapsed() > node.config.write_timeout() {
-            Reply::new(&mut answer, Protocol::Resp2).error(&Failure::Held.error());
-            return answer;
-        }
-        clock::sleep(LOOK).await;
     }
-    let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
-    let read = move |k: &Keyspace| {
-        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        k.read_by(user, db, &args, k.time_ms(), seed, &mut Reply::new(&mut answer, Protocol::Resp2));
-        answer
-    };
-    replica.look(read).await
+    if !late.is_empty() {
+        return Err(late);
+    }
+    let error = answers.iter().find_map(Value::as_error).map(|text| CommandError::new(text.to_owned()));
+    connection.answer(connection.written.get(), &mut |reply| match (&error, command.name) {
+        (Some(error), _) => reply.error(error),
+        (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),
+        (None, "keys") => put_all(node, reply, answers.iter().flat_map(items)),
+        (None, "scan") => put_portion(node, reply, &answers),
+        _ => put_any(node, db, reply, &answers),
+    });
+    let error = error.is_some().then_some(&b"ERR"[..]);
+    node.stats.ended(connection, &Metered { begun, command, args, place: Place::Client, error, sleep_ms: 0 });
+    Ok(())
 }
 
 fn parsed(bytes: &[u8]) -> Value {
-    let mut decoder = ValueDecoder::new(ValueLimits::default());
+    let mut decoder = ValueDecoder::new(ValueLimits {
+        bulk_bytes: usize::MAX,
+        elements: usize::MAX,
+        reply_bytes: usize::MAX,
+        ..ValueLimits::default()
+    });
     decoder.feed(bytes);
     decoder.next().ok().flatten().unwrap_or(Value::Null)
 }
@@ -96,8 +135,10 @@ fn bytes(value: &Value) -> &[u8] {
     }
 }
 
-fn put_all<'a>(reply: &mut Reply<'_>, keys: impl Iterator<Item = &'a Value>) {
-    let keys: Vec<_> = keys.collect();
+/// In the order that one shard would have.
+fn put_all<'a>(node: &Node, reply: &mut Reply<'_>, keys: impl Iterator<Item = &'a Value>) {
+    let mut keys: Vec<_> = keys.collect();
+    node.replica.with_keyspace(|k| keys.sort_by_cached_key(|key| k.cursor_of(bytes(key))));
     reply.array(keys.len());
     keys.into_iter().for_each(|key| reply.bulk(bytes(key)));
 }
@@ -112,14 +153,16 @@ fn put_portion(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
     reply.array(2);
     reply.bulk(next.to_string().as_bytes());
     put_all(
+        node,
         reply,
         answers.iter().filter_map(|answer| items(answer).get(1)).flat_map(items).filter(is_before),
     );
 }
 
 /// A key of those that the shards have picked, each as often as the shard has keys.
-fn put_any(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
-    let keys = |(number, _): &(usize, &Value)| node.shards.all()[*number].with_keyspace(|k| k.keys() as u64);
+fn put_any(node: &Node, db: usize, reply: &mut Reply<'_>, answers: &[Value]) {
+    let keys =
+        |(number, _): &(usize, &Value)| node.shards.all()[*number].with_keyspace(|k| k.stats(db).keys as u64);
     let found: Vec<_> = answers.iter().enumerate().filter(|(_, key)| !key.is_null()).collect();
     let total: u64 = found.iter().map(keys).sum();
     let mut place = node.random() % total.max(1);

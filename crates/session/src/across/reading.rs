@@ -3,86 +3,154 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
+use quorate_keyspace::{CommandError, Element, Keyspace, Spread};
+use quorate_replica::{Failure, Token};
 
-use super::element::{Keys, Work};
+use super::held::error_of;
+use super::work::{Given, Work};
 use crate::node::Node;
 
 /// So often somebody may be at work on the keys before they are held.
 const ATTEMPTS: usize = 3;
+/// How often it is looked whether something is released.
+const LOOK: Duration = Duration::from_millis(1);
 
-/// How a key was: a version of its shard, and whether it was there.
-type Token = (u64, bool);
+/// How a key was.
+struct Seen {
+    db: usize,
+    key: Rc<[u8]>,
+    shard: usize,
+    /// Of its shard.
+    version: u64,
+    existed: bool,
+}
 
-/// Answers a command, or what a client has sent at once, that only reads. False: somebody is at work on its keys, and it is not answered.
-pub(super) async fn run(node: &Rc<Node>, work: &mut Work) -> bool {
-    let Some(db) = work.database() else { return false };
-    let mut keys = work.keys();
+impl Seen {
+    fn now(node: &Node, db: usize, key: Rc<[u8]>) -> Self {
+        let shard = node.shards.of(&key);
+        let (version, existed) = node.shards.opened()[shard].with_keyspace(|k| k.watch_token(db, &key, 0));
+        Self { db, key, shard, version, existed }
+    }
+
+    /// Whether it is as it was, also at a time that its log has not come to.
+    fn is_unchanged(&self, node: &Node, now_ms: u64) -> bool {
+        let Self { db, ref key, shard, version, existed } = *self;
+        node.shards.opened()[shard].with_keyspace(|k| {
+            // Without a version the key was not here, or about to move.
+            version > 0
+                && !k.holds_key(key)
+                && (k.version() == version || k.owns(key) && !k.watch_broken(db, key, version, existed))
+                && k.exists_at(db, key, now_ms) == existed
+        })
+    }
+}
+
+/// Answers commands that only read. False: somebody is at work on their keys, and they are not answered.
+pub(super) async fn run(work: &Rc<Work>) -> bool {
+    let (node, mut keys) = (&work.node, Vec::new());
+    for element in work.elements() {
+        let Element::Command { db, .. } = element else { return false };
+        keys.extend(element.keys().map(|key| (db, Rc::from(key))));
+    }
+    let Some(&(db, _)) = keys.first() else { return false };
     for _ in 0..ATTEMPTS {
-        let Some(before) = tokens(node, db, &keys) else { return false };
-        let shards: BTreeSet<usize> = keys.iter().map(|key| node.shards.of(key)).collect();
-        let barriers = join_all(shards.iter().map(|shard| barrier(node, *shard))).await;
-        if let Some(error) = barriers.into_iter().find_map(Result::err) {
-            work.answer(node, &mut |reply| reply.raw(&error));
+        let division = node.shards.division();
+        let seen: Vec<Seen> = keys.iter().map(|(db, key)| Seen::now(node, *db, Rc::clone(key))).collect();
+        let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
+        if let Err(error) = barrier(node, shards.iter().copied()).await {
+            work.fail(&error);
             return true;
         }
-        if !are_unchanged(node, db, &keys, &before) {
-            continue;
+        let answer = move |work: &Work| {
+            let node = &work.node;
+            let times =
+                shards.iter().map(|shard| node.shards.opened()[*shard].with_keyspace(Keyspace::time_ms));
+            let now_ms = times.fold(node.now_ms(), u64::max);
+            let is_still =
+                node.shards.is_newest(&division) && seen.iter().all(|seen| seen.is_unchanged(node, now_ms));
+            if is_still { answer(work, &seen, now_ms) } else { Err(Vec::new()) }
+        };
+        match work.on_stage(answer).await {
+            Ok(()) => return true,
+            Err(missing) => keys.extend(missing.into_iter().map(|key| (db, key.into()))),
         }
-        let times = shards.iter().map(|shard| node.shards.all()[*shard].with_keyspace(|k| k.time_ms()));
-        let (reply, ran) = work.run(node, &keys, None, times.max().unwrap_or_default(), node.random());
-        if !ran.missing.is_empty() {
-            keys.extend(ran.missing);
-            continue;
-        }
-        if ran.needs_all.is_some() || !ran.steps.is_empty() {
-            return false;
-        }
-        work.answer(node, &mut |out| out.raw(&reply));
-        return true;
     }
     false
 }
 
+/// Answers with what the shards have now. Otherwise the keys that it needs beside those that it has seen.
+fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
+    let (node, division) = (&work.node, work.node.shards.division());
+    let alone = |element| match (Element::spread(&element, &division), element) {
+        (Spread::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
+        _ => None,
+    };
+    if let Some(reads) = work.elements().map(alone).collect::<Option<Vec<_>>>() {
+        node.stats.restart();
+        for (shard, db, args) in reads {
+            node.shards.opened()[shard].read_now(&*work.client, db, &args, now_ms);
+        }
+        return Ok(());
+    }
+    let keys = seen.iter().map(|seen| seen.key.clone()).collect();
+    let (replies, ran) = work.run(&Given { keys, all: None, base: seen[0].shard, time_ms: now_ms });
+    if !ran.is_whole() || !ran.steps.is_empty() {
+        return Err(ran.missing);
+    }
+    work.deliver(&replies);
+    Ok(())
+}
+
 /// How keys are, each no earlier than now. Without a leader it may be earlier, and EXEC finds out.
-pub(super) async fn watch(
-    node: &Rc<Node>,
-    db: usize,
-    keys: &[Vec<u8>],
-) -> BTreeMap<Vec<u8>, quorate_replica::Token> {
+pub(crate) async fn watch(node: &Node, db: usize, keys: &[Vec<u8>]) -> BTreeMap<Vec<u8>, Token> {
     let shards: BTreeSet<usize> = keys.iter().map(|key| node.shards.of(key)).collect();
-    join_all(shards.iter().map(|shard| barrier(node, *shard))).await;
-    let token = |key: &Vec<u8>| {
-        let replica = &node.shards.all()[node.shards.of(key)];
-        let (version, existed) = replica.with_keyspace(|k| k.watch_token(db, key, node.now_ms()));
-        (key.clone(), quorate_replica::Token { version, existed })
-    };
-    keys.iter().map(token).collect()
-}
-
-/// Returns when this node has applied what the shard had committed when it was called. Otherwise the error that says why it cannot know.
-pub(super) async fn barrier(node: &Node, shard: usize) -> Result<(), Vec<u8>> {
-    let answer = node.shards.all()[shard].read_internal_by(NODE_USER, 0, &[b"PING"]).await;
-    if answer.starts_with(b"-") { Err(answer) } else { Ok(()) }
-}
-
-/// How keys are. `None`: one is held, or its time is over and its log does not say so yet.
-fn tokens(node: &Node, db: usize, keys: &Keys) -> Option<Vec<Token>> {
-    let now_ms = node.now_ms();
-    let token = |key: &Vec<u8>| {
-        node.shards.all()[node.shards.of(key)].with_keyspace(|k| {
-            let (token, later) = (k.watch_token(db, key, 0), k.watch_token(db, key, now_ms));
-            (!k.holds_key(key) && token == later).then_some(token)
+    if barrier(node, shards).await.is_ok() {
+        // What has happened and is not done yet is no change for who comes now.
+        let holders = keys.iter().map(|key| (key, node.shards.with_key(key)));
+        let mut holders: Vec<_> = holders
+            .filter_map(|(key, shard)| Some((shard, shard.with_keyspace(|k| k.holder(key))?)))
+            .collect();
+        let _late = until(node, || {
+            holders.retain(|(shard, tid)| shard.with_keyspace(|k| k.is_held_by(*tid)));
+            holders.is_empty()
         })
+        .await;
+    }
+    let token = |key: &Vec<u8>| {
+        let (version, existed) =
+            node.shards.with_key(key).with_keyspace(|k| k.watch_token(db, key, node.now_ms()));
+        (key.clone(), Token { version, existed })
     };
     keys.iter().map(token).collect()
 }
 
-fn are_unchanged(node: &Node, db: usize, keys: &Keys, before: &[Token]) -> bool {
-    keys.iter().zip(before).all(|(key, (version, existed))| {
-        node.shards.all()[node.shards.of(key)]
-            .with_keyspace(|k| !k.holds_key(key) && !k.watch_broken(db, key, *version, *existed))
-    })
+/// Waits until something is released.
+pub(super) async fn until(node: &Node, mut is_free: impl FnMut() -> bool) -> Result<(), CommandError> {
+    let since = Instant::now();
+    while !is_free() {
+        if since.elapsed() > node.config.write_timeout() {
+            return Err(Failure::Held.error());
+        }
+        clock::sleep(LOOK).await;
+    }
+    Ok(())
+}
+
+/// Returns when this node has applied what these shards had committed when it was called. Otherwise the error that says why it cannot know.
+pub(super) async fn barrier(
+    node: &Node,
+    shards: impl IntoIterator<Item = usize>,
+) -> Result<(), CommandError> {
+    let ask = |shard: usize| node.shards.opened()[shard].read_internal_by(NODE_USER, 0, &[b"PING"]);
+    for answer in shards.into_iter().map(ask).collect::<Vec<_>>() {
+        let answer = answer.await;
+        if answer.starts_with(b"-") {
+            return Err(error_of(&answer));
+        }
+    }
+    Ok(())
 }

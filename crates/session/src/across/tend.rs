@@ -1,5 +1,5 @@
 //! Transactions over several shards whose node is gone. Whoever leads a shard that is still held for one asks its home what became of
-//! it, and does as that says (R25).
+//! it, and does as that says (R25). It also drives the commands of jobs that need other shards.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -8,15 +8,22 @@ use std::time::Duration;
 
 use quorate_env::clock;
 use quorate_keyspace::Tid;
+use quorate_keyspace::acl::NODE_USER;
+use quorate_keyspace::batch::BatchBuilder;
 use tokio::task::spawn_local;
 
-use super::transaction::insist;
+use super::held::{part, settled, void};
+use super::transaction;
+use super::work::Work;
+use crate::call::Call;
 use crate::node::Node;
 
 /// How often it is looked for them.
 const LOOK: Duration = Duration::from_millis(100);
 /// Nobody looks after a transaction that is younger.
 const YOUNG: Duration = Duration::from_millis(500);
+/// One that is older is looked after, whatever is known of its node.
+const OLD: Duration = Duration::from_secs(60);
 /// A node that was not heard of for so long does not look after its transactions.
 const SILENCE: Duration = Duration::from_millis(500);
 
@@ -24,24 +31,35 @@ const SILENCE: Duration = Duration::from_millis(500);
 type Busy = Rc<RefCell<BTreeSet<(Tid, usize)>>>;
 
 /// Looks after them for as long as the node runs.
-pub(crate) async fn tend(node: Rc<Node>) {
+pub(super) async fn tend(node: Rc<Node>) {
     let busy = Busy::default();
     loop {
         clock::sleep(LOOK).await;
-        for shard in 0..node.shards.all().len() {
-            let replica = &node.shards.all()[shard];
+        if !node.shards.are_several() {
+            continue;
+        }
+        node.shards.count_evictable();
+        // A snapshot may have taken the place of entries.
+        node.across.applied();
+        for (shard, replica) in node.shards.opened().iter().enumerate() {
             if !replica.leads() {
+                while replica.take_due_call().is_some() {}
                 continue;
+            }
+            if replica.with_keyspace(|k| k.has_due_calls()) {
+                begin(&busy, (Tid::default(), shard), call(node.clone(), shard));
             }
             let before_ms = node.now_ms().saturating_sub(YOUNG.as_millis() as u64);
             let held = replica.with_keyspace(|k| k.overdue_holds(before_ms));
-            for (tid, home) in held.into_iter().filter(|(tid, _)| !is_looked_after(&node, *tid)) {
+            let old =
+                replica.with_keyspace(|k| k.overdue_holds(before_ms.saturating_sub(OLD.as_millis() as u64)));
+            for (tid, home) in held.into_iter().filter(|(tid, _)| !is_looked_after(&node, *tid)).chain(old) {
                 begin(&busy, (tid, shard), ask(node.clone(), tid, home as usize, shard));
             }
             let unsettled = replica.with_keyspace(|k| k.unsettled());
-            let members = node.cluster.view().members;
+
             for (tid, others) in unsettled.into_iter().filter(|(tid, _)| !is_looked_after(&node, *tid)) {
-                if !others.is_empty() || !members.contains_key(&tid.node) {
+                if !others.is_empty() || !node.cluster.view().members.contains_key(&tid.node) {
                     begin(&busy, (tid, shard), settle(node.clone(), tid, shard, others));
                 }
             }
@@ -79,22 +97,29 @@ fn begin(busy: &Busy, what: (Tid, usize), work: impl Future<Output = ()> + 'stat
 
 /// Asks the home of a transaction what became of it, and has the shard do its part, or let go.
 async fn ask(node: Rc<Node>, tid: Tid, home: usize, shard: usize) {
-    let (all, id) = (node.shards.all(), tid.to_bytes());
-    let word = insist(&all[home], &[b"\0void", &id]).await;
-    let part = match &word[..] {
-        b"+DONE\r\n" => part_of(&node, tid, home, shard),
-        // Nobody is there who would try again.
-        _ => Some((1, Vec::new())),
-    };
+    let Some(of_home) = node.shards.opened().get(home) else { return };
+    // Nobody is there who would try again.
+    let left =
+        if void(of_home, tid).await { Some((1, Vec::new())) } else { part_of(&node, tid, home, shard) };
     // Otherwise it is known to have been done.
-    if let Some((time_ms, steps)) = part {
-        insist(&all[shard], &[b"\0part", &id, time_ms.to_string().as_bytes(), &steps]).await;
+    if let Some((time_ms, steps)) = left {
+        part(&node.shards.opened()[shard], tid, time_ms, steps).await;
+    }
+}
+
+/// Carries out the commands of jobs that a shard has put off. What fails is due again.
+async fn call(node: Rc<Node>, shard: usize) {
+    while let Some((db, line)) = node.shards.opened()[shard].take_due_call() {
+        let mut batch = BatchBuilder::new();
+        batch.command_by(NODE_USER, db, &line.each_ref().map(Vec::as_slice));
+        let client = Call::new(node.replica.memory(), None);
+        transaction::run(Work::new(node.clone(), client, batch.finish_alone(), Vec::new())).await;
     }
 }
 
 /// When a transaction happened, and what a shard has to do that is not known to have done it.
 fn part_of(node: &Node, tid: Tid, home: usize, shard: usize) -> Option<(u64, Vec<u8>)> {
-    node.shards.all()[home].with_keyspace(|k| {
+    node.shards.opened()[home].with_keyspace(|k| {
         let (time_ms, parts) = k.verdict(tid)?;
         let (_, steps) = parts.into_iter().find(|(number, _)| *number == shard as u64)?;
         Some((time_ms, steps.to_vec()))
@@ -104,14 +129,14 @@ fn part_of(node: &Node, tid: Tid, home: usize, shard: usize) -> Option<(u64, Vec
 /// Has the other shards do their parts in a transaction that has happened. If its node is no member any more, nobody else will say that it
 /// knows of the verdict (R27).
 async fn settle(node: Rc<Node>, tid: Tid, home: usize, others: Vec<u64>) {
-    let (all, id) = (node.shards.all(), tid.to_bytes());
+    let all = node.shards.opened();
     if !node.cluster.view().members.contains_key(&tid.node) {
-        insist(&all[home], &[b"\0settled", &id]).await;
+        settled(&all[home], tid, &[]).await;
     }
-    for other in others {
-        if let Some((time_ms, steps)) = part_of(&node, tid, home, other as usize) {
-            insist(&all[other as usize], &[b"\0part", &id, time_ms.to_string().as_bytes(), &steps]).await;
-            insist(&all[home], &[b"\0settled", &id, other.to_string().as_bytes()]).await;
+    for other in others.into_iter().map(|other| other as usize) {
+        if let (Some(shard), Some((time_ms, steps))) = (all.get(other), part_of(&node, tid, home, other)) {
+            part(shard, tid, time_ms, steps).await;
+            settled(&all[home], tid, &[other]).await;
         }
     }
 }

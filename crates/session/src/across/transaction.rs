@@ -1,20 +1,16 @@
-//! The way of a transaction over several shards: hold, run, verdict, parts.
+//! The way of what a client has asked for over several shards: hold, run, verdict, answer; and again if others were in the way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
-use quorate_keyspace::batch::Watch;
-use quorate_keyspace::{All, CommandError, Element, Release, Tid, Waits};
+use quorate_keyspace::{All, Element, Ran, Spread, Waits};
 use quorate_planted::{Bug, is_planted};
-use quorate_replica::{Failure, Replica};
-use tokio::task::spawn_local;
 
-use super::element::{Keys, Work};
-use super::reading::barrier;
-use crate::node::Node;
+use super::held::{AGAIN, Held, Stop, Wanted};
+use super::sleepers::Sleeper;
+use super::work::{Given, Keys, Replies, Work};
 
 /// After so many rounds in which it has looked up further keys,
 const ROUNDS_MAX: usize = 8;
@@ -22,363 +18,161 @@ const ROUNDS_MAX: usize = 8;
 const KEYS_MAX: usize = 1000;
 /// How long whoever was refused something waits before it tries again, first and at most, about.
 const PAUSE_US: (u64, u64) = (200, 5_000);
-/// How often who waits for keys looks whether they have changed, first and at most.
-const LOOK: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
-/// Between two attempts to say what must be said.
-const INSIST: Duration = Duration::from_millis(50);
-
-/// What became of a try.
-enum Tried {
-    /// It is answered.
-    Done,
-    /// Somebody else held something, or the shards have forgotten it: nothing has happened.
-    Again,
-    /// It waits for one of these keys, for so long.
-    Waits(Vec<Watched>, u64),
-    /// An error for the client; nothing has happened.
-    Failed(CommandError),
-}
-
-/// How a key was: its database, its name, and what [`watch_token`](quorate_keyspace::Keyspace::watch_token) said.
-type Watched = (usize, Vec<u8>, (u64, bool));
 
 /// Carries it out and answers its client.
-pub(super) async fn run(node: &Rc<Node>, work: &mut Work) {
-    let (began, age_ms) = (Instant::now(), node.now_ms());
-    let (mut patience, mut waits_until) = (node.config.write_timeout(), None);
-    let (mut pause_us, mut since) = (PAUSE_US.0, began);
-    loop {
-        match attempt(node, work, age_ms).await {
-            Tried::Done => return,
-            Tried::Failed(error) => return fail(node, work, &error),
-            Tried::Again if since.elapsed() > patience => return fail(node, work, &Failure::Held.error()),
-            Tried::Again => {
-                // Two that met would meet again otherwise.
-                let pause = pause_us / 2 + node.random() % pause_us;
-                clock::sleep(Duration::from_micros(pause)).await;
-                pause_us = (pause_us * 2).min(PAUSE_US.1);
-            }
-            Tried::Waits(keys, timeout_ms) => {
-                let until = *waits_until.get_or_insert_with(|| {
-                    (timeout_ms > 0).then(|| began + Duration::from_millis(timeout_ms))
-                });
-                work.client.awaits(true);
-                let ends = changes(node, work, &keys, until).await;
-                work.client.awaits(false);
-                if let Some(release) = ends {
-                    return work.answer(node, &mut |reply| match release.error() {
-                        Some(error) => reply.error(&error),
-                        None => reply.null_array(),
-                    });
-                }
-                (since, patience, pause_us) = (Instant::now(), node.config.write_timeout(), PAUSE_US.0);
-            }
+pub(super) async fn run(mut work: Rc<Work>) {
+    let mut sleeper = None;
+    while let Some(waits) = persist(&work).await {
+        let db;
+        (db, work) = work.waiting_as(&waits.line);
+        let sleeper =
+            sleeper.get_or_insert_with(|| Sleeper::new(work.node.clone(), work.client.clone(), db, &waits));
+        if is_planted(Bug::WakeUpLost) {
+            clock::sleep(Duration::from_millis(20)).await;
         }
-    }
-}
-
-fn fail(node: &Node, work: &Work, error: &CommandError) {
-    work.answer(node, &mut |reply| reply.error(error));
-}
-
-/// What a transaction holds.
-struct Held<'a> {
-    node: &'a Rc<Node>,
-    tid: Tid,
-    age_ms: u64,
-    home: Option<usize>,
-    shards: BTreeSet<usize>,
-    keys: Keys,
-    all: bool,
-}
-
-/// The answer to a hold.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Word {
-    Held,
-    Refused,
-    Broken,
-}
-
-impl Held<'_> {
-    /// Has shards hold more, all at once.
-    async fn hold(&mut self, keys: &Keys, watches: &[Watch<'_>], all: bool) -> Result<Word, CommandError> {
-        let count = self.node.shards.all().len();
-        let mut lines: BTreeMap<usize, (Vec<Vec<u8>>, Vec<Vec<u8>>)> = BTreeMap::new();
-        for watch in watches {
-            let [db, version, existed] = [watch.db as u64, watch.as_of_version, watch.existed.into()];
-            let words = [
-                db.to_string().into(),
-                watch.key.to_vec(),
-                version.to_string().into(),
-                existed.to_string().into(),
-            ];
-            lines.entry(self.node.shards.of(watch.key)).or_default().0.extend(words);
-        }
-        for key in keys.iter().filter(|key| !all && !self.keys.contains(*key)) {
-            lines.entry(self.node.shards.of(key)).or_default().1.push(key.clone());
-        }
-        if all && !self.all {
-            for shard in 0..count {
-                lines.entry(shard).or_default();
-            }
-        }
-        let Some(first) = lines.keys().next() else { return Ok(Word::Held) };
-        let home = *self.home.get_or_insert(*first);
-        self.shards.extend(lines.keys());
-        let holds = lines.into_iter().map(async |(shard, (watched, keys))| {
-            let numbers = [home as u64, self.age_ms, watched.len() as u64 / 4].map(|n| n.to_string());
-            let tid = self.tid.to_bytes();
-            let mut line: Vec<&[u8]> = vec![b"\0hold", &tid];
-            line.extend(numbers.iter().map(String::as_bytes));
-            line.extend(watched.iter().map(Vec::as_slice));
-            let replica = &self.node.shards.all()[shard];
-            if all && !watched.is_empty() {
-                // What it names is one thing, the whole shard another.
-                let answer = replica.write_internal(&line).await;
-                if !answer.starts_with(b"+HELD") {
-                    return answer;
-                }
-                line.truncate(4);
-                line.push(b"0");
-            }
-            line.extend(keys.iter().map(Vec::as_slice));
-            replica.write_internal(&line).await
-        });
-        let answers = join_all(holds).await;
-        self.keys.extend(keys.iter().cloned());
-        self.all |= all;
-        let mut word = Word::Held;
-        for answer in answers {
-            match &answer[..] {
-                b"+HELD\r\n" => {}
-                b"+BROKEN\r\n" => return Ok(Word::Broken),
-                b"+REFUSED\r\n" | b"+BARRED\r\n" => word = Word::Refused,
-                b"+OVERLOADED\r\n" => return Err(Failure::Overloaded.error()),
-                // Whether it holds something or not: without a verdict nothing happens.
-                error if error.starts_with(b"-UNKNOWN") => return Err(Failure::NoQuorum.error()),
-                error => return Err(error_of(error)),
-            }
-        }
-        Ok(word)
-    }
-
-    /// Lets go of everything: it has not asked for a verdict. If it tries again, it has what it held before younger ones.
-    fn release(&self, tries_again: bool) {
-        for &shard in &self.shards {
-            let (node, tid) = (self.node.clone(), self.tid);
-            let time = if tries_again { b"0" } else { b"1" };
-            spawn_local(async move {
-                insist(&node.shards.all()[shard], &[b"\0part", &tid.to_bytes(), time, b""]).await
+        sleeper.lie_down();
+        work.client.postpone();
+        if let Some(release) = sleeper.sleep().await {
+            return work.answer(&mut |reply| match release.error() {
+                Some(error) => reply.error(&error),
+                None => reply.null_array(),
             });
         }
     }
-
-    /// Whether all that it was given was held at one moment: its home holds it still, and nobody lets go before home does (R25). If this
-    /// node stood still, others may have taken it for dead after one shard had given it something, and before another did.
-    async fn is_whole(&self) -> bool {
-        let Some(home) = self.home.filter(|_| !is_planted(Bug::HoldTakenForGranted)) else { return true };
-        let is_held = || self.node.shards.all()[home].with_keyspace(|k| k.is_held_by(self.tid));
-        barrier(self.node, home).await.is_ok() && is_held()
-    }
-
-    /// The latest time of what it holds.
-    fn time_ms(&self) -> u64 {
-        let times =
-            self.shards.iter().map(|shard| self.node.shards.all()[*shard].with_keyspace(|k| k.time_ms()));
-        times.max().unwrap_or_default()
-    }
 }
 
-/// The error that a shard has answered.
-fn error_of(answer: &[u8]) -> CommandError {
-    let text = answer.trim_ascii_end();
-    CommandError::new(String::from_utf8_lossy(text.strip_prefix(b"-").unwrap_or(text)).into_owned())
-}
-
-/// Says something until it is heard: what was sent twice is done once.
-pub(super) async fn insist(replica: &Replica, line: &[&[u8]]) -> Vec<u8> {
+/// Tries until it is answered, or has to wait for a key.
+async fn persist(work: &Rc<Work>) -> Option<Waits> {
+    let (node, began, mut keys) = (&work.node, Instant::now(), work.keys());
+    let captures: Vec<_> = node
+        .replica
+        .with_keyspace(|k| keys.iter().flat_map(|key| k.captured_into(key)).map(Rc::from).collect());
+    keys.extend(captures);
+    let _turn = node.across.turns.take(&keys).await;
+    let (age_ms, mut pause_us) = (node.now_ms(), PAUSE_US.0);
+    let mut needs = Needs { all: is_for_all(work).then_some(All::Held), keys, shards: BTreeSet::new() };
     loop {
-        let answer = replica.write_internal(line).await;
-        if !answer.starts_with(b"-") {
-            return answer;
+        let mut held = Held::new(node, age_ms);
+        let outcome = attempt(work, &mut held, &mut needs).await;
+        held.end(&outcome);
+        match outcome {
+            Ok(waits) => return waits,
+            Err(Stop::Broken) => work.answer(&mut |reply| reply.null_array()),
+            Err(Stop::Failed(error)) => work.fail(&error),
+            Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
+                work.fail(&failure.error())
+            }
+            Err(Stop::Again(_)) => {
+                // Two that met would meet again otherwise.
+                clock::sleep(Duration::from_micros(pause_us / 2 + node.random() % pause_us)).await;
+                pause_us = (pause_us * 2).min(PAUSE_US.1);
+                continue;
+            }
         }
-        clock::sleep(INSIST).await;
+        return None;
     }
 }
 
-async fn attempt(node: &Rc<Node>, work: &mut Work, age_ms: u64) -> Tried {
-    let mut held = Held {
-        node,
-        tid: node.new_transaction(),
-        age_ms,
-        home: None,
-        shards: BTreeSet::new(),
-        keys: Keys::new(),
-        all: false,
-    };
-    let (mut keys, mut all) = (work.keys(), None);
-    for round in 0.. {
-        let element = work.element();
-        let watches = match &element {
-            Element::Transaction { watches, .. } if round == 0 => &watches[..],
-            _ => &[],
-        };
-        if round >= ROUNDS_MAX || keys.len() > KEYS_MAX {
-            all = all.max(Some(All::Held));
+/// Whether it is known to change what concerns all shards. SCRIPT LOAD mostly brings what they have.
+fn is_for_all(work: &Work) -> bool {
+    let mut elements = work.elements();
+    let (Some(element), None) = (elements.next(), elements.next()) else { return false };
+    element.keys().next().is_none()
+        && element.spread(&work.node.shards.division()) == Spread::Several
+        && !element.lines().any(|args| args[0].eq_ignore_ascii_case(b"script"))
+}
+
+/// What a transaction is known to need. The next try asks for all of it at once.
+struct Needs {
+    keys: Keys,
+    all: Option<All>,
+    /// Shards that take part, with keys or without.
+    shards: BTreeSet<usize>,
+}
+
+async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<Option<Waits>, Stop> {
+    let node = &work.node;
+    let (mut new, mut round) = (Vec::from_iter(needs.keys.iter().cloned()), 0);
+    let (replies, ran, time_ms) = loop {
+        if round >= ROUNDS_MAX || needs.keys.len() > KEYS_MAX {
+            needs.all = needs.all.max(Some(All::Held));
         }
-        match held.hold(&keys, watches, all.is_some()).await {
-            Ok(Word::Held) => {}
-            Ok(Word::Refused) => {
-                held.release(true);
-                return Tried::Again;
-            }
-            Ok(Word::Broken) => {
-                held.release(false);
-                work.answer(node, &mut |reply| reply.null_array());
-                return Tried::Done;
-            }
-            Err(error) => {
-                held.release(false);
-                return Tried::Failed(error);
-            }
-        }
-        drop(element);
-        let time_ms = held.time_ms();
-        let (reply, ran) = loop {
-            let (reply, ran) = work.run(node, &keys, all, time_ms, node.random());
-            if !held.all || ran.missing.is_empty() {
-                break (reply, ran);
-            }
-            keys.extend(ran.missing);
-        };
-        let is_everywhere = ran.steps.keys().any(|shard| !held.shards.contains(shard));
-        if !ran.is_whole() || is_everywhere {
-            keys.extend(ran.missing);
-            all = all.max(ran.needs_all).max(is_everywhere.then_some(All::Held));
+        hold(work, held, needs, &new, round == 0).await?;
+        (round, new) = (round + 1, Vec::new());
+        let (base, time_ms) = (*held.shards.first().expect("it holds something"), held.time_ms());
+        let lacks = |element| node.shards.opened()[base].with_keyspace(|k| k.lacks_scripts(&element));
+        if base != 0 && work.elements().any(lacks) {
+            needs.shards.insert(0);
             continue;
         }
-        if let Some(Waits { timeout_ms, line }) = ran.waits {
-            let watched = tokens(node, work, keys);
-            held.release(false);
-            work.go_on_as(&line);
-            return Tried::Waits(watched, timeout_ms);
+        let mut given = Given { keys: std::mem::take(&mut needs.keys), all: needs.all, base, time_ms };
+        let ((replies, ran), given) = work.on_stage(move |work| (run_with(work, &mut given), given)).await;
+        (needs.keys, needs.all) = (given.keys, given.all.max(ran.needs_all));
+        if ran.is_whole() && ran.steps.keys().all(|shard| held.shards.contains(shard)) {
+            break (replies, ran, time_ms);
         }
-        if ran.steps.is_empty() && !held.is_whole().await {
-            held.release(true);
-            return Tried::Again;
+        needs.shards.extend(ran.steps.keys());
+        new.extend(ran.missing.into_iter().map(Rc::from));
+        needs.keys.extend(new.iter().cloned());
+    };
+    if ran.steps.is_empty() || ran.waits.is_some() {
+        // Nothing has changed while all of it was held: this was the moment.
+        held.confirm().await?;
+    } else {
+        let parts = held.decide(time_ms, ran.steps).await?;
+        if needs.all.is_some() {
+            // What a node says by itself, such as INFO and AUTH, asks no shard whether it is held.
+            let _late = quorate_env::timeout(node.config.write_timeout(), parts).await;
         }
-        if ran.steps.is_empty() {
-            // Nothing has changed while all of it was held: this was the moment.
-            held.release(false);
-            work.answer(node, &mut |out| out.raw(&reply));
-            return Tried::Done;
-        }
-        return decide(&held, work, &reply, time_ms, ran.steps).await;
     }
-    unreachable!("all is held after some rounds")
+    if ran.waits.is_none() {
+        work.deliver(&replies);
+    }
+    Ok(ran.waits)
 }
 
-/// Asks for the verdict, answers the client, and sees to the other shards.
-async fn decide(
-    held: &Held<'_>,
+/// Has the shards hold what is needed; of the keys those that are new.
+async fn hold(
     work: &Work,
-    reply: &[u8],
-    time_ms: u64,
-    steps: BTreeMap<usize, Vec<u8>>,
-) -> Tried {
-    let (node, tid, home) = (held.node, held.tid, held.home.expect("it holds something"));
-    let others: Vec<usize> = held.shards.iter().copied().filter(|shard| *shard != home).collect();
-    let (id, time) = (tid.to_bytes(), time_ms.to_string());
-    let none = Vec::new();
-    let steps_of = |shard: &usize| steps.get(shard).unwrap_or(&none);
-    let numbers: Vec<String> = others.iter().map(usize::to_string).collect();
-    let mut line: Vec<&[u8]> = vec![b"\0verdict", &id, time.as_bytes(), steps_of(&home)];
-    for (shard, number) in others.iter().zip(&numbers) {
-        line.extend([number.as_bytes(), steps_of(shard)]);
+    held: &mut Held,
+    needs: &Needs,
+    new: &[Rc<[u8]>],
+    is_first: bool,
+) -> Result<(), Stop> {
+    let (division, element) = (work.node.shards.division(), work.elements().next());
+    let mut wanted: BTreeMap<usize, Wanted<'_>> = BTreeMap::new();
+    if let Some(Element::Transaction { watches, .. }) = element.as_ref().filter(|_| is_first) {
+        watches
+            .iter()
+            .for_each(|watch| wanted.entry(division.shard_of(watch.key)).or_default().watches.push(watch));
     }
-    let answer = node.shards.all()[home].write_internal(&line).await;
-    match &answer[..] {
-        b"+DONE\r\n" => {
-            work.answer(node, &mut |out| out.raw(reply));
-            spawn_local(finish(node.clone(), tid, home, time_ms, others, steps));
-            Tried::Done
-        }
-        b"+VOID\r\n" => {
-            held.release(true);
-            Tried::Again
-        }
-        error if error.starts_with(b"-UNKNOWN") => {
-            let node = node.clone();
-            fail(&node, work, &error_of(error));
-            spawn_local(async move {
-                let word = insist(&node.shards.all()[home], &[b"\0void", &tid.to_bytes()]).await;
-                let steps = if word == b"+DONE\r\n" { steps } else { BTreeMap::new() };
-                finish(node, tid, home, time_ms, others, steps).await;
-            });
-            Tried::Done
-        }
-        error => {
-            held.release(false);
-            Tried::Failed(error_of(error))
-        }
+    match needs.all {
+        Some(_) => (0..division.count()).for_each(|shard| wanted.entry(shard).or_default().is_whole = true),
+        None => new.iter().for_each(|key| wanted.entry(division.shard_of(key)).or_default().keys.push(key)),
     }
+    needs.shards.difference(&held.shards).for_each(|shard| _ = wanted.entry(*shard).or_default());
+    if wanted.is_empty() && is_first {
+        wanted.insert(0, Wanted::default());
+    }
+    while is_planted(Bug::WaitsWhileHolding) && matches!(held.hold(&wanted).await, Err(Stop::Again(_))) {}
+    held.hold(&wanted).await?;
+    // Shards are counted while the first one is held (R24).
+    if needs.all.is_some() && !work.node.shards.is_newest(&division) { Err(AGAIN) } else { Ok(()) }
 }
 
-/// Has the other shards do their parts, and home forget about it.
-async fn finish(
-    node: Rc<Node>,
-    tid: Tid,
-    home: usize,
-    time_ms: u64,
-    others: Vec<usize>,
-    steps: BTreeMap<usize, Vec<u8>>,
-) {
-    let (id, time) = (tid.to_bytes(), time_ms.to_string());
-    let none = Vec::new();
-    let parts = others.iter().map(|shard| async {
-        let steps = steps.get(shard).unwrap_or(&none);
-        insist(&node.shards.all()[*shard], &[b"\0part", &id, time.as_bytes(), steps]).await
-    });
-    join_all(parts).await;
-    let numbers: Vec<String> = others.iter().map(usize::to_string).collect();
-    let known: [&[u8]; 2] = [b"\0settled", &id];
-    let done: Vec<&[u8]> = known.into_iter().chain(numbers.iter().map(String::as_bytes)).collect();
-    let home = &node.shards.all()[home];
-    // The origin's own word, and who has done their part.
-    tokio::join!(insist(home, &known), async {
-        if !others.is_empty() {
-            insist(home, &done).await;
+/// Runs it; while all is held, until it has found all that it looks for.
+fn run_with(work: &Work, given: &mut Given) -> (Replies, Ran) {
+    // Who follows one key to the next runs once for each: at some point it is cheaper to have all.
+    let mut room = None;
+    loop {
+        let (replies, ran) = work.run(given);
+        if given.all.is_none() || ran.is_whole() {
+            return (replies, ran);
         }
-    });
-}
-
-/// How the keys of a command that is to wait are, while they are held: what comes afterwards is not missed (R38).
-fn tokens(node: &Node, work: &Work, keys: Keys) -> Vec<Watched> {
-    let Element::Command { db, .. } = work.element() else { return Vec::new() };
-    let token = |key: Vec<u8>| {
-        let token = node.shards.all()[node.shards.of(&key)].with_keyspace(|k| k.watch_token(db, &key, 0));
-        (db, key, token)
-    };
-    keys.into_iter().map(token).collect()
-}
-
-/// Waits until one of these keys may have changed. Otherwise, why it ends: it is too late, or nobody is interested any more.
-async fn changes(node: &Node, work: &Work, keys: &[Watched], until: Option<Instant>) -> Option<Release> {
-    let is_changed = |(db, key, (version, existed)): &Watched| {
-        let replica = &node.shards.all()[node.shards.of(key)];
-        replica.with_keyspace(|k| k.watch_broken(*db, key, *version, *existed))
-    };
-    let mut pause = LOOK.0;
-    while !keys.iter().any(is_changed) {
-        if until.is_some_and(|until| Instant::now() >= until) {
-            return Some(Release::Timeout);
-        }
-        if let Some(release) = work.client.is_over() {
-            return Some(release);
-        }
-        clock::sleep(pause).await;
-        pause = (pause * 2).min(LOOK.1);
+        given.keys.extend(ran.missing.into_iter().map(Rc::from));
+        let room = room
+            .get_or_insert_with(|| work.node.shards.sum(|shard| shard.with_keyspace(|k| k.keys() as u64)));
+        *room = room.saturating_sub(given.keys.len() as u64);
+        given.all = given.all.max(ran.needs_all).max((*room == 0).then_some(All::Loaded));
     }
-    None
 }

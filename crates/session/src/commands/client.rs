@@ -356,12 +356,11 @@ pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
 
 /// Whether the client has waited.
 fn end_waiting(cx: &Cx<'_>, c: &Connection, release: Release) -> bool {
-    if c.blocked.get().is_some() {
+    // CLIENT LIST shows a command that may wait as soon as it is on its way through the log.
+    if c.may_block.get() {
         return c.end_waiting(cx.node.replica_of(c), release);
     }
-    // CLIENT LIST shows a command that may wait as soon as it is on its way through the log.
-    let is_on_its_way = c.may_block.get() && c.pending.get() > 0;
-    let waits = (c.awaits_replicas.get() || is_on_its_way) && c.unblocked.get().is_none();
+    let waits = c.awaits_replicas.get() && c.unblocked.get().is_none();
     if waits {
         c.unblocked.set(Some(release));
     }

@@ -8,7 +8,6 @@ use quorate_keyspace::{CommandError, Reply, SLOTS, slot};
 use quorate_replica::{Member, NodeId, View};
 
 use super::{Answer, Cx, count};
-use crate::shards::{shard_of, slots_of};
 
 /// The 40 characters that name a node in Redis Cluster.
 pub(super) fn name(id: NodeId, member: &Member) -> String {
@@ -25,16 +24,15 @@ fn bus_port(member: &Member) -> u16 {
 }
 
 /// The slots of each shard, and its members as this node sees them.
-fn shards_of(cx: &Cx<'_>) -> Vec<(Range<u16>, View)> {
-    let count = cx.node.shards.all().len();
-    let view = |shard| (slots_of(shard, count), cx.node.view_of_shard(shard, cx.connection));
-    (0..count).map(view).collect()
+fn shards_of(cx: &Cx<'_>) -> Vec<(Vec<Range<u16>>, View)> {
+    let view = |(shard, slots)| (slots, cx.node.view_of_shard(shard, cx.connection));
+    cx.node.shards.division().slots().into_iter().enumerate().map(view).collect()
 }
 
 /// The slots that a node leads, as CLUSTER NODES shows them.
-fn slots_led(shards: &[(Range<u16>, View)], id: NodeId) -> String {
+fn slots_led(shards: &[(Vec<Range<u16>>, View)], id: NodeId) -> String {
     let led = shards.iter().filter(|(_, view)| view.leader == Some(id));
-    led.map(|(slots, _)| format!(" {}-{}", slots.start, slots.end - 1)).collect()
+    led.flat_map(|(slots, _)| slots).map(|slots| format!(" {}-{}", slots.start, slots.end - 1)).collect()
 }
 
 /// The leader first, then the others; without a leader, this node's word is that nobody serves the slots.
@@ -80,7 +78,13 @@ pub(super) fn myshardid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 }
 
 /// A node as CLUSTER NODES describes it.
-fn describe(cx: &Cx<'_>, shards: &[(Range<u16>, View)], census: &Census, id: NodeId, m: &Member) -> String {
+fn describe(
+    cx: &Cx<'_>,
+    shards: &[(Vec<Range<u16>>, View)],
+    census: &Census,
+    id: NodeId,
+    m: &Member,
+) -> String {
     let view = &shards[0].1;
     let me = cx.node.cluster.node_id();
     let leader = view.leader.and_then(|id| view.members.get(&id).map(|m| name(id, m)));
@@ -131,10 +135,11 @@ pub(super) fn replicas(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> An
 }
 
 pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let (mut shards, census) = (shards_of(cx), cx.census());
-    shards.retain(|(_, view)| view.leader.is_some());
-    reply.array(shards.len());
-    for (slots, view) in &shards {
+    let (shards, census, division) = (shards_of(cx), cx.census(), cx.node.shards.division());
+    let ranges = division.ranges().map(|(slots, shard)| (slots, &shards[shard].1));
+    let ranges: Vec<_> = ranges.filter(|(_, view)| view.leader.is_some()).collect();
+    reply.array(ranges.len());
+    for (slots, view) in ranges {
         let mut nodes = ordered(view);
         // As in Redis: clients would send reads to a replica that is named here.
         nodes.retain(|(id, _)| view.leader == Some(*id) || !census.is_gone(*id));
@@ -159,9 +164,11 @@ pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     for (slots, view) in &shards {
         reply.map(2);
         reply.bulk(b"slots");
-        reply.array(2);
-        reply.int(slots.start.into());
-        reply.int(i64::from(slots.end) - 1);
+        reply.array(2 * slots.len());
+        for slots in slots {
+            reply.int(slots.start.into());
+            reply.int(i64::from(slots.end) - 1);
+        }
         reply.bulk(b"nodes");
         put_nodes(view, &census, reply);
     }
@@ -205,7 +212,7 @@ fn parse_slot(arg: &[u8]) -> Result<u16, CommandError> {
 pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     let wanted = parse_slot(args[2])?;
     let mut n = 0;
-    let shard = &cx.node.shards.all()[shard_of(wanted, cx.node.shards.all().len())];
+    let shard = &cx.node.shards.all()[cx.node.shards.division().owner(wanted)];
     shard.with_keyspace(|k| k.for_each_key(0, &mut |key| n += usize::from(slot(key) == wanted)));
     reply.count(n);
     Ok(())
@@ -215,7 +222,7 @@ pub(super) fn get_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_
     let wanted = parse_slot(args[2])?;
     let most = count(args[3]).map_err(|_| CommandError::fixed("ERR Invalid number of keys"))? as usize;
     let mut keys: Vec<Vec<u8>> = Vec::new();
-    let shard = &cx.node.shards.all()[shard_of(wanted, cx.node.shards.all().len())];
+    let shard = &cx.node.shards.all()[cx.node.shards.division().owner(wanted)];
     shard.with_keyspace(|k| {
         k.for_each_key(0, &mut |key| {
             if keys.len() < most && slot(key) == wanted {

@@ -8,7 +8,7 @@ use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::Transaction;
 
 use super::{Answer, Cx, refused_at_exec};
-use crate::across;
+
 use crate::connection::Connection;
 use crate::founding::in_the_log;
 use crate::node::Node;
@@ -38,7 +38,7 @@ pub(super) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
         Err(error) => return connection.reply(&mut |r| r.error(&error)),
     };
     let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
-    let answer = across::write(&node, connection.user.get(), &line).await;
+    let answer = node.replica.write_internal_by(connection.user.get(), &line).await;
     connection.reply(&mut |r| r.raw(&answer));
 }
 
@@ -59,10 +59,29 @@ fn shown_password(node: &Node) -> &'static str {
     if has_password { PASSWORD_SHOWN } else { "" }
 }
 
+/// Whether the cluster can have so many shards.
+fn check_shards(node: &Node, count: usize) -> Result<(), CommandError> {
+    let now = node.config.shards().max(node.shards.opened().len());
+    if count < now {
+        return Err(CommandError::new(format!(
+            "ERR there are {now} shards, and their number cannot fall: nothing was changed"
+        )));
+    }
+    if count > 1 && !node.replica.with_keyspace(|k| k.level().knows_shards) {
+        return Err(CommandError::fixed(
+            "ERR several shards need a newer level than the one in force: start all nodes with this version, then QUORATE UPGRADE NOW",
+        ));
+    }
+    Ok(())
+}
+
 /// The command that changes parameters of the cluster, if there are any among these.
 fn line_for_the_log(node: &Node, changes: &[Change]) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
     let mut line: Vec<Vec<u8>> = vec![b"\0directory.set".to_vec()];
     for change in changes.iter().filter(|c| c.scope == Scope::Cluster) {
+        if change.name == "shards" {
+            check_shards(node, change.value.parse().unwrap_or(0))?;
+        }
         // Tools write back what they have read.
         let is_shown = change.name == PASSWORD && change.value == PASSWORD_SHOWN;
         if is_shown && shown_password(node).is_empty() {

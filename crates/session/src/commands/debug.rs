@@ -65,11 +65,18 @@ async fn reload_as(node: &Rc<Node>, options: &[Vec<u8>]) -> Result<(), CommandEr
     if !has("nosave") {
         save::write_snapshot(node).await?;
     }
-    if has("noflush") && !has("merge") && node.replica.with_keyspace(holds_anything) {
+    if has("noflush")
+        && !has("merge")
+        && node.shards.all().iter().any(|shard| shard.with_keyspace(holds_anything))
+    {
         return Err(CommandError::fixed(
             "ERR Error trying to load the RDB dump: what is in it is there already; MERGE lets it take its place",
         ));
     }
-    let checked = node.replica.look(Keyspace::check_reload).await;
-    checked.map_err(|error| CommandError::new(format!("ERR Error trying to load the snapshot: {error}")))
+    for shard in node.shards.all() {
+        let checked = shard.look(Keyspace::check_reload).await;
+        checked
+            .map_err(|error| CommandError::new(format!("ERR Error trying to load the snapshot: {error}")))?;
+    }
+    Ok(())
 }

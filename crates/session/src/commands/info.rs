@@ -400,7 +400,17 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         "quorate_failures_to_spare": census.failures_to_spare().map_or(-1, usize::cast_signed),
         "quorate_committed": view.committed,
         "quorate_applied": cx.node.replica.with_keyspace(quorate_keyspace::Keyspace::index),
+        "quorate_shards": cx.node.shards.all().len(),
+        "quorate_slots_to_move": cx.node.slots_to_move(),
     );
+    for shard in if cx.node.shards.are_several() { cx.node.shards_seen() } else { Vec::new() } {
+        let crate::ShardSeen { number, leader, keys, bytes, ops_per_second, .. } = shard;
+        let (leader, slots) = (leader.unwrap_or(0), shard.slots.into_iter().flatten().count());
+        let _ = write!(
+            out,
+            "quorate_shard{number}:leader={leader},slots={slots},keys={keys},bytes={bytes},ops_per_second={ops_per_second}\r\n"
+        );
+    }
     for (n, warning) in cx.node.cluster.warnings().iter().enumerate() {
         let _ = write!(out, "quorate_warning{n}:{warning}\r\n");
     }

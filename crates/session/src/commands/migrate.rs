@@ -15,7 +15,7 @@ use std::rc::Rc;
 use quorate_env::{Instant, timeout_at};
 use quorate_keyspace::CommandError;
 use quorate_planted::{Bug, is_planted};
-use quorate_replica::{Replica, Token, Transaction, Watched};
+use quorate_replica::{Token, Transaction, Watched};
 
 use self::request::Request;
 use self::round::{Item, Round};
@@ -82,8 +82,9 @@ async fn carry_out(
     let deadline = Instant::now() + request.timeout;
     let permit = timeout_at(deadline, node.migrations.acquire()).await.map_err(|_| IOERR_CONNECT)?;
     let target = Target::connect(node, &request).await?;
-    let names = request.keys.iter().cloned();
-    let keys = names.map(|name| Key { name, sent: 0, expire_at_ms: 0 }).collect();
+    let mut names = request.keys.clone();
+    names.sort_by_key(|name| node.shards.of(name));
+    let keys = names.into_iter().map(|name| Key { name, sent: 0, expire_at_ms: 0 }).collect();
     let migration = Migration {
         node,
         connection,
@@ -104,18 +105,7 @@ async fn any_exists(node: &Node, db: usize, request: &Request) -> Result<bool, C
     if line.len() == 1 {
         return Ok(false);
     }
-    Ok(Call::read(replica_of(node, request)?, db, &line).answer().await?.bytes != b":0\r\n")
-}
-
-const SEVERAL_SHARDS: CommandError = CommandError::fixed(
-    "ERR MIGRATE takes keys of one shard at a time so far, and these are in several: give one key, or keys with the same {tag}. \
-     Nothing was moved",
-);
-
-/// The shard that has all the keys.
-fn replica_of<'a>(node: &'a Node, request: &Request) -> Result<&'a Replica, CommandError> {
-    let shard = node.shards.of_all(request.keys.iter().map(Vec::as_slice));
-    shard.map(|shard| &node.shards.all()[shard]).ok_or(SEVERAL_SHARDS)
+    Ok(Call::read(node.shards.with_key(line[1]), db, &line).answer().await?.bytes != b":0\r\n")
 }
 
 struct Migration<'a> {
@@ -153,10 +143,11 @@ impl Migration<'_> {
     async fn read(&mut self) -> Result<Round, CommandError> {
         let (rdb_version, bytes) = (self.rdb_version.to_string(), ROUND_BYTES.to_string());
         let mut line: Vec<&[u8]> = vec![b"\0extract", rdb_version.as_bytes(), bytes.as_bytes()];
-        line.extend(self.keys.iter().take(ROUND_KEYS).map(|key| key.name.as_slice()));
-        let answer = Call::read(replica_of(self.node, self.request)?, self.connection.db.get(), &line)
-            .answer()
-            .await?;
+        // A version is that of one shard.
+        let (shards, names) =
+            (&self.node.shards, self.keys.iter().take(ROUND_KEYS).map(|key| key.name.as_slice()));
+        line.extend(names.take_while(|name| shards.of(name) == shards.of(&self.keys[0].name)));
+        let answer = Call::read(shards.with_key(line[3]), self.connection.db.get(), &line).answer().await?;
         let now_ms = self.node.now_ms();
         let (round, missing) = Round::new(answer, self.rdb_version, &mut self.keys, now_ms);
         for key in missing {
@@ -193,7 +184,7 @@ impl Migration<'_> {
 
     /// Deletes what the target has taken, each key if it is as it was sent.
     async fn delete(&mut self, taken: Vec<Item>, version: u64) -> Done {
-        let (replica, db) = (replica_of(self.node, self.request)?, self.connection.db.get());
+        let db = self.connection.db.get();
         let calls: Vec<_> = taken
             .into_iter()
             .map(|item| {
@@ -205,6 +196,7 @@ impl Migration<'_> {
                     transaction.watch(Watched::from([((db, name), token)]), bytes);
                 }
                 transaction.command(db, &[b"DEL", &item.key.name]);
+                let replica = self.node.shards.with_key(&item.key.name);
                 (item.key, Call::transaction(replica, transaction))
             })
             .collect();

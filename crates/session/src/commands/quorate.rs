@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use quorate_keyspace::command::resolve;
 use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::{Admin, NodeId, Outcome};
 
@@ -18,7 +19,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(n as i64);
     };
     let (not_ready, warnings) = (cx.node.cluster.not_ready(), cx.node.cluster.warnings());
-    reply.map(16);
+    reply.map(17);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);
     reply.bulk(b"leader");
@@ -53,6 +54,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(watched_ms as i64);
         reply.int(down_ms as i64);
     }
+    number(reply, "slots-to-move", cx.node.slots_to_move() as u64);
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
@@ -60,7 +62,12 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 }
 
 /// `QUORATE SHARDS`: of each its number, slots, who leads it, and what this node has and does in it.
-pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+    if args.len() > 2 {
+        return Err(CommandError::fixed(
+            "ERR usage: QUORATE SHARDS [count], with a count outside of transactions",
+        ));
+    }
     let shards = cx.node.shards_seen();
     reply.array(shards.len());
     for shard in shards {
@@ -71,7 +78,7 @@ pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         };
         number(reply, "shard", shard.number as u64);
         reply.bulk(b"slots");
-        reply.bulk(format!("{}-{}", shard.slots.start, shard.slots.end - 1).as_bytes());
+        reply.bulk(shard.slots_text().as_bytes());
         reply.bulk(b"leader");
         match shard.leader {
             Some(id) => reply.int(id as i64),
@@ -85,14 +92,28 @@ pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-const DIGEST_USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE DIGEST [FULL]");
+/// `QUORATE SHARDS count`: as `CONFIG SET shards count`, with the same rights.
+pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
+    let line: [&[u8]; 4] = [b"CONFIG", b"SET", b"shards", &args[2]];
+    let command = resolve(&line).expect("it is in the table");
+    match node.access.judge(connection.user.get(), command, &line) {
+        Ok(()) => super::config::set(node, connection, line.map(<[u8]>::to_vec).into()).await,
+        Err(denied) => connection.reply(&mut |reply| reply.error(&denied.error(command))),
+    }
+}
+
+const DIGEST_USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE DIGEST [FULL | SHARD number]");
 
 /// `QUORATE DIGEST FULL`: the digest of all contents at one index, which takes a while. Commands go on meanwhile, those of
 /// other clients; an entry after that index is not in it.
 pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let digest = match args.get(2) {
         Some(word) if args.len() == 3 && word.eq_ignore_ascii_case(b"full") => {
-            node.replica.full_digest().await
+            let mut all = Some((0, 0));
+            for shard in node.shards.all() {
+                all = all.zip(shard.full_digest().await).map(|(all, one)| (all.0 + one.0, all.1 ^ one.1));
+            }
+            all
         }
         _ => return connection.reply(&mut |reply| reply.error(&DIGEST_USAGE)),
     };
@@ -106,12 +127,22 @@ pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args
     });
 }
 
-/// The running digest and the index it holds at: equal indexes, equal digests (R10).
+/// The running digest and the index it holds at: equal indexes, equal digests (R10). Of several shards the sum of their indexes,
+/// which says so only while nobody writes.
 pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
-    if args.len() > 2 {
-        return Err(CommandError::fixed("ERR QUORATE DIGEST FULL is not allowed inside a transaction"));
-    }
-    let (index, digest) = cx.node.replica.with_keyspace(|k| (k.index(), k.digest()));
+    let all = cx.node.shards.all();
+    let shards = match args[2..] {
+        [] => all,
+        [_] => {
+            return Err(CommandError::fixed("ERR QUORATE DIGEST FULL is not allowed inside a transaction"));
+        }
+        [word, number] if word.eq_ignore_ascii_case(b"shard") => std::slice::from_ref(
+            all.get(count(number)? as usize).ok_or(CommandError::fixed("ERR no such shard"))?,
+        ),
+        _ => return Err(DIGEST_USAGE),
+    };
+    let each = shards.iter().map(|shard| shard.with_keyspace(|k| (k.index(), k.digest())));
+    let (index, digest) = each.fold((0, 0), |all, one| (all.0 + one.0, all.1 ^ one.1));
     reply.array(2);
     reply.int(index as i64);
     reply.bulk(format!("{digest:016x}").as_bytes());

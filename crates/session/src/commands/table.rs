@@ -199,13 +199,18 @@ static RECORDS: &[Record] = &[
     in_time("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args))),
     now("quorate|digest", quorate::digest)
         .or_in_time(
-            |_, args| args.len() > 2,
+            |_, args| args.len() == 3,
             |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)),
         )
         .at(Place::Before),
     in_time("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     in_time("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
-    now("quorate|shards", |cx, _, reply| quorate::shards(cx, reply)).at(Place::Before),
+    now("quorate|shards", quorate::shards)
+        .or_in_time(
+            |_, args| args.len() == 3,
+            |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)),
+        )
+        .at(Place::Before),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).at(Place::Before),
     in_time("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {

@@ -1,17 +1,19 @@
 //! What a client sends at once while there are several shards. It is gathered, and travels as one if its keys are in more than one of
 //! them: what it sends first takes effect first, without a round trip for each change of shard (R40).
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
+use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler};
-use quorate_keyspace::{Keyspace, Reply};
-use quorate_replica::{Client, Lines, Transaction};
+use quorate_keyspace::{Keyspace, Reply, Spread};
+use quorate_replica::{Client, Lines};
 
-use super::{LARGE_BYTES, State};
+use super::State;
 use crate::across;
 use crate::connection::{Connection, Lane, ReplyMode};
-use crate::shards::Place;
+use crate::node::Node;
 
 /// So many commands, or bytes of them, travel at once at most.
 const BURST_MAX: usize = 512;
@@ -30,7 +32,7 @@ enum Item {
 pub(super) struct Burst {
     items: Vec<Item>,
     lines: Lines,
-    place: Place,
+    place: Spread,
     writes: bool,
     /// More has arrived behind the command at hand.
     goes_on: Cell<bool>,
@@ -54,24 +56,21 @@ impl State {
     }
 
     /// Gathers a command, if it belongs to what is sent at once.
-    pub(super) fn gathers(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+    pub(super) fn gathers(&self, command: &'static Command, args: &[&[u8]], shard: usize) -> bool {
         let c = &self.connection;
         let mut burst = self.burst.borrow_mut();
         if burst.items.is_empty() && !burst.goes_on.get() || c.reply_mode.get() != ReplyMode::On {
             return false;
         }
-        let place = self.node.shards.place_with(Place::Anywhere, command, args);
-        let bytes: usize = args.iter().map(|arg| arg.len()).sum();
-        if !matches!(place, Place::One(_))
-            || bytes >= LARGE_BYTES
-            || command.may_wait(args)
-            || command.key_positions(args).is_ok_and(|keys| keys.is_empty())
+        // Who keeps copies is told of changes between its replies.
+        if command.may_wait(args)
+            || command.name == "script|exists"
             || self.may_publish(command, args)
-            || c.tracked.borrow().as_ref().is_some_and(|tracked| tracked.caching.get().is_some())
+            || c.tracked.borrow().is_some()
         {
             return false;
         }
-        burst.place = burst.place.and(place);
+        burst.place = burst.place.and(Spread::One(shard));
         burst.writes |= matches!(command.handler, Handler::Write(_));
         burst.lines.put(c.db.get(), args);
         burst.items.push(Item::Command);
@@ -92,7 +91,7 @@ impl State {
             return true;
         }
         let lane = if burst.writes { Lane::Writes } else { c.lane.get() };
-        burst.place == Place::One(c.shard.get())
+        burst.place == Spread::One(c.shard.get())
             && lane == c.lane.get()
             && (lane == Lane::Reads || self.replica().continues(c.id))
     }
@@ -104,15 +103,15 @@ impl State {
         let burst = self.burst.replace(Burst { goes_on: Cell::new(goes_on), ..Burst::default() });
         c.pending.set(c.pending.get() - burst.items.len());
         match burst.place {
-            Place::Several => {
+            Spread::Several => {
                 self.hand_on_together(burst);
                 true
             }
-            Place::One(shard) => {
-                self.hand_on_singly(burst, shard);
+            Spread::One(shard) => {
+                self.node.shards.opened()[shard].together(|| self.hand_on_singly(burst, shard));
                 false
             }
-            Place::Anywhere => false,
+            Spread::Anywhere => false,
         }
     }
 
@@ -145,26 +144,26 @@ impl State {
     /// It takes effect at one moment, and each command has its own reply.
     fn hand_on_together(&self, burst: Burst) {
         let Burst { items, mut lines, writes, .. } = burst;
-        let client = Rc::new(Singly { connection: self.connection.clone(), commands: items.len() });
-        let mut transaction = Transaction::default();
-        for item in items {
-            if let Item::Answer(mut answer) = item {
-                let node = self.node.clone();
-                transaction.local(Box::new(move |reply| node.replica.with_keyspace(|k| answer(k, reply))));
-            } else {
+        let (c, mut batch) = (&self.connection, BatchBuilder::new());
+        for item in &items {
+            c.begin_alone();
+            if let Item::Command = item {
                 let (db, args) = lines.take();
-                transaction.command(db, &args);
+                batch.command_by(c.user(), db, &args);
             }
         }
-        self.connection.begin_alone();
-        tokio::task::spawn_local(across::burst(self.node.clone(), client, transaction, !writes));
+        let client =
+            Singly { node: self.node.clone(), connection: c.clone(), items: RefCell::new(items.into()) };
+        across::commands(self.node.clone(), Rc::new(client), batch, !writes);
     }
 }
 
-/// The client of a transaction that it does not know of: it gets the replies one by one.
+/// Gives a connection the answers of its session between those of the shards.
 struct Singly {
+    node: Rc<Node>,
     connection: Rc<Connection>,
-    commands: usize,
+    /// What is not answered yet.
+    items: RefCell<VecDeque<Item>>,
 }
 
 impl Client for Singly {
@@ -181,14 +180,15 @@ impl Client for Singly {
     }
 
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        let mut bytes = Vec::new();
-        run(&mut Reply::new(&mut bytes, self.connection.protocol.get()));
-        let header = format!("*{}\r\n", self.commands);
-        match bytes.strip_prefix(header.as_bytes()) {
-            Some(replies) => self.connection.write(&mut |reply| reply.raw(replies)),
-            // An error for all of them.
-            None => (0..self.commands).for_each(|_| self.connection.write(&mut |reply| reply.raw(&bytes))),
-        }
+        self.connection.write(run);
+    }
+
+    fn make_room(&self, bytes: usize) -> bool {
+        self.connection.make_room(bytes)
+    }
+
+    fn accept(&self) -> Option<usize> {
+        self.connection.accept()
     }
 
     fn draft(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
@@ -197,6 +197,12 @@ impl Client for Singly {
 
     fn done(&self, index: u64) {
         self.connection.done(index);
+        let mut items = self.items.borrow_mut();
+        items.pop_front();
+        while let Some(Item::Answer(mut answer)) = items.pop_front_if(|item| matches!(item, Item::Answer(_)))
+        {
+            self.node.replica.with_keyspace(|k| self.connection.answer(index, &mut |reply| answer(k, reply)));
+        }
     }
 
     fn postpone(&self) {

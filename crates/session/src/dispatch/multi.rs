@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use quorate_keyspace::command::{Command, Flags, Handler};
-use quorate_keyspace::{CommandError, Keyspace, Place as MeteredPlace};
+use quorate_keyspace::{CommandError, Keyspace, Place, Spread};
 use quorate_replica::{Client as _, Token};
+use tokio::task::spawn_local;
 
 use super::{Dispatch, LARGE_BYTES, State, authenticates, owned, parse_db};
 use crate::across;
@@ -13,7 +14,7 @@ use crate::channels::{Channels, TOLD_MAX};
 use crate::commands;
 use crate::connection::{Connection, Lane};
 use crate::node::Node;
-use crate::shards::Place;
+
 use crate::stats::Monitors;
 use crate::transaction::{QUEUED_BYTES_MAX, QUEUED_MAX, Queue, Report, Watches};
 
@@ -75,10 +76,10 @@ impl State {
         let (c, id) = (self.connection.clone(), self.connection.id);
         // The token must be no older than what is acknowledged: a linearizable look.
         let lane = if c.pending.get() == 0 { Lane::Reads } else { c.lane.get() };
-        let Some(shard) = self.node.shards.of_all(args[1..].iter().copied()) else {
+        if self.node.shards.are_several() {
             return self.watch_across(args);
-        };
-        if !self.enter(lane, shard) {
+        }
+        if !self.enter(lane, 0) {
             return Dispatch::WhenIdle;
         }
         let (db, watches, node) = (c.db.get(), self.watches.clone(), self.node.clone());
@@ -91,41 +92,31 @@ impl State {
                 Token { version, existed }
             };
             let watched = watches.borrow_mut().add(db, &keys, look);
-            c.answer(index, &mut |reply| {
-                let begun = reply.begin();
-                match &watched {
-                    Ok(()) => reply.ok(),
-                    Err(error) => reply.error(error),
-                }
-                if let Some(watch) = watch {
-                    let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
-                    reply.end(begun, watch, &line, MeteredPlace::Client, 0);
-                }
-            });
+            c.answer(index, &mut |reply| answer_watch(reply, &watched, watch, &line));
         });
         match lane {
-            Lane::Writes => self.replica().local_behind_writes(f),
+            Lane::Writes => self.replica().local_behind_writes(id, f),
             Lane::Reads => self.replica().local(id, f),
         }
         Dispatch::Done
     }
 
-    /// WATCH of keys in several shards.
+    /// WATCH where there are several shards.
     fn watch_across(&self, args: &[&[u8]]) -> Dispatch {
         let (c, node, watches) = (self.connection.clone(), self.node.clone(), self.watches.clone());
         if c.pending.get() > 0 {
             return Dispatch::WhenIdle;
         }
-        let keys = owned(&args[1..]);
-        c.watched.set(c.watched.get() + keys.len());
-        Dispatch::Async(Box::pin(async move {
-            let tokens = across::watch(&node, c.db.get(), &keys).await;
-            let watched = watches.borrow_mut().add(c.db.get(), &keys, |key| tokens[key]);
-            c.reply(&mut |reply| match &watched {
-                Ok(()) => reply.ok(),
-                Err(error) => reply.error(error),
-            });
-        }))
+        let (line, watch) = (owned(args), self.looked_at);
+        c.watched.set(c.watched.get() + line.len() - 1);
+        c.begin_alone();
+        spawn_local(async move {
+            let tokens = across::watch(&node, c.db.get(), &line[1..]).await;
+            let watched = watches.borrow_mut().add(c.db.get(), &line[1..], |key| tokens[key]);
+            node.stats.restart();
+            c.answer(c.written.get(), &mut |reply| answer_watch(reply, &watched, watch, &line));
+        });
+        Dispatch::Done
     }
 
     pub(super) fn enqueue(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
@@ -150,7 +141,7 @@ impl State {
         }
         queue.bytes += bytes;
         queue.writes |= writes;
-        queue.place = self.node.shards.place_with(queue.place, command, args);
+        queue.place = queue.place.and(self.node.shards.spread(command, args));
         if publishes {
             let named = queue.publishes.get_or_insert_default();
             let more = args[1..]
@@ -170,12 +161,15 @@ impl State {
     }
 
     /// Where the keys of the transaction are, watched ones included.
-    fn place_of_exec(&self) -> Place {
-        let place = self.queue.as_ref().map_or(Place::Anywhere, |queue| queue.place);
+    fn place_of_exec(&self) -> Spread {
+        let place = self.queue.as_ref().map_or(Spread::Anywhere, |queue| queue.place);
         if !self.node.shards.are_several() {
             return place;
         }
-        self.watches.borrow().keys().fold(place, |place, key| place.and(self.node.shards.place_of(key)))
+        self.watches
+            .borrow()
+            .keys()
+            .fold(place, |place, key| place.and(Spread::One(self.node.shards.of(key))))
     }
 
     pub(super) fn exec(&mut self) -> Dispatch {
@@ -186,11 +180,13 @@ impl State {
         // The tokens of WATCH must be there, and reads under way must not overtake.
         let c = self.connection.clone();
         let place = self.place_of_exec();
+        let is_large = || self.queue.as_ref().is_some_and(|queue| queue.transaction.bytes() >= LARGE_BYTES);
         let stays = self.gathered() == 0
+            && !(self.node.shards.are_several() && is_large())
             && match place {
-                Place::Anywhere => true,
-                Place::One(shard) => shard == c.shard.get(),
-                Place::Several => false,
+                Spread::Anywhere => c.shard.get() == 0,
+                Spread::One(shard) => shard == c.shard.get(),
+                Spread::Several => false,
             };
         if c.pending.get() > 0 && (c.watched.get() > 0 || c.lane.get() == Lane::Reads || !stays) {
             return Dispatch::WhenIdle;
@@ -214,15 +210,15 @@ impl State {
         // Now they are carried out; those that were only queued do not count.
         self.count_commands(queue.transaction.len());
         let shard = match place {
-            Place::Anywhere if c.pending.get() > 0 => c.shard.get(),
-            Place::Anywhere => 0,
-            Place::One(shard) => shard,
-            Place::Several => {
+            Spread::Anywhere => 0,
+            Spread::One(shard) => shard,
+            Spread::Several => {
                 c.begin_alone();
                 if queue.tracks {
                     c.track_command();
                 }
-                return Dispatch::Async(Box::pin(across::exec(self.node.clone(), c, queue.transaction)));
+                spawn_local(across::exec(self.node.clone(), c, queue.transaction));
+                return Dispatch::Done;
             }
         };
         self.enter(Lane::Writes, shard);
@@ -239,6 +235,22 @@ impl State {
         }
         self.replica().transaction(&self.client, queue.transaction);
         Dispatch::Done
+    }
+}
+
+fn answer_watch(
+    reply: &mut Reply<'_>,
+    watched: &Result<(), CommandError>,
+    watch: Option<&'static Command>,
+    line: &[Vec<u8>],
+) {
+    let begun = reply.begin();
+    match watched {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+    if let Some(watch) = watch {
+        reply.end(begun, watch, &line.iter().map(Vec::as_slice).collect::<Vec<_>>(), Place::Client, 0);
     }
 }
 
@@ -273,7 +285,7 @@ fn put(
                     Err(error) => reply.error(error),
                 }
                 let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                reply.end(begun, command, &args, MeteredPlace::Transaction, 0);
+                reply.end(begun, command, &args, Place::Transaction, 0);
             }));
         }
         _ if is_for_every_replica(command) => queue.transaction.command(queue.db, args),
@@ -288,7 +300,7 @@ fn put(
             queue.transaction.local(Box::new(move |reply| {
                 let begun = reply.begin();
                 reply.raw(&answer.borrow());
-                reply.end(begun, command, &name, MeteredPlace::Transaction, 0);
+                reply.end(begun, command, &name, Place::Transaction, 0);
             }));
         }
         _ => {

@@ -66,10 +66,10 @@ pub(super) async fn read(
     let line: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let (mut begun, mut said) = (None, BTreeMap::new());
     for _ in 0..TRIES {
-        let answer = Call::read_for(connection, &node.replica, &line).answer().await?;
+        let answer = Call::read_for(connection, node.shards.with_key(line[1]), &line).answer().await?;
         connection.seen.set(answer.index);
         // Whoever was asked since then knows of every write that was acknowledged before this command came.
-        let begun = *begun.get_or_insert(answer.index);
+        let begun = *begun.get_or_insert(applied(node).unwrap_or(answer.index));
         let (head, elements) = elements(&answer.bytes);
         let missing = elements.iter().zip(&line[1..]).filter(|(element, _)| is_null(element));
         let unknown = missing.map(|(_, key)| *key).filter(|key| !said.contains_key(key));
@@ -93,6 +93,11 @@ pub(super) async fn read(
         }
     }
     Err(RESTLESS)
+}
+
+/// Entries of several shards have no order: then it counts how many this node has applied.
+fn applied(node: &Node) -> Option<u64> {
+    node.shards.are_several().then(|| node.shards.sum(|shard| shard.with_keyspace(|k| k.index())))
 }
 
 /// The head of an answer, and its strings as they are sent.
@@ -148,10 +153,11 @@ fn ask(node: &Rc<Node>, origins: &Rc<Origins>, key: &[u8]) -> Rc<Asked> {
 async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
     let Some(origin) = origins.of(key) else { return Ok((u64::MAX, None)) };
     let down = |why: &str| CommandError::new(format!("ORIGINDOWN the origin of {}*: {why}", origin.prefix));
-    let write = |line: &[&[u8]]| Call::write(&node.replica, DB, line).answer();
+    let write = |line: &[&[u8]]| Call::write(node.shards.with_key(key), DB, line).answer();
     let Ok(_turn) = quorate_env::timeout(TURN_TIME, origins.turns.acquire()).await else {
         return Err(down("too many other keys are asked for"));
     };
+    let asked_at = applied(node);
     let lease = write(&[b"GETLEASE", key, LEASE_MS.as_bytes(), b"BLOCK", WAIT_MS.as_bytes()]).await;
     let lease = match lease {
         // MGET takes such a key for missing.
@@ -164,7 +170,7 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
     };
     if !is_null(value) {
         let text = value.splitn(2, |byte| *byte == b'\n').nth(1).and_then(|text| text.strip_suffix(b"\r\n"));
-        return Ok((lease.index, text.map(|text| Rc::new(text.to_vec()))));
+        return Ok((asked_at.unwrap_or(lease.index), text.map(|text| Rc::new(text.to_vec()))));
     }
     let Some(token) = token.strip_prefix(b":").and_then(|text| text.strip_suffix(b"\r\n")) else {
         return Err(down("it did not answer another client, and is asked again in a second"));
@@ -178,11 +184,11 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
         Ok(Answer { status: 200..300, body }) => {
             let ttl_ms = origin.ttl.as_millis().to_string();
             let _ = write(&[b"SET", key, &body, b"IFTOKEN", token, b"PX", ttl_ms.as_bytes()]).await;
-            return Ok((lease.index, Some(Rc::new(body))));
+            return Ok((asked_at.unwrap_or(lease.index), Some(Rc::new(body))));
         }
         Ok(Answer { status: 404 | 410, .. }) => {
             let _ = write(&[b"RELEASE", key, token]).await;
-            return Ok((lease.index, None));
+            return Ok((asked_at.unwrap_or(lease.index), None));
         }
         Ok(Answer { status: status @ 300..400, .. }) => {
             format!("it answers {status}, and redirects are not followed")
@@ -197,7 +203,7 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
 
 /// What the source would say if it had heard of all writes. A key may be deleted, or expire, before it has.
 fn not_sent(node: &Node, origin: &Origin, key: &[u8]) -> Option<Answer> {
-    node.replica.with_keyspace(|k| {
+    node.shards.with_key(&queue_of(origin)).with_keyspace(|k| {
         let (_, text) = k.last_job(DB, &queue_of(origin), key)?;
         Some(match text.strip_prefix(b"+") {
             Some(value) => Answer { status: 200, body: value.to_vec() },

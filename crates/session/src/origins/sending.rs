@@ -53,7 +53,7 @@ async fn announce(node: Rc<Node>, origins: Rc<Origins>) {
         let prefix = if origin.writes == Writes::Kept { "" } else { &*origin.prefix };
         let line: [&[u8]; 3] = [b"\0capture", &queue_of(origin), prefix.as_bytes()];
         let mut said = String::new();
-        while let Err(error) = Call::write(&node.replica, DB, &line).answer().await {
+        while let Err(error) = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await {
             if said != error.text() {
                 error.text().clone_into(&mut said);
                 tracing::warn!("writes to {}* are not noted yet: {said}", origin.prefix);
@@ -130,7 +130,7 @@ async fn pop(node: &Node, queue: &[u8], count: usize) -> Result<Vec<Job>, Comman
     let count = count.to_string();
     let line: [&[u8]; 7] =
         [b"QPOP", queue, CLAIM_MS.as_bytes(), b"COUNT", count.as_bytes(), b"BLOCK", BLOCK_MS.as_bytes()];
-    let answer = Call::write(&node.replica, DB, &line).answer().await?;
+    let answer = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await?;
     let mut decoder = ValueDecoder::default();
     decoder.feed(&answer.bytes);
     Ok(match decoder.next() {
@@ -146,7 +146,7 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
     if job.value.as_ref().is_some_and(|value| value.len() > LARGE_BYTES) {
         // If the job is another node's by now, that is found when this one is done.
         let line: [&[u8]; 4] = [b"EXTEND", &queue, token.as_bytes(), LARGE_CLAIM_MS.as_bytes()];
-        let _ = Call::write(&node.replica, DB, &line).answer().await;
+        let _ = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await;
     }
     let errand = match &job.value {
         Some(value) => Errand::Put(value.clone(), job.token),
@@ -171,7 +171,7 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
         }
         Err(why) => (format!("the origin of {}*: {why}", origin.prefix), name.is_empty()),
     };
-    let write = |line: &[&[u8]]| Call::write(&node.replica, DB, line).answer();
+    let write = |line: &[&[u8]]| Call::write(node.shards.with_key(line[1]), DB, line).answer();
     let done = if why.is_empty() {
         write(&[b"QACK", &queue, token.as_bytes()]).await.map(drop)
     } else if is_final {
@@ -199,9 +199,11 @@ async fn give_up(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> Resu
         let mut transaction = Transaction::default();
         let goes = match &job.value {
             Some(value) if origin.writes == Writes::Through => {
-                let (version, existed) =
-                    node.replica.with_keyspace(|k| k.watch_token(DB, &job.key, k.time_ms()));
-                let now = Call::read(&node.replica, DB, &[b"GET", &job.key]).answer().await;
+                let (version, existed) = node
+                    .shards
+                    .with_key(&job.key)
+                    .with_keyspace(|k| k.watch_token(DB, &job.key, k.time_ms()));
+                let now = Call::read(node.shards.with_key(&job.key), DB, &[b"GET", &job.key]).answer().await;
                 let head = format!("${}\r\n", value.len());
                 let is_same =
                     now.is_ok_and(|answer| answer.bytes == [head.as_bytes(), value, b"\r\n"].concat());
@@ -215,7 +217,7 @@ async fn give_up(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> Resu
         }
         let line: [&[u8]; 6] = [b"RELEASE", &queue, token.as_bytes(), b"FATAL", b"REASON", why.as_bytes()];
         transaction.command(DB, &line);
-        let answer = Call::transaction(&node.replica, transaction).answer().await?;
+        let answer = Call::transaction(node.shards.with_key(&queue), transaction).answer().await?;
         // Null: it was written since.
         if answer.bytes != b"*-1\r\n" {
             return Ok(());

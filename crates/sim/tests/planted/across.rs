@@ -15,7 +15,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::HoldTakenForGranted, node_stands_still_while_it_holds, 1),
     (Bug::ReadPassesHold, read_in_a_pipeline_behind_the_verdict, 1),
     (Bug::ToldByEachShard, transaction_publishes, 1),
-    (Bug::VerdictNotSynced, power_loss_between_two_shards, 12),
+    (Bug::VerdictNotSynced, power_loss_between_two_shards, 12),(Bug::BornWithoutUsers, user_in_a_new_shard, 1),
+(Bug::CommonInOneShard, user_loses_a_right_on_the_way, 1),
+(Bug::WaitsWhileHolding, two_want_the_same_keys, 1),
+(Bug::WakeUpLost, entry_comes_as_a_client_begins_to_wait, 1),
+(Bug::OldDivisionCounts, keys_are_made_while_slots_move, 1),
+(Bug::NewKeyLeftBehind, keys_are_made_while_slots_move, 1),
 ];
 
 const SHARDS: usize = 3;
@@ -188,4 +193,87 @@ fn power_loss_between_two_shards(seed: u64) -> Vec<Violation> {
         }
     }
     violations
+}
+
+fn say(lab: &mut Lab, line: usize, words: &str) {
+    lab.post(line, &words.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+}
+
+fn ask(lab: &mut Lab, line: usize, words: &str) -> Option<Value> {
+    say(lab, line, words);
+    lab.hear(line)
+}
+
+/// What the cluster has seen by itself, and that something is not as it has to be.
+fn unless(lab: &Lab, holds: bool, promise: Promise, what: String) -> Vec<Violation> {
+    lab.c.violations().iter().cloned().chain((!holds).then_some(Violation { promise, what })).collect()
+}
+
+/// A user is made, and then a shard.
+fn user_in_a_new_shard(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let line = lab.connect(2);
+    for words in ["ACL SETUSER gone", "ACL SETUSER bob on nopass ~* +@all", "ACL DELUSER gone", "QUORATE SHARDS 3", "AUTH bob any"] {
+        ask(&mut lab, line, words);
+    }
+    assert!(lab.run_until(|c| c.slots_to_move() == 0, 10 * SECOND));
+    let reply = ask(&mut lab, line, &format!("SET {} 1", key_in(2, "a")));
+    unless(&lab, text(reply.clone()) == "OK", Promise::Users, format!("a user with all rights got {reply:?}"))
+}
+
+/// A user loses a right, and uses it at a node that has not heard of that.
+fn user_loses_a_right_on_the_way(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let (admin, user) = (lab.connect(2), lab.connect(3));
+    lab.delay(1, 3, 60 * MS);
+    ask(&mut lab, admin, "ACL SETUSER default -set");
+    let reply = ask(&mut lab, user, &format!("SET {} 1", key_in(2, "a")));
+    let is_refused = reply.as_ref().and_then(Value::as_error).is_some_and(|error| error.starts_with("NOPERM"));
+    unless(&lab, is_refused, Promise::Users, format!("a user who may not SET any more got {reply:?}"))
+}
+
+/// Two nodes want two keys, and each gets that of the shard which it leads.
+fn two_want_the_same_keys(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let lines = [lab.connect(2), lab.connect(3)];
+    lab.delay(2, 3, 10 * MS);
+    lab.delay(3, 2, 10 * MS);
+    for line in lines {
+        say(&mut lab, line, &format!("MSET {} 1 {} 1", key_in(1, "a"), key_in(2, "b")));
+    }
+    let replies = lines.map(|line| text(lab.hear(line)));
+    unless(&lab, replies == ["OK", "OK"], Promise::Heals, format!("two transactions that met got {replies:?}"))
+}
+
+/// A client waits for streams of two shards, and an entry comes a few milliseconds later.
+fn entry_comes_as_a_client_begins_to_wait(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let (reader, writer) = (lab.connect(1), lab.connect(2));
+    let missed = (0..20).find(|ms| {
+        let (a, b) = (key_in(1, &format!("a{ms}:")), key_in(2, "b"));
+        say(&mut lab, reader, &format!("XREAD BLOCK 500 STREAMS {a} {b} 0 0"));
+        lab.run_for(*ms * MS);
+        ask(&mut lab, writer, &format!("XADD {a} * field value"));
+        lab.hear(reader).is_none_or(|reply| reply.is_null())
+    });
+    unless(&lab, missed.is_none(), Promise::Linearizable, format!("an entry that came after {missed:?} ms woke nobody"))
+}
+
+/// Clients of all nodes make keys while one shard becomes three. One node hears of everything late.
+fn keys_are_made_while_slots_move(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let lines: Vec<usize> = (0..60).map(|n| lab.connect(1 + n % 3)).collect();
+    lab.delay(1, 3, 20 * MS);
+    ask(&mut lab, lines[0], "QUORATE SHARDS 3");
+    let mut made = 0;
+    while lab.c.slots_to_move() > 0 && made < 10_000 {
+        say(&mut lab, lines[made % lines.len()], &format!("SET key{made} 1"));
+        made += 1;
+        lab.run_for(MS);
+    }
+    lab.run_for(SECOND);
+    lab.c.look_at_contents();
+    let (line, keys) = (lab.connect(2), (0..made).map(|n| format!(" key{n}")).collect::<String>());
+    let found = ask(&mut lab, line, &format!("EXISTS{keys}")).and_then(|count| count.as_int());
+    unless(&lab, found == Some(made as i64), Promise::NoLostAck, format!("{found:?} of {made} keys are there"))
 }

@@ -6,6 +6,7 @@ mod commands;
 mod damage;
 mod effects;
 mod faults;
+mod growth;
 mod guests;
 mod operator;
 mod pipelines;
@@ -24,6 +25,7 @@ use bank::Bank;
 use commands::{Op, last_reads};
 use faults::Faults;
 pub(crate) use faults::{FaultKind, LEASES};
+use growth::Growth;
 use guests::{Guests, Ways};
 use pipelines::Pipelines;
 use users::Users;
@@ -36,6 +38,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const RECOVERY_MAX: Duration = Duration::from_secs(8);
 /// How long transactions over several shards may take to be settled once nothing is broken any more.
 const SETTLING_MAX: Duration = Duration::from_secs(5);
+/// The same for shards to get their slots.
+const GROWING_MAX: Duration = Duration::from_secs(15);
 /// When nodes that still take no write make the operator read why: of a folder that ran twice, one is refused.
 const REFUSED: Duration = Duration::from_secs(4);
 /// How long the operator may need to replace nodes, once nothing else is broken.
@@ -53,6 +57,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
     pub(crate) shards: usize,
+/// It begins with one shard, and gets the others in the storm.
+pub(crate) grows: bool,
     /// How long there are faults.
     pub(crate) duration: Duration,
     /// What may happen: every kind that is listed, and no other.
@@ -90,7 +96,7 @@ struct Storm {
     /// Only where there is a bit of everything.
     beside: Option<(Guests, Users)>,
     /// Only where there are several shards.
-    across: Option<([Bank; 2], Pipelines)>,
+    across: Option<([Bank; 2], Pipelines)>,growth: Option<Growth>,
     write_timeout: Duration,
 }
 
@@ -118,14 +124,14 @@ impl Plan {
     pub(crate) fn everything(seed: u64) -> Self {
         let faults = faults::drawn(seed);
         let everysec = seed % 4 == 3;
-        let plan = Self { seed, nodes: 3, shards: 1, duration: 4 * SECOND, faults, everysec, load: MIXED };
+        let plan = Self { seed, nodes: 3, shards: 1, grows: false, duration: 4 * SECOND, faults, everysec, load: MIXED };
         if std::env::var_os("QUORATE_SIM_STRINGS").is_some() { plan.of_strings() } else { plan }
     }
 
     /// The same as it was before there were other types: with the seeds that `docs/PROOF.md` names.
     pub(crate) fn of_strings(self) -> Self {
         let load = if self.load.mix == Mix::Everything { STRINGS } else { self.load };
-        Self { load, shards: 1, ..self }
+        Self { load, shards: 1, grows: false, ..self }
     }
 
     /// All that there is: clusters of one to seven nodes, one to eight shards, short and long storms, both fsync modes.
@@ -135,7 +141,8 @@ impl Plan {
         let duration = [3, 4, 6, 10][rng.usize(..4)] * SECOND;
         let everysec = rng.u8(..3) == 0;
         let (registers, shards) = (rng.u8(..8) == 0, [1, 1, 2, 2, 3, 4, 5, 8][rng.usize(..8)]);
-        let plan = Self { nodes, shards, duration, everysec, ..Self::everything(seed) };
+        let grows = shards > 1 && rng.bool();
+let plan = Self { nodes, shards, grows, duration, everysec, ..Self::everything(seed) };
         if registers { Self { faults: LEASES.to_vec(), load: REGISTERS, ..plan } } else { plan }
     }
 }
@@ -164,13 +171,14 @@ pub(crate) fn run(plan: Plan) -> Report {
     IS_SHORT.set(true);
     let has_all = plan.load.mix == Mix::Everything;
     let short = plan.is_short_of_memory();
-    let mut settings =
+    let shards = if plan.grows { 1 } else { plan.shards };
+let mut settings =
         Settings { world: world(plan.seed), memory: short.then_some(memory), ..Settings::default() }
             .with("cores", if plan.seed % 5 < 2 { "3" } else { "1" })
             .with("write-timeout", &write_timeout.as_millis().to_string())
             .with("snapshot-log-size", "1mb")
             .with("log-keep-size", "64kb")
-            .with("shards", &plan.shards.to_string())
+            .with("shards", &shards.to_string())
             .with("appendfsync", if plan.everysec { "everysec" } else { "always" });
     if short {
         let policy =
@@ -188,18 +196,20 @@ pub(crate) fn run(plan: Plan) -> Report {
         settings = settings.with("notify-keyspace-events", "KEg$xe");
     }
     let mut kinds = plan.faults.clone();
-    if has_all && plan.seed % 4 == 2 && plan.shards == 1 {
+    if has_all && plan.seed % 4 == 2 && shards == 1 {
         (settings, settings.newest) = (settings.with("upgrade-after", "0"), Some(OLDEST));
     } else {
         kinds.retain(|kind| *kind != FaultKind::Upgrade);
     }
     let cluster = SimCluster::with(plan.seed, plan.nodes, settings);
-    let faults = Faults::new(&kinds, (plan.nodes, plan.shards), plan.everysec, world(plan.seed).disk);
+    let faults = Faults::new(&kinds, (plan.nodes, shards), plan.everysec, world(plan.seed).disk);
     let workers = Workers::new(plan.load, plan.nodes);
     let beside = has_all.then(|| (Guests::new(ways), Users::new()));
     let across = (has_all && plan.shards > 1)
         .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::default()));
-    let mut storm = Storm { plan, cluster, faults, workers, beside, across, write_timeout };
+    let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
+let growth = plan.grows.then(|| Growth::new(plan.shards, first));
+let mut storm = Storm { plan, growth, cluster, faults, workers, beside, across, write_timeout };
     storm.blow();
     let recovery = storm.mend();
     storm.judge();
@@ -223,7 +233,7 @@ impl Storm {
     fn blow(&mut self) {
         let end = self.cluster.now() + self.plan.duration;
         while self.cluster.now() < end {
-            self.step(true);
+            self.step(true);if let Some(growth) = &mut self.growth { growth.step(&mut self.cluster); }
             self.faults.step(&mut self.cluster);
         }
     }
@@ -236,10 +246,7 @@ impl Storm {
         self.workers.step(&mut self.cluster, &self.faults, more, self.write_timeout);
         if let Some((guests, users)) = &mut self.beside {
             guests.step(&mut self.cluster, &self.faults, more);
-            // ACL SETUSER reaches the first shard only so far.
-            if self.plan.shards == 1 {
-                users.step(&mut self.cluster, &self.faults, more);
-            }
+            users.step(&mut self.cluster, &self.faults, more);
         }
         if let Some((banks, pipelines)) = &mut self.across {
             banks.iter_mut().for_each(|bank| bank.step(&mut self.cluster, &self.faults, more));
@@ -315,7 +322,8 @@ impl Storm {
         }
     }
 
-    fn judge(&mut self) {
+    fn judge(&mut self) {let has_grown = self.cluster.run_until(|c| c.slots_to_move() == 0, GROWING_MAX);
+assert!(has_grown, "slots have yet to move {GROWING_MAX:?} after the last command");
         let equal = self.cluster.wait_until_equal_digests(5 * SECOND);
         assert!(
             equal,
@@ -402,10 +410,10 @@ impl Drop for Storm {
     #[allow(clippy::print_stderr, reason = "a test that fails tells its story")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let Plan { seed, nodes, shards, duration, everysec, .. } = &self.plan;
+            let Plan { seed, nodes, shards, grows, duration, everysec, .. } = &self.plan;
             let sync = if *everysec { "everysec" } else { "always" };
             eprintln!(
-                "\n=== seed {seed}: {nodes} nodes, {shards} shards, {sync}, {duration:?} of faults; at {:?}",
+                "\n=== seed {seed}: {nodes} nodes, {shards} shards (grows: {grows}), {sync}, {duration:?} of faults; at {:?}",
                 self.cluster.now()
             );
             eprintln!("{}\nnow:{}", self.faults.story(), self.cluster.describe());

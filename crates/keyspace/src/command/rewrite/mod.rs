@@ -3,7 +3,7 @@
 //! | what the command did | steps |
 //! |---|---|
 //! | all in one shard | its own line |
-//! | without keys (FLUSHALL, SCRIPT LOAD, ACL SETUSER, …) | its own line for every shard; PUBLISH only for the first |
+//! | without keys (FLUSHALL, SCRIPT LOAD, ACL SETUSER, …) | its own line for every shard; PUBLISH for one |
 //! | to elements, in several shards (LMOVE, SMOVE, LMPOP, …) | `lines`: one for each shard, whatever the size of the values |
 //! | new values out of others (RENAME, SUNIONSTORE, …) | `values`: the keys that it changed, as they are now |
 //!
@@ -16,11 +16,12 @@ use std::collections::BTreeSet;
 
 use quorate_planted::{Bug, is_planted};
 
-pub(super) use values::{gone, put, script};
+pub(super) use values::{gone, put, script, take_value};
 
 use crate::{
-    command::{self, Command, Flags, Handler, steps::put_step},
+    command::{self, Command, Flags, Handler, once::put_done_step, steps::put_step},
     state::{
+        captures::Capture,
         keyspace::Keyspace,
         news::{Events, News},
         notebook::{All, Begun},
@@ -28,7 +29,7 @@ use crate::{
     },
 };
 
-/// Where messages are told, and scripts remembered that EVAL brings.
+/// The shard that knows all scripts that EVAL has brought.
 const HOME: usize = 0;
 
 /// A command that has run on a bench.
@@ -69,9 +70,9 @@ impl Keyspace {
 
     #[cold]
     fn note_begin(&mut self) {
-        // Everything is told here, whatever the settings say, and nothing is written down: the shards do that.
+        // Everything is told here, whatever the settings say.
         self.gazette.events = Events::all();
-        self.gazette.notes.captures = Default::default();
+
         self.gazette.take_on_bench();
         let begun = Begun {
             effects: self.effects,
@@ -96,6 +97,7 @@ impl Keyspace {
         }
         let Some(notebook) = &mut self.notebook else { return };
         let (touched, Some(begun)) = (notebook.take_shards(), notebook.begun.pop()) else { return };
+        let teller = notebook.teller;
         let done = Done { command, db, args, token: begun.token, seed, news: &news };
         match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => {
@@ -106,19 +108,26 @@ impl Keyspace {
             }
             // What it names has steps.
             "once" if args.len() > 1 => return,
-            "flushall" | "flushdb" | "swapdb" => self.needs_all(All::Held),
+            "\0call" => return,
+            // What they change is not here.
+            "flushall" | "flushdb" | "swapdb" | "script|flush" | "debug|populate" | "\0capture" => {
+                self.needs_all(All::Held)
+            }
             _ => {}
         }
         if matches!(command.handler, Handler::Aside(_)) {
             if is_planted(Bug::ToldByEachShard) {
-                (HOME + 1..=touched.len().max(2)).for_each(|shard| self.put_line(shard, &done, args));
+                (0..3).filter(|shard| *shard != teller).for_each(|shard| self.put_line(shard, &done, args));
             }
-            return self.put_line(HOME, &done, args);
+            return self.put_line(teller, &done, args);
         }
         // LTRIM tells of itself even when it has nothing to do.
         let has_acted =
             self.effects != begun.effects || self.meta.last_token != begun.token || !news.is_empty();
-        if has_acted || self.meta.leases != begun.leases {
+        // Other shards may have scripts that the first one has dropped.
+        let is_elsewhere = matches!(command.name, "debug|populate" | "\0capture")
+            || command.name == "script|flush" && args.len() == 2;
+        if has_acted || is_elsewhere || self.meta.leases != begun.leases {
             self.put_steps(&done, &touched, &begun, has_acted);
         }
     }
@@ -130,12 +139,13 @@ impl Keyspace {
     }
 
     fn put_steps(&mut self, done: &Done<'_>, touched: &BTreeSet<usize>, begun: &Begun, has_acted: bool) {
-        let all = 0..self.notebook.as_ref().map_or(0, |notebook| notebook.shards);
+        let all = 0..self.notebook.as_ref().map_or(0, |notebook| notebook.division.count());
         match touched.len() {
-            0 => all.for_each(|shard| {
-                self.put_caller(shard, done);
-                self.put_line(shard, done, done.args);
-            }),
+            0 if is_planted(Bug::CommonInOneShard) => self.put_line(HOME, done, done.args),
+            0 => {
+                self.needs_all(All::Held);
+                for shard in all { self.put_caller(shard, done); self.put_line(shard, done, done.args); }
+            }
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
                 self.put_line(*shard, done, done.args);
@@ -172,17 +182,40 @@ impl Keyspace {
     pub(super) fn put_done(&mut self, number: (u64, u64), done: &sessions::Done) {
         let Some(notebook) = &mut self.notebook else { return };
         let steps = notebook.steps.entry(notebook.numbers.get(&number).copied().unwrap_or(HOME)).or_default();
-        let (session, n) = (number.0.to_string(), number.1.to_string());
-        let (user, hash) = (format!("{:x}", done.user), format!("{:x}", done.hash));
-        let mut line: Vec<&[u8]> = vec![b"\0done"];
-        line.extend([&session, &n, &user, &hash].map(|word| word.as_bytes()));
-        line.extend(done.reply.as_deref());
-        put_step(steps, 0, self.meta.last_token, 0, &line);
+        put_done_step(steps, self.meta.last_token, number, done);
+    }
+
+    /// Has a change that a command has made on a bench written down where it is captured, unless its own shard does that.
+    pub(crate) fn put_note(&mut self, capture: &Capture, of_key: &[u8], words: &[&[u8]]) {
+        let (from, to) = (self.shard_of(of_key), self.shard_of(&capture.key));
+        let Some(notebook) = &mut self.notebook else { return };
+        notebook.require(&capture.key);
+        let (shard, line): (_, Vec<&[u8]>) = match notebook.captures.contains(capture) {
+            true => (to, [b"\0note", &*capture.key].into_iter().chain(words.iter().copied()).collect()),
+            // It has ended with its stream, of which other shards hear in this way.
+            false => (from, vec![b"\0capture", &capture.key, b""]),
+        };
+        if from != to {
+            put_step(notebook.steps.entry(shard).or_default(), capture.db, 0, 0, &line);
+        }
+    }
+
+    /// Has all shards know on a bench what is captured into a key.
+    pub(crate) fn put_capture(&mut self, name: &str, value: Option<&[u8]>) {
+        self.needs_all(All::Held);
+        let Some(notebook) = &mut self.notebook else { return };
+        let line: &[&[u8]] = match value {
+            Some(value) => &[b"\0directory.set", name.as_bytes(), value],
+            None => &[b"\0directory.remove", name.as_bytes()],
+        };
+        for shard in 0..notebook.division.count() {
+            put_step(notebook.steps.entry(shard).or_default(), 0, 0, 0, line);
+        }
     }
 
     /// The shard of a key, on a bench.
     fn shard_of(&self, key: &[u8]) -> usize {
-        self.notebook.as_ref().map_or(0, |notebook| crate::state::slot::shard(key, notebook.shards))
+        self.notebook.as_ref().map_or(0, |notebook| notebook.division.shard_of(key))
     }
 
     /// Ends the leases of keys that a command has named and not changed: by lines that name them, too, and change nothing.

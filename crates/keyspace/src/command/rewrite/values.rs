@@ -1,5 +1,7 @@
 //! Keys as a command has left them: `\0put` and `\0gone`, with what was told of them.
 
+use std::collections::BTreeMap;
+
 use quorate_data::{
     collection::{self, kind},
     error::CommandError,
@@ -79,10 +81,9 @@ impl Keyspace {
 
 /// Each key once.
 fn changed<'a>(done: &Done<'a>) -> Vec<Changed<'a>> {
-    let mut all: Vec<Changed<'a>> = Vec::new();
+    let (mut all, mut places) = (Vec::<Changed<'a>>::new(), BTreeMap::new());
     let mut note = |db: usize, key: &'a [u8], word: Option<&'static str>| {
-        let place = all.iter().position(|changed| changed.db == db && changed.key == key);
-        let place = place.unwrap_or_else(|| {
+        let place = *places.entry((db, key)).or_insert_with(|| {
             all.push(Changed { db, key, told: Vec::new() });
             all.len() - 1
         });
@@ -147,7 +148,7 @@ fn tell(ctx: &mut WriteCtx<'_>, key: &[u8], told: &[&[u8]]) {
 }
 
 /// The value that [`put_whole`] has written.
-fn take_value(mut bytes: &[u8], rules: &Rules) -> Option<Value> {
+pub(in crate::command) fn take_value(mut bytes: &[u8], rules: &Rules) -> Option<Value> {
     let [kind, layout] = take_array(&mut bytes).ok()?;
     let len = take_varint(&mut bytes).ok()?;
     if [kind::STRING, kind::LOCK].contains(&kind) {

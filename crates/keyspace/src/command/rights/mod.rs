@@ -9,6 +9,7 @@
 mod check;
 mod commands;
 mod rules;
+pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 

@@ -7,8 +7,8 @@ use quorate_data::level::{NEWEST, behaviour};
 
 use super::*;
 use crate::{
+    command::rights::stored::take_users,
     command::{resolve, table},
-    restore::users::take_users,
     state::users::{DEFAULT_NAME, DEFAULT_USER, NODE_USER, put_users},
 };
 

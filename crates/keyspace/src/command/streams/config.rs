@@ -105,6 +105,9 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
         }
         None => {}
     }
+    if capture.is_some() {
+        ctx.keyspace.share_capture(db, key);
+    }
     ctx.notify(Events::STREAM, "xcfgset", key);
     reply.ok();
     Ok(())

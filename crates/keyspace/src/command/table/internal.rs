@@ -2,8 +2,23 @@
 
 use super::{BASE, flags, key_flags, range};
 use crate::command::{
-    Command, Group, Handler, ScriptPolicy, holds, internal, migrate, once, pubsub, rewrite,
+    Command, Group, Handler, ScriptPolicy, WriteFn, holds, internal, migrate, moving, once, pubsub, rewrite,
 };
+
+/// What only clusters with several shards write.
+const fn of_shards(name: &'static str, arity: i32, handler: WriteFn, summary: &'static str) -> Command {
+    Command {
+        name,
+        level: 6,
+        arity,
+        flags: flags!(WRITE INTERNAL),
+        summary,
+        group: Group::Server,
+        script: ScriptPolicy::Refused,
+        handler: Handler::Write(handler),
+        ..BASE
+    }
+}
 
 pub(super) static INTERNAL: &[Command] = &[
     Command {
@@ -210,10 +225,28 @@ pub(super) static INTERNAL: &[Command] = &[
         handler: Handler::Write(once::done),
         ..BASE
     },
+    of_shards("\0join", 5, holds::hold, "Has a transaction over several shards take part here without keys."),
+    of_shards("\0divide", 3, moving::divide, "Announces further shards."),
+    of_shards("\0division", -2, moving::division, "Says which shard has which slots."),
+    of_shards("\0arrive", 4, moving::arrive, "Brings a key from another shard."),
+    of_shards("\0leave", 2, moving::leave, "Takes a key away that goes to another shard."),
+    of_shards("\0lease", 4, moving::lease, "Brings the lease of a key from another shard."),
+    of_shards("\0session", 3, moving::session, "Begins or ends a session of ONCE, as another shard has it."),
+    of_shards("\0users", 2, moving::users, "Gives a new shard the users."),
+    of_shards("\0note", -4, internal::note, "Writes down a change of a key of another shard."),
+    Command {
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
+        ..of_shards("\0call", 4, internal::call, "Carries out the command of a job over several shards.")
+    },
+    Command {
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
+        ..of_shards("\0called", -3, internal::called, "Says what has become of the command of a job.")
+    },
     Command {
         name: "\0extract",
         arity: -4,
         flags: flags!(READONLY INTERNAL),
+        keys: &[range(3, -1, 1, key_flags!(RO ACCESS))],
         summary: "Reads keys for MIGRATE.",
         group: Group::Generic,
         script: ScriptPolicy::Refused,

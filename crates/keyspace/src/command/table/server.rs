@@ -342,10 +342,11 @@ pub(super) static SERVER: &[Command] = &[
             Command {
                 name: "quorate|shards",
                 level: 6,
-                arity: 2,
+                arity: -2,
+                arguments: &[arg("count", "integer").optional()],
                 flags: flags!(NOSCRIPT LOADING STALE),
                 since: "7.2.0",
-                summary: "Lists the shards: slots, leader, keys, bytes, commands a second.",
+                summary: "Lists the shards: slots, leader, keys, bytes, commands a second; or asks for more of them.",
                 group: Group::Cluster,
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,

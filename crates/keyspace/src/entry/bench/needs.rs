@@ -7,7 +7,7 @@ use quorate_data::level::{NEWEST, behaviour};
 use crate::{
     command::{self, Categories, Command, Flags, KeyFlags, once::Number},
     entry::batch::{BatchBuilder, Element, Step},
-    state::slot::shard,
+    state::division::Division,
 };
 
 /// See the module.
@@ -19,20 +19,20 @@ pub(super) struct Needs {
     pub(super) may_search: bool,
     /// They have to do with scripts or functions.
     pub(super) has_scripts: bool,
-    /// Their reply is written in pieces, with what the session answers between them, or there are several.
-    pub(super) is_in_pieces: bool,
+    /// The session answers some of it, which cannot be taken back.
+    pub(super) has_locals: bool,
     /// What is to be carried out once, by session and number, and the first of its keys.
     numbers: BTreeMap<(u64, u64), Option<Box<[u8]>>>,
 }
 
 impl Needs {
     pub(super) fn of(elements: &[Element<'_>]) -> Self {
-        let mut needs = Self { is_in_pieces: elements.len() != 1, ..Self::default() };
+        let mut needs = Self::default();
         for element in elements {
             match element {
                 Element::Command { args, .. } => needs.add(args),
                 Element::Transaction { steps, .. } => {
-                    needs.is_in_pieces |= steps.iter().any(|step| matches!(step, Step::Local(_)));
+                    needs.has_locals |= steps.iter().any(|step| matches!(step, Step::Local(_)));
                     let first = needs.keys.len();
                     let lines = steps.iter().filter_map(|step| match step {
                         Step::Command { args, .. } => Some(args),
@@ -68,14 +68,14 @@ impl Needs {
             return;
         };
         let positions = command.key_positions(args);
-        self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
+        self.has_scripts |= command.categories.contains(Categories::SCRIPTING) || command.name == "\0call";
         self.may_search |= positions.is_err() || may_search(command);
         self.keys.extend(positions.unwrap_or_default().iter().map(|at| Box::from(args[*at])));
     }
 
     /// The shards that remember what was carried out once: those of its first keys, where it is looked for when it is sent again.
-    pub(super) fn numbers(&self, shards: usize) -> BTreeMap<(u64, u64), usize> {
-        let shard = |key: &Option<Box<[u8]>>| key.as_ref().map_or(0, |key| shard(key, shards));
+    pub(super) fn numbers(&self, division: &Division) -> BTreeMap<(u64, u64), usize> {
+        let shard = |key: &Option<Box<[u8]>>| key.as_ref().map_or(0, |key| division.shard_of(key));
         self.numbers.iter().map(|(number, key)| (*number, shard(key))).collect()
     }
 }

@@ -134,7 +134,7 @@ impl Both {
     }
 
     fn run_on_bench(&mut self, element: &Element<'_>, header: &Header, client: &mut Client) -> Ran {
-        self.bench.begin(SHARDS, std::slice::from_ref(element));
+        self.bench.begin(crate::Division::even(SHARDS).into(), std::slice::from_ref(element));
         for round in 0..100 {
             let ran = self.bench.run(&self.shards[0], header, client);
             if ran.is_whole() {

@@ -1,4 +1,4 @@
-//! Users of a snapshot.
+//! Users of a snapshot, or of another shard.
 
 use std::sync::Arc;
 

@@ -1,0 +1,143 @@
+//! Commands that wait for keys of several shards. No shard knows of them: their node looks at its own replicas when entries were applied,
+//! and has them try again. Of those that would take an element from a key, one tries at a time, in the order in which they came.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+use quorate_keyspace::{Release, Waits, WaitsFor};
+use quorate_replica::Client;
+use tokio::sync::Notify;
+
+use crate::node::Node;
+
+/// Between two looks at all keys, for each of them: looking takes a fiftieth of the time at most.
+const REST_PER_KEY: Duration = Duration::from_micros(10);
+/// Who may be served by time alone tries so often.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// A database, a key, and what it has to hold.
+type Place = (usize, Vec<u8>, WaitsFor);
+
+/// What [`may_serve`](quorate_keyspace::Keyspace::may_serve) has said.
+type Mark = Option<u64>;
+
+/// Who waits at a place, by the order in which they came, and how it was when each found nothing.
+type Line = BTreeMap<u64, (Rc<Bell>, Mark)>;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Sleepers {
+    lines: RefCell<BTreeMap<Place, Line>>,
+    next: Cell<u64>,
+    stirred: Notify,
+}
+
+#[derive(Default)]
+struct Bell {
+    /// It has rung, and the try is not over.
+    is_awake: Cell<bool>,
+    rings: Notify,
+}
+
+impl Sleepers {
+    /// Something may have changed.
+    pub(super) fn stir(&self) {
+        if !self.lines.borrow().is_empty() {
+            self.stirred.notify_one();
+        }
+    }
+}
+
+fn mark(node: &Node, (db, key, kind): &Place) -> Mark {
+    node.shards.with_key(key).with_keyspace(|k| k.may_serve(*db, key, *kind))
+}
+
+/// Wakes those whose keys are worth a try, for as long as the node runs.
+pub(super) async fn wake(node: Rc<Node>) {
+    let sleepers = &node.across.sleepers;
+    loop {
+        sleepers.stirred.notified().await;
+        let mut looks = 0;
+        for (place, line) in &*sleepers.lines.borrow() {
+            let (now, takes) = (mark(&node, place), matches!(place.2, WaitsFor::List | WaitsFor::SortedSet));
+            for (bell, before) in line.values().take(if takes { 1 } else { usize::MAX }) {
+                looks += 1;
+                if now.is_some() && (takes || now != *before) && !bell.is_awake.replace(true) {
+                    bell.rings.notify_one();
+                }
+            }
+        }
+        clock::sleep(REST_PER_KEY * looks).await;
+    }
+}
+
+/// A command that waits. It keeps its place in the lines until it is dropped.
+pub(super) struct Sleeper {
+    node: Rc<Node>,
+    client: Rc<dyn Client>,
+    number: u64,
+    bell: Rc<Bell>,
+    places: Vec<Place>,
+    until: Option<Instant>,
+    /// Time alone may serve it.
+    is_restless: bool,
+}
+
+impl Sleeper {
+    pub(super) fn new(node: Rc<Node>, client: Rc<dyn Client>, db: usize, waits: &Waits) -> Self {
+        let next = &node.across.sleepers.next;
+        let claims = waits.line.iter().any(|word| word.eq_ignore_ascii_case(b"claim"));
+        client.awaits(true);
+        Self {
+            number: next.replace(next.get() + 1),
+            bell: Rc::default(),
+            places: waits.keys.iter().map(|key| (db, key.clone(), waits.kind)).collect(),
+            until: client.deadline(waits.timeout_ms),
+            is_restless: claims || matches!(waits.kind, WaitsFor::Lock | WaitsFor::Fill | WaitsFor::Job),
+            node,
+            client,
+        }
+    }
+
+    /// It has found nothing, and its keys are still held: nothing that comes later is missed (R38).
+    pub(super) fn lie_down(&self) {
+        let sleepers = &self.node.across.sleepers;
+        for place in &self.places {
+            let entry = (self.bell.clone(), mark(&self.node, place));
+            sleepers.lines.borrow_mut().entry(place.clone()).or_default().insert(self.number, entry);
+        }
+        self.bell.is_awake.set(false);
+        sleepers.stir();
+    }
+
+    /// Waits until another try is due. Otherwise, why there is none.
+    pub(super) async fn sleep(&self) -> Option<Release> {
+        let retry = self.is_restless.then(|| Instant::now() + RETRY);
+        let alarm = self.until.into_iter().chain(retry).min();
+        tokio::select! {
+            biased;
+            release = self.client.gives_up() => return Some(release),
+            () = clock::sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {}
+            () = self.bell.rings.notified() => {}
+        }
+        self.until.filter(|until| Instant::now() >= *until).map(|_| Release::Timeout)
+    }
+}
+
+impl Drop for Sleeper {
+    fn drop(&mut self) {
+        self.client.awaits(false);
+        let sleepers = &self.node.across.sleepers;
+        for place in &self.places {
+            let mut lines = sleepers.lines.borrow_mut();
+            if lines.get_mut(place).is_some_and(|line| line.remove(&self.number).is_some() && line.is_empty())
+            {
+                lines.remove(place);
+            }
+        }
+        sleepers.stir();
+    }
+}
