@@ -26,6 +26,8 @@ BUS_OFFSET = 10_000
 HTTP_OFFSET = 3_000
 # A node that is slow on a busy machine is not a failure; one that takes this long is.
 PATIENCE = 30.0
+# With QUORATE_SHARDS=4 in the environment, which nodes inherit, every cluster that a test founds has so many.
+SHARDS = int(os.environ.get("QUORATE_SHARDS", 1))
 
 
 def binary():
@@ -207,9 +209,9 @@ class Node:
     def roles(self):
         return {id: row["role"] for id, row in self.members().items()}
 
-    def digest(self):
+    def digest(self, shard=None):
         """(index, digest)"""
-        index, digest = self.ask("QUORATE", "DIGEST")
+        index, digest = self.ask("QUORATE", "DIGEST", *([] if shard is None else ["SHARD", shard]))
         return index, digest.decode()
 
     def full_digest(self):
@@ -340,21 +342,25 @@ class Cluster:
             f"all applied entry {target}",
             timeout,
         )
+        if SHARDS > 1:
+            eventually(lambda: all(node.ask("DBSIZE") >= 0 for node in self.running), "all shards have caught up", timeout)
 
     def assert_digests_equal(self, timeout=PATIENCE):
         """Digests of all running nodes agree at every index at which two were seen, and at one index all were."""
         seen = {}
 
-        def agreed():
+        def agreed(shard):
             now = []
             for node in self.running:
-                index, digest = node.digest()
-                other, known = seen.setdefault(index, (node, digest))
-                assert known == digest, f"{node} and {other} differ at entry {index}: {digest}, {known}"
+                index, digest = node.digest(shard)
+                other, known = seen.setdefault((shard, index), (node, digest))
+                assert known == digest, f"{node} and {other} differ at entry {index} of shard {shard or 0}: {digest}, {known}"
                 now.append(index)
             return len(set(now)) == 1
 
-        eventually(agreed, "all nodes at one index", timeout)
+        count = int(self.running[0].info("all").get("quorate_shards", 1))
+        for shard in range(count) if count > 1 else [None]:
+            eventually(lambda shard=shard: agreed(shard), "all nodes at one index", timeout)
 
     def complaints(self):
         """What no test may leave behind: nodes that ended by themselves, panics."""

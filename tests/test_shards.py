@@ -1,5 +1,6 @@
 """One database on several shards, as its operators and applications see it."""
 
+import contextlib
 import json
 import random
 import subprocess
@@ -8,7 +9,9 @@ import time
 import urllib.request
 
 import pytest
+import variety
 from cluster import binary, eventually
+from load import Load
 from resp_client import ErrorReply
 
 KEYS = [f"account{n}" for n in range(8)]
@@ -148,11 +151,99 @@ def test_a_shard_that_nobody_writes_to_keeps_no_log_of_others(make_cluster):
         assert connection.call("STRLEN", "one") == 100_000
 
 
-def test_what_knows_one_shard_refuses_several(sharded, tmp_path):
-    node = sharded.nodes[0]
-    done = subprocess.run([binary(), "backup", "--addr", f"{node.host}:{node.port}", "--to", str(tmp_path / "b")], capture_output=True, text=True, check=False)
-    assert done.returncode != 0 and "4 shards" in done.stderr + done.stdout
-    for other in sharded.nodes:
-        other.terminate()
-    done = subprocess.run([binary(), "recover", "--data-dir", str(node.folder)], capture_output=True, text=True, check=False)
-    assert done.returncode != 0 and "several shards" in done.stderr
+def grow(node, count):
+    assert node.call("QUORATE", "SHARDS", count) == "OK"
+    eventually(lambda: node.status()["slots-to-move"] == 0, "all shards have their slots", timeout=120)
+    assert len(shards(node)) == count
+
+
+def blocked(node):
+    return int(node.info("clients")["blocked_clients"])
+
+
+def test_a_cluster_grows_under_load_while_its_leader_dies(make_cluster):
+    cluster = make_cluster(["shards=1", "write-timeout=30000"]).start(3)
+    leader = cluster.leader()
+    node, other = cluster.others(leader)
+    with node.connect(timeout=60) as connection:
+        connection.call("SELECT", 1)
+        for begin in range(0, 20_000, 1000):
+            connection.call("MSET", *(word for n in range(begin, begin + 1000) for word in (f"k{n}", "v" * 300)))
+        with Load([node, other], clients=8) as load:
+            node.call("QUORATE", "SHARDS", 3)
+            while left := node.status()["slots-to-move"]:
+                assert connection.call("DBSIZE") == 20_000
+                if left < 9000 and leader.alive:
+                    leader.kill()
+            grow(node, 5)
+        assert not load.errors()
+        assert len(set(connection.call("KEYS", "*"))) == 20_000
+    if not leader.alive:
+        leader.restart()
+    load.assert_kept(leader)
+    cluster.assert_digests_equal()
+    assert all(shard[b"keys"] > 3000 for shard in shards(leader))
+    assert sorted(slot for first, last, *_ in node.call("CLUSTER", "SLOTS") for slot in range(first, last + 1)) == list(range(16384))
+    for count, why in ((4, "cannot fall"), (129, "128"), ("many", "shards")):
+        with pytest.raises(ErrorReply, match=why):
+            node.call("QUORATE", "SHARDS", count)
+
+
+def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
+    node = make_cluster(["shards=1"]).start(1).nodes[0]
+    variety.send(node, 2, "moves", 150)
+    node.call("FUNCTION", "LOAD", "#!lua name=lib\nredis.register_function('get', function(keys) return redis.call('GET', keys[1]) end)")
+    sha, session = node.call("SCRIPT", "LOAD", "return redis.call('GET', KEYS[1])"), node.call("ONCE")
+    # All of `{a}` goes to the last shard; `b` stays.
+    assert node.call("ONCE", session, 1, "INCR", "{a}count") == 1
+    lock, lease = node.call("LOCK", "{a}lock", 600_000), node.call("GETLEASE", "{a}page", 600_000)[1]
+    node.call("QADD", "{a}jobs", "*", "work")
+    node.call("SETRANGE", "{x}large", 20 << 20, "x")
+    before = variety.contents(node)
+    with node.connect(60) as one, node.connect(60) as both, node.connect() as watcher:
+        one.send("BLPOP", "{a}list", 0)
+        both.send("BLPOP", "{a}other", "b", 0)
+        watcher.call("WATCH", "{a}watched")
+        node.call("SET", "{a}watched", 1)
+        node.call("DEL", "{a}watched")
+        eventually(lambda: blocked(node) == 2, "both wait")
+        grow(node, 4)
+        assert variety.contents(node) == before
+        node.call("RPUSH", "{a}list", 1)
+        node.call("RPUSH", "{a}other", 2)
+        assert (one.receive(), both.receive()) == ([b"{a}list", b"1"], [b"{a}other", b"2"])
+        assert watcher.pipeline([("MULTI",), ("SET", "{a}watched", 2), ("EXEC",)])[-1] is None
+    assert node.call("ONCE", session, 1, "INCR", "{a}count") == 1
+    assert node.call("EVALSHA", sha, 1, "{a}count") == node.call("FCALL", "get", 1, "{a}count") == b"1"
+    assert node.call("SET", "{a}page", "filled", "IFTOKEN", lease) == "OK"
+    assert node.call("LOCK", "{a}lock", 1000) is None and node.call("LOCK", "{a}next", 1000) > lock
+    assert node.call("QPOP", "{a}jobs", 1000)[0][2] == b"work"
+    assert shards(node)[0][b"slots"].endswith(b",16287-16287"), "a slot that is too large stays"
+
+
+def test_who_waits_for_keys_of_several_shards_is_served_in_turn(sharded):
+    node, other = sharded.nodes[:2]
+    with contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(node.connect(30)) for _ in range(5)]
+        for number, worker in enumerate(workers, 1):
+            worker.send("BLPOP", "a", "b", 0)
+            eventually(lambda number=number: blocked(node) == number, "it waits")
+        workers.pop(1).close()
+        eventually(lambda: blocked(node) == 4, "who has left waits no more")
+        other.call("SET", "b", "no list")
+        other.call("RPUSH", "a", *range(5))
+        assert [worker.receive()[1] for worker in workers] == [b"0", b"1", b"2", b"3"]
+    assert other.call("LRANGE", "a", 0, -1) == [b"4"]
+
+
+def test_jobs_and_captures_reach_other_shards(sharded):
+    node = sharded.nodes[1]
+    node.call("XGROUP", "CREATE", "changes", "group", "$", "MKSTREAM")
+    node.call("XCFGSET", "changes", "CAPTURE", "account*")
+    for key in KEYS:
+        node.call("QADD", "jobs", "*", f"INCR {key}", "CALL")
+    eventually(lambda: node.call("QLEN", "jobs") == 0, "all jobs are done")
+    assert node.call("MGET", *KEYS) == [b"1"] * len(KEYS)
+    assert sorted(fields[5].decode() for _, fields in node.call("XRANGE", "changes", "-", "+")) == KEYS
+    node.call("DEL", "changes")
+    assert [node.call("INCR", key) for key in KEYS] == [2] * len(KEYS) and not node.call("EXISTS", "changes")

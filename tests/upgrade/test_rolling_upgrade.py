@@ -15,6 +15,7 @@ import time
 import pytest
 from cluster import eventually
 from load import Load
+from resp_client import ErrorReply, as_map
 from variety import contents, send
 
 COMMANDS = 150  # of each family, on each node, after each step
@@ -90,6 +91,31 @@ def test_nodes_are_upgraded_one_by_one_and_taken_back(make_cluster, released, fi
         load.assert_kept(node)
     mixture.compare()
     figures(acknowledged=load.acknowledged(), lost=0)
+
+
+def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster, released, figures):
+    cluster = make_cluster(SETTINGS)
+    cluster.program = released
+    first = cluster.start(3).nodes[0]
+    with Load(cluster.nodes, clients=12, value=lambda n: f"{n}:" + "x" * 300) as load:
+        mixture = Mixture(cluster, load)
+        for node in cluster.nodes:
+            mixture.replace(node, None)
+            with pytest.raises(ErrorReply, match="UPGRADE NOW"):
+                node.call("QUORATE", "SHARDS", 4)
+        began = time.monotonic()
+        first.call("QUORATE", "UPGRADE", "NOW")
+        eventually(lambda: first.call("QUORATE", "SHARDS", 4), "more shards are asked for")
+        eventually(lambda: first.status()["slots-to-move"] == 0, "all shards have their slots", timeout=120)
+        grown = time.monotonic()
+        mixture.send_everything()
+        eventually(lambda: load.flowing(None, grown), "all clients write")
+        assert not load.errors(since=began)
+    for node in cluster.nodes:
+        load.assert_kept(node)
+        assert [as_map(shard)["keys"] > 0 for shard in node.call("QUORATE", "SHARDS")] == [True] * 4
+    mixture.compare()
+    figures(acknowledged=load.acknowledged(), lost=0, growing_seconds=round(grown - began, 1))
 
 
 @pytest.mark.parametrize("sender", ["released", "this"])

@@ -340,3 +340,13 @@ pub(crate) fn jobs_and_patterns_do_not_reach_other_shards() {
     assert_eq!(s.run("EXISTS {b}x"), "0");
     assert!(s.run("QINFO {b}q LIST dead 0").contains("CROSSSLOT"), "{}", s.run("QINFO {b}q LIST delayed 0"));
 }
+
+#[test]
+pub(crate) fn parts_that_are_not_done_have_a_bound() {
+    let mut s = Shard::new(0, 1);
+    s.hold(A, &["a"]);
+    assert_eq!(s.run_line(drive("verdict", A, &[b"1", b"", b"1", &vec![0; 64 << 20]])), "+DONE");
+    assert_eq!(s.hold(B, &["b"]), "+OVERLOADED");
+    s.run_line(drive("settled", A, &[b"1"]));
+    assert_eq!(s.hold(B, &["b"]), "+HELD");
+}

@@ -15,7 +15,12 @@ enum Test {
     World(u64),
 }
 
-const BUGS: [(Bug, Test); 8] = [
+const BUGS: [(Bug, Test); 13] = [
+    (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
+    (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
+    (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
+    (Bug::ReleaseBehindWaiting, Test::Rule(holds::a_hold_counts_within_its_entry)),
+    (Bug::VerdictsWithoutBound, Test::Rule(holds::parts_that_are_not_done_have_a_bound)),
     (Bug::HoldTimesOut, Test::World(20)),
     (Bug::VerdictWithoutHold, Test::World(20)),
     (Bug::LateHoldCounts, Test::World(100)),

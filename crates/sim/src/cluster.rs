@@ -450,11 +450,11 @@ impl SimCluster {
     }
 
     /// How many slots have yet to move to new shards, by the node that knows of most.
-pub fn slots_to_move(&self) -> usize {
-    self.numbers().filter_map(|n| self.look_at(n, Node::slots_to_move)).max().unwrap_or(0)
-}
+    pub fn slots_to_move(&self) -> usize {
+        self.numbers().filter_map(|n| self.look_at(n, Node::slots_to_move)).max().unwrap_or(0)
+    }
 
-/// What transactions over several shards have left: a line for each that still holds something, or whose verdict is still
+    /// What transactions over several shards have left: a line for each that still holds something, or whose verdict is still
     /// remembered.
     pub fn unfinished(&self) -> Vec<String> {
         let left = |replica: &Replica| {
@@ -635,9 +635,11 @@ pub fn slots_to_move(&self) -> usize {
         self.next_contents = self.now() + CONTENTS;
         let mut at = BTreeMap::new();
         for n in self.numbers() {
-            let foreign = self.look_at(n, |node| node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys)));
-self.report(Promise::NoLostAck, foreign.unwrap_or(Ok(())));
-let look = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.content_digest()));
+            let foreign = self.look_at(n, |node| {
+                node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys))
+            });
+            self.report(Promise::NoLostAck, foreign.unwrap_or(Ok(())));
+            let look = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.content_digest()));
             let seen = self.look_at(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
             for (shard, (index, digest)) in seen.into_iter().flatten().enumerate() {
                 let (other, expected) = *at.entry((shard, index)).or_insert((n, digest));
@@ -746,8 +748,14 @@ async fn run(
 fn has_own_keys(shard: &quorate_keyspace::Keyspace) -> Result<(), String> {
     let mut verdict = Ok(());
     for db in 0..shard.databases() {
-        shard.for_each_key(db, &mut |key| if !shard.owns(key) {
-            verdict = Err(format!("shard {} has {}, which belongs to another one", shard.shard(), key.escape_ascii()));
+        shard.for_each_key(db, &mut |key| {
+            if !shard.owns(key) {
+                verdict = Err(format!(
+                    "shard {} has {}, which belongs to another one",
+                    shard.shard(),
+                    key.escape_ascii()
+                ));
+            }
         });
     }
     verdict

@@ -104,7 +104,10 @@ fn bugs_of_disks_are_caught() {
 
 #[test]
 fn bugs_of_transactions_over_shards_are_caught() {
-    prove(across::SCENARIOS, |bug| match bug {Bug::BornWithoutUsers | Bug::CommonInOneShard => Promise::Users, Bug::WaitsWhileHolding => Promise::Heals, Bug::OldDivisionCounts | Bug::NewKeyLeftBehind => Promise::NoLostAck,
+    prove(across::SCENARIOS, |bug| match bug {
+        Bug::BornWithoutUsers | Bug::CommonInOneShard => Promise::Users,
+        Bug::WaitsWhileHolding => Promise::Heals,
+        Bug::OldDivisionCounts | Bug::NewKeyLeftBehind => Promise::NoLostAck,
         Bug::HeldReadHere => Promise::SessionReads,
         Bug::RunsBehindStopped => Promise::ProgramOrder,
         Bug::ToldByEachShard => Promise::Messages,

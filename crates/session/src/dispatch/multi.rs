@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use quorate_keyspace::command::{Command, Flags, Handler};
-use quorate_keyspace::{CommandError, Keyspace, Place, Spread};
+use quorate_keyspace::{CommandError, Keyspace, Place, Reply, Spread};
 use quorate_replica::{Client as _, Token};
 use tokio::task::spawn_local;
 

@@ -15,12 +15,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::HoldTakenForGranted, node_stands_still_while_it_holds, 1),
     (Bug::ReadPassesHold, read_in_a_pipeline_behind_the_verdict, 1),
     (Bug::ToldByEachShard, transaction_publishes, 1),
-    (Bug::VerdictNotSynced, power_loss_between_two_shards, 12),(Bug::BornWithoutUsers, user_in_a_new_shard, 1),
-(Bug::CommonInOneShard, user_loses_a_right_on_the_way, 1),
-(Bug::WaitsWhileHolding, two_want_the_same_keys, 1),
-(Bug::WakeUpLost, entry_comes_as_a_client_begins_to_wait, 1),
-(Bug::OldDivisionCounts, keys_are_made_while_slots_move, 1),
-(Bug::NewKeyLeftBehind, keys_are_made_while_slots_move, 1),
+    (Bug::VerdictNotSynced, power_loss_between_two_shards, 12),
+    (Bug::BornWithoutUsers, user_in_a_new_shard, 1),
+    (Bug::CommonInOneShard, user_loses_a_right_on_the_way, 1),
+    (Bug::WaitsWhileHolding, two_want_the_same_keys, 1),
+    (Bug::WakeUpLost, entry_comes_as_a_client_begins_to_wait, 1),
+    (Bug::OldDivisionCounts, keys_are_made_while_slots_move, 1),
+    (Bug::NewKeyLeftBehind, keys_are_made_while_slots_move, 1),
 ];
 
 const SHARDS: usize = 3;
@@ -213,7 +214,13 @@ fn unless(lab: &Lab, holds: bool, promise: Promise, what: String) -> Vec<Violati
 fn user_in_a_new_shard(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let line = lab.connect(2);
-    for words in ["ACL SETUSER gone", "ACL SETUSER bob on nopass ~* +@all", "ACL DELUSER gone", "QUORATE SHARDS 3", "AUTH bob any"] {
+    for words in [
+        "ACL SETUSER gone",
+        "ACL SETUSER bob on nopass ~* +@all",
+        "ACL DELUSER gone",
+        "QUORATE SHARDS 3",
+        "AUTH bob any",
+    ] {
         ask(&mut lab, line, words);
     }
     assert!(lab.run_until(|c| c.slots_to_move() == 0, 10 * SECOND));
@@ -228,7 +235,8 @@ fn user_loses_a_right_on_the_way(seed: u64) -> Vec<Violation> {
     lab.delay(1, 3, 60 * MS);
     ask(&mut lab, admin, "ACL SETUSER default -set");
     let reply = ask(&mut lab, user, &format!("SET {} 1", key_in(2, "a")));
-    let is_refused = reply.as_ref().and_then(Value::as_error).is_some_and(|error| error.starts_with("NOPERM"));
+    let is_refused =
+        reply.as_ref().and_then(Value::as_error).is_some_and(|error| error.starts_with("NOPERM"));
     unless(&lab, is_refused, Promise::Users, format!("a user who may not SET any more got {reply:?}"))
 }
 
@@ -242,7 +250,12 @@ fn two_want_the_same_keys(seed: u64) -> Vec<Violation> {
         say(&mut lab, line, &format!("MSET {} 1 {} 1", key_in(1, "a"), key_in(2, "b")));
     }
     let replies = lines.map(|line| text(lab.hear(line)));
-    unless(&lab, replies == ["OK", "OK"], Promise::Heals, format!("two transactions that met got {replies:?}"))
+    unless(
+        &lab,
+        replies == ["OK", "OK"],
+        Promise::Heals,
+        format!("two transactions that met got {replies:?}"),
+    )
 }
 
 /// A client waits for streams of two shards, and an entry comes a few milliseconds later.
@@ -256,7 +269,12 @@ fn entry_comes_as_a_client_begins_to_wait(seed: u64) -> Vec<Violation> {
         ask(&mut lab, writer, &format!("XADD {a} * field value"));
         lab.hear(reader).is_none_or(|reply| reply.is_null())
     });
-    unless(&lab, missed.is_none(), Promise::Linearizable, format!("an entry that came after {missed:?} ms woke nobody"))
+    unless(
+        &lab,
+        missed.is_none(),
+        Promise::Linearizable,
+        format!("an entry that came after {missed:?} ms woke nobody"),
+    )
 }
 
 /// Clients of all nodes make keys while one shard becomes three. One node hears of everything late.
@@ -275,5 +293,10 @@ fn keys_are_made_while_slots_move(seed: u64) -> Vec<Violation> {
     lab.c.look_at_contents();
     let (line, keys) = (lab.connect(2), (0..made).map(|n| format!(" key{n}")).collect::<String>());
     let found = ask(&mut lab, line, &format!("EXISTS{keys}")).and_then(|count| count.as_int());
-    unless(&lab, found == Some(made as i64), Promise::NoLostAck, format!("{found:?} of {made} keys are there"))
+    unless(
+        &lab,
+        found == Some(made as i64),
+        Promise::NoLostAck,
+        format!("{found:?} of {made} keys are there"),
+    )
 }

@@ -57,8 +57,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
     pub(crate) shards: usize,
-/// It begins with one shard, and gets the others in the storm.
-pub(crate) grows: bool,
+    /// It begins with one shard, and gets the others in the storm.
+    pub(crate) grows: bool,
     /// How long there are faults.
     pub(crate) duration: Duration,
     /// What may happen: every kind that is listed, and no other.
@@ -96,7 +96,8 @@ struct Storm {
     /// Only where there is a bit of everything.
     beside: Option<(Guests, Users)>,
     /// Only where there are several shards.
-    across: Option<([Bank; 2], Pipelines)>,growth: Option<Growth>,
+    across: Option<([Bank; 2], Pipelines)>,
+    growth: Option<Growth>,
     write_timeout: Duration,
 }
 
@@ -124,7 +125,16 @@ impl Plan {
     pub(crate) fn everything(seed: u64) -> Self {
         let faults = faults::drawn(seed);
         let everysec = seed % 4 == 3;
-        let plan = Self { seed, nodes: 3, shards: 1, grows: false, duration: 4 * SECOND, faults, everysec, load: MIXED };
+        let plan = Self {
+            seed,
+            nodes: 3,
+            shards: 1,
+            grows: false,
+            duration: 4 * SECOND,
+            faults,
+            everysec,
+            load: MIXED,
+        };
         if std::env::var_os("QUORATE_SIM_STRINGS").is_some() { plan.of_strings() } else { plan }
     }
 
@@ -142,7 +152,7 @@ impl Plan {
         let everysec = rng.u8(..3) == 0;
         let (registers, shards) = (rng.u8(..8) == 0, [1, 1, 2, 2, 3, 4, 5, 8][rng.usize(..8)]);
         let grows = shards > 1 && rng.bool();
-let plan = Self { nodes, shards, grows, duration, everysec, ..Self::everything(seed) };
+        let plan = Self { nodes, shards, grows, duration, everysec, ..Self::everything(seed) };
         if registers { Self { faults: LEASES.to_vec(), load: REGISTERS, ..plan } } else { plan }
     }
 }
@@ -172,7 +182,7 @@ pub(crate) fn run(plan: Plan) -> Report {
     let has_all = plan.load.mix == Mix::Everything;
     let short = plan.is_short_of_memory();
     let shards = if plan.grows { 1 } else { plan.shards };
-let mut settings =
+    let mut settings =
         Settings { world: world(plan.seed), memory: short.then_some(memory), ..Settings::default() }
             .with("cores", if plan.seed % 5 < 2 { "3" } else { "1" })
             .with("write-timeout", &write_timeout.as_millis().to_string())
@@ -208,8 +218,8 @@ let mut settings =
     let across = (has_all && plan.shards > 1)
         .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::default()));
     let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
-let growth = plan.grows.then(|| Growth::new(plan.shards, first));
-let mut storm = Storm { plan, growth, cluster, faults, workers, beside, across, write_timeout };
+    let growth = plan.grows.then(|| Growth::new(plan.shards, first));
+    let mut storm = Storm { plan, growth, cluster, faults, workers, beside, across, write_timeout };
     storm.blow();
     let recovery = storm.mend();
     storm.judge();
@@ -233,7 +243,10 @@ impl Storm {
     fn blow(&mut self) {
         let end = self.cluster.now() + self.plan.duration;
         while self.cluster.now() < end {
-            self.step(true);if let Some(growth) = &mut self.growth { growth.step(&mut self.cluster); }
+            self.step(true);
+            if let Some(growth) = &mut self.growth {
+                growth.step(&mut self.cluster);
+            }
             self.faults.step(&mut self.cluster);
         }
     }
@@ -322,8 +335,9 @@ impl Storm {
         }
     }
 
-    fn judge(&mut self) {let has_grown = self.cluster.run_until(|c| c.slots_to_move() == 0, GROWING_MAX);
-assert!(has_grown, "slots have yet to move {GROWING_MAX:?} after the last command");
+    fn judge(&mut self) {
+        let has_grown = self.cluster.run_until(|c| c.slots_to_move() == 0, GROWING_MAX);
+        assert!(has_grown, "slots have yet to move {GROWING_MAX:?} after the last command");
         let equal = self.cluster.wait_until_equal_digests(5 * SECOND);
         assert!(
             equal,
