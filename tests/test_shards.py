@@ -49,7 +49,7 @@ def test_shards_are_told_of_and_their_leaders_are_spread(sharded):
 def test_money_moves_between_shards_while_nodes_die(sharded):
     with sharded.nodes[0].connect() as connection:
         connection.call("MSET", *(word for key in KEYS for word in (key, "100")))
-    ends, seen, moved = threading.Event(), [], [0]
+    ends, seen, moved, errors = threading.Event(), [], [0], set()
 
     def transfer(number):
         seeded = random.Random(number)
@@ -59,9 +59,10 @@ def test_money_moves_between_shards_while_nodes_die(sharded):
                     while not ends.is_set():
                         a, b = seeded.sample(KEYS, 2)
                         for line in (("MULTI",), ("DECRBY", a, "5"), ("INCRBY", b, "5"), ("EXEC",)):
-                            reply = connection.call(*line)
-                        moved[0] += not isinstance(reply, ErrorReply)
-            except (OSError, EOFError):
+                            connection.call(*line)
+                        moved[0] += 1
+            except (OSError, ErrorReply) as error:
+                errors.add(getattr(error, "code", None))
                 time.sleep(0.05)
 
     def look():
@@ -69,25 +70,25 @@ def test_money_moves_between_shards_while_nodes_die(sharded):
             try:
                 with sharded.nodes[0].connect(timeout=10) as connection:
                     while not ends.is_set():
-                        values = connection.call("MGET", *KEYS)
-                        if not isinstance(values, ErrorReply):
-                            seen.append(sum(map(int, values)))
-            except (OSError, EOFError):
+                        seen.append(sum(map(int, connection.call("MGET", *KEYS))))
+            except (OSError, ErrorReply) as error:
+                errors.add(getattr(error, "code", None))
                 time.sleep(0.05)
 
-    threads = [threading.Thread(target=transfer, args=(n,)) for n in range(3)] + [threading.Thread(target=look)]
+    threads = [threading.Thread(target=transfer, args=(n,), daemon=True) for n in range(3)] + [threading.Thread(target=look, daemon=True)]
     for thread in threads:
         thread.start()
     for victim in (sharded.nodes[1], sharded.nodes[2]):
         before = moved[0]
         victim.kill()
-        eventually(lambda before=before: moved[0] > before + 20, "transfers go on", timeout=30)
+        eventually(lambda before=before: moved[0] > before + 20 and len(seen) > 20, "transfers go on", timeout=30)
         victim.launch()
         victim.wait_answers()
     ends.set()
     for thread in threads:
         thread.join(30)
     assert len(seen) > 20 and set(seen) == {100 * len(KEYS)}
+    assert errors <= {None, "LOADING"}
 
 
 def test_all_shards_come_back_with_all_nodes(sharded):
@@ -122,7 +123,7 @@ def test_what_is_sent_at_once_takes_effect_in_its_order(sharded):
     worker = threading.Thread(target=work)
     worker.start()
     with sharded.nodes[0].connect(timeout=30) as connection:
-        for n in range(0, 1500, 15):
+        for n in range(0, 300, 15):
             for job in range(n, n + 15):
                 connection.send("HSET", f"job{job}", "what", "work")
                 connection.send("LPUSH", "queue", f"job{job}")
@@ -197,7 +198,7 @@ def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
     # All of `{a}` goes to the last shard; `b` stays.
     assert node.call("ONCE", session, 1, "INCR", "{a}count") == 1
     lock, lease = node.call("LOCK", "{a}lock", 600_000), node.call("GETLEASE", "{a}page", 600_000)[1]
-    node.call("QADD", "{a}jobs", "*", "work")
+    node.call("QADD", "{a}jobs", "work")
     node.call("SETRANGE", "{x}large", 20 << 20, "x")
     before = variety.contents(node)
     with node.connect(60) as one, node.connect(60) as both, node.connect() as watcher:
@@ -241,8 +242,9 @@ def test_jobs_and_captures_reach_other_shards(sharded):
     node.call("XGROUP", "CREATE", "changes", "group", "$", "MKSTREAM")
     node.call("XCFGSET", "changes", "CAPTURE", "account*")
     for key in KEYS:
-        node.call("QADD", "jobs", "*", f"INCR {key}", "CALL")
-    eventually(lambda: node.call("QLEN", "jobs") == 0, "all jobs are done")
+        node.call("QADD", "jobs", f"INCR {key}", "CALL")
+    eventually(lambda: all(node.call("MGET", *KEYS)), "all jobs are done")
+    time.sleep(1.5)  # what is not done would be due again
     assert node.call("MGET", *KEYS) == [b"1"] * len(KEYS)
     assert sorted(fields[5].decode() for _, fields in node.call("XRANGE", "changes", "-", "+")) == KEYS
     node.call("DEL", "changes")

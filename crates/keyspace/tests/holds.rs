@@ -331,14 +331,14 @@ pub(crate) fn jobs_and_patterns_do_not_reach_other_shards() {
     );
     assert_eq!(
         (s.run("DBSIZE"), s.run("EVAL return(redis.call('DBSIZE')) 0")),
-        ("1".to_owned(), "strayed".to_owned())
+        ("strayed".to_owned(), "strayed".to_owned())
     );
     for job in ["INCR {c}n", "EVAL redis.call('SET','{b}x',1)redis.call('GET','{c}n') 0"] {
         s.run_line(["QADD", "{b}q", job, "CALL"].map(|word| word.into()).to_vec());
     }
     s.time_ms += 10;
     assert_eq!(s.run("EXISTS {b}x"), "0");
-    assert!(s.run("QINFO {b}q LIST dead 0").contains("CROSSSLOT"), "{}", s.run("QINFO {b}q LIST delayed 0"));
+    assert_eq!(std::iter::from_fn(|| s.keyspace.take_due_call()).count(), 2, "they are left to transactions");
 }
 
 #[test]

@@ -43,11 +43,12 @@ impl Keyspace {
         self.holds.by_tid.contains_key(&tid)
     }
 
-    /// Whether a verdict waits for the word of an earlier start of this node, which the next batch of this one says (R27).
+    /// Whether a hold or a verdict waits for an earlier start of this node: its next batch says that this is over (R27).
     #[must_use]
     pub fn has_verdicts_before(&self, node: u64, start: u64) -> bool {
         let before = Tid { node, start: 0, n: 0 }..Tid { node, start, n: 0 };
-        self.holds.verdicts.range(before).any(|(_, verdict)| !verdict.is_confirmed)
+        self.holds.by_tid.range(before.clone()).next().is_some()
+            || self.holds.verdicts.range(before).any(|(_, verdict)| !verdict.is_confirmed)
     }
 
     /// Goes up whenever something is released: who waits for a key that is held looks again then. It begins anew with each
