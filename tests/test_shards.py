@@ -147,6 +147,7 @@ def test_a_shard_that_nobody_writes_to_keeps_no_log_of_others(make_cluster):
         for _ in range(400):
             assert connection.call("SET", "one", value) == "OK"
     eventually(lambda: log_bytes() < 12e6, "the log of 40 MB was given up", timeout=30)
+    node.kill()
     node.restart()
     with node.connect(timeout=30) as connection:
         assert connection.call("STRLEN", "one") == 100_000
@@ -191,7 +192,7 @@ def test_a_cluster_grows_under_load_while_its_leader_dies(make_cluster):
 
 
 def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
-    node = make_cluster(["shards=1"]).start(1).nodes[0]
+    node = make_cluster(["shards=1", "enable-debug-command=yes"]).start(1).nodes[0]
     variety.send(node, 2, "moves", 150)
     node.call("FUNCTION", "LOAD", "#!lua name=lib\nredis.register_function('get', function(keys) return redis.call('GET', keys[1]) end)")
     sha, session = node.call("SCRIPT", "LOAD", "return redis.call('GET', KEYS[1])"), node.call("ONCE")
@@ -200,7 +201,7 @@ def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
     lock, lease = node.call("LOCK", "{a}lock", 600_000), node.call("GETLEASE", "{a}page", 600_000)[1]
     node.call("QADD", "{a}jobs", "work")
     node.call("SETRANGE", "{x}large", 20 << 20, "x")
-    before = variety.contents(node)
+    before = node.call("DEBUG", "DIGEST")
     with node.connect(60) as one, node.connect(60) as both, node.connect() as watcher:
         one.send("BLPOP", "{a}list", 0)
         both.send("BLPOP", "{a}other", "b", 0)
@@ -209,7 +210,7 @@ def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
         node.call("DEL", "{a}watched")
         eventually(lambda: blocked(node) == 2, "both wait")
         grow(node, 4)
-        assert variety.contents(node) == before
+        assert node.call("DEBUG", "DIGEST") == before
         node.call("RPUSH", "{a}list", 1)
         node.call("RPUSH", "{a}other", 2)
         assert (one.receive(), both.receive()) == ([b"{a}list", b"1"], [b"{a}other", b"2"])

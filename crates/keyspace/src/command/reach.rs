@@ -112,10 +112,10 @@ impl Keyspace {
         }
         let args = inner(args);
         let Some(command) = named(args) else { return false };
-        self.is_held_for(command, args)
+        self.needs_held(command, args)
     }
 
-    pub(crate) fn is_held_for(&self, command: &Command, args: &[&[u8]]) -> bool {
+    pub(crate) fn needs_held(&self, command: &Command, args: &[&[u8]]) -> bool {
         if self.holds.is_whole() {
             return !matches!(command.handler, Handler::Connection(_));
         }
@@ -140,7 +140,7 @@ impl Keyspace {
     #[must_use]
     pub fn turns_away(&self, args: &[&[u8]]) -> bool {
         named(args).is_some_and(|command| {
-            self.has_holds() && self.is_held_for(command, args) || self.is_elsewhere(command, args)
+            self.has_holds() && self.needs_held(command, args) || self.is_elsewhere(command, args)
         })
     }
 

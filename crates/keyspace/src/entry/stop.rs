@@ -40,7 +40,7 @@ impl Keyspace {
         let (mut may_stray, mut strays) = (false, false);
         for args in lines(element).map(inner) {
             let Some(command) = named(args) else { continue };
-            if self.has_holds() && self.is_held_for(command, args) {
+            if self.has_holds() && self.needs_held(command, args) {
                 return Way::Stopped;
             }
             may_stray |= is_script(command);

@@ -51,7 +51,9 @@ impl Keyspace {
             // One that is not born yet takes itself for the only one.
             let born = (0..).zip(shards).filter(|(number, shard)| shard.settings.shard == *number);
             let owners = born
-                .filter(|(number, shard)| u64::from(slot) * shard.settings.shards / 16384 == *number)
+                .filter(|(_, shard)| {
+                    shard.division().is_none_or(|division| division.owner(slot) == shard.shard())
+                })
                 .count();
             if owners != 1 {
                 return Err(MergeError::Slot { slot, owners });

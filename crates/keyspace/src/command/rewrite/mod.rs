@@ -144,7 +144,10 @@ impl Keyspace {
             0 if is_planted(Bug::CommonInOneShard) => self.put_line(HOME, done, done.args),
             0 => {
                 self.needs_all(All::Held);
-                for shard in all { self.put_caller(shard, done); self.put_line(shard, done, done.args); }
+                for shard in all {
+                    self.put_caller(shard, done);
+                    self.put_line(shard, done, done.args);
+                }
             }
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
