@@ -38,7 +38,7 @@ fn wait_for_leaders(c: &mut SimCluster) {
     // Nobody hands back the first one, and the homes of the others depend on it.
     assert!(c.run_until(|c| c.not_ready(1).is_none(), 30 * SECOND), "{}", c.describe());
     let mut operator = c.connect(1);
-    c.call(&mut operator, &[b"QUORATE", b"FAILOVER", b"1"], 5 * SECOND).unwrap();
+    c.call(&mut operator, &[b"QUORATE", b"FAILOVER", b"TO", b"1"], 5 * SECOND).unwrap();
     let is_there = |c: &SimCluster| c.numbers().all(|n| c.shards(n).len() == SHARDS && leads(c, n));
     assert!(c.run_until(is_there, 30 * SECOND), "leaders are not where they belong{}", c.describe());
 }
