@@ -83,15 +83,17 @@ impl Backup {
         Self { head: Bytes::new(), shards: vec![(snapshot, Bytes::new())] }
     }
 
-    /// Of all shards, each with entries behind its snapshot: at least those that were committed when the last of the snapshots began.
+    /// Of all shards. `horizons`: for each an entry that is not before any that was committed when the last of the snapshots began. Behind
+    /// each snapshot are at least the entries that were committed when the last of the horizons was.
     #[must_use]
-    pub fn of_several(shards: Vec<(Pinned, Vec<u8>)>) -> Self {
-        let row = |(snapshot, tail): &(Pinned, Vec<u8>)| bundle::Row {
+    pub fn of_several(shards: Vec<(Pinned, Vec<u8>)>, horizons: &[u64]) -> Self {
+        let row = |((snapshot, tail), horizon): (&(Pinned, Vec<u8>), &u64)| bundle::Row {
+            horizon: *horizon,
             last: (snapshot.index(), snapshot.term()),
             snapshot_bytes: snapshot.file.bytes,
             tail_bytes: tail.len() as u64,
         };
-        let head = bundle::head(&shards.iter().map(row).collect::<Vec<_>>()).into();
+        let head = bundle::head(&shards.iter().zip(horizons).map(row).collect::<Vec<_>>()).into();
         Self { head, shards: shards.into_iter().map(|(snapshot, tail)| (snapshot, tail.into())).collect() }
     }
 
@@ -133,6 +135,8 @@ impl Backup {
 /// What a backup has of a shard.
 pub(crate) struct Base {
     pub(crate) keyspace: Keyspace,
+    /// No snapshot of another shard knows of entries behind this one.
+    pub(crate) horizon: u64,
     /// Entries that follow.
     pub(crate) tail: VecDeque<Entry>,
 }
@@ -164,7 +168,11 @@ pub(crate) fn bases(env: &Env, path: &Path) -> io::Result<Vec<Base>> {
         return bundle::read(env, &file);
     }
     check_kind(path, &begin)?;
-    Ok(vec![Base { keyspace: load(Reader::open(env, &file, ANOTHER_COPY)?)?, tail: VecDeque::new() }])
+    Ok(vec![Base {
+        keyspace: load(Reader::open(env, &file, ANOTHER_COPY)?)?,
+        horizon: 0,
+        tail: VecDeque::new(),
+    }])
 }
 
 /// Whether a backup can be restored to a folder.

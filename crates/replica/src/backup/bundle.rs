@@ -1,7 +1,7 @@
 //! The backup of several shards: one file with a snapshot of each, and the entries behind it that lead all of them to one moment.
 //!
 //! ```text
-//! file   MAGIC, shards u32, (index, term, bytes of the snapshot, bytes of the entries) u64 × shards, CRC-32C of all that,
+//! file   MAGIC, shards u32, (index, term, horizon, bytes of the snapshot, bytes of the entries) u64 × shards, CRC-32C of all that,
 //!        (snapshot, entries) × shards
 //! ```
 //!
@@ -23,13 +23,15 @@ use crate::snapshot::{Reader, SnapshotFile, Verifier};
 const MAGIC: &[u8; 8] = b"QUORSHD\x01";
 /// Magic, number of shards and checksum.
 const FRAME_BYTES: usize = 16;
-const ROW_BYTES: usize = 32;
+const ROW_BYTES: usize = 40;
 
 /// What the head says of a shard.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Row {
     /// Index and term of the last entry in the snapshot.
     pub(super) last: (u64, u64),
+    /// See [`Base::horizon`].
+    pub(super) horizon: u64,
     pub(super) snapshot_bytes: u64,
     pub(super) tail_bytes: u64,
 }
@@ -43,7 +45,7 @@ pub(super) fn head(rows: &[Row]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u32_le(rows.len() as u32);
     for row in rows {
-        [row.last.0, row.last.1, row.snapshot_bytes, row.tail_bytes]
+        [row.last.0, row.last.1, row.horizon, row.snapshot_bytes, row.tail_bytes]
             .into_iter()
             .for_each(|n| out.put_u64_le(n));
     }
@@ -76,8 +78,8 @@ fn rows(bytes: &[u8]) -> io::Result<Option<Vec<Row>>> {
         return Ok(None);
     }
     let row = |_| {
-        let [index, term, snapshot_bytes, tail_bytes] = [(); 4].map(|()| rest.get_u64_le());
-        Row { last: (index, term), snapshot_bytes, tail_bytes }
+        let [index, term, horizon, snapshot_bytes, tail_bytes] = [(); 5].map(|()| rest.get_u64_le());
+        Row { last: (index, term), horizon, snapshot_bytes, tail_bytes }
     };
     let rows: Vec<Row> = (0..shards).map(row).collect();
     if !bytes.starts_with(&head(&rows)) || rows.iter().any(|row| row.tail_bytes > TAIL_BYTES_MAX as u64) {
@@ -98,7 +100,7 @@ pub(super) fn read(env: &Env, file: &SnapshotFile) -> io::Result<Vec<Base>> {
         }
         let keyspace = load(Reader::open_at(env, file, at, ANOTHER_COPY)?)?;
         let tail = env.disk.read(&file.path, at + row.snapshot_bytes, row.tail_bytes as usize)?;
-        bases.push(Base { keyspace, tail: archive::entries(tail).map_err(damaged)? });
+        bases.push(Base { keyspace, horizon: row.horizon, tail: archive::entries(tail).map_err(damaged)? });
         at = end;
     }
     Ok(bases)

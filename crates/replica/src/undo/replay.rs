@@ -52,6 +52,8 @@ pub struct Replay {
     pub(super) keyspace: Keyspace,
     /// The time of the state that it began with.
     pub(super) base_ms: u64,
+    /// See [`Base::horizon`].
+    pub(super) horizon: u64,
     /// Read, and not carried out yet.
     ahead: VecDeque<Entry>,
 }
@@ -80,12 +82,15 @@ impl Replay {
                 keyspace = load(snapshots.reader(file)?)?;
             }
         }
-        Ok(Self::behind(Base { keyspace, tail: VecDeque::new() }, Source::Log(log.clone(), shard)))
+        Ok(Self::behind(
+            Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() },
+            Source::Log(log.clone(), shard),
+        ))
     }
 
     /// Begins with a backup.
-    pub(super) fn behind(Base { keyspace, tail }: Base, source: Source) -> Self {
-        Self { source, base_ms: keyspace.time_ms(), keyspace, ahead: tail }
+    pub(super) fn behind(Base { keyspace, horizon, tail }: Base, source: Source) -> Self {
+        Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail }
     }
 
     /// The entry that comes after `skipped` others.

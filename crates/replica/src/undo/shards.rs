@@ -5,7 +5,7 @@
 //! happened, and its home knows the steps, or has left no trace.
 //!
 //! The snapshots that it begins with are not of one moment. A transaction's time tells what may be in them: no hold of it is later, and no
-//! shard is earlier after its part (R30).
+//! shard is earlier after its part (R30). The time of a log may stand still, so a backup also tells up to which entry that can be so.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -49,7 +49,8 @@ impl Shards {
     /// Begins with a backup, and goes on with the files behind it if there are any.
     pub(super) fn behind(mut bases: Vec<Base>, archive: Option<&Rc<Archive>>) -> Self {
         let born = bases.len();
-        let empty = || Base { keyspace: Keyspace::new(DATABASES_DEFAULT), tail: Default::default() };
+        let empty =
+            || Base { keyspace: Keyspace::new(DATABASES_DEFAULT), horizon: 0, tail: Default::default() };
         bases.resize_with(archive.map_or(0, |archive| archive.shards()).max(born), empty);
         let source = |shard| archive.map_or(Source::Ended, |archive| Source::Archive(archive.clone(), shard));
         let mut each: Vec<Replay> =
@@ -89,16 +90,17 @@ impl Shards {
     fn waits(&mut self, shard: usize) -> io::Result<bool> {
         let entry = self.each[shard].peek(0)?.filter(|entry| time_of(entry).is_some());
         let Some(entry) = entry.filter(|_| !is_planted(Bug::ShardsRestoredApart)) else { return Ok(false) };
+        let is_early = entry.index <= self.each[shard].horizon;
         for (tid, word) in self.each[shard].keyspace.words(entry.term, &entry.payload, true) {
             let (here, mut waits) = (&self.each[shard].keyspace, false);
             match (word, here.home_of(tid)) {
                 (Word::Verdict(time_ms, _, parts), Some(_)) => {
                     for (other, steps) in parts {
-                        waits |= self.lacks_holds(other, tid, time_ms, steps)?;
+                        waits |= self.lacks_holds(other, tid, time_ms, steps, is_early)?;
                     }
                 }
                 (Word::Part(time_ms, steps), Some(home)) if !steps.is_empty() => {
-                    waits = self.lacks_verdict(home, tid, time_ms)?;
+                    waits = self.lacks_verdict(home, tid, time_ms, is_early)?;
                 }
                 (Word::Settled(others), _) => {
                     let Some((time_ms, mut parts)) = here.verdict(tid) else { continue };
@@ -116,21 +118,30 @@ impl Shards {
         Ok(false)
     }
 
-    fn lacks_holds(&mut self, shard: u64, tid: Tid, time_ms: u64, steps: &[u8]) -> io::Result<bool> {
+    /// `is_early`: snapshots may know of the entry that asks.
+    fn lacks_holds(
+        &mut self,
+        shard: u64,
+        tid: Tid,
+        time_ms: u64,
+        steps: &[u8],
+        is_early: bool,
+    ) -> io::Result<bool> {
         let Some(replay) = self.each.get_mut(shard as usize) else { return Ok(true) };
         Ok(match will_hold(replay, tid, time_ms)? {
             Some(true) => true,
             _ if steps.is_empty() => false,
             // Its part is in the snapshot.
-            _ if !replay.keyspace.is_held_by(tid) => replay.base_ms < time_ms,
+            _ if !replay.keyspace.is_held_by(tid) => !is_early || replay.base_ms < time_ms,
             Some(false) => false,
             None => !replay.keyspace.is_held_for(tid, steps),
         })
     }
 
-    fn lacks_verdict(&mut self, home: u64, tid: Tid, time_ms: u64) -> io::Result<bool> {
+    fn lacks_verdict(&mut self, home: u64, tid: Tid, time_ms: u64, is_early: bool) -> io::Result<bool> {
         let Some(replay) = self.each.get(home as usize) else { return Ok(true) };
-        let (knows, may_have_forgotten) = (replay.keyspace.verdict(tid).is_some(), replay.base_ms >= time_ms);
+        let (knows, may_have_forgotten) =
+            (replay.keyspace.verdict(tid).is_some(), is_early && replay.base_ms >= time_ms);
         Ok(!knows && (!may_have_forgotten || self.lacks_part(home, tid, time_ms)?))
     }
 

@@ -30,10 +30,12 @@ impl History {
     /// Up to four transactions are under way at a time.
     fn new(draw: &mut impl FnMut(usize) -> usize) -> Self {
         let (mut history, skews) = (Self::default(), [(); SHARDS].map(|()| draw(6) as u64));
+        // The time of logs stands still while clocks catch up with it.
+        let pace = [2, 2, 1000][draw(3)];
         let mut running: Vec<_> = (0..4).map(|n| (n, 0, 0)).collect();
         for now in 0..160 {
             let (n, stage, time_ms) = &mut running[draw(4)];
-            let shard = history.say(*n, *stage, time_ms, |shard| 1000 + now / 2 + skews[shard]);
+            let shard = history.say(*n, *stage, time_ms, |shard| 1000 + now / pace + skews[shard]);
             history.times_ms[shard] = history.times_ms[shard].max(*time_ms);
             *stage += 1;
             if *stage == 9 {
@@ -97,7 +99,7 @@ impl History {
         for entry in tail.drain(..self.moments[from].0[shard]) {
             keyspace.apply(entry.index, entry.term, &entry.payload, &mut NoHost);
         }
-        Base { keyspace, tail }
+        Base { keyspace, horizon: u64::MAX, tail }
     }
 }
 
@@ -115,7 +117,12 @@ fn is_whole(seed: u64) -> Option<bool> {
     let mut random = Random::new(seed);
     let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
     let (history, made) = (History::new(&mut draw), 30 + draw(60));
-    let bases = (0..SHARDS).map(|shard| history.base(shard, made - draw(30), made + draw(70))).collect();
+    let bases = (0..SHARDS)
+        .map(|shard| Base {
+            horizon: history.moments[made].0[shard] as u64,
+            ..history.base(shard, made - draw(30), made + draw(70))
+        })
+        .collect();
     let mut shards = Shards::behind(bases, None);
     let shard = draw(SHARDS);
     let point = Point { shard, entry: history.moments[made + draw(40)].0[shard] as u64, command: 1 };
@@ -133,7 +140,7 @@ fn is_whole(seed: u64) -> Option<bool> {
 fn no_moment_has_half_a_transaction() {
     let found: Vec<_> = (0..200).filter_map(|seed| Some((seed, is_whole(seed)?))).collect();
     let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
-    assert!(found.len() > 100 && broken.is_empty(), "of {}: {broken:?}", found.len());
+    assert!(found.len() > 80 && broken.is_empty(), "of {}: {broken:?}", found.len());
 }
 
 #[test]

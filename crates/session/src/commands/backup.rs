@@ -121,7 +121,7 @@ async fn snapshot(replica: &Replica) -> Result<Pinned, CommandError> {
 }
 
 /// The snapshots of shards are not of one moment. But whatever one of them knows of was committed when the last one began: each comes with
-/// its log up to then. `None`: one was replaced by a later one.
+/// its log up to then, and with what those entries need. `None`: one was replaced by a later one.
 async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> {
     let begun = |shard: &Replica| shard.stats().snapshots + u64::from(shard.is_snapshotting());
     let indexes = || shards.iter().map(|shard| shard.with_keyspace(Keyspace::index)).collect::<Vec<_>>();
@@ -134,8 +134,10 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
         }
         let latest = indexes();
         catch_up(shards).await?;
+        let horizons = indexes();
+        catch_up(shards).await?;
         bounds.get_or_init(|| (latest, indexes()));
-        Ok::<_, CommandError>(())
+        Ok::<_, CommandError>(horizons)
     };
     let each = shards.iter().enumerate().map(async |(n, shard)| {
         save::write_until(shard, before[n] + 1).await?;
@@ -148,8 +150,8 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
             }
         }
     });
-    let (each, ()) = tokio::try_join!(try_join_all(each), bounding)?;
-    Ok(each.into_iter().collect::<Option<_>>().map(Backup::of_several))
+    let (each, horizons) = tokio::try_join!(try_join_all(each), bounding)?;
+    Ok(each.into_iter().collect::<Option<_>>().map(|each| Backup::of_several(each, &horizons)))
 }
 
 /// A snapshot with the entries behind it, at least up to `end`. `None`: they were given up.
