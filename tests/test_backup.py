@@ -13,10 +13,9 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from cluster import PATIENCE, binary, eventually
+from cluster import PATIENCE, SHARDS, binary, eventually
 from resp_client import ErrorReply
-
-SHARDED = os.environ.get("QUORATE_SHARDS", "1") != "1"
+from test_shards import grow
 
 
 def quorate(*line, code=0):
@@ -97,7 +96,7 @@ def test_a_copy_of_a_folder_undoes_a_flushall(server, tmp_path):
     with server.connect() as connection:
         connection.pipeline([("SET", f"k:{n}", n) for n in range(300)])
         # One entry of the log may hold all of these. Over several shards they are one transaction.
-        if SHARDED:
+        if SHARDS > 1:
             connection.call("SET", "last", 1)
         connection.pipeline([("SET", "last", 1), ("FLUSHALL",), ("SET", "k:1", "newer")])
     server.terminate()
@@ -143,7 +142,7 @@ def now():
 
 def state_of(node):
     """How to ask `quorate restore` for what a node has now, and what it says then. No entry names a moment of several shards."""
-    if SHARDED:
+    if SHARDS > 1:
         return ["--time", now()], f"whole: {node.call('DBSIZE')} keys"
     index, digest = node.digest()
     return ["--before", f"{index + 1}:1"], f"entry {index}, digest {digest}"
@@ -226,19 +225,25 @@ def renaming(node, count):
 
 
 def test_shards_come_back_as_of_one_moment(make_cluster, tmp_path):
-    node = make_cluster().add("--shards", "4", join=False)
+    node = make_cluster().add("--shards", "1", join=False)
     node.wait_answers()
     folder, moments = tmp_path / "backups", []
     with following(node, folder):
         with renaming(node, 40):
             eventually(lambda: list(folder.glob("*.log.zst")), "the log is followed")
-            moments += [now() for _ in range(4)]
+            # Shards are born, and keys move, behind a backup that has only one.
+            node.call("QUORATE", "SHARDS", 3)
+            while node.status()["slots-to-move"] and len(moments) < 10:
+                moments.append(now())
+            grow(node, 4)
+            once = ("ONCE", node.call("ONCE"), 1, "EVAL", "redis.call('DEL', KEYS[1]) return redis.call('TIME')", 1, "{a}")
+            answer = node.call(*once)
             file = backup(node, folder)
             moments += [now() for _ in range(2)]
         node.call("MSET", *(word for n in range(20) for word in (f"{{a}}{n}", n)))
         node.call("DEL", *(f"{{a}}{n}" for n in range(20)))
         node.call("FLUSHALL")
-        end = sum(shard[shard.index(b"applied") + 1] for shard in node.call("QUORATE", "SHARDS"))
+        end = node.digest()[0]
         eventually(lambda: last_entry(folder) >= end, "the log is there")
     for moment in moments:
         assert "whole: 40 keys" in quorate("restore", folder, "--time", moment)
@@ -257,8 +262,9 @@ def test_shards_come_back_as_of_one_moment(make_cluster, tmp_path):
     shutil.rmtree(node.folder)
     quorate("restore", shutil.copy(file, tmp_path), "--data-dir", node.folder)
     node.restart()
-    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4, "it has its shards")
-    assert sorted(map(int, node.call("MGET", *set(node.call("KEYS", "*"))))) == list(range(40))
+    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4 and not node.status()["slots-to-move"], "it has its shards")
+    assert sorted(map(int, node.call("MGET", *node.call("KEYS", "*")))) == list(range(40))
+    assert node.call(*once) == answer
 
 
 def test_what_follows_goes_on_after_a_pause_and_a_wrong_address_ends_it(server, tmp_path):

@@ -6,9 +6,9 @@ import subprocess
 import time
 
 import pytest
-from cluster import PATIENCE, Node, binary, eventually
+from cluster import PATIENCE, SHARDS, Node, binary, eventually
 from resp_client import ErrorReply
-from test_backup import SHARDED
+from test_shards import grow
 
 ENTRIES = 120
 
@@ -176,7 +176,6 @@ def test_a_damaged_log_is_reported_and_cut_only_if_asked(stopped):
 def test_shards_go_on_from_a_cut_log_without_half_a_transaction(make_cluster):
     node = make_cluster().add("--shards", "4", join=False)
     node.wait_answers()
-    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4, "it has its shards")
     keys = [f"k:{n}" for n in range(12)]
     for n in range(40):
         node.call("MSET", *(word for key in keys for word in (key, f"{n:0300}")))
@@ -190,11 +189,27 @@ def test_shards_go_on_from_a_cut_log_without_half_a_transaction(make_cluster):
     assert int(value) < 39 and node.call("DEL", *keys) == 12
 
 
+def test_a_folder_goes_back_to_before_its_shards_and_gets_new_ones(make_cluster):
+    node = make_cluster().add("--shards", "1", join=False)
+    node.wait_answers()
+    node.call("MSET", *(word for n in range(ENTRIES) for word in (f"k:{n}", n)))
+    index, _ = node.digest()
+    grow(node, 3)
+    node.call("FLUSHALL")
+    node.kill()
+    _, err, code = recover(node, "--accept-loss", "--yes", "--before", f"{index + 1}:1")
+    assert code == 0, err
+    node.restart()
+    assert has_entries(node) and len(node.call("QUORATE", "SHARDS")) == 1
+    grow(node, 3)
+    assert has_entries(node)
+
+
 def test_a_copy_of_a_folder_goes_back_to_before_a_flushall(cluster, tmp_path):
     with cluster.leader().connect() as connection:
         for n in range(ENTRIES):
             assert connection.call("SET", f"k:{n}", "v") == "OK"
-        if SHARDED:  # there, what is sent in one go is one transaction
+        if SHARDS > 1:  # there, what is sent in one go is one transaction
             connection.call("SET", "last", "1")
         # In one go: what was acknowledged before the mistake may stand in the same entry.
         assert connection.pipeline([("SET", "last", "1"), ("FLUSHALL",), ("SET", "after", "1")]) == ["OK"] * 3

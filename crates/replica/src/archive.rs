@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_env::Env;
+use quorate_keyspace::SHARDS_MAX;
 use quorate_keyspace::batch::BatchReader;
 use quorate_log::Entry;
 
@@ -150,11 +151,8 @@ impl Name {
         let (time, cluster, shard, entries, kind) = match name.split('.').collect::<Vec<_>>()[..] {
             [time, cluster, entries, kind] => (time, cluster, 0, entries, kind),
             [time, cluster, shard, entries, kind] => {
-                let shard = shard
-                    .strip_prefix("shard")?
-                    .parse()
-                    .ok()
-                    .filter(|n| (1..backup::SHARDS_MAX).contains(n))?;
+                let shard =
+                    shard.strip_prefix("shard")?.parse().ok().filter(|n| (1..SHARDS_MAX).contains(n))?;
                 (time, cluster, shard, entries, kind)
             }
             _ => return None,

@@ -30,8 +30,6 @@ use crate::snapshot::{MAGIC, Pin, READ_BYTES, Reader, SnapshotFile, SnapshotStor
 use crate::stage::{Stage, on_stage};
 use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id, term_of};
 
-/// No backup has more shards: each has a slot at least.
-pub(crate) const SHARDS_MAX: usize = quorate_keyspace::SLOTS as usize;
 /// So many bytes of entries may stand behind the snapshots of a backup, together.
 pub const TAIL_BYTES_MAX: usize = 256 << 20;
 /// The shard that a cluster begins with.

@@ -24,10 +24,11 @@ use std::path::{Path, PathBuf};
 
 use openraft::{EntryPayload, entry::RaftEntry};
 use quorate_env::{Completion, Env};
-use quorate_keyspace::{Keyspace, Tid};
+use quorate_keyspace::{FOUNDERS_PREFIX, Keyspace, Tid};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 use tokio::sync::oneshot;
 
+use crate::birth::begin_log;
 use crate::identity::{Identity, Stored};
 use crate::snapshot::SnapshotStore;
 use crate::storage::{Kind, decode_entry, decode_vote, encode_entry};
@@ -120,6 +121,8 @@ pub struct NewCluster {
 pub struct Ends {
     /// Of each shard.
     pub shards: Vec<End>,
+    /// How many others the first one names then, born or not.
+    named: u32,
     /// Transactions that may be left half done, because a snapshot cannot be cut.
     pub halved: Vec<Halved>,
 }
@@ -180,6 +183,8 @@ pub fn ends(env: &Env, dir: &Path, point: Option<Point>) -> io::Result<Ends> {
         let keys = shards.states().flat_map(|state| state.keys_of(tid)).take(KEYS_NAMED_MAX).collect();
         ends.halved.push(Halved { tid, shard, keys });
     }
+    let names = shards.states().take(1).flat_map(|first| first.directory().keys());
+    ends.named = names.filter(|name| name.starts_with(FOUNDERS_PREFIX)).count() as u32;
     shards.conclude(|_, _, _| {});
     Keyspace::check_slots(&shards.states().collect::<Vec<_>>()).map_err(|error| misfit(&error))?;
     Ok(ends)
@@ -253,20 +258,43 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<Point>) -> io::Res
     for point in others.filter(|end| point.is_none_or(|point| point.shard != end.shard)).chain(point) {
         undo::go_back(env, dir, &log, point).await?;
     }
-    let (me, mut last) = ((before.node_id, identity.incarnation()), None);
-    for shard in (0..shard_count(&log)).rev().map(ShardId) {
-        last = None;
-        // One that was about to be born has nothing.
-        let Some(data) = Data::read(env, dir, &log, shard)? else { continue };
-        if log.state(shard).last.is_none_or(|(index, _)| index < data.last.1) {
-            // A snapshot that reaches beyond the log replaces all of it.
-            completed(|done| log.reset(shard, (data.last.1, data.last.0), done)).await?;
-        }
-        last = Some(go_on_alone(&log, shard, me, &data.membership, (data.term(), data.last.1)).await?);
+    let me = (before.node_id, identity.incarnation());
+    for shard in (ends.named + 1..shard_count(&log)).map(ShardId) {
+        forget(env, dir, &log, shard, me.0).await?;
     }
-    let last = last.ok_or_else(|| refused(dir, NO_DATA))?;
+    for shard in (1..=ends.named).map(ShardId) {
+        // One that was about to begin would wait for its old founders.
+        begin_log(&log, shard, &wire5::encode(&only_voter(me.0, &Membership::default(), me.1)?)).await?;
+        take_over(env, dir, &log, shard, me).await?;
+    }
+    let last = take_over(env, dir, &log, SHARD, me).await?;
     close_trusted(&log).await?;
     Ok(NewCluster { cluster, node_id: me.0, last, cut })
+}
+
+/// Makes a node the only voter of a shard, behind all that its folder has of that.
+async fn take_over(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    shard: ShardId,
+    me: (NodeId, u64),
+) -> io::Result<(u64, u64)> {
+    let data = Data::read(env, dir, log, shard)?.ok_or_else(|| refused(dir, NO_DATA))?;
+    if log.state(shard).last.is_none_or(|(index, _)| index < data.last.1) {
+        // A snapshot that reaches beyond the log replaces all of it.
+        completed(|done| log.reset(shard, (data.last.1, data.last.0), done)).await?;
+    }
+    go_on_alone(log, shard, me, &data.membership, (data.term(), data.last.1)).await
+}
+
+/// Empties the log of a shard that came after the moment at which the folder goes on. It may begin again, with other founders.
+async fn forget(env: &Env, dir: &Path, log: &Log, shard: ShardId, id: NodeId) -> io::Result<()> {
+    let Some(data) = Data::read(env, dir, log, shard)? else { return Ok(()) };
+    snapshots_of(env, dir, log, shard)?.remove_from(0)?;
+    // Its last vote may say that it leads.
+    completed(|done| log.save_vote(shard, wire5::encode(&Vote::new(data.term() + 1, id)), done)).await?;
+    completed(|done| log.truncate(shard, 0, done)).await
 }
 
 /// Makes a node, with the incarnation of its folder, the only voter behind an entry with this term and index, or a greater term that

@@ -11,7 +11,7 @@ use crate::{
 /// One of the commands that drive a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Word<'a> {
-    /// `\0hold`
+    /// `\0hold`, `\0join`
     Hold,
     /// `\0verdict`: the transaction's time, its steps here, and those of other shards.
     Verdict(u64, &'a [u8], Parts<'a>),
@@ -28,7 +28,7 @@ impl<'a> Word<'a> {
         let Element::Command { args, .. } = element else { return None };
         let number = |arg: &[u8]| u64::try_from(parse_i64(arg)?).ok();
         let word = match &args[..] {
-            [b"\0hold", _, ..] => Self::Hold,
+            [b"\0hold" | b"\0join", _, ..] => Self::Hold,
             [b"\0verdict", _, time, steps, parts @ ..] => {
                 let parts =
                     parts.as_chunks::<2>().0.iter().map(|[shard, steps]| Some((number(shard)?, *steps)));

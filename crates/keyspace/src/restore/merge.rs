@@ -5,12 +5,11 @@ use quorate_data::value::Value;
 use crate::state::{
     holds::{Holds, Tid},
     keyspace::Keyspace,
+    sessions::Handed,
 };
 
 /// The settings that tell a shard its number and its slots begin with this.
 const SHARDS_PREFIX: &str = "shards";
-/// Settings that only the shard of a key may have.
-const CAPTURE_PREFIX: &str = "capture.";
 /// So many keys move at a time: no second copy of a shard is made.
 const RECORDS: usize = 4096;
 
@@ -38,7 +37,6 @@ impl Keyspace {
             self.carry_out(time_ms, steps);
         }
         self.release_hold(tid);
-        self.write_notes();
         self.end_command();
     }
 
@@ -63,7 +61,7 @@ impl Keyspace {
     }
 
     /// This first shard with everything that the others have, as the only one. All transactions are [concluded](Self::conclude). Its index
-    /// is the sum of theirs.
+    /// and its digest are what QUORATE DIGEST tells of all together.
     ///
     /// # Errors
     /// If a shard is missing, or they are not of one moment.
@@ -72,6 +70,9 @@ impl Keyspace {
         for mut other in others {
             self.take_keys_of(&mut other)?;
             self.take_rest_of(&other);
+            if other.settings.arrived_version > 0 {
+                self.learn_from_owner(&other);
+            }
         }
         self.holds = Holds::default();
         self.forget_settings(SHARDS_PREFIX);
@@ -98,11 +99,26 @@ impl Keyspace {
         Ok(())
     }
 
+    /// What only a shard with slots knows: that capturing into one of its keys has ended, and what was carried out once. A session that it has
+    /// forgotten is forgotten.
+    fn learn_from_owner(&mut self, other: &Self) {
+        for capture in self.gazette.notes.captures.clone().iter() {
+            if other.owns(&capture.key) && other.capture_at(capture.db, &capture.key).is_none() {
+                self.end_capture(capture.db, &capture.key);
+            }
+        }
+        let ours = &mut self.meta.sessions;
+        other.meta.sessions.hand_over(&ours.clone(), false, |session, handed| match handed {
+            Handed::Done(n, done) => ours.note(session, n, done.clone()),
+            Handed::Begin | Handed::End => ours.end(session),
+        });
+    }
+
     /// Users, functions and parameters are the same in all shards; whoever waited there is no client of the new cluster.
     fn take_rest_of(&mut self, other: &Self) {
         let (ours, theirs) = (&mut self.meta, &other.meta);
         ours.index += theirs.index;
-        ours.digest = ours.digest.rotate_left(1) ^ theirs.digest;
+        ours.digest ^= theirs.digest;
         ours.level = ours.level.max(theirs.level);
         ours.version = ours.version.max(theirs.version);
         ours.time_ms = ours.time_ms.max(theirs.time_ms);
@@ -111,13 +127,7 @@ impl Keyspace {
         for (node, origin) in &theirs.origins {
             ours.origins.entry(*node).or_insert(*origin);
         }
-        for (name, value) in theirs.directory.iter().filter(|(name, _)| name.starts_with(CAPTURE_PREFIX)) {
-            ours.directory.entry(name.clone()).or_insert_with(|| value.clone());
-        }
         theirs.leases.iter().for_each(|((db, key), lease)| ours.leases.put(*db, key, *lease));
-        for (session, _, done) in theirs.sessions.iter() {
-            done.for_each(|(n, _)| ours.sessions.follow(&theirs.sessions, session, *n));
-        }
         for (loaded, code) in other.scripts.all_sources() {
             self.scripts.remember(quorate_script::Sha::of(code), code, loaded);
         }

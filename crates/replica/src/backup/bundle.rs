@@ -12,8 +12,9 @@ use std::io;
 
 use bytes::{Buf, BufMut};
 use quorate_env::Env;
+use quorate_keyspace::SHARDS_MAX;
 
-use super::{ANOTHER_COPY, Base, SHARDS_MAX, TAIL_BYTES_MAX};
+use super::{ANOTHER_COPY, Base, TAIL_BYTES_MAX};
 use crate::archive;
 use crate::other_version::other_version;
 use crate::replica::load;

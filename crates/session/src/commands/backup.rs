@@ -75,12 +75,12 @@ impl Node {
     /// How many shards there are, with those that this node is about to open.
     #[must_use]
     pub fn logs_to_save(&self) -> usize {
-        self.shards.all().len()
+        self.shards.all().len().max(self.replica.with_keyspace(Keyspace::shard_count))
     }
 
     /// [`Replica::log_behind`] of a shard. One that is not open yet has nothing so far.
     pub async fn log_to_save(&self, shard: usize, index: u64, term: u64) -> std::io::Result<Option<Vec<u8>>> {
-        let Some(replica) = self.shards.all().get(shard).cloned() else { return Ok(Some(Vec::new())) };
+        let Some(replica) = self.shards.opened().get(shard).cloned() else { return Ok(Some(Vec::new())) };
         replica.log_behind(index, term).await
     }
 
