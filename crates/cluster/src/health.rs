@@ -13,7 +13,7 @@ use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Consensus, DiskRoom};
 use tokio::sync::Notify;
 
-use crate::census::Census;
+use crate::census::{Census, SILENCE_MAX};
 use crate::membership::Cluster;
 
 /// A node is ready if it has answered a read that was asked for within this time, or within twice the longest election
@@ -179,9 +179,12 @@ impl Cluster {
         let census = self.census();
         let clocks = self.consensus().clock().far_away(self.node_id());
         let of_process = self.health().of_process.lock().expect("not poisoned").clone();
+        // It answers for the first shard, so the census does not miss it. Only the leader of the other one knows.
+        let lacking = self.shards().open().iter().find_map(|shard| shard.identity().lacking(SILENCE_MAX));
         census
             .warning()
             .into_iter()
+            .chain(lacking)
             .chain(census.warnings_of_disks())
             .chain(census.warnings_of_clocks(&clocks))
             .chain(of_process.into_values())

@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     /// Opens the next shard of this node. `founders`: what [`Self::founders`] gave once, the same on all nodes and at each start. They
-    /// count only while the log has nothing of the shard; with none, this node waits for a leader to send it.
+    /// count only while the log has nothing of the shard.
     pub async fn open_shard(&self, number: u32, founders: &[u8]) -> io::Result<(Consensus, Feed)> {
         let first = self.consensus();
         let identity = first.identity();

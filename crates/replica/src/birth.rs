@@ -9,12 +9,12 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Instant, clock};
-use quorate_log::{Log, ShardId};
+use quorate_log::ShardId;
 
 use crate::bus::{Request, Response};
 use crate::consensus::Consensus;
 use crate::storage::{Storage, durable, encode_entry};
-use crate::types::{Entry, NodeId, log_id};
+use crate::types::{Entry, Membership, NodeId, log_id};
 use crate::wire5;
 
 /// For so many election timeouts only the home of a new shard campaigns.
@@ -31,26 +31,46 @@ pub fn home_of(shard: ShardId, voters: &[NodeId], first: Option<NodeId>) -> Opti
     voters.get(if is_given { 0 } else { number.checked_rem(voters.len())? }).copied()
 }
 
-/// Begins the log of a shard, if that has nothing; whether it did. The entry is on disk before the node does anything for the shard:
-/// who lacks it has promised nothing there.
-pub(crate) async fn begin_log(log: &Log, shard: ShardId, founders: &[u8]) -> io::Result<bool> {
-    let state = log.state(shard);
-    if founders.is_empty() || state.last.or(state.purged).is_some() {
-        return Ok(false);
-    }
-    let membership = wire5::decode(founders).map_err(|error| {
-        io::Error::new(error.kind(), format!("the founders of shard {} cannot be read: {error}", shard.0))
-    })?;
-    let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
-    durable(|done| Storage::new(log.clone(), shard).append_synced(vec![encode_entry(&entry)], done)).await?;
-    Ok(true)
+/// The membership in the founders of a shard, unless they are of another cluster: the one that this was restored or recovered from.
+/// Numbers of nodes mean others here, who would elect each other beside the shard that exists.
+fn membership_in(founders: &[u8], cluster: u64) -> io::Result<Option<Membership>> {
+    founders.strip_prefix(&cluster.to_le_bytes()).map(wire5::decode).transpose()
+}
+
+fn encode_founders(cluster: u64, membership: &Membership) -> Vec<u8> {
+    [&cluster.to_le_bytes()[..], &wire5::encode(membership)].concat()
 }
 
 impl Consensus {
     /// The present members of this group and who of them votes, for another group to begin with.
     #[must_use]
     pub fn founders(&self) -> Vec<u8> {
-        wire5::encode(self.raft.metrics().borrow_watched().membership_config.membership()).into()
+        encode_founders(self.identity.cluster(), &self.membership())
+    }
+
+    fn membership(&self) -> Membership {
+        self.raft.metrics().borrow_watched().membership_config.membership().clone()
+    }
+
+    /// Begins the log of a further shard, if that has nothing; whether it did. The entry is on disk before the node does anything for
+    /// the shard: who lacks it has promised nothing there.
+    pub(crate) async fn begin_log(&self, shard: ShardId, founders: &[u8]) -> io::Result<bool> {
+        let state = self.log.state(shard);
+        if state.last.or(state.purged).is_some() {
+            return Ok(false);
+        }
+        let named = membership_in(founders, self.identity.cluster()).map_err(|error| {
+            io::Error::new(error.kind(), format!("the founders of shard {} cannot be read: {error}", shard.0))
+        })?;
+        // What the former cluster has only planned, the node begins that was made of it: nobody else votes before all shards are there.
+        let is_heir = |own: &Membership| own.voter_ids().eq([self.identity.node_id()]);
+        let Some(membership) = named.or_else(|| Some(self.membership()).filter(is_heir)) else {
+            return Ok(false);
+        };
+        let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
+        let storage = Storage::new(self.log.clone(), shard);
+        durable(|done| storage.append_synced(vec![encode_entry(&entry)], done)).await?;
+        Ok(true)
     }
 
     /// Gives the home of a new shard a head start. It asks before it campaigns: the shard may be new only to this node.
@@ -91,6 +111,15 @@ impl Consensus {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn founders_count_in_their_own_cluster_only() {
+        let membership = Membership::from(std::collections::BTreeMap::from([(2, crate::Member::default())]));
+        let founders = encode_founders(7, &membership);
+        assert_eq!(membership_in(&founders, 7).unwrap(), Some(membership));
+        assert_eq!(membership_in(&founders, 9).unwrap(), None);
+        assert!(membership_in(&founders[..10], 7).is_err());
+    }
 
     #[test]
     fn leaders_are_spread_evenly_whoever_leads_the_first_shard() {

@@ -23,7 +23,6 @@ use quorate_planted::{Bug, is_planted};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use crate::birth::begin_log;
 use crate::bus::door::Door;
 use crate::bus::{
     Admin, Closing, Denied, Dialer, Forwarder, Inbox, JoinRequest, Listeners, Message, Peers, Probe,
@@ -340,7 +339,7 @@ impl Consensus {
         founders: &[u8],
         handler: Arc<dyn Handler>,
     ) -> io::Result<(Self, Feed)> {
-        let is_new = begin_log(&self.log, shard, founders).await?
+        let is_new = self.begin_log(shard, founders).await?
             && self.log.vote(shard).is_none()
             && !self.doubts.discarded
             && !self.of_node.unsure.lock().expect("not poisoned").contains(&shard);

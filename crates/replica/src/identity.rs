@@ -106,6 +106,8 @@ struct Logs {
     acknowledged: (u64, BTreeMap<NodeId, (u64, Run)>),
     /// What `position` told first.
     opened: (u64, u64),
+    /// When a member was last refused for what its log lacks, and in which words.
+    lacking: Option<(Instant, String)>,
     /// Tells the last entry of this node's log and the term of its vote.
     position: Option<Box<dyn Fn() -> (u64, u64) + Send>>,
 }
@@ -641,7 +643,7 @@ impl Identity {
 
     /// Whether a run of a member has what its earlier ones have acknowledged in this shard, by its last entry and the term of its vote.
     pub(crate) fn check_log(&self, id: NodeId, run: Run, (last, term): (u64, u64)) -> Result<(), Refusal> {
-        let logs = self.logs();
+        let mut logs = self.logs();
         // The same run cannot have gone back; what it says here may be older than what it acknowledged since.
         let lacking = logs.acknowledged.1.get(&id).filter(|(index, by)| *by != run && last < *index);
         let Some((acknowledged, _)) = lacking else { return Ok(()) };
@@ -654,8 +656,15 @@ impl Identity {
              folder is an older copy or was damaged. Run QUORATE NODE REMOVE {id}, empty the folder, and start it \
              with --join"
         );
+        logs.lacking = Some((Instant::now(), why.clone()));
         // In a later term another leader may have cut its log back rightly.
         Err(Refusal { why, distrust: term <= logs.acknowledged.0 })
+    }
+
+    /// What a member was told that was refused within this time, because its log of this shard lacks what it acknowledged.
+    #[must_use]
+    pub fn lacking(&self, within: Duration) -> Option<String> {
+        self.logs().lacking.clone().filter(|(at, _)| at.elapsed() < within).map(|(_, why)| why)
     }
 
     fn stored(&self) -> std::sync::MutexGuard<'_, Stored> {

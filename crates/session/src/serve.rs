@@ -299,7 +299,9 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
         }
         cluster.set_appendfsync(config.appendfsync());
         cluster.set_replication_factor(config.replication_factor());
-        cluster.set_shards_born(config.shards());
+        cluster.set_shards_born(
+            1 + directory.keys().filter(|name| name.starts_with(quorate_keyspace::FOUNDERS_PREFIX)).count(),
+        );
         cluster.set_upgrade_after(config.upgrade_after());
     })
 }

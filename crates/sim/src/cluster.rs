@@ -476,7 +476,8 @@ impl SimCluster {
 
     /// Whether a node serves and votes by its log: not while that may lack what it acknowledged (R6, R8).
     pub fn trusts_its_log(&self, n: usize) -> bool {
-        self.look_at(n, |node| node.replica().consensus().trusts_its_log()).unwrap_or(false)
+        self.look_at(n, |node| node.cluster().groups().iter().all(|shard| shard.trusts_its_log()))
+            .unwrap_or(false)
     }
 
     /// Why a node says that it is not ready for clients; `None`: it is.

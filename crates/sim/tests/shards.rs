@@ -119,3 +119,22 @@ fn leaders_are_spread_stay_while_idle_fail_over_and_return() {
     c.stop(3);
     assert!(c.run_until(|c| all_are_led(c) && led(c)[2] == 0, SECOND / 5), "{:?}", led(&c));
 }
+
+#[test]
+fn shards_are_born_without_the_founder_who_disturbs_nobody_later() {
+    log_if_asked();
+    let mut c = cluster(4, 1);
+    c.crash(1);
+    let mut client = c.connect(2);
+    let reply = c.call(&mut client, &[b"CONFIG", b"SET", b"shards", b"3"], 5 * SECOND);
+    assert_eq!(show(&reply.unwrap()), "OK");
+    assert!(c.run_until(|c| led(c).iter().sum::<usize>() == 3, 5 * SECOND), "{:?}", led(&c));
+    let terms = |c: &SimCluster| c.shards(2).iter().map(|(view, _)| view.term).sum::<u64>();
+    c.run_for(SECOND / 2);
+    let before = terms(&c);
+    c.start(1);
+    assert!(c.run_until(|c| led(c) == [1, 1, 1], 5 * SECOND), "{:?}", led(&c));
+    assert!(c.wait_until_equal_digests(5 * SECOND), "{}", c.describe());
+    assert_eq!(terms(&c), before + 1, "one shard was handed over");
+    assert!(c.shards(1).iter().all(|(view, _)| view.voters == [1, 2, 3]));
+}
