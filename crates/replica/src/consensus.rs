@@ -846,7 +846,7 @@ impl Consensus {
         self.raft.trigger().transfer_leader(to).await.map_err(|e| e.to_string())?;
         let end = Instant::now() + self.leadership.tempo.stretch(Duration::from_secs(2));
         while Instant::now() < end {
-            clock::sleep(Duration::from_millis(10)).await;
+            self.pause(Duration::from_millis(10)).await;
             let view = self.view();
             // A further shard may have been handed on again already.
             let is_rid = !self.identity.is_first() && !view.is_leader && view.leader.is_some();

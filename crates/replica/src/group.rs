@@ -9,6 +9,7 @@ use quorate_log::ShardId;
 
 use crate::bus::{Request, Response};
 use crate::consensus::Consensus;
+use crate::pulse::next_beat;
 use crate::types::NodeId;
 
 /// How long a member may take to answer, and this node to get what is committed.
@@ -35,6 +36,16 @@ impl Consensus {
         match self.shard() {
             ShardId(0) => tracing::Span::none(),
             ShardId(shard) => tracing::error_span!(parent: None, "group", shard),
+        }
+    }
+
+    /// Waits before something is tried again: for `time`, or, in a further shard, until all of them do. A hundred that look for their
+    /// leaders must leave time for electing them.
+    pub(crate) fn pause(&self, time: Duration) -> clock::Sleep {
+        if self.identity.is_first() {
+            clock::sleep(time)
+        } else {
+            clock::sleep_until(next_beat(self.timing.heartbeat))
         }
     }
 
@@ -65,7 +76,7 @@ impl Consensus {
         let Some(read) = self.read_index(Some(leader)).await else { return false };
         let arrived = async {
             while self.view().committed < read.index {
-                clock::sleep(LOOK).await;
+                self.pause(LOOK).await;
             }
         };
         timeout(self.patience(leader, ANSWER_TIME), arrived).await.is_ok()

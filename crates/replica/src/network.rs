@@ -37,6 +37,8 @@ const PIPELINE_MAX: usize = 64;
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// How long an unreachable follower is left alone.
 const DIAL_PAUSE: Duration = Duration::from_millis(50);
+/// Further shards, of which there may be many, come to wait this long.
+const FURTHER_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// A follower that answers nothing for so long on a log connection with requests outstanding is not there;
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// and so much longer for each byte: 20 MB/s is a slow disk or network.
@@ -292,7 +294,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(Duration::from_millis(50))))
+        let longest = if self.peers.identity().is_first() { DIAL_PAUSE } else { FURTHER_PAUSE_MAX };
+        Some(Backoff::new(std::iter::successors(Some(DIAL_PAUSE), move |pause| {
+            Some((*pause * 2).min(longest))
+        })))
     }
 }
 

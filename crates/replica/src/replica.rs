@@ -659,12 +659,12 @@ impl Replica {
             let leader = self.shared.inner.borrow().target.leader;
             if let Some(read) = self.shared.consensus.read_index(leader).await {
                 while self.shared.inner.borrow().keyspace.index() < read.index {
-                    clock::sleep(Duration::from_millis(1)).await;
+                    self.shared.consensus.pause(Duration::from_millis(1)).await;
                 }
                 self.shared.ready.set(true);
                 return;
             }
-            clock::sleep(Duration::from_millis(5)).await;
+            self.shared.consensus.pause(Duration::from_millis(5)).await;
         }
     }
 

@@ -424,7 +424,7 @@ impl Replica {
             tokio::task::spawn_local(async move {
                 let answer = shared.consensus.read_index(leader).await;
                 if answer.is_none() {
-                    clock::sleep(Duration::from_millis(10)).await;
+                    shared.consensus.pause(Duration::from_millis(10)).await;
                 }
                 let _ = shared.answers.send((number, answer));
             });
