@@ -9,7 +9,7 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Instant, clock};
-use quorate_log::ShardId;
+use quorate_log::{Log, ShardId};
 
 use crate::bus::{Request, Response};
 use crate::consensus::Consensus;
@@ -41,6 +41,18 @@ fn encode_founders(cluster: u64, membership: &Membership) -> Vec<u8> {
     [&cluster.to_le_bytes()[..], &wire5::encode(membership)].concat()
 }
 
+/// Begins the log of a further shard, if that has nothing; whether it did. The entry is on disk before the node does anything for the
+/// shard: who lacks it has promised nothing there.
+pub(crate) async fn begin_log(log: &Log, shard: ShardId, membership: Membership) -> io::Result<bool> {
+    let state = log.state(shard);
+    if state.last.or(state.purged).is_some() {
+        return Ok(false);
+    }
+    let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
+    durable(|done| Storage::new(log.clone(), shard).append_synced(vec![encode_entry(&entry)], done)).await?;
+    Ok(true)
+}
+
 impl Consensus {
     /// The present members of this group and who of them votes, for another group to begin with.
     #[must_use]
@@ -52,13 +64,8 @@ impl Consensus {
         self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
 
-    /// Begins the log of a further shard, if that has nothing; whether it did. The entry is on disk before the node does anything for
-    /// the shard: who lacks it has promised nothing there.
-    pub(crate) async fn begin_log(&self, shard: ShardId, founders: &[u8]) -> io::Result<bool> {
-        let state = self.log.state(shard);
-        if state.last.or(state.purged).is_some() {
-            return Ok(false);
-        }
+    /// [Begins](begin_log) the log of a further shard with its founders, if that is for this node to do.
+    pub(crate) async fn found_log(&self, shard: ShardId, founders: &[u8]) -> io::Result<bool> {
         let named = membership_in(founders, self.identity.cluster()).map_err(|error| {
             io::Error::new(error.kind(), format!("the founders of shard {} cannot be read: {error}", shard.0))
         })?;
@@ -67,10 +74,7 @@ impl Consensus {
         let Some(membership) = named.or_else(|| Some(self.membership()).filter(is_heir)) else {
             return Ok(false);
         };
-        let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
-        let storage = Storage::new(self.log.clone(), shard);
-        durable(|done| storage.append_synced(vec![encode_entry(&entry)], done)).await?;
-        Ok(true)
+        begin_log(&self.log, shard, membership).await
     }
 
     /// Gives the home of a new shard a head start. It asks before it campaigns: the shard may be new only to this node.

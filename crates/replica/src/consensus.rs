@@ -339,7 +339,7 @@ impl Consensus {
         founders: &[u8],
         handler: Arc<dyn Handler>,
     ) -> io::Result<(Self, Feed)> {
-        let is_new = self.begin_log(shard, founders).await?
+        let is_new = self.found_log(shard, founders).await?
             && self.log.vote(shard).is_none()
             && !self.doubts.discarded
             && !self.of_node.unsure.lock().expect("not poisoned").contains(&shard);

@@ -264,7 +264,7 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<Point>) -> io::Res
     }
     for shard in (1..=ends.named).map(ShardId) {
         // One that was about to begin would wait for its old founders.
-        begin_log(&log, shard, &wire5::encode(&only_voter(me.0, &Membership::default(), me.1)?)).await?;
+        begin_log(&log, shard, only_voter(me.0, &Membership::default(), me.1)?).await?;
         take_over(env, dir, &log, shard, me).await?;
     }
     let last = take_over(env, dir, &log, SHARD, me).await?;
