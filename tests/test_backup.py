@@ -276,7 +276,8 @@ def test_what_follows_goes_on_after_a_pause_and_a_wrong_address_ends_it(server, 
             eventually(lambda: folder.exists() and last_entry(folder) >= end[0], "the log is there")  # noqa: B023
     assert len(list(folder.glob("*.quorate.zst"))) == 1
     assert_same_state(folder, *wanted)
-    assert "Connection refused" in quorate("backup", "--follow", "--addr", "127.0.0.1:1", "--to", folder, code=1)
+    server.terminate()
+    assert "Connection refused" in quorate("backup", "--follow", "--addr", f"127.0.0.1:{server.port}", "--to", folder, code=1)
 
 
 def test_the_newest_stay(server, tmp_path):

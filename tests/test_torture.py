@@ -66,7 +66,7 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
 
 
 def test_transactions_over_shards_keep_every_promise(tmp_path):
-    code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4"))
+    code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4", "--network", "proxy"))
     assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
     assert report["restored_ms"] is not None and "--shards 4" in (tmp_path / "run" / "README.txt").read_text()
     shutil.rmtree(tmp_path / "run")
@@ -74,7 +74,7 @@ def test_transactions_over_shards_keep_every_promise(tmp_path):
 
 def test_writes_that_vanish_are_noticed(tmp_path):
     """Somebody deletes everything behind its back, which looks as if acknowledged writes were lost."""
-    process = torture(tmp_path / "run", "--seconds", "8", "--faults", "transfer", "--seed", "2")
+    process = torture(tmp_path / "run", "--seconds", "8", "--faults", "transfer", "--seed", "2", "--network", "proxy")
     started = process.stderr.readline()
     host, port = re.search(r"first one on ([\d.]+):(\d+)", started).groups()
     time.sleep(4)
