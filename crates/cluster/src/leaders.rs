@@ -29,7 +29,8 @@ impl Cluster {
         let home = home_of(shard.shard(), &view.voters, first.leader);
         let is_steady = first.leader.is_some() && first.voters == view.voters;
         let Some(home) = home.filter(|id| *id != me && is_steady) else { return };
-        if fitness(shard, &view, home).await != Some(Fitness::Fit) {
+        let _turn = self.shards().turn().await;
+        if fitness(shard, &shard.view(), home).await != Some(Fitness::Fit) {
             *due = (*due).max(Instant::now() + PROBATION);
         } else if Instant::now() >= *due && !transfer(shard, home).await {
             *due = Instant::now() + PROBATION_AFTER_FAILURE;

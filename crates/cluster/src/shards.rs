@@ -14,6 +14,7 @@ use quorate_env::{Instant, clock};
 use quorate_log::ShardId;
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Consensus, Feed, NOT_LEADING, NodeId, next_beat};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tracing::Instrument;
 
 use crate::membership::{CAUGHT_UP_ENTRIES, Cluster, Inner, has_caught_up};
@@ -23,10 +24,14 @@ const LOOK: Duration = Duration::from_millis(240);
 /// How long the leader of the first shard waits for the others to follow, and how often it looks.
 const FOLLOW_TIME: Duration = Duration::from_secs(8);
 const FOLLOW_LOOK: Duration = Duration::from_millis(25);
+/// So many shards of a node change their members, or go home, at a time: each opens its connections anew, and heartbeats must get through.
+const CHANGES_MAX: usize = 8;
+/// One that has lost its majority meanwhile keeps the next waiting no longer than this.
+const TURN_TIME: Duration = Duration::from_secs(5);
 
 /// The shards behind the first one.
-#[derive(Default)]
 pub(crate) struct Shards {
+    turns: Semaphore,
     open: Mutex<Vec<Consensus>>,
     /// How many the log of the first one has told of, as far as it is applied.
     born: AtomicUsize,
@@ -34,7 +39,19 @@ pub(crate) struct Shards {
     conceived: Mutex<Option<(Instant, usize)>>,
 }
 
+impl Default for Shards {
+    fn default() -> Self {
+        let (open, born, conceived) = Default::default();
+        Self { turns: Semaphore::new(CHANGES_MAX), open, born, conceived }
+    }
+}
+
 impl Shards {
+    /// Waits until a shard may make a change.
+    pub(crate) async fn turn(&self) -> SemaphorePermit<'_> {
+        self.turns.acquire().await.expect("it is never closed")
+    }
+
     pub(crate) fn open(&self) -> Vec<Consensus> {
         self.open.lock().expect("not poisoned").clone()
     }
@@ -136,7 +153,7 @@ async fn tend(cluster: Cluster, shard: Consensus) {
             shard.raise(first.level()).await;
         }
         cluster.place_leader(&shard, &mut due).await;
-        match follow(first, &shard).await {
+        match follow(&cluster, &shard).await {
             Some(Ok(())) => {
                 said.clear();
                 clock::sleep(FOLLOW_LOOK).await;
@@ -153,13 +170,23 @@ async fn tend(cluster: Cluster, shard: Consensus) {
 }
 
 /// One change towards what the first shard has. `None`: there is none to make now.
-async fn follow(first: &Consensus, shard: &Consensus) -> Option<Result<(), String>> {
+async fn follow(cluster: &Cluster, shard: &Consensus) -> Option<Result<(), String>> {
+    let first = cluster.consensus();
     let (wanted, view) = (first.view(), shard.view());
     let is_alike = !view.joint && wanted.voters == view.voters && wanted.members == view.members;
-    if is_alike || !view.is_leader || !shard.is_current().await {
+    if is_alike || !view.is_leader {
         return None;
     }
-    if view.joint {
+    let _turn = cluster.shards().turn().await;
+    // What is left half done is finished at the next look.
+    clock::timeout(TURN_TIME, change(first, shard)).await.unwrap_or(None)
+}
+
+async fn change(first: &Consensus, shard: &Consensus) -> Option<Result<(), String>> {
+    if !shard.is_current().await {
+        return None;
+    }
+    if shard.view().joint {
         return Some(shard.finish_change().await);
     }
     // A node that is behind in the first shard would take changes back.

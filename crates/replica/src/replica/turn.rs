@@ -444,7 +444,8 @@ impl Replica {
         for run in inner.aside.expire(limit) {
             inner.fail_run(run);
         }
-        inner.reads.keep_asking(ASK_AFTER);
+        let lease = self.shared.consensus.timing.election.1;
+        inner.reads.keep_asking(if inner.identity.is_first() { ASK_AFTER } else { ASK_AFTER.max(lease) });
         let log = inner.identity.is_first().then(|| self.shared.consensus.log.stats());
         match log.and_then(|log| inner.vigil.look_at_disk(&log)) {
             Some(Notice::DiskHangs(time)) => tracing::warn!(
