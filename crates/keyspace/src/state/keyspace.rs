@@ -552,7 +552,7 @@ impl Keyspace {
             });
             (database.table.len() as u64 * bytes).checked_div(count).unwrap_or(0)
         };
-        self.databases.iter().map(of_database).sum()
+        self.databases.iter().filter(|database| !database.table.is_empty()).map(of_database).sum()
     }
 
     /// Number of keys in all databases that exist at the log's time.
