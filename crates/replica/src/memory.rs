@@ -263,7 +263,7 @@ mod tests {
     type Line = (Rc<dyn Client>, usize, Vec<Vec<u8>>);
 
     fn look(evictor: &mut Evictor, state: &State, over: u64) -> (bool, Vec<Line>) {
-        let memory = Memory { used: 1000 + over, limit: 1000, samples: 5, tenacity: 10 };
+        let memory = Memory { elsewhere: 0, used: 1000 + over, limit: 1000, samples: 5, tenacity: 10 };
         let mut lines = Vec::new();
         let short = evictor.look(&state.keyspace, &memory, |client, db, args| {
             lines.push((client, db, args.iter().map(|arg| arg.to_vec()).collect()));
@@ -334,7 +334,7 @@ mod tests {
         let mut state = State::new("allkeys-random");
         state.run(0, &[b"SET", b"k", b"v"]);
         let mut evictor = Evictor::new(1);
-        let memory = Memory { used: 2, limit: 1, samples: 5, tenacity: 10 };
+        let memory = Memory { elsewhere: 0, used: 2, limit: 1, samples: 5, tenacity: 10 };
         assert!(!evictor.look(&state.keyspace, &memory, |_, _, _| false));
         assert_eq!(look(&mut evictor, &state, 1).1.len(), 1);
     }
