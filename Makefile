@@ -23,7 +23,7 @@ PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.
 RELEASED := 9da9938
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo test build lint docs unit e2e small upgrade golden bench tools sim storms fuzz coverage
+.PHONY: demo test build lint docs unit e2e sharded small upgrade golden bench tools sim storms fuzz coverage
 
 demo: build ## the tour: a cluster, a killed leader, nothing lost
 	$(BINARY) demo
@@ -75,6 +75,9 @@ coverage: ## lines of log, replica and cluster that the tests in Rust and 60 sto
 # Most of them wait most of the time: two at once.
 e2e: build tools ## real processes, real clients
 	. .venv/bin/activate && pytest -q -n 2 --dist loadgroup --no-loadscope-reorder --durations=25 tests
+
+sharded: ## the same with four shards in every cluster
+	QUORATE_SHARDS=4 $(MAKE) e2e
 
 small: build tools ## as root: what clients may do, to nodes with 1 GB of memory each
 	QUORATE_BINARY=$(abspath tests/limited) .venv/bin/pytest -q -n 2 tests/test_hostile_clients.py tests/test_client_memory.py \
