@@ -40,7 +40,7 @@ def test_shards_are_told_of_and_their_leaders_are_spread(sharded):
     node = sharded.nodes[1]
     assert node.call("MSET", *(word for key in KEYS for word in (key, "100"))) == "OK"
     eventually(lambda: len({shard[b"leader"] for shard in shards(node)}) == 3, "all nodes lead", timeout=30)
-    assert sum(shard[b"keys"] for shard in shards(node)) == len(KEYS)
+    eventually(lambda: sum(shard[b"keys"] for shard in shards(node)) == len(KEYS), "all parts are done")
     eventually(lambda: sum(shard["keys"] for shard in json.loads(page(node, "status"))["shards"]) == len(KEYS), "/status counts them")
     text = subprocess.run([binary(), "status", "--addr", f"{node.host}:{node.port}"], capture_output=True, text=True, check=True).stdout
     assert text.count("shard ") == 4 and "leads, slots" in text

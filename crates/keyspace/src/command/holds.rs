@@ -51,7 +51,7 @@ pub(super) fn hold(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             part.keys.insert((*key).into());
         }
     }
-    part.keys.extend(keys.iter().map(|key| Box::from(*key)));
+    part.keys.extend(keys.iter().map(|key| (*key).into()));
     let keyspace = &mut *ctx.keyspace;
     let is_of_the_dead = keyspace.origin(tid.node).is_some_and(|origin| tid.start < origin.start);
     reply.simple(if keyspace.holds.is_barred(tid) || is_of_the_dead {

@@ -5,6 +5,7 @@ use quorate_planted::{Bug, is_planted};
 
 use crate::state::{
     changes::Effect,
+    database::Database,
     holds::{Part, Tid},
     keyspace::Keyspace,
 };
@@ -92,35 +93,39 @@ impl Keyspace {
         self.change(Effect::Hold, 0, tid.n);
         // Whoever is in the middle of an entry has to look at holds from now on.
         self.waiters.look_again();
-        for key in &part.keys {
-            let hash = self.hash(key);
-            for db in 0..self.databases() {
-                if self.databases[db].table.is_empty() {
-                    continue;
+        let hide =
+            if is_planted(Bug::HeldKeyExpires) { Database::show_deadline } else { Database::hide_deadline };
+        self.for_held(&part, hide);
+        true
+    }
+
+    /// Does something to the deadlines of keys, and has their alarms looked at.
+    fn for_held(&mut self, part: &Part, with_deadline: fn(&mut Database, u64, &[u8])) {
+        for db in 0..self.databases() {
+            if self.databases[db].table.is_empty() {
+                continue;
+            }
+            for key in &part.keys {
+                let hash = self.hash(key);
+                let Some(record) = self.databases[db].table.get(hash, key) else { continue };
+                if matches!(record.value, Value::Queue(_) | Value::Stream(_)) {
+                    self.alarms.changed(db, key);
                 }
-                if !is_planted(Bug::HeldKeyExpires) {
-                    self.databases[db].hide_deadline(hash, key);
+                if record.expire_at_ms() != 0 {
+                    with_deadline(&mut self.databases[db], hash, key);
                 }
-                self.wake_alarm(db, key);
             }
         }
-        true
     }
 
     /// Ends what a transaction holds. False if that is nothing.
     pub(crate) fn release_hold(&mut self, tid: Tid) -> bool {
         let Some(hold) = self.holds.let_go(tid, self.time_ms()) else { return false };
         self.change(Effect::Release, 0, tid.n);
-        for key in &hold.part.keys {
-            let hash = self.hash(key);
-            for db in 0..self.databases() {
-                if !self.databases[db].table.is_empty() {
-                    self.databases[db].show_deadline(hash, key);
-                    self.wake_alarm(db, key);
-                }
-                if !self.waiters.is_empty() {
-                    self.waiters.signal(db, key, false);
-                }
+        self.for_held(&hold.part, Database::show_deadline);
+        if !self.waiters.is_empty() {
+            for key in &hold.part.keys {
+                (0..self.databases()).for_each(|db| self.waiters.signal(db, key, false));
             }
         }
         if hold.part.whole {
@@ -167,13 +172,5 @@ impl Keyspace {
     /// Whether a key is held that changes of others are written into.
     pub(crate) fn holds_capture(&self) -> bool {
         self.gazette.notes.captures.iter().any(|capture| self.holds.has(&capture.key))
-    }
-
-    /// The alarm of a queue or a stream depends on whether it is held.
-    fn wake_alarm(&mut self, db: usize, key: &[u8]) {
-        let record = self.databases[db].table.get(self.hash(key), key);
-        if record.is_some_and(|record| matches!(record.value, Value::Queue(_) | Value::Stream(_))) {
-            self.alarms.changed(db, key);
-        }
     }
 }

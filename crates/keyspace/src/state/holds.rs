@@ -3,13 +3,18 @@
 //! A transaction holds keys by name, in all databases, or the whole shard. Nobody waits for a hold: who is refused lets go
 //! everywhere and tries again. All of this is a function of the log, and stands in snapshots and digests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use quorate_planted::{Bug, is_planted};
 
 /// What is released is kept so long for those it was refused to (R33): as long as an entry takes on slow disks and networks, because they
 /// come with the next one.
 const KEPT_MS: u64 = 100;
+/// Who has tried for long may need longer to come: for half of that time, up to this.
+const KEPT_MS_MAX: u64 = 1000;
 /// So many who were refused something are remembered, the oldest ones,
 const WISHES_MAX: usize = 256;
 /// with so many keys each,
@@ -56,7 +61,7 @@ impl Tid {
 }
 
 /// Names of keys.
-pub(crate) type Names = BTreeSet<Box<[u8]>>;
+pub(crate) type Names = BTreeSet<Arc<[u8]>>;
 
 /// Some keys, or all there are and may come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -111,6 +116,10 @@ impl Verdict {
 /// Who was refused something: since when it tries, and its origin.
 pub(crate) type Wisher = (u64, u64, u64);
 
+fn kept_until((since_ms, ..): Wisher, now_ms: u64) -> u64 {
+    now_ms + (now_ms.saturating_sub(since_ms) / 2).clamp(KEPT_MS, KEPT_MS_MAX)
+}
+
 /// What was refused to somebody, and will be kept for it (R33).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wish {
@@ -123,7 +132,7 @@ pub(crate) struct Wish {
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
     pub(crate) by_tid: BTreeMap<Tid, Hold>,
-    by_key: BTreeMap<Box<[u8]>, Tid>,
+    by_key: BTreeMap<Arc<[u8]>, Tid>,
     whole: Option<Tid>,
     pub(crate) wishes: BTreeMap<Wisher, Wish>,
     pub(crate) verdicts: BTreeMap<Tid, Verdict>,
@@ -216,7 +225,7 @@ impl Holds {
     /// Notes what was refused to somebody.
     pub(super) fn wish(&mut self, wisher: Wisher, refused: Part, now_ms: u64) {
         let wish = self.wishes.entry(wisher).or_default();
-        wish.until_ms = now_ms + KEPT_MS;
+        wish.until_ms = kept_until(wisher, now_ms);
         wish.part.whole |= refused.whole;
         let room = WISH_KEYS_MAX.saturating_sub(wish.part.keys.len());
         let short = refused.keys.into_iter().filter(|key| key.len() <= WISH_KEY_BYTES_MAX);
@@ -243,9 +252,11 @@ impl Holds {
 
     /// Forgets what is kept for nobody any more.
     pub(crate) fn forget_wishes(&mut self, now_ms: u64) {
-        let (by_tid, by_key) = (&self.by_tid, &self.by_key);
+        let (by_tid, by_key, is_whole) = (&self.by_tid, &self.by_key, self.is_whole());
         let is_held = |part: &Part| {
-            part.whole && !by_tid.is_empty() || part.keys.iter().any(|key| by_key.contains_key(key))
+            is_whole
+                || part.whole && !by_tid.is_empty()
+                || part.keys.iter().any(|key| by_key.contains_key(key))
         };
         self.wishes.retain(|_, wish| now_ms <= wish.until_ms || is_held(&wish.part));
     }
@@ -258,8 +269,8 @@ impl Holds {
             self.by_key.remove(key);
         }
         self.whole = self.whole.filter(|holder| *holder != tid);
-        for wish in self.wishes.values_mut().filter(|wish| wish.part.meets(&hold.part)) {
-            wish.until_ms = now_ms + KEPT_MS;
+        for (wisher, wish) in self.wishes.iter_mut().filter(|(_, wish)| wish.part.meets(&hold.part)) {
+            wish.until_ms = kept_until(*wisher, now_ms);
         }
         self.releases += 1;
         Some(hold)

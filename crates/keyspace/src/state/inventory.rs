@@ -69,7 +69,7 @@ impl Keyspace {
         };
         let all: usize = self.databases.iter().map(|database| database.table.len()).sum();
         let last = from.saturating_add(u64::MAX / (all / keys + 1) as u64);
-        for database in &self.databases {
+        for database in self.databases.iter().filter(|database| !database.table.is_empty()) {
             for (hash, record) in database.table.iter_from(from).take_while(|(hash, _)| *hash <= last) {
                 found.note(hash, record.key.as_bytes());
             }
