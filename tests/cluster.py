@@ -291,6 +291,17 @@ class Cluster:
         self.wait_voters(3 if count >= 3 else 1)
         return self
 
+    def wait_spread(self):
+        """Until the leaders of further shards are where they stay."""
+
+        def is_spread(node):
+            led = collections.Counter(as_map(shard)["leader"] for shard in node.ask("QUORATE", "SHARDS"))
+            counts = [led[other.number] for other in self.nodes]
+            return None not in led and max(counts) - min(counts) <= 1
+
+        eventually(lambda: all(map(is_spread, self.nodes)), "leaders are spread")
+        return self
+
     # Who is who.
 
     @property

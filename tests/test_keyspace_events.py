@@ -25,6 +25,7 @@ def show(events):
 
 
 def test_every_node_tells_its_subscribers_the_same(cluster):
+    """The keys have one tag: there is an order within a shard."""
     cluster.wait_voters(3)
     assert cluster.nodes[0].call("CONFIG", "SET", "notify-keyspace-events", "KEA") == "OK"
 
@@ -36,20 +37,20 @@ def test_every_node_tells_its_subscribers_the_same(cluster):
     for subscriber in subscribers:
         assert subscriber.call("PSUBSCRIBE", PATTERN)[2] == 1
     blocked = cluster.nodes[1].connect()
-    blocked.send("BLPOP", "queue", 0)
+    blocked.send("BLPOP", "{t}queue", 0)
     eventually(lambda: b"blocked_clients:1" in cluster.nodes[1].call("INFO", "clients"), "it waits")
     for i in range(30):
-        cluster.nodes[i % 3].call("SET", f"key{i}", "v")
-    cluster.nodes[2].call("SET", "short", "v", "PX", 50)
-    eventually(lambda: cluster.nodes[0].call("EXISTS", "short") == 0, "it expires")
-    cluster.nodes[0].call("RPUSH", "queue", "x")
-    assert blocked.receive() == [b"queue", b"x"]
-    cluster.nodes[2].call("EVAL", "redis.call('copy', KEYS[1], KEYS[1], 'DB', 3)", 1, "key0")
-    cluster.nodes[2].call("SET", "last", "v")
-    heard = [show(told(subscriber, b"last")) for subscriber in subscribers]
+        cluster.nodes[i % 3].call("SET", f"{{t}}key{i}", "v")
+    cluster.nodes[2].call("SET", "{t}short", "v", "PX", 50)
+    eventually(lambda: cluster.nodes[0].call("EXISTS", "{t}short") == 0, "it expires")
+    cluster.nodes[0].call("RPUSH", "{t}queue", "x")
+    assert blocked.receive() == [b"{t}queue", b"x"]
+    cluster.nodes[2].call("EVAL", "redis.call('copy', KEYS[1], KEYS[1], 'DB', 3)", 1, "{t}key0")
+    cluster.nodes[2].call("SET", "{t}last", "v")
+    heard = [show(told(subscriber, b"{t}last")) for subscriber in subscribers]
     assert heard[0] == [
-        *(f"set key{i}@0" for i in range(30)),
-        *("set short@0", "expire short@0", "expired short@0", "rpush queue@0", "lpop queue@0", "del queue@0", "copy_to key0@3", "set last@0"),
+        *(f"set {{t}}key{i}@0" for i in range(30)),
+        *("set {t}short@0", "expire {t}short@0", "expired {t}short@0", "rpush {t}queue@0", "lpop {t}queue@0", "del {t}queue@0", "copy_to {t}key0@3", "set {t}last@0"),
     ]
     assert heard[1] == heard[0] and heard[2] == heard[0]
     for connection in (*subscribers, blocked):

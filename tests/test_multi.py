@@ -204,13 +204,13 @@ def test_exec_that_finds_no_room_is_not_applied(make_cluster):
     client = leader.connect(timeout=60)
     client.call("WATCH", "counter")
     client.call("MULTI")
-    assert client.call("SET", "large", bytes(MB)) == "QUEUED"
+    assert client.call("SET", "{counter}large", bytes(MB)) == "QUEUED"
     assert client.call("INCR", "counter") == "QUEUED"
     stopped = cluster.others(leader)
     for node in stopped:
         node.stop()
     try:
-        fillers = [Filler(leader, f"fill:{n}", bytes(MB)) for n in range(12)]
+        fillers = [Filler(leader, f"{{counter}}fill:{n}", bytes(MB)) for n in range(12)]
         eventually(lambda: int(leader.info("memory")["quorate_pending_writes_bytes"]) > 7 * MB, "there is no room for one more")
         client.send("EXEC")
         answer = client.receive()
@@ -222,7 +222,7 @@ def test_exec_that_finds_no_room_is_not_applied(make_cluster):
         filler.join(60)
         assert filler.answer == "OK" or filler.answer.code in ("OVERLOADED", "NOQUORUM", "UNKNOWN"), filler.answer
     cluster.wait_caught_up()
-    assert client.call("EXISTS", "counter", "large") == 0
+    assert client.call("EXISTS", "counter", "{counter}large") == 0
     # The connection is out of the transaction, and its watch is over.
     client.call("SET", "counter", 5)
     client.call("MULTI")

@@ -65,6 +65,11 @@ class Resp3:
         return pushed
 
 
+@pytest.fixture
+def cluster(cluster):
+    return cluster.wait_spread()
+
+
 def drained(client):
     """Forgets what was told so far: a change of leader tells everybody to drop everything."""
     client.silent()
@@ -481,10 +486,10 @@ def test_a_key_that_expires_when_it_is_looked_up_is_told_behind_the_answer(make_
     client.call("CLIENT", "TRACKING", "ON")
     drained(client)
     node.call("DEBUG", "SET-ACTIVE-EXPIRE", 0)
-    assert transaction(client, ("MSET", "x", 1, "y", 2), ("PEXPIRE", "y", 50), ("GET", "y"))[2] == b"2"
+    assert transaction(client, ("MSET", "{y}x", 1, "y", 2), ("PEXPIRE", "y", 50), ("GET", "y"))[2] == b"2"
     time.sleep(0.3)
     assert client.silent() == []
-    assert client.call("MGET", "x", "y") == [b"1", None]
+    assert client.call("MGET", "{y}x", "y") == [b"1", None]
     assert client.push() == [b"invalidate", [b"y"]]
     assert node.call("DBSIZE") == 1
     node.call("DEBUG", "SET-ACTIVE-EXPIRE", 1)

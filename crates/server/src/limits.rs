@@ -4,6 +4,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Files a node needs besides its clients': log, snapshots, listeners, the bus and those that knock at its door.
 const FILES_OF_THE_NODE: u64 = 512;
+/// Each further shard has connections of its own to each other node. These are asked for on top.
+const FILES_OF_SHARDS: u64 = 2048;
 
 /// Those of a process that may open `limit`: half of them, if that is fewer.
 fn files_of_the_node(limit: u64) -> u64 {
@@ -19,14 +21,15 @@ pub(crate) fn clients_max() -> usize {
 /// Raises the limit of open files so that `maxclients` fit; the answer is what to tell the operator if they do not.
 pub(crate) fn raise_open_files(maxclients: usize) -> Option<String> {
     let wanted = u64::try_from(maxclients).unwrap_or(u64::MAX).saturating_add(FILES_OF_THE_NODE);
+    let gladly = wanted.saturating_add(FILES_OF_SHARDS);
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // None is no limit.
-    if current.is_none_or(|current| current >= wanted) {
+    if current.is_none_or(|current| current >= gladly) {
         return None;
     }
-    let target = maximum.map_or(wanted, |maximum| maximum.min(wanted));
+    let target = maximum.map_or(gladly, |maximum| maximum.min(gladly));
     let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum });
-    if raised.is_ok() && target == wanted {
+    if raised.is_ok() && target >= wanted {
         return None;
     }
     Some(format!(

@@ -105,6 +105,8 @@ pub struct Connection {
     pub(crate) waits_since: Cell<Option<Instant>>,
     /// Its answer is written elsewhere, and given later: what it is told meanwhile comes behind it (R42).
     has_draft: Cell<bool>,
+    /// It ends behind that answer.
+    is_dismissed: Cell<bool>,
     /// WAIT or WAITAOF is under way.
     pub(crate) awaits_replicas: Cell<bool>,
     /// CLIENT UNBLOCK has ended it, or does as soon as the command under way begins to wait for a key.
@@ -216,6 +218,7 @@ impl Connection {
             blocked: Cell::new(None),
             waits_since: Cell::new(None),
             has_draft: Cell::new(false),
+            is_dismissed: Cell::new(false),
             awaits_replicas: Cell::new(false),
             unblocked: Cell::new(None),
             ended: Cell::new(false),
@@ -274,7 +277,7 @@ impl Connection {
 
     /// Tells it something that is no answer, between two answers.
     pub(crate) fn feed(&self, message: &[u8]) {
-        if self.closing.get() {
+        if self.closing.get() || self.is_dismissed.get() {
             return;
         }
         match self.out.try_borrow_mut() {
@@ -473,6 +476,15 @@ impl Connection {
         self.access.refusals.note(Refusal { reason, context, object, user, client });
     }
 
+    /// Ends it because its user has lost a right: behind the answer to the command that may have done so.
+    pub(crate) fn dismiss(&self) {
+        if self.has_draft.get() && !self.may_block.get() {
+            self.is_dismissed.set(true);
+        } else {
+            self.close();
+        }
+    }
+
     /// Ends the connection at its next turn.
     pub(crate) fn close(&self) {
         self.closing.set(true);
@@ -628,6 +640,9 @@ impl Client for Connection {
         self.pending.set(pending);
         if pending == 0 {
             self.pending_bytes.set(0);
+            if self.is_dismissed.get() {
+                self.close();
+            }
         }
         self.wake.notify_one();
     }

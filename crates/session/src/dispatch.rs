@@ -393,7 +393,7 @@ impl State {
     fn route(&self, command: &'static Command, args: &[&[u8]], may_gather: bool) -> Result<usize, Dispatch> {
         match self.node.shards.spread(command, args) {
             Spread::Anywhere => Ok(0),
-            Spread::One(shard) if may_gather && self.gathers(command, args, shard) => Err(Dispatch::Done),
+            spread if may_gather && self.gathers(command, args, spread) => Err(Dispatch::Done),
             Spread::One(shard) => Ok(shard),
             Spread::Several if self.connection.pending.get() > 0 => Err(Dispatch::WhenIdle),
             Spread::Several => {

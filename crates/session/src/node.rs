@@ -545,7 +545,7 @@ impl Node {
             }
             let hears = !is_planted(Bug::ChannelRightStays);
             if user.is_none() || hears && !connection.subscriptions.borrow().all(may_hear) {
-                connection.close();
+                connection.dismiss();
             }
         }
     }

@@ -168,7 +168,11 @@ impl Keyspace {
 
     /// Has all shards know what is written into a key now.
     pub(crate) fn share_capture(&mut self, db: usize, key: &[u8]) {
-        let value = self.capture_at(db, key).map(Capture::put);
+        let capture = self.capture_at(db, key).cloned();
+        let value = capture.as_ref().map(Capture::put);
+        if let Some(notebook) = &mut self.notebook {
+            notebook.captures.extend(capture);
+        }
         self.put_capture(&Capture::name(db, key), value.as_deref());
     }
 

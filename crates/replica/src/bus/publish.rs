@@ -43,9 +43,10 @@ pub struct Publication {
 }
 
 const HEAD_LEN: usize = 8 + 1 + 4;
-/// In place of the number that says whether it is sharded: how many further shards have their entries in front of the channel.
+/// Bits of the ninth byte. With 2 there it is no message, but a [`Change`] of listeners.
 const SHARDED: u8 = 1;
-const HAS_OTHERS: u8 = 2;
+/// Entries of further shards stand in front of the channel.
+const HAS_OTHERS: u8 = 4;
 
 impl Publication {
     fn encode(&self) -> Bytes {
@@ -82,7 +83,7 @@ impl Publication {
             after.extend(marks.iter().map(|mark| u64::from_le_bytes(*mark)));
             body = body.slice(len..);
         }
-        if head[8] > (SHARDED | HAS_OTHERS) || channel_len > body.len() {
+        if head[8] & !(SHARDED | HAS_OTHERS) != 0 || channel_len > body.len() {
             return Err(invalid());
         }
         let (channel, message) = (body.slice(..channel_len), body.slice(channel_len..));
@@ -313,7 +314,8 @@ mod tests {
     #[test]
     fn a_message_arrives_as_it_was_sent() {
         for after in [vec![77], vec![77, 0, u64::MAX]] {
-            let publication = Publication { after, ..publication() };
+            let publication = Publication { after, sharded: false, ..publication() };
+            assert!(matches!(Change::decode(&publication.encode()), Ok(None)));
             assert_eq!(Publication::decode(&publication.encode()).expect("its own bytes"), publication);
         }
     }
@@ -350,7 +352,7 @@ mod tests {
         for len in 0..HEAD_LEN + 4 {
             assert!(Publication::decode(&bytes.slice(..len)).is_err(), "{len} bytes");
         }
-        for (at, value) in [(8, 4), (9, 200), (12, 1)] {
+        for (at, value) in [(8, 2), (9, 200), (12, 1)] {
             let mut changed = bytes.to_vec();
             changed[at] = value;
             assert!(Publication::decode(&changed.into()).is_err(), "byte {at}");

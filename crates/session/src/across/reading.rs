@@ -56,7 +56,10 @@ pub(super) async fn run(work: &Rc<Work>) -> bool {
         let Element::Command { db, .. } = element else { return false };
         keys.extend(element.keys().map(|key| (db, Rc::from(key))));
     }
-    let Some(&(db, _)) = keys.first() else { return false };
+    let dbs: BTreeSet<usize> = keys.iter().map(|(db, _)| *db).collect();
+    if dbs.is_empty() {
+        return false;
+    }
     for _ in 0..ATTEMPTS {
         let division = node.shards.division();
         let seen: Vec<Seen> = keys.iter().map(|(db, key)| Seen::now(node, *db, Rc::clone(key))).collect();
@@ -76,7 +79,9 @@ pub(super) async fn run(work: &Rc<Work>) -> bool {
         };
         match work.on_stage(answer).await {
             Ok(()) => return true,
-            Err(missing) => keys.extend(missing.into_iter().map(|key| (db, key.into()))),
+            Err(missing) => {
+                keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))))
+            }
         }
     }
     false

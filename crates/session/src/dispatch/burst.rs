@@ -56,7 +56,7 @@ impl State {
     }
 
     /// Gathers a command, if it belongs to what is sent at once.
-    pub(super) fn gathers(&self, command: &'static Command, args: &[&[u8]], shard: usize) -> bool {
+    pub(super) fn gathers(&self, command: &'static Command, args: &[&[u8]], spread: Spread) -> bool {
         let c = &self.connection;
         let mut burst = self.burst.borrow_mut();
         if burst.items.is_empty() && !burst.goes_on.get() || c.reply_mode.get() != ReplyMode::On {
@@ -64,13 +64,13 @@ impl State {
         }
         // Who keeps copies is told of changes between its replies.
         if command.may_wait(args)
-            || command.name == "script|exists"
+            || command.keys.is_empty() && !command.is_write()
             || self.may_publish(command, args)
             || c.tracked.borrow().is_some()
         {
             return false;
         }
-        burst.place = burst.place.and(Spread::One(shard));
+        burst.place = burst.place.and(spread);
         burst.writes |= matches!(command.handler, Handler::Write(_));
         burst.lines.put(c.db.get(), args);
         burst.items.push(Item::Command);
