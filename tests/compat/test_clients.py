@@ -7,6 +7,7 @@ import threading
 
 import pytest
 import redis as redis_py
+from cluster import SHARDS
 import redis.asyncio as redis_async
 from redis.cluster import RedisCluster
 
@@ -214,7 +215,7 @@ def test_the_url_of_any_node_finds_the_leader(cluster):
     for n in cluster.nodes:
         with n.connect() as c:
             [low, high, leader, *others] = c.call("CLUSTER", "SLOTS").value[0]
-            assert (low, high) == (0, 16383) and leader[1] == cluster.leader().port
+            assert (low, high) == (0, 16384 // SHARDS - 1) and leader[1] == cluster.leader().port
             assert sorted([leader[1]] + [o[1] for o in others]) == sorted(m.port for m in cluster.nodes)
 
 

@@ -392,6 +392,7 @@ def test_wait_tells_the_truth(cluster):
         for n in (leader, other):
             with n.connect() as c:
                 c.call("SET", "w", 2)
+                c.call("DBSIZE")  # shards that the stopped node has led have another leader
                 started = time.monotonic()
                 assert c.call("WAIT", 2, 300).value == 1, "one replica is stopped"
                 assert 0.25 < time.monotonic() - started < 3

@@ -11,10 +11,13 @@ import random
 
 import pytest
 
+from cluster import SHARDS
 from resp import Incomplete, Raw, encode, parse
 from servers import LONG, wait_for
 
-LISTS, SETS, STREAMS = ["l1", "l2", "l3"], ["z1", "z2"], ["s1", "s2"]
+# Who waits for keys of several shards is served in another order: docs/SHARDS.md.
+TAG = "{t}" if SHARDS > 1 else ""
+LISTS, SETS, STREAMS = ([TAG + key for key in keys] for keys in (["l1", "l2", "l3"], ["z1", "z2"], ["s1", "s2"]))
 WAITERS, WRITERS = 6, 2
 # What is blocked in Redis stays so for the whole of a scenario unless it is served: no clocks are compared.
 FOR_EVER = ["0", "0.0", "1000"]

@@ -316,7 +316,8 @@ impl Collector for Page {
         for (member, lag) in status.members.iter().filter_map(|member| Some((member, member.lag?))) {
             ConstGauge::new(lag as f64).encode(family.encode_family(&[("node", member.id.to_string())])?)?;
         }
-        let of_shards: [(&str, &str, fn(&ShardSeen) -> u64); 4] = [
+        type Figure = fn(&ShardSeen) -> u64;
+        let of_shards: [(&str, &str, Figure); 4] = [
             ("shard_leader", "The node that leads a shard; 0 is none", |shard| shard.leader.unwrap_or(0)),
             ("shard_keys", "Keys of a shard", |shard| shard.keys),
             ("shard_bytes", "What the keys of a shard take with their values, about", |shard| shard.bytes),

@@ -333,7 +333,8 @@ impl Node {
 
     /// The same of one of its shards.
     pub(crate) fn view_of_shard(&self, shard: usize, connection: &Connection) -> View {
-        let mut view = self.shards.all()[shard].consensus().view();
+        let mut view =
+            if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
         if connection.is_secured.get() {
             view.members.iter_mut().for_each(|(id, member)| self.use_secured_address(*id, member));
         }

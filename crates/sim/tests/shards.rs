@@ -38,7 +38,7 @@ fn each_node_serves_the_keys_of_all_shards() {
         let reply = c.call(&mut clients[n % 3], &[b"SET", key.as_bytes(), value.as_bytes()], SECOND);
         assert_eq!(reply.unwrap(), Value::Simple("OK".into()), "{key}");
         let read = c.call(&mut clients[(n + 1) % 3], &[b"GET", key.as_bytes()], SECOND);
-        assert_eq!(read.unwrap(), Value::Bulk(value.into_bytes().into()), "{key}");
+        assert_eq!(read.unwrap(), Value::Bulk(value.into_bytes()), "{key}");
     }
 }
 

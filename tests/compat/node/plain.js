@@ -44,8 +44,9 @@ async function ioredisCluster() {
     // scaleReads asks followers with READONLY: session-reads of other connections may be a moment behind.
     assert.ok(value === null || value === String(i));
   }
-  assert.equal(c.nodes("master").length, 1);
-  assert.equal(c.nodes("slave").length, 2);
+  const leaders = c.nodes("master").length;
+  assert.ok(leaders >= 1 && leaders <= Number(process.env.QUORATE_SHARDS ?? 1));
+  assert.equal(c.nodes("slave").length, 3 - leaders);
   const [[, first], [, second]] = await c.multi().incr(key("{t}n")).incr(key("{t}n")).exec();
   assert.deepEqual([first, second], [1, 2]);
   await c.quit();

@@ -59,6 +59,8 @@ pub(super) fn hold(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     } else if !part.keys.iter().all(|key| keyspace.owns(key)) {
         "REFUSED"
     } else if is_broken {
+        // It does not come again.
+        keyspace.holds.wishes.remove(&(age_ms, tid.node, tid.start));
         "BROKEN"
     } else if !keyspace.holds.has_room() {
         "OVERLOADED"

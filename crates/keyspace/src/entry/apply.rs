@@ -263,7 +263,10 @@ impl Keyspace {
                     self.note_stopped(element);
                     host.stopped(n, element);
                 }
-                None => host.strayed(n, element),
+                None => {
+                    self.note_served(element);
+                    host.strayed(n, element);
+                }
             }
             // What Quorate itself writes is of no connection.
             run.is_stopping = hash.is_none() || run.is_stopping && stop::is_internal(element);
