@@ -415,7 +415,7 @@ def test_leadership_moves_by_failover_and_cluster_failover(make_cluster):
     for word in ("REPLICAS", "SLAVES"):
         replicas = leader.call("CLUSTER", word, names[leader])
         assert {line.split()[0].decode() for line in replicas} == set(names.values()) - {names[leader]}
-        assert all(line.split()[3].decode() == names[leader] for line in replicas)
+        assert all(line.split()[3].decode() == ("-" if b"master" in line else names[leader]) for line in replicas)
     follower, other = cluster.others(leader)
     with leader.connect() as c:
         assert "not a master" in refused(c, "CLUSTER", "REPLICAS", names[follower])

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from cluster import eventually
+from cluster import SHARDS, eventually
 from resp_client import ErrorReply
 
 MB = 1 << 20
@@ -31,6 +31,10 @@ def limit(leader, room, policy):
     """Sets maxmemory so that `room` bytes are left. Returns it."""
     leader.call("CONFIG", "SET", "maxmemory", 0)
     leader.call("CONFIG", "SET", "maxmemory-policy", policy)
+    if SHARDS > 1:
+        # With its first key each shard makes its table for WATCH.
+        leader.call("EVAL", "for _, key in ipairs(KEYS) do redis.call('SET', key, 1) redis.call('DEL', key) end", 4, *"abcd")
+        leader.call("DBSIZE")
     bytes_max = judged(leader) + room
     leader.call("CONFIG", "SET", "maxmemory", bytes_max)
     return bytes_max
@@ -259,7 +263,7 @@ def test_what_is_evicted_is_freed_bit_by_bit_and_not_more_goes_meanwhile(make_cl
             client.call("RPUSH", "large", *[f"element-{n:040}" for n in range(start, start + 1000)])
         client.call("EXPIRE", "large", 10)
         client.call("PEXPIRE", "large", 3_000_000)
-        fill(client, "k", 2000, "EX", 10_000)
+        fill(client, "{large}", 2000, "EX", 10_000)
         bytes_max = judged(node) - 2 * MB
         client.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
         client.call("CONFIG", "SET", "maxmemory", bytes_max)

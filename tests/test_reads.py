@@ -137,6 +137,7 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     assert readonly.call("GET", "k") == b"v"
     leader.kill()
     other.kill()
+    time.sleep(0.5)  # if it leads the shard of the key, its lease ends
     assert readonly.call("GET", "k") == b"v"
     strict.send("GET", "k")
     strict.sock.settimeout(10)

@@ -60,10 +60,12 @@ def test_a_sampled_batch_is_told_of_by_each_node(make_cluster):
     with Collector() as collector:
         cluster = make_cluster(settings=[f"otlp-endpoint=http://127.0.0.1:{collector.server_port}", "otlp-every=1"])
         cluster.start(3)
-        entry = cluster.leader().call("SET", "key", 1) and cluster.leader().digest()[0]
+        cluster.leader().call("SET", "b", 1)  # of the first shard
+        about = {"quorate.entry": cluster.leader().digest(0)[0], "quorate.shard": 0}
+        about = [{"key": key, "value": {"intValue": str(value)}} for key, value in about.items()]
 
         def parts():
-            of_entry = [span for span in collector.spans if {"intValue": str(entry)} in [a["value"] for a in span["attributes"]]]
+            of_entry = [span for span in collector.spans if all(a in span["attributes"] for a in about)]
             return {(span["name"], span["node"]) for span in of_entry}, {span["traceId"] for span in of_entry}
 
         eventually(lambda: len(parts()[0]) == 6, "three nodes tell their parts")

@@ -158,15 +158,15 @@ def test_what_is_asked_for(cluster):
     client.call("CLIENT", "TRACKING", "OFF")
     # BCAST: prefixes, whether read or not.
     client.call("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "user:", "PREFIX", "item:")
-    other.call("MSET", "user:1", 1, "none", 1, "item:2", 1)
+    other.call("MSET", "user:1{t}", 1, "none", 1, "item:2{t}", 1)
     # One message for each prefix, in their order.
-    assert [client.push(), client.push()] == [[b"invalidate", [b"item:2"]], [b"invalidate", [b"user:1"]]]
+    assert [client.push(), client.push()] == [[b"invalidate", [b"item:2{t}"]], [b"invalidate", [b"user:1{t}"]]]
     with other.connect() as writer:
         writer.call("MULTI")
-        for key in ("user:3", "item:1", "user:2", "other", "user:3"):
+        for key in ("user:3{t}", "item:1{t}", "user:2{t}", "other", "user:3{t}"):
             writer.call("INCR", key)
         writer.call("EXEC")
-    assert [client.push(), client.push()] == [[b"invalidate", [b"item:1"]], [b"invalidate", [b"user:2", b"user:3"]]]
+    assert [client.push(), client.push()] == [[b"invalidate", [b"item:1{t}"]], [b"invalidate", [b"user:2{t}", b"user:3{t}"]]]
     assert client.silent() == []
     with pytest.raises(ErrorReply, match="overlaps with an existing prefix 'user:'"):
         client.call("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "user:1")
@@ -363,6 +363,8 @@ def follow(client, cache):
 def test_noloop_spares_a_client_its_own_changes_only(cluster, steps):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON", "NOLOOP")
+    if steps[0][0] == "EVAL":
+        client.call("SCRIPT", "LOAD", steps[0][1])
     drained(client)
     # In one write: the change and the read behind it are in one entry.
     client.socket.sendall(b"".join(resp.encode(*step) for step in steps))
@@ -493,9 +495,9 @@ def test_a_key_that_expires_when_it_is_looked_up_is_told_behind_the_answer(make_
     assert client.push() == [b"invalidate", [b"y"]]
     assert node.call("DBSIZE") == 1
     node.call("DEBUG", "SET-ACTIVE-EXPIRE", 1)
-    client.call("GET", "x")
-    node.call("PEXPIRE", "x", 50)
-    assert client.push() == [b"invalidate", [b"x"]]
+    client.call("GET", "{y}x")
+    node.call("PEXPIRE", "{y}x", 50)
+    assert client.push() == [b"invalidate", [b"{y}x"]]
 
 
 def test_who_waits_for_a_key_is_told_at_once_what_was_given_up(make_cluster):

@@ -137,8 +137,8 @@ impl Evictor {
         memory: &Memory,
         write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
     ) -> bool {
-        if keyspace.garbage_len() > 0 || keyspace.is_held_whole() {
-            // What was dropped is not all freed yet, or nothing can be chosen for a moment.
+        if keyspace.garbage_len() > 0 {
+            // What was dropped is not all freed yet.
             return true;
         }
         // Many small writes at once must not outrun it.
@@ -154,7 +154,7 @@ impl Evictor {
             victims.push(victim);
         }
         victims.sort_by_key(|victim| victim.db);
-        let found = was_waiting || !victims.is_empty();
+        let found = was_waiting || !victims.is_empty() || keyspace.has_holds() && keyspace.evictable() > 0;
         for of_database in victims.chunk_by(|a, b| a.db == b.db) {
             for some in of_database.chunks(KEYS_PER_COMMAND) {
                 self.send(some, write);

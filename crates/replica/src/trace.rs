@@ -22,6 +22,8 @@ pub struct TraceParent {
 pub struct Passage {
     /// What names it: node, start and number of who sent it.
     pub origin: (u64, u64, u32, u64),
+    /// The shard in whose log it stands.
+    pub shard: u32,
     /// Its entry and term.
     pub entry: (u64, u64),
     /// At the node that sent it: when the first command of it had come, and when it was sent last.

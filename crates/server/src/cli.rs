@@ -316,7 +316,7 @@ pub(crate) struct Server {
     pub(crate) role: Option<Role>,
 
     /// Into how many shards the keys are divided. Only the founder of a cluster is asked [default: 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Cluster")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128), help_heading = "Cluster")]
     pub(crate) shards: Option<u16>,
 
     /// Number of this node in its cluster [default: the next free one]
@@ -324,7 +324,7 @@ pub(crate) struct Server {
     pub(crate) node_id: Option<u64>,
 
     /// Cores for the connections of clients and for heavy writes of different shards [default: the machine's cores, at most 8]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Configuration")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128), help_heading = "Configuration")]
     pub(crate) cores: Option<u16>,
 
     /// Serve keys with a prefix from an HTTP source when they are missing, and tell it of writes; may be repeated
@@ -361,7 +361,7 @@ pub(crate) struct Dev {
     pub(crate) restart: bool,
 
     /// Into how many shards the keys are divided [default: 1, or as many as DIR has]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
     pub(crate) shards: Option<u16>,
 
     /// Set a parameter on every node; may be repeated
@@ -384,7 +384,7 @@ pub(crate) struct Torture {
     pub(crate) nodes: u16,
 
     /// Into how many shards the keys are divided [default: 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
     pub(crate) shards: Option<u16>,
 
     /// Which faults, separated by commas [default: all that this machine allows]

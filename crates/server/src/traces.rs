@@ -82,7 +82,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// A number that every node gives to a part of a batch.
 fn name_of(passage: &Passage, part: &str) -> [u8; 32] {
-    Sha256::digest(format!("{:?} {part}", passage.origin)).into()
+    Sha256::digest(format!("{:?} {} {part}", passage.origin, passage.shard)).into()
 }
 
 fn spans(passage: &Passage, node: &str) -> Vec<Value> {
@@ -92,7 +92,11 @@ fn spans(passage: &Passage, node: &str) -> Vec<Value> {
     let trace = hex(&name_of(passage, "trace")[..16]);
     let root = hex(&name_of(passage, "write")[..8]);
     let (index, term) = passage.entry;
-    let about = [number("quorate.entry", index), number("quorate.term", term)];
+    let about = [
+        number("quorate.entry", index),
+        number("quorate.term", term),
+        number("quorate.shard", passage.shard.into()),
+    ];
     let span = |name: &str, parent: &str, kind: u8, (begin, end): (Instant, Instant)| {
         json!({
             "traceId": trace, "spanId": hex(&name_of(passage, &format!("{name} {node}"))[..8]), "parentSpanId": parent,

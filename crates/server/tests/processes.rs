@@ -261,8 +261,8 @@ fn a_command_line_that_makes_no_sense_is_refused() {
         let output = Command::new(QUORATE).args(args).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}");
     }
-    let output = Command::new(QUORATE).args(["dev", "--shards", "2"]).output().unwrap();
-    assert_eq!(output.status.code(), Some(1));
+    let output = Command::new(QUORATE).args(["dev", "--shards", "0"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
 }
 
 /// An entry that ends its process ends every later start, too. The node says which one it is, and a folder can go on without it.

@@ -436,6 +436,9 @@ impl State {
 
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let (c, db) = (&self.connection, self.connection.db.get());
+        if c.pending.get() >= READS_PENDING_MAX {
+            return Dispatch::WhenFewer;
+        }
         let mut shard = 0;
         if self.node.shards.are_several() {
             shard = match self.route(command, args, !self.reads_here()) {
@@ -454,9 +457,7 @@ impl State {
             c.shard.set(shard);
             return self.read_here(command, args);
         }
-        if c.pending.get() >= READS_PENDING_MAX {
-            return Dispatch::WhenFewer;
-        }
+
         let lane = if c.pending.get() == 0 { Lane::Reads } else { c.lane.get() };
         if is_planted(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
             self.node.tracking.register(c, command, args, 0);

@@ -249,7 +249,7 @@ impl Keyspace {
             Handler::Session | Handler::Container => reply.error(&FOR_THE_SESSION),
         }
         self.write_notes();
-        if executed.wait.is_none() {
+        if executed.wait.is_none() && !self.has_strayed() {
             reply.end(begun, command, args, place, executed.sleep_ms);
         }
         executed

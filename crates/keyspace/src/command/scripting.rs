@@ -55,6 +55,9 @@ fn eval_source(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -
     if !is_known {
         script.compile(ctx.keyspace)?;
         ctx.keyspace.ask_first_shard();
+        if ctx.keyspace.has_strayed() {
+            return Err(NOSCRIPT);
+        }
         ctx.keyspace.remember_script(script.code.sha, source, false);
     } else if ctx.keyspace.level().keeps_used_scripts {
         ctx.keyspace.scripts.note_use(&script.code.sha);

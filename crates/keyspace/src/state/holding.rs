@@ -20,12 +20,6 @@ impl Keyspace {
         !self.holds.is_empty()
     }
 
-    /// Whether one holds all of it.
-    #[must_use]
-    pub fn is_held_whole(&self) -> bool {
-        self.holds.is_whole()
-    }
-
     /// Whether one holds this key.
     #[must_use]
     pub fn holds_key(&self, key: &[u8]) -> bool {

@@ -107,6 +107,10 @@ impl Keyspace {
         self.walks.undo.is_some()
     }
 
+    pub(crate) fn has_strayed(&self) -> bool {
+        self.walks.undo.as_ref().is_some_and(|undo| undo.strayed.load(Relaxed))
+    }
+
     /// What runs is to be undone.
     pub(crate) fn stray(&self) {
         self.strayed().store(true, Relaxed);
@@ -180,7 +184,10 @@ impl Keyspace {
             undo.changes.push(Before::Trace { db, hash, version: last });
             undo.changes.extend(came.map(|key| Before::Missing { db, hash, key: Key::new(key) }));
         }
-        self.databases[db].traces.note(hash, version);
+        // Nobody watches on a bench.
+        if self.notebook.is_none() {
+            self.databases[db].traces.note(hash, version);
+        }
     }
 
     /// Called before a library of functions changes.

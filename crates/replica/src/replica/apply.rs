@@ -331,6 +331,7 @@ impl Inner {
             && tracer.wants(&header, &clients)
         {
             (tracer.tell)(Passage {
+                shard: self.identity.shard().0,
                 origin: (header.origin_node, header.origin_start, header.origin_epoch, header.origin_seq),
                 entry: (entry.index, entry.term),
                 came: host.batch.as_ref().map(Batch::times),

@@ -82,9 +82,8 @@ async fn carry_out(
     let deadline = Instant::now() + request.timeout;
     let permit = timeout_at(deadline, node.migrations.acquire()).await.map_err(|_| IOERR_CONNECT)?;
     let target = Target::connect(node, &request).await?;
-    let mut names = request.keys.clone();
-    names.sort_by_key(|name| node.shards.of(name));
-    let keys = names.into_iter().map(|name| Key { name, sent: 0, expire_at_ms: 0 }).collect();
+    let names = request.keys.iter().cloned();
+    let keys = names.map(|name| Key { name, sent: 0, expire_at_ms: 0 }).collect();
     let migration = Migration {
         node,
         connection,

@@ -149,6 +149,8 @@ impl Keyspace {
                     self.put_line(shard, done, done.args);
                 }
             }
+            // Its own line would pass over what is held.
+            1 if done.command.name == "\0evict" => self.put_values(done),
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
                 self.put_line(*shard, done, done.args);

@@ -28,10 +28,11 @@ type Outcome = Result<(), CommandError>;
 const NO_VALUE: CommandError = CommandError::fixed("ERR these bytes are no value");
 
 /// What commands tell that make new values out of others.
-const TOLD: [(&str, Events); 20] = [
+const TOLD: [(&str, Events); 21] = [
     ("append", Events::STRING),
     ("copy_to", Events::GENERIC),
     ("del", Events::GENERIC),
+    ("evicted", Events::EVICTED),
     ("expire", Events::GENERIC),
     ("georadiusstore", Events::SORTED_SET),
     ("geosearchstore", Events::SORTED_SET),
