@@ -276,7 +276,10 @@ pub(crate) fn a_script_that_strays_has_done_nothing() {
 pub(crate) fn who_lets_go_has_the_same_again_before_younger_ones() {
     let mut s = Shard::new(0, 1);
     let hold = |s: &mut Shard, tid: Tid, age: &[u8]| s.run_line(drive("hold", tid, &[b"0", age, b"0", b"a"]));
-    assert_eq!((hold(&mut s, A, b"1"), part(&mut s, A, &[])), ("+HELD".to_owned(), "+DONE".to_owned()));
+    assert_eq!(
+        (hold(&mut s, A, b"1"), s.run_line(drive("part", A, &[b"0", b""]))),
+        ("+HELD".to_owned(), "+DONE".to_owned())
+    );
     assert_eq!(hold(&mut s, B, b"2"), "+REFUSED");
     let again = Tid { n: 2, ..A };
     assert_eq!(
@@ -333,7 +336,7 @@ pub(crate) fn jobs_and_patterns_do_not_reach_other_shards() {
         (s.run("DBSIZE"), s.run("EVAL return(redis.call('DBSIZE')) 0")),
         ("strayed".to_owned(), "strayed".to_owned())
     );
-    for job in ["INCR {c}n", "EVAL redis.call('SET','{b}x',1)redis.call('GET','{c}n') 0"] {
+    for job in ["INCR {c}n", "EVAL \"redis.call('SET','{b}x',1)redis.call('GET','{c}n')\" 0"] {
         s.run_line(["QADD", "{b}q", job, "CALL"].map(|word| word.into()).to_vec());
     }
     s.time_ms += 10;

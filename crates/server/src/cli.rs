@@ -324,7 +324,7 @@ pub(crate) struct Server {
     pub(crate) node_id: Option<u64>,
 
     /// Cores for the connections of clients and for heavy writes of different shards [default: the machine's cores, at most 8]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128), help_heading = "Configuration")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Configuration")]
     pub(crate) cores: Option<u16>,
 
     /// Serve keys with a prefix from an HTTP source when they are missing, and tell it of writes; may be repeated

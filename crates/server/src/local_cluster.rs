@@ -535,7 +535,7 @@ mod tests {
         assert_eq!(
             second.argv[1..].join(" "),
             "server --listen 127.0.0.1:7002 --data-dir /tmp/x/node-2 --node-id 2 \
-             --cluster-secret-file /tmp/x/cluster-secret --join 127.0.0.1:7001 --set appendfsync=everysec"
+             --cluster-secret-file /tmp/x/cluster-secret --join 127.0.0.1:7001 --set cores=1 --set appendfsync=everysec"
         );
         assert!(!cluster.nodes[0].argv.contains(&"--join".to_owned()), "the first node founds the cluster");
     }

@@ -85,11 +85,14 @@ fn what_makes_new_values_puts_them_down() {
 
 #[test]
 fn what_has_no_keys_is_for_every_shard_and_messages_for_one() {
-    assert_eq!(steps(&["SCRIPT FLUSH"]), [""; 0], "there are none");
+    assert_eq!(steps(&["SCRIPT FLUSH"]).len(), 3, "other shards may have some");
     let load = "FUNCTION FLUSH";
     assert_eq!(steps(&[load]).len(), 0);
     assert_eq!(steps(&["ACL SETUSER me on"]), [0, 1, 2].map(|shard| format!("{shard}: ACL SETUSER me on")));
-    assert_eq!(steps(&["SET h v", "FLUSHALL"]), [0, 1, 2].map(|shard| format!("{shard}: FLUSHALL")));
+    assert_eq!(
+        steps(&["SET h v", "FLUSHALL"]),
+        [0, 1, 2].map(|shard| [format!("{shard}: \\x00by 0"), format!("{shard}: FLUSHALL")]).concat()
+    );
     assert_eq!(steps(&["EVAL redis.call('PUBLISH','x','y') 0"])[0], "0: PUBLISH x y");
 }
 
