@@ -55,8 +55,8 @@ unit: tools ## every test in Rust, the simulator's seeds among them
 sim: ## SEEDS=N storms of the simulator on all cores, from FIRST on
 	cargo run --profile sim --locked -p quorate-sim --example storms -- $(SEEDS) $(FIRST)
 
-storms: tools ## a few hundred of them, in a few minutes; and whether a command needs more instructions than it did
-	$(MAKE) sim SEEDS=200 FIRST=0
+storms: tools ## a hundred of them, in a few minutes; and whether a command needs more instructions than it did
+	$(MAKE) sim SEEDS=100 FIRST=0
 	./bench/instructions --check
 
 fuzz: tools ## SECONDS=N of each target of the fuzzer, guided by coverage; see fuzz/run

@@ -153,7 +153,7 @@ fn full_digests_are_equal_and_see_what_was_written() {
     assert!(after.iter().all(|digest| *digest == after[0]), "{after:?}");
     assert_ne!(before[0], after[0]);
     let Value::Error(text) = ask(&mut c, 1, "QUORATE DIGEST EMPTY") else { panic!("accepted") };
-    assert_eq!(text, "ERR usage: QUORATE DIGEST [FULL]");
+    assert_eq!(text, "ERR usage: QUORATE DIGEST [FULL | SHARD number]");
 }
 
 /// Power goes at once everywhere, in the middle of the second between two syncs.

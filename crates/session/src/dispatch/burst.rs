@@ -8,6 +8,7 @@ use std::rc::Rc;
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler};
 use quorate_keyspace::{Keyspace, Reply, Spread};
+use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Client, Lines};
 
 use super::State;
@@ -133,6 +134,9 @@ impl State {
                 Item::Command => {
                     let (db, args) = lines.take();
                     match lane {
+                        Lane::Writes if is_planted(Bug::ReadPassesHold) && args[0] == b"GET" => {
+                            self.replica().read_behind_writes(&self.client, db, &args)
+                        }
                         Lane::Writes => self.replica().write(&self.client, db, &args),
                         Lane::Reads => self.replica().read(&self.client, db, &args),
                     }

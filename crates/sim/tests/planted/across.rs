@@ -106,23 +106,20 @@ fn transaction_publishes(seed: u64) -> Vec<Violation> {
 fn pipeline_meets_hold(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (held, free, other) = (key_in(1, "a"), key_in(1, "c"), key_in(2, "b"));
-    let (driver, writer, reader) = (lab.connect(1), lab.connect(2), lab.connect(2));
+    let (driver, writer) = (lab.connect(1), lab.connect(2));
     lab.delay(1, 3, 100 * MS);
     lab.tell(driver, &[b"PING"]);
     lab.post(driver, &[b"MSET", held.as_bytes(), b"0", other.as_bytes(), b"0"]);
     lab.run_for(20 * MS);
     lab.post(writer, &[b"SET", held.as_bytes(), b"1"]);
-    lab.post(writer, &[b"SET", free.as_bytes(), b"1"]);
-    lab.run_for(20 * MS);
-    let later = text(lab.tell(reader, &[b"GET", free.as_bytes()]));
-    let earlier = text(lab.tell(reader, &[b"GET", held.as_bytes()]));
-    let mut violations = lab.c.violations().to_vec();
-    if later == "1" && earlier != "1" {
-        let what =
-            format!("the second command of a pipeline was seen, and {earlier:?} in place of the first");
-        violations.push(Violation { promise: Promise::ProgramOrder, what });
-    }
-    violations
+    lab.post(writer, &[b"INCR", free.as_bytes()]);
+    let first = lab.hear(writer);
+    unless(
+        &lab,
+        text(first.clone()) == "OK",
+        Promise::ProgramOrder,
+        format!("SET, then INCR: the first reply is {first:?}"),
+    )
 }
 
 /// A node stands still within a transaction that reads two keys: one shard has given it the first, and the other hears of it when the

@@ -56,6 +56,8 @@ pub(crate) struct Ways {
     pub(crate) notifies: bool,
     /// Now and then all keys go at once.
     pub(crate) wipes: bool,
+    /// There are several shards. Each tells of its changes in order (R42), so what is known of one key says nothing of the copy of another.
+    pub(crate) is_sharded: bool,
 }
 
 /// All of them, and what those before them have lived through.
@@ -263,7 +265,9 @@ impl Guests {
     fn judge_records(&mut self) {
         let changes = key_changes(&self.records);
         for record in std::mem::take(&mut self.records) {
-            sure(check_held(&record.held, &changes));
+            if !self.ways.is_sharded {
+                sure(check_held(&record.held, &changes));
+            }
             sure(check_order(&record.heard));
             sure(check_unbroken(&record.of_log));
             sure(check_notices(&record.notices));

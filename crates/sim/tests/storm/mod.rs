@@ -201,7 +201,7 @@ pub(crate) fn run(plan: Plan) -> Report {
     }
     // Each shard tells of its own changes, in its own order.
     let notifies = plan.seed % 4 == 1 && plan.shards == 1;
-    let ways = Ways { notifies, wipes: plan.seed.is_multiple_of(2) };
+    let ways = Ways { notifies, is_sharded: plan.shards > 1, wipes: plan.seed.is_multiple_of(2) };
     if has_all && ways.notifies {
         settings = settings.with("notify-keyspace-events", "KEg$xe");
     }
