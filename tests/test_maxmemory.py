@@ -32,8 +32,11 @@ def limit(leader, room, policy):
     leader.call("CONFIG", "SET", "maxmemory", 0)
     leader.call("CONFIG", "SET", "maxmemory-policy", policy)
     if SHARDS > 1:
-        # With its first key each shard makes its table for WATCH.
-        leader.call("EVAL", "for _, key in ipairs(KEYS) do redis.call('SET', key, 1) redis.call('DEL', key) end", 4, *"abcd")
+        # Some megabytes come once: the table for WATCH of each shard, and room around the entries that the log has in memory.
+        with leader.connect(timeout=30) as client:
+            for _ in range(120):
+                fill(client, "warm", 100)
+            client.call("DEL", *(f"warm{n}" for n in range(100)))
         leader.call("DBSIZE")
     bytes_max = judged(leader) + room
     leader.call("CONFIG", "SET", "maxmemory", bytes_max)
