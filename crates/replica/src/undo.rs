@@ -1,4 +1,4 @@
-//! After a mistake: [`losses`] tells which commands took many keys with them, and a [`Point`] before one of them is where a copy of a
+//! After a mistake: [`losses()`] tells which commands took many keys with them, and a [`Point`] before one of them is where a copy of a
 //! data folder can go on from.
 //!
 //! | file | holds |

@@ -83,7 +83,7 @@ pub trait Host {
         let _ = waiter;
     }
 
-    /// In place of `reply`: nothing of element `n` has happened, because it, or one that it [follows](batch::BatchBuilder::follow), needs
+    /// In place of `reply`: nothing of element `n` has happened, because it, or one that it [follows](crate::batch::BatchBuilder::follow), needs
     /// what a transaction over several shards holds. It is to be sent again, in its order.
     fn stopped(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
