@@ -35,6 +35,7 @@ fn header(origin_seq: u64) -> Header {
         origin_seq,
         memory_short: false,
         few_replicas: false,
+        synced: false,
     }
 }
 

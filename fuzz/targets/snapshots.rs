@@ -36,6 +36,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, lines: &[&str]) {
         origin_seq,
         memory_short: false,
         few_replicas: false,
+        synced: false,
     };
     let index = keyspace.index() + 1;
     keyspace.apply(index, TERM, &batch.finish(&header), &mut NoHost);
