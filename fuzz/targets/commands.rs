@@ -137,6 +137,7 @@ impl Replicas {
             origin_seq: self.seed,
             memory_short: false,
             few_replicas: false,
+            synced: false,
         });
         let index = self.origin.index() + 1;
         let mut origin = Origin::default();

@@ -51,6 +51,7 @@ fn apply(keyspace: &mut Keyspace, args: &[&[u8]], host: &mut dyn Host) {
         origin_seq: index,
         memory_short: false,
         few_replicas: false,
+        synced: false,
     };
     let mut batch = BatchBuilder::new();
     batch.command(0, args);

@@ -78,6 +78,7 @@ impl Pair {
             origin_seq: index,
             memory_short: false,
             few_replicas: false,
+            synced: false,
         };
         let mut batch = BatchBuilder::new();
         batch.command(0, args);
