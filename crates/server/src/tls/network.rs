@@ -21,8 +21,8 @@ use super::{GREETING_TIME, Tls, Whom, material};
 
 /// So many connections are greeted at a time; further ones wait until the system takes them.
 const GREETED_MAX: usize = 1024;
-/// A node that did not encrypt is called without for so long, before it is tried again.
-const PLAIN_FOR: Duration = Duration::from_secs(60);
+/// A node that did not encrypt is called without for so long, before it is tried again: it may be back, and take nothing else.
+const PLAIN_FOR: Duration = Duration::from_secs(2);
 /// What tells encryption from a plain greeting of the bus: a record of a handshake begins with this byte...
 const HANDSHAKE: u8 = 0x16;
 /// ...and the fourth byte has this bit in a plain greeting, never in a record.
@@ -61,8 +61,8 @@ impl TlsNetwork {
         }
         match self.tls.connect(stream, addr).await {
             Err(error) if encryption == Encryption::Both => {
-                self.note_plain(addr, &error);
-                self.plain.connect_with(addr, watch).await
+                // A node that stops breaks a greeting off, too.
+                self.plain.connect_with(addr, watch).await.inspect(|_| self.note_plain(addr, &error))
             }
             connected => connected.map_err(|error| {
                 io::Error::new(
