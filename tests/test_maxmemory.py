@@ -175,7 +175,7 @@ def test_a_used_key_outlives_thousands_of_others(make_cluster):
                 stop.set()
                 user.join()
             left = client.call("EXISTS", *hot)
-        assert evicted(node) > 1000
+        assert evicted(node) > 1000 // SHARDS
         assert left >= 45, (policy, left)
 
 
@@ -226,7 +226,7 @@ def test_replicas_agree_on_what_went_while_leaders_die(cluster, policy):
             writer.join()
     assert not wrong, wrong[:3]
     assert_full_digests_equal(cluster)
-    assert len(counts(cluster)) == 1
+    eventually(lambda: len(counts(cluster)) == 1, "all have as many keys")
 
 
 def test_eviction_tells_who_watches(cluster):

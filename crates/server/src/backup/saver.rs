@@ -126,11 +126,11 @@ impl Saver {
             // Without a backup the log is of no use.
             files = self.backup_with_marks(source)?;
         }
+        begun();
         let shards = files.last().map_or(1, |file| file.name.shard + 1).max(source.shards()?);
         let mut trails: Vec<Trail> = (0..shards).map(|shard| Trail::of(&files, &cluster, shard)).collect();
         let mut latest = Latest::of(&files);
         drop(files);
-        begun();
         let mut written = None::<Instant>;
         while goes_on() {
             let mut is_behind = false;
