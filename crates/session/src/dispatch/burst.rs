@@ -66,6 +66,8 @@ impl State {
         // Who keeps copies is told of changes between its replies.
         if command.may_wait(args)
             || command.keys.is_empty() && !command.is_write()
+// It stands alone in the logs, so that it can be found and undone.
+|| matches!(command.name, "flushall" | "flushdb")
             || self.may_publish(command, args)
             || c.tracked.borrow().is_some()
         {
