@@ -15,6 +15,8 @@ use quorate_planted::{Bug, is_planted};
 const KEPT_MS: u64 = 100;
 /// Who has tried for long may need longer to come: for half of that time, up to this.
 const KEPT_MS_MAX: u64 = 1000;
+/// What a try counts for while time stands still.
+const TRY_MS: u64 = 10;
 /// So many who were refused something are remembered, the oldest ones,
 const WISHES_MAX: usize = 256;
 /// with so many keys each,
@@ -197,6 +199,14 @@ impl Holds {
         let mut refused = Part { whole: part.whole && self.by_tid.keys().any(others), ..Part::default() };
         refused.keys.extend(part.keys.iter().filter(|key| is_taken(key)).cloned());
         let mut is_free = refused == Part::default() && !self.whole.as_ref().is_some_and(others);
+        if is_free && self.wishes.get(&me).is_some_and(|own| own.until_ms == kept_until(me, now_ms)) {
+            // The log's time has stood still since its last try, as it does while the leader's clock is behind it: then tries count.
+            for (_, wish) in self.wishes.range_mut(..me).filter(|(_, wish)| wish.part.meets(&part)) {
+                wish.until_ms = wish.until_ms.saturating_sub(TRY_MS);
+            }
+            // Or its own release would renew them.
+            self.forget_wishes(now_ms);
+        }
         let is_older = |(wisher, wish): (&Wisher, &Wish)| {
             *wisher < me && now_ms <= wish.until_ms && wish.part.meets(&part)
         };
@@ -367,6 +377,14 @@ mod tests {
         holds.let_go(tid(8), 32 + KEPT_MS);
         holds.forget_wishes(99 + 2 * KEPT_MS);
         assert_eq!((holds.weight(), holds.bytes, holds.by_key.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_ever_while_time_stands_still() {
+        let mut holds = Holds::default();
+        holds.stopped(part(&["a"]), 10);
+        let tries = (1..100).find(|n| holds.take(tid(*n), (0, 11), part(&["a"]), 20));
+        assert!(tries.is_some_and(|tries| tries > 5), "{tries:?}");
     }
 
     #[test]

@@ -50,7 +50,11 @@ pub(super) async fn tend(node: Rc<Node>) {
                 begin(&busy, (Tid::default(), shard), call(node.clone(), shard));
             }
             let before_ms = node.now_ms().saturating_sub(YOUNG.as_millis() as u64);
-            let held = replica.with_keyspace(|k| k.overdue_holds(before_ms));
+            // While the clock is behind the log, it tells no age.
+            let ahead_ms = node.now_ms() + YOUNG.as_millis() as u64;
+            let held = replica.with_keyspace(|k| {
+                k.overdue_holds(if k.time_ms() > ahead_ms { u64::MAX } else { before_ms })
+            });
             let old =
                 replica.with_keyspace(|k| k.overdue_holds(before_ms.saturating_sub(OLD.as_millis() as u64)));
             for (tid, home) in held.into_iter().filter(|(tid, _)| !is_looked_after(&node, *tid)).chain(old) {

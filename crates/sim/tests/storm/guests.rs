@@ -269,7 +269,18 @@ impl Guests {
                 sure(check_held(&record.held, &changes));
             }
             sure(check_order(&record.heard));
-            sure(check_unbroken(&record.of_log));
+            if self.ways.is_sharded {
+                // Messages of different shards have no order. None comes twice (R43).
+                let different: std::collections::BTreeSet<_> = record.of_log.iter().collect();
+                assert_eq!(
+                    different.len(),
+                    record.of_log.len(),
+                    "a message was heard twice: {:?}",
+                    record.of_log
+                );
+            } else {
+                sure(check_unbroken(&record.of_log));
+            }
             sure(check_notices(&record.notices));
         }
     }
