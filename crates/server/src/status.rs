@@ -63,7 +63,11 @@ pub(crate) fn run(command: &cli::Status) -> anyhow::Result<ExitCode> {
         error.context(format!("the node {} {what}", command.addr))
     })?;
     let views = ask_all(&members, &connect);
-    let report = Report { shards, ..report(members, views) };
+    let mut report = Report { shards, ..report(members, views) };
+    if let Some(first) = report.shards.first_mut() {
+        // The node that was asked first may have known less.
+        first.leader = report.leader;
+    }
     let text = match command.json {
         true => serde_json::to_string_pretty(&report)?,
         false => table(&report),
