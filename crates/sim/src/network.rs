@@ -283,23 +283,24 @@ impl NetworkState {
         timeline: &mut Timeline,
         id: u64,
         side: usize,
-        buf: &mut [u8],
+        buf: &mut tokio::io::ReadBuf<'_>,
         waker: &Waker,
     ) -> io::Result<Option<usize>> {
         let report_at = self.capacity.div_ceil(4);
         let end = self.end_mut(id, side).ok_or(io::ErrorKind::ConnectionReset)?;
         let mut read = 0;
         while let Some(bytes) = end.incoming.front_mut()
-            && read < buf.len()
+            && buf.remaining() > 0
         {
-            let now = bytes.len().min(buf.len() - read);
-            bytes.copy_to_slice(&mut buf[read..read + now]);
+            let now = bytes.len().min(buf.remaining());
+            buf.put_slice(&bytes[..now]);
+            bytes.advance(now);
             read += now;
             if bytes.is_empty() {
                 end.incoming.pop_front();
             }
         }
-        if read == 0 && !buf.is_empty() {
+        if read == 0 && buf.remaining() > 0 {
             return match (end.error, end.ended) {
                 (Some(error), _) => Err(error.into()),
                 (None, true) => Ok(Some(0)),

@@ -104,7 +104,7 @@ impl SimStream {
         }
     }
 
-    fn read(&mut self, buf: &mut [u8], waker: &Waker) -> io::Result<Option<usize>> {
+    fn read(&mut self, buf: &mut ReadBuf<'_>, waker: &Waker) -> io::Result<Option<usize>> {
         let state = &mut *self.core.lock();
         state.network.read(&mut state.timeline, self.id, self.side, buf, waker)
     }
@@ -126,8 +126,7 @@ impl AsyncRead for SimStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Some(read) = self.read(buf.initialize_unfilled(), cx.waker())? else { return Poll::Pending };
-        buf.advance(read);
+        let Some(_) = self.read(buf, cx.waker())? else { return Poll::Pending };
         Poll::Ready(Ok(()))
     }
 }
@@ -192,7 +191,7 @@ impl ClientStream {
         self.flush();
         let mut buf = [0; 4096];
         while self.ended.is_none() && self.is_connected() {
-            match self.stream.read(&mut buf, Waker::noop()) {
+            match self.stream.read(&mut ReadBuf::new(&mut buf), Waker::noop()) {
                 Ok(Some(0)) => self.ended = Some(Ok(())),
                 Ok(Some(read)) => self.received.extend_from_slice(&buf[..read]),
                 Ok(None) => break,
