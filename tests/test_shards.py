@@ -186,7 +186,7 @@ def test_a_cluster_grows_under_load_while_its_leader_dies(make_cluster):
     cluster.assert_digests_equal()
     assert all(shard[b"keys"] > 3000 for shard in shards(leader))
     assert sorted(slot for first, last, *_ in node.call("CLUSTER", "SLOTS") for slot in range(first, last + 1)) == list(range(16384))
-    for count, why in ((4, "cannot fall"), (129, "128"), ("many", "shards")):
+    for count, why in ((0, "shards"), (129, "128"), ("many", "shards")):
         with pytest.raises(ErrorReply, match=why):
             node.call("QUORATE", "SHARDS", count)
 
@@ -220,7 +220,11 @@ def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
     assert node.call("SET", "{a}page", "filled", "IFTOKEN", lease) == "OK"
     assert node.call("LOCK", "{a}lock", 1000) is None and node.call("LOCK", "{a}next", 1000) > lock
     assert node.call("QPOP", "{a}jobs", 1000)[0][2] == b"work"
-    assert shards(node)[0][b"slots"].endswith(b",16287-16287"), "a slot that is too large stays"
+    assert node.call("QUORATE", "SLOTS")[-1] == [b"pinned", b"{x}large", b"shard", 0]
+    eventually(lambda: "move-value-max" in str(node.status()["warnings"]), "the operator hears of it")
+    node.call("CONFIG", "SET", "move-value-max", "64mb")
+    eventually(lambda: node.call("QUORATE", "SLOTS", "OF", "{x}large") == 3, "it follows")
+    assert node.call("STRLEN", "{x}large") == (20 << 20) + 1
 
 
 def test_who_waits_for_keys_of_several_shards_is_served_in_turn(sharded):

@@ -53,7 +53,7 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     }
     assert sum(report["faults"].values()) >= 6, report["faults"]
     assert set(report["faults"]) <= KINDS | DISK_KINDS and len(report["faults"]) >= 4, report["faults"]
-    assert set(report["faults_left_out"]) <= DISK_KINDS and all(report["faults_left_out"].values())
+    assert set(report["faults_left_out"]) <= DISK_KINDS | {"move", "zone-loss"} and all(report["faults_left_out"].values())
     assert 0 < report["memory"]["peak_bytes"] < report["memory"]["limit_bytes"]
     operations = report["operations"]
     assert operations["acknowledged"] > 500 and operations["lost"] == 0, operations

@@ -112,5 +112,6 @@ def test_without_root_they_are_left_out_and_the_report_says_why():
     done = attack("--seconds", "3")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
-    assert set(report["faults_left_out"]) == {"power-loss", "disk-full", "damage"}
-    assert all("only root" in reason for reason in report["faults_left_out"].values())
+    reasons = {kind: reason for kind, reason in report["faults_left_out"].items() if reason != "not asked for"}
+    assert set(reasons) == {"power-loss", "disk-full", "damage"}
+    assert all("only root" in reason for reason in reasons.values())

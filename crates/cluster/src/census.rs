@@ -43,6 +43,8 @@ pub struct Seen {
     pub answered: Option<Duration>,
     /// It has been asked in vain for so long that nobody should be sent to it.
     pub is_gone: bool,
+    /// For how long it has been asked in vain.
+    pub silent: Duration,
     /// The last entry that it has on disk, as far as the leader tells.
     pub matched: Option<u64>,
     /// The last entry that it said it has applied.
@@ -182,6 +184,7 @@ impl Register {
                 votes: view.voters.contains(id),
                 answered: if is_there { Some(Duration::ZERO) } else { answered },
                 is_gone: !is_there && silent.is_some_and(|silent| silent >= SILENCE_MAX),
+                silent: silent.unwrap_or_default(),
                 matched: matched(id),
                 applied: answer.map(|(_, probe)| probe.applied),
                 room: if *id == me { room } else { known.and_then(|heard| heard.room) },

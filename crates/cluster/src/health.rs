@@ -56,9 +56,10 @@ impl Health {
 }
 
 impl Cluster {
-    /// Whether others should lead: this node stops, or its disk is nearly full.
+    /// Whether others should lead: this node stops, is drained, or its disk is nearly full.
     pub(crate) fn is_leaving(&self) -> bool {
         self.health().phase.load(Ordering::Relaxed) == STOPS
+            || self.is_drained(self.node_id())
             || self.consensus().room().is_some_and(|room| room.is_short)
     }
 
@@ -89,6 +90,9 @@ impl Cluster {
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         match self.health().phase.load(Ordering::Relaxed) {
+            SERVES if self.is_drained(self.node_id()) => {
+                return Some(format!("the node is drained, until QUORATE NODE RESUME {}", self.node_id()));
+            }
             SERVES => {}
             STOPS => return Some("the node is stopping".to_owned()),
             _ => return Some("the node is starting".to_owned()),

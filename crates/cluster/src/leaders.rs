@@ -1,10 +1,11 @@
-//! Who leads the further shards: each one's home while that is fit to, and never a node that stops, is short of room, or is to lose
+//! Who leads the shards: each one's home while that is fit to, and never a node that stops, is drained or short of room, or is to lose
 //! its vote.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::Instant;
+use quorate_keyspace::level::OLDEST;
 use quorate_replica::{Consensus, Fitness, NodeId, View, home_of};
 use tracing::Instrument;
 
@@ -26,11 +27,32 @@ impl Cluster {
             let least = if view.voters.contains(&me) { Fitness::Far } else { Fitness::Unwilling };
             return self.hand_on(shard, least).await;
         }
-        let home = home_of(shard.shard(), &view.voters, first.leader);
+        let home = home_of(shard.shard(), &self.inner.wishes().leaders(&view), first.leader);
         let is_steady = first.leader.is_some() && first.voters == view.voters;
         let Some(home) = home.filter(|id| *id != me && is_steady) else { return };
+        self.hand_home(shard, home, due).await;
+    }
+
+    /// The first shard has no home: it is handed on only by a node that should lead nothing.
+    pub(crate) async fn place_first_leader(&self, due: &mut Instant) {
+        let (first, view) = (self.consensus(), self.consensus().view());
+        let wanted = self.inner.wishes().leaders(&view);
+        // Older nodes cannot be asked whether they would lead (R86).
+        if !view.is_leader || view.joint || wanted.contains(&self.node_id()) || first.level() == OLDEST {
+            return;
+        }
+        if self.is_drained(self.node_id()) {
+            self.hand_on(first, Fitness::Far).await;
+        } else if let Some(home) = wanted.into_iter().find(|id| first.has_heard(*id, crate::SILENCE_MAX)) {
+            self.hand_home(first, home, due).await;
+        }
+    }
+
+    async fn hand_home(&self, shard: &Consensus, home: NodeId, due: &mut Instant) {
         let _turn = self.shards().turn().await;
-        if fitness(shard, &shard.view(), home).await != Some(Fitness::Fit) {
+        // Who names a zone knows how far it is.
+        let least = if self.inner.wishes().leader_zone.is_empty() { Fitness::Fit } else { Fitness::Far };
+        if fitness(shard, &shard.view(), home).await < Some(least) {
             *due = (*due).max(Instant::now() + PROBATION);
         } else if Instant::now() >= *due && !transfer(shard, home).await {
             *due = Instant::now() + PROBATION_AFTER_FAILURE;
@@ -56,7 +78,8 @@ impl Cluster {
         let best = answers.iter().map(|(fitness, _)| *fitness).fold(Some(least), Option::max);
         let fittest: Vec<_> =
             answers.iter().filter(|(fitness, _)| *fitness == best).map(|(_, id)| *id).collect();
-        let home = home_of(shard.shard(), &first.voters, first.leader).filter(|id| fittest.contains(id));
+        let home = home_of(shard.shard(), &self.inner.wishes().leaders(&first), first.leader)
+            .filter(|id| fittest.contains(id));
         if let Some(to) = home.or_else(|| home_of(shard.shard(), &fittest, None)) {
             transfer(shard, to).await;
         }

@@ -3,14 +3,17 @@
 //! - [`start()`] opens a data folder, joins or founds a cluster and starts consensus.
 //! - [`Cluster`] is the handle on it: the members, joins, promotions, removals, transfers of leadership (R19).
 //! - [`Census`] says who of them is there, [`Cluster::not_ready`] whether this node is ready for clients.
+//! - [`Wishes`] say where votes and leaders belong.
 //! - [`config`] is the one table of parameters.
 
 mod census;
 pub mod config;
 mod folder;
 mod health;
+mod heat;
 mod leaders;
 mod membership;
+mod placement;
 mod room;
 mod shards;
 mod start;
@@ -19,5 +22,7 @@ mod upgrade;
 pub use census::{Census, SILENCE_MAX, Seen, role};
 pub use folder::Founding;
 pub use health::Removed;
+pub use heat::HEAT_SECONDS;
 pub use membership::{Cluster, NODE_ID_MAX};
+pub use placement::{DRAINED_PREFIX, Wishes};
 pub use start::{StartArgs, member, start};

@@ -7,18 +7,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use quorate_env::clock;
 use quorate_env::net::BoxFuture;
 use quorate_keyspace::level::OLDEST;
 use quorate_log::Durability;
-use quorate_replica::{Admin, Consensus, Handler, Member, NOT_LEADING, NodeId, Outcome, Pace, Role, View};
+use quorate_replica::{
+    Admin, Consensus, Handler, Member, NOT_LEADING, NodeId, Outcome, Pace, Role, Sample, View,
+};
 
-use crate::census::Register;
+use crate::census::{Register, Seen};
 use crate::config::Appendfsync;
 use crate::health::Health;
+use crate::heat::Heat;
+use crate::placement::{Candidate, Swap, Wishes};
 use crate::shards::Shards;
 use crate::upgrade::Upgrade;
 
@@ -40,7 +44,7 @@ pub const NODE_ID_MAX: NodeId = u16::MAX as NodeId;
 /// A handle on the cluster from one of its nodes. Cheap to clone, usable from any thread.
 #[derive(Clone)]
 pub struct Cluster {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
 pub(crate) struct Inner {
@@ -54,6 +58,8 @@ pub(crate) struct Inner {
     register: Register,
     pub(crate) upgrade: Upgrade,
     pub(crate) shards: Shards,
+    pub(crate) heat: Heat,
+    wishes: Mutex<Wishes>,
 }
 
 impl Cluster {
@@ -67,6 +73,8 @@ impl Cluster {
             register: Register::default(),
             upgrade: Upgrade::default(),
             shards: Shards::default(),
+            heat: Heat::default(),
+            wishes: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -116,6 +124,27 @@ impl Cluster {
         *self.inner.upgrade.after.lock().expect("not poisoned") = after;
     }
 
+    /// Changes where votes and leaders belong. Called when the log says so.
+    pub fn set_wishes(&self, wishes: Wishes) {
+        *self.inner.wishes.lock().expect("not poisoned") = wishes;
+    }
+
+    /// Whether a member is drained.
+    #[must_use]
+    pub fn is_drained(&self, id: NodeId) -> bool {
+        self.inner.wishes().drained.contains(&id)
+    }
+
+    /// Whether a member could stop without anybody noticing: it leads nothing, and has no vote that another one could take.
+    #[must_use]
+    pub fn is_relieved(&self, id: NodeId) -> bool {
+        let view = self.view();
+        let is_led_elsewhere = |shard: &Consensus| shard.view().leader.is_some_and(|leader| leader != id);
+        self.groups().iter().all(is_led_elsewhere)
+            && !view.joint
+            && (!view.voters.contains(&id) || self.inner.next_swap(&view).is_none())
+    }
+
     /// Changes how many voters there should be. Called when the log says so.
     pub fn set_replication_factor(&self, voters: usize) {
         if self.inner.replication_factor.swap(voters, Ordering::Relaxed) == voters {
@@ -141,6 +170,7 @@ impl Cluster {
     pub(crate) async fn tend(self) {
         let mut said = BTreeMap::new();
         let mut said_why = String::new();
+        let mut due = quorate_env::Instant::now();
         for look in 1u32.. {
             clock::sleep(LOOK).await;
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
@@ -148,6 +178,7 @@ impl Cluster {
                 tracing::warn!("cannot change the voters: {why}");
             }
             said_why = why;
+            self.place_first_leader(&mut due).await;
             if look.is_multiple_of(LOOKS_PER_TIMING) {
                 self.inner.compare_timing(&mut said).await;
                 self.inner.look_for_upgrade().await;
@@ -225,6 +256,10 @@ impl Cluster {
 impl Inner {
     pub(crate) fn consensus(&self) -> &Consensus {
         self.consensus.get().expect("attached at the start")
+    }
+
+    pub(crate) fn wishes(&self) -> Wishes {
+        self.wishes.lock().expect("not poisoned").clone()
     }
 
     pub(crate) fn not_leader(view: &View) -> Outcome {
@@ -379,7 +414,17 @@ impl Inner {
         if to == Some(me) {
             return Outcome::Done(format!("node {me} leads already"));
         }
-        let best = view.voters.iter().filter(|v| **v != me).max_by_key(|v| view.matched.get(v).copied());
+        let wanted = self.wishes().leaders(&view);
+        let is_wanted = |id: &NodeId| {
+            wanted.len() < view.voters.len()
+                && wanted.contains(id)
+                && self.consensus().has_heard(*id, self.consensus().timing().election.1)
+        };
+        let best = view
+            .voters
+            .iter()
+            .filter(|v| **v != me)
+            .max_by_key(|v| (is_wanted(v), view.matched.get(v).copied()));
         let Some(to) = to.or(best.copied()) else {
             return Outcome::Failed("there is no other voter".to_owned());
         };
@@ -406,7 +451,48 @@ impl Inner {
             return Ok(());
         }
         let surplus = self.surplus(&view).await;
-        if surplus.is_empty() { self.promote_learners(&view).await } else { self.demote(&surplus).await }
+        if !surplus.is_empty() {
+            return self.demote(&surplus).await;
+        }
+        self.promote_learners(&view).await?;
+        self.place_vote().await
+    }
+
+    /// Which vote should go where, as this node sees the members.
+    fn next_swap(&self, view: &View) -> Option<Swap> {
+        let census =
+            self.register.census(view, self.consensus().identity().node_id(), self.consensus().room());
+        let candidate = |seen: Seen| Candidate {
+            id: seen.id,
+            votes: seen.votes,
+            silent: seen.is_gone.then_some(seen.silent),
+            is_able: seen.member.role == Role::Data
+                && seen.is_up()
+                && !seen.is_short()
+                && (!view.is_leader || has_caught_up(view, seen.id)),
+            zone: seen.member.zone,
+        };
+        self.wishes().swap(&census.members.into_values().map(candidate).collect::<Vec<_>>(), view.leader?)
+    }
+
+    /// Gives one vote to the member that should have it.
+    async fn place_vote(&self) -> Result<(), String> {
+        let Ok(one) = self.changing.try_lock() else { return Ok(()) };
+        let view = self.consensus().view();
+        let Some(Swap { from, to, why }) = self.next_swap(&view).filter(|_| view.is_leader) else {
+            return Ok(());
+        };
+        // A leader that is drained hands over first.
+        if view.leader == Some(from) || self.there(&view, &[to]).await.is_empty() {
+            return Ok(());
+        }
+        let swapped =
+            |voters: &[NodeId]| voters.iter().map(|id| if *id == from { to } else { *id }).collect();
+        match self.change_voters_under(&one, swapped, "").await {
+            Outcome::Failed(why) => return Err(why),
+            _ => tracing::info!("node {to} votes in place of node {from}: {why}"),
+        }
+        Ok(())
     }
 
     /// Ends a change that a leader before this one has begun and not lived to end.
@@ -556,8 +642,9 @@ impl Inner {
         if view.voters.len() >= wanted {
             return Ok(());
         }
-        let eligible =
-            |m: &BTreeMap<NodeId, Member>, id: &NodeId| m.get(id).is_some_and(|m| m.role == Role::Data);
+        let eligible = |m: &BTreeMap<NodeId, Member>, id: &NodeId| {
+            m.get(id).is_some_and(|m| m.role == Role::Data) && !self.wishes().drained.contains(id)
+        };
         let learners: Vec<NodeId> = view
             .members
             .keys()
@@ -598,7 +685,13 @@ impl Handler for Inner {
         Box::pin(self.carry_out(request))
     }
 
+    fn heat(&self) -> Vec<Sample> {
+        self.heat.samples()
+    }
+
     fn would_lead(&self) -> bool {
-        self.health.serves() && !self.consensus().room().is_some_and(|room| room.is_short)
+        self.health.serves()
+            && !self.wishes().drained.contains(&self.consensus().identity().node_id())
+            && !self.consensus().room().is_some_and(|room| room.is_short)
     }
 }

@@ -67,6 +67,7 @@ pub use self::{
         context::{ReadCtx, WriteCtx},
         execute::ReadOutcome,
         meter::{Meter, Metered, Place},
+        moving::{Hitch, Piece},
         reach::{Spread, keys_of},
         reply::{Begun, Mark, Open, Reply},
         steps::{Step, put_step, take_step},
@@ -83,7 +84,12 @@ pub use self::{
     state::{
         changes::RECLAIM_MAX,
         counters::Usage,
-        division::{DIVISION_SETTING, Division, FOUNDERS_PREFIX, Move, SHARDS_MAX},
+        division::{
+            DIVISION_SETTING, Division, FOUNDERS_PREFIX, SHARDS_MAX,
+            moves::{Leg, Move},
+            plan::{Plan, Weights},
+            ranges::KeyRange,
+        },
         evict::{Chooser, Order, Policy, Victim},
         holding::Parts,
         holds::Tid,

@@ -251,6 +251,14 @@ bugs! {
     OldDivisionCounts,
     /// A key that is made while its slot is about to move does not move.
     NewKeyLeftBehind,
+/// A key that has moved is still in the shard that it came from.
+MovedKeyStays,
+/// A value moves however large it is, and its two shards are held meanwhile.
+LargeValueHoldsAll,
+/// A replica answers READONLY for a key that has been in another shard since.
+ReturnedKeyReadHere,
+/// The voters of a zone that is silent as a whole are replaced.
+SilentZoneReplaced,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].

@@ -138,6 +138,8 @@ pub trait Handler: Send + Sync {
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome>;
     /// Whether this node would take over a further shard.
     fn would_lead(&self) -> bool;
+    /// Which keys its clients have used lately.
+    fn heat(&self) -> Vec<crate::Sample>;
 }
 
 /// The way of a batch into the log of the leader.

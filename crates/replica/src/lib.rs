@@ -27,6 +27,7 @@ mod full_digest;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
+mod heat;
 mod histogram;
 mod identity;
 mod leadership;
@@ -78,6 +79,7 @@ pub use clock::Clock;
 pub use consensus::{Consensus, Feed, Handler, NOT_LEADING, Outcome, Start, Timing, View};
 pub use full_digest::FullDigest;
 pub use group::Fitness;
+pub use heat::Sample;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use line::{Args, Lines};

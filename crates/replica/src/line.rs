@@ -77,6 +77,18 @@ impl Lines {
         self.buffers.back_mut().expect("one was just added")
     }
 
+    /// All commands, of which none was taken.
+    pub fn iter(&self) -> impl Iterator<Item = (usize, Args<'_>)> {
+        self.buffers.iter().flat_map(|buffer| {
+            let mut rest = &buffer[..];
+            std::iter::from_fn(move || {
+                let (db, args, behind) = (!rest.is_empty()).then(|| take(rest))?;
+                rest = behind;
+                Some((db, args))
+            })
+        })
+    }
+
     /// The oldest command, which is there no more with the next call.
     ///
     /// # Panics

@@ -377,6 +377,10 @@ where
                 }
                 request
             }
+            // The answer has come, and no company.
+            () = std::future::ready(()), if held.is_some() && outstanding.is_empty() && eager() => {
+                held.take().expect("it is there")
+            }
             () = answers.closed() => return Ok(()),
             () = wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
                 Some(request) => request,

@@ -13,8 +13,10 @@ use quorate_env::Instant;
 
 /// Turns of the sessions before anything else is looked at: what was answered is written, what is there is read.
 const TURNS_MIN: usize = 2;
-/// And at most: the bound that holds in the simulator, where time stands still meanwhile.
+/// And at most,
 const TURNS_MAX: usize = 1000;
+/// or while the clock stands still, as it does in the simulator.
+const TURNS_IN_NO_TIME: usize = 8;
 /// When nobody has come for so long, nobody is waited for.
 const GAP: Duration = Duration::from_micros(50);
 /// The longest wait.
@@ -52,6 +54,7 @@ struct Wait {
     /// What had gathered at the last look, and since when.
     gathered: usize,
     since: Instant,
+    turns_then: usize,
 }
 
 impl Rhythm {
@@ -61,10 +64,11 @@ impl Rhythm {
         if answered > 0 {
             let goal = gathered + (answered * self.returning / 1000).max(1);
             let (before, began, since) = (gathered, now, now);
-            self.wait = Some(Wait { answered, before, goal, began, turns: 0, gathered, since });
+            self.wait =
+                Some(Wait { answered, before, goal, began, turns: 0, turns_then: 0, gathered, since });
         } else if let Some(wait) = &mut self.wait {
             // Somebody is back who was not there when the last gap ended.
-            (wait.turns, wait.since) = (TURNS_MIN, now);
+            (wait.turns, wait.since, wait.turns_then) = (TURNS_MIN, now, TURNS_MIN);
             if now - wait.began > EXPECTATION {
                 self.end(gathered);
             }
@@ -86,9 +90,10 @@ impl Rhythm {
         if gathered < wait.goal && wait.turns < TURNS_MAX {
             let now = Instant::now();
             if gathered > wait.gathered {
-                (wait.gathered, wait.since) = (gathered, now);
+                (wait.gathered, wait.since, wait.turns_then) = (gathered, now, wait.turns);
             }
-            if now - wait.since < GAP && now - wait.began < LIMIT {
+            let stands_still = now == wait.since && wait.turns >= wait.turns_then + TURNS_IN_NO_TIME;
+            if !stands_still && now - wait.since < GAP && now - wait.began < LIMIT {
                 return true;
             }
         }

@@ -3,6 +3,7 @@
 //! - `/health/live`: 200 while the process works, whatever becomes of the others.
 //! - `/health/ready`: 200 while the node can answer linearizable reads and is not about to stop, 503 with the reason
 //!   otherwise.
+//! - `/health/leader`: 200 while it is ready and leads the first shard, 503 otherwise.
 //! - `/metrics`: figures for monitoring, OpenMetrics text ([`crate::metrics`]).
 //! - `/dashboard`: a page for people ([`crate::dashboard`]).
 //! - `/status`: the node and its cluster as it sees them, JSON ([`NodeStatus`]).
@@ -286,6 +287,12 @@ async fn respond<B>(
             None => text(StatusCode::OK, "ready\n".into()),
             Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
         },
+        "/health/leader" => match status() {
+            NodeStatus { not_ready: None, id, leader, .. } if leader == Some(id) => {
+                text(StatusCode::OK, "leader\n".into())
+            }
+            _ => text(StatusCode::SERVICE_UNAVAILABLE, "not the leader, or not ready\n".into()),
+        },
         "/status" => match serde_json::to_vec_pretty(&status()) {
             Ok(body) => answer(StatusCode::OK, "application/json", body.into()),
             Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -300,7 +307,7 @@ async fn respond<B>(
             dashboard.respond(asked).await.unwrap_or_else(|| {
                 text(
                     StatusCode::NOT_FOUND,
-                    "there are /dashboard, /health/live, /health/ready, /metrics and /status\n".into(),
+                    "there are /dashboard, /health/live, /health/ready, /health/leader, /metrics and /status\n".into(),
                 )
             })
         }

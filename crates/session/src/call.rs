@@ -10,11 +10,8 @@ use quorate_replica::{Client, Manner, Replica, TraceParent, Transaction};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
-use crate::connection::{Connection, REPLY_TOO_LARGE};
+use crate::connection::{Connection, REFUSABLE_BYTES, REPLY_TOO_LARGE};
 use crate::dispatch::LARGE_BYTES;
-
-/// An answer of more than this to a read is refused when the node has no memory for it.
-const REFUSABLE_BYTES: usize = 1 << 20;
 
 /// A command under way.
 pub(crate) struct Call {

@@ -33,7 +33,7 @@ pub(crate) const REPLY_TOO_LARGE: CommandError = CommandError::fixed(
 );
 
 /// A reply of more than this to a read is refused when the node has no memory for it.
-const REFUSABLE_BYTES: usize = 1 << 20;
+pub(crate) const REFUSABLE_BYTES: usize = 1 << 20;
 
 /// In which lane of the replica the commands of a connection are under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +131,8 @@ pub struct Connection {
     /// Name and hash that it logged in with before the node had caught up: they must be right by then, too.
     pub(crate) early_login: RefCell<Option<(Vec<u8>, [u8; 32])>>,
     pub(crate) readonly: Cell<bool>,
+    /// QUORATE REDIRECT.
+    pub(crate) redirects: Cell<bool>,
     pub(crate) no_evict: Cell<bool>,
     pub(crate) no_touch: Cell<bool>,
     pub(crate) last_command: Cell<&'static str>,
@@ -234,6 +236,7 @@ impl Connection {
             is_secured: Cell::new(false),
             early_login: RefCell::default(),
             readonly: Cell::new(false),
+            redirects: Cell::new(false),
             no_evict: Cell::new(false),
             no_touch: Cell::new(false),
             last_command: Cell::new("NULL"),

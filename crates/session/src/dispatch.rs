@@ -2,6 +2,8 @@
 
 mod burst;
 mod multi;
+mod redirect;
+mod shares;
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -22,6 +24,8 @@ use crate::session::READS_PENDING_MAX;
 use crate::stats::Monitors;
 use crate::transaction::{Queue, Watches};
 
+pub(crate) use redirect::Signpost;
+
 /// What became of a command.
 pub(crate) enum Dispatch {
     /// It is answered, or will be.
@@ -30,6 +34,8 @@ pub(crate) enum Dispatch {
     WhenIdle,
     /// It must be dispatched again when fewer commands of this connection are under way.
     WhenFewer,
+    /// It must be dispatched again in a moment.
+    Soon,
     /// It is counted already, and handed on by [`State::hand_on_large`].
     Large,
     /// It must be dispatched again when CLIENT PAUSE has ended.
@@ -60,6 +66,8 @@ pub(crate) struct State {
     client: Rc<dyn Client>,
     /// What has arrived at once.
     burst: RefCell<burst::Burst>,
+    /// What that is redirected by.
+    routes: Option<Rc<redirect::Routes>>,
     queue: Option<Queue>,
     /// A transaction that is to be executed, and is large.
     large: Option<Transaction>,
@@ -83,6 +91,7 @@ impl State {
             connection,
             client,
             burst: RefCell::default(),
+            routes: None,
             queue: None,
             large: None,
             watches,
@@ -174,13 +183,20 @@ impl State {
         if self.node.is_paused(|| self.may_change(command, args)) && !is_exempt_from_pause(command) {
             return Dispatch::WhenResumed;
         }
+        if self.connection.redirects.get()
+            && let Some(moved) = self.redirect(command, args)
+        {
+            return self.refuse(&moved);
+        }
         if self.queue.is_some() && !runs_within_multi(command) {
+            self.node.sample(args);
             return self.enqueue(command, args);
         }
         let dispatched = self.carry_out(command, args);
         // What must wait comes here again.
         if matches!(dispatched, Dispatch::Done | Dispatch::Large | Dispatch::Async(_)) {
             self.count_commands(1);
+            self.node.sample(args);
             self.looked_at = None;
             self.end_caching(command);
             self.tell_monitors(command, args);
@@ -450,7 +466,7 @@ impl State {
         let is_held = || {
             self.node.shards.are_several()
                 && self.node.shards.all()[shard]
-                    .with_keyspace(|k| k.division().is_none() || k.turns_away(args))
+                    .with_keyspace(|k| !self.node.shards.is_current(k) || k.turns_away(args))
                 && !is_planted(Bug::HeldReadHere)
         };
         if self.reads_here() && !is_held() {
@@ -646,6 +662,12 @@ impl State {
                 Dispatch::Done
             }
             _ if self.connection.pending.get() > 0 => Dispatch::WhenIdle,
+            _ if authenticates(command, args)
+                && self.node.is_ready()
+                && self.node.shards.users_are_changing() =>
+            {
+                Dispatch::Soon
+            }
             "ping" => self.ping_of_listener(args),
             "reset" if self.connection.subscriptions.borrow().len_of_all() > 0 => Dispatch::WhenLeft,
             "reset" => {

@@ -27,6 +27,7 @@ mod outages;
 mod outgoing;
 mod registered;
 mod renamed;
+mod sampler;
 mod serve;
 mod session;
 mod shards;

@@ -17,14 +17,16 @@ use quorate_resp::{BULK_BYTES_MAX, Limits};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::access::Access;
-use crate::across::Across;
+use crate::across::{Across, Layout};
 use crate::channels::Channels;
 use crate::commands::MIGRATIONS_MAX;
 use crate::connection::Connection;
+use crate::dispatch::Signpost;
 use crate::founding::secured_address;
 use crate::memory::{Class, ClientMemory, Held};
 use crate::origins::{Courier, Origins};
 use crate::renamed::Renamed;
+use crate::sampler::Sampler;
 use crate::shards::{ShardSeen, Shards};
 use crate::stats::Stats;
 use crate::tally::Tally;
@@ -45,6 +47,10 @@ pub struct Node {
     /// For commands that need keys of several shards.
     pub(crate) across: Rc<Across>,
     next_transaction: Cell<u64>,
+    /// Where clients are sent that ask for redirects. It is kept up to date once somebody has.
+    pub(crate) routes: Signpost,
+    pub(crate) is_asked_for_routes: Cell<bool>,
+    pub(crate) sampler: Sampler,
     /// What was counted when CONFIG RESETSTAT set the counters back.
     since: Cell<Tally>,
     /// It has looked at what its settings mean for the cluster: see [`crate::founding`].
@@ -225,6 +231,9 @@ impl Node {
             next_client: Cell::new(first_client),
             across,
             next_transaction: Cell::new(0),
+            routes: Signpost::default(),
+            is_asked_for_routes: Cell::new(false),
+            sampler: Sampler::default(),
             since: Cell::default(),
             pause: Cell::new(None),
             rests: Cell::new(false),
@@ -261,16 +270,21 @@ impl Node {
         self.shards.all()
     }
 
-    /// How many slots have yet to move until there are as many shards as are wanted, each with its share.
+    /// How many slots have yet to move: 0 only when all is as it is wanted.
     #[must_use]
     pub fn slots_to_move(&self) -> usize {
-        self.shards.division().slots_to_move(self.config.shards())
+        let mut layout = Layout::of(self);
+        let is_unsettled =
+            layout.plan_for(self.config.shards()) || !self.shards.is_newest(&self.shards.division());
+        layout.slots_left().max(is_unsettled.into())
     }
 
-    /// The shards as this node sees them.
+    /// The shards as this node sees them, without those that have given all for good.
     #[must_use]
     pub fn shards_seen(&self) -> Vec<ShardSeen> {
-        self.shards.seen()
+        let (mut seen, division) = (self.shards.seen(), self.shards.division());
+        seen.retain(|shard| shard.number < self.config.shards() || division.uses(shard.number));
+        seen
     }
 
     /// Resolves when a client has asked the node to stop (SHUTDOWN).
@@ -322,6 +336,7 @@ impl Node {
             Held::new(self.client_memory.clone()),
             self.tracking.clone(),
         );
+        connection.redirects.set(self.config.redirect());
         self.connections.borrow_mut().insert(id, Rc::downgrade(&connection));
         connection
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_cluster::Cluster;
 use quorate_cluster::config::{Config, PARAMETERS, Scope};
+use quorate_cluster::{Cluster, DRAINED_PREFIX, Wishes};
 use quorate_env::{Env, Listener, Listening, Liveness, clock};
 use quorate_keyspace::Release;
 use quorate_replica::{Feed, Lap, Memory, OnDirectory, OnLap, Options, Replica, Stage, Strayed, on_stage};
@@ -245,6 +245,13 @@ fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Option
             shards.follow(directory);
         }
     });
+    let (follow, told) = (options.on_users, Rc::downgrade(shards));
+    options.on_users = Rc::new(move |users| {
+        follow(users);
+        if let Some(shards) = told.upgrade() {
+            shards.follow_users();
+        }
+    });
     options.memory = Rc::new(move || match memory() {
         memory if memory.over() == 0 => memory,
         memory => {
@@ -303,6 +310,14 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
             1 + directory.keys().filter(|name| name.starts_with(quorate_keyspace::FOUNDERS_PREFIX)).count(),
         );
         cluster.set_upgrade_after(config.upgrade_after());
+        cluster.set_wishes(Wishes {
+            drained: directory
+                .keys()
+                .filter_map(|name| name.strip_prefix(DRAINED_PREFIX)?.parse().ok())
+                .collect(),
+            leader_zone: config.leader_zone().to_string(),
+            replace_after: config.replace_after(),
+        });
     })
 }
 
@@ -416,11 +431,14 @@ async fn sample(node: Rc<Node>) {
         clock::sleep(Duration::from_secs(1)).await;
         let now = node.totals();
         node.shards.sample();
+        node.shards.progress(node.slots_to_move());
+        node.cluster.warn_of_process("pinned keys", node.shards.warning());
         node.shards.look_at_log(2 * (node.config.snapshot_log_size() + node.config.log_keep_size()));
         let c = &node.counters;
         c.ops_per_second.set(now.commands.saturating_sub(last.commands));
         c.bytes_in_per_second.set(now.bytes_in.saturating_sub(last.bytes_in));
         c.bytes_out_per_second.set(now.bytes_out.saturating_sub(last.bytes_out));
+        node.sampler.follow(c.ops_per_second.get());
         last = now;
         if !node.rests.get() {
             node.look_after_clients();

@@ -32,6 +32,9 @@ const FIRST_WINDOW: usize = 16;
 /// While a command takes its time, so many bytes of the next ones are read, to notice that a client goes away.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
+/// See [`Dispatch::Soon`].
+const SOON: std::time::Duration = std::time::Duration::from_millis(2);
+
 /// One connection. See the crate's documentation.
 pub struct Session<S> {
     stream: S,
@@ -355,6 +358,10 @@ async fn carry_out_named<S: AsyncRead + AsyncWrite + Unpin>(
                     }
                     tokio::task::yield_now().await;
                 }
+            }
+            Dispatch::Soon => {
+                flush(stream, &state.connection).await?;
+                clock::sleep(SOON).await;
             }
             Dispatch::WhenResumed => return Ok(Carried::Paused),
             Dispatch::Async(work) => return Ok(Carried::Slow(work)),

@@ -10,15 +10,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_cluster::Cluster;
-use quorate_env::clock;
+use quorate_env::{Instant, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{Division, FOUNDERS_PREFIX, Keyspace, SHARDS_MAX, Spread, Usage};
+use quorate_planted::{Bug, is_planted};
 use quorate_replica::{NodeId, Options, Replica, Stats, on_stage};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
 /// How often it is looked whether shards are open that a node needs.
 const LOOK: Duration = Duration::from_millis(5);
+
+/// For so long after a change of the users, logins wait until all shards have it. A node that is cut off meanwhile must let operators in.
+const USERS_PATIENCE: Duration = Duration::from_secs(10);
 
 /// See the module.
 pub(crate) struct Shards {
@@ -32,10 +36,14 @@ pub(crate) struct Shards {
     is_divided: Cell<bool>,
     /// Told when the settings of a shard have changed.
     changed: Notify,
+    /// When the users of one last changed, unless all are known to have the same since.
+    users_changed: Cell<Option<Instant>>,
     /// How many commands were carried out in each, as of the last second and within it.
     rates: RefCell<Vec<(u64, u64)>>,
     /// How many keys each had a moment ago that may be evicted.
     evictable: RefCell<Vec<u64>>,
+    /// While slots move: since when, how many were left then, and how many at the last look.
+    moving: Cell<Option<(Instant, usize, usize)>>,
 }
 
 impl Shards {
@@ -48,8 +56,10 @@ impl Shards {
             division: RefCell::default(),
             is_divided: Cell::new(false),
             changed: Notify::new(),
+            users_changed: Cell::new(None),
             rates: RefCell::default(),
             evictable: RefCell::default(),
+            moving: Cell::new(None),
         }
     }
 
@@ -71,6 +81,21 @@ impl Shards {
         self.changed.notify_one();
     }
 
+    /// The users of one of them have changed.
+    pub(crate) fn follow_users(&self) {
+        self.users_changed.set(Some(Instant::now()));
+    }
+
+    /// Whether some have applied a change of the users and others have not. A login is judged by the first one, and must fit what its
+    /// client reads in any (R24).
+    pub(crate) fn users_are_changing(&self) -> bool {
+        let users = |shard: &Replica| shard.with_keyspace(|k| k.users().clone());
+        let differ = || self.all().windows(2).any(|pair| users(&pair[0]) != users(&pair[1]));
+        self.users_changed
+            .set(self.users_changed.get().filter(|at| at.elapsed() < USERS_PATIENCE && differ()));
+        self.users_changed.get().is_some()
+    }
+
     fn adopt(&self) {
         let newest = self.newest.borrow();
         if newest.count() <= self.open.get() {
@@ -86,6 +111,13 @@ impl Shards {
     /// Whether no shard here knows a newer one.
     pub(crate) fn is_newest(&self, division: &Division) -> bool {
         division.epoch() == self.newest.borrow().epoch()
+    }
+
+    /// Whether a shard has applied the last move to it or from it that any shard here knows of.
+    pub(crate) fn is_current(&self, shard: &Keyspace) -> bool {
+        shard.division().is_some_and(|own| {
+            own.agrees_on(&self.newest.borrow(), shard.shard()) || is_planted(Bug::ReturnedKeyReadHere)
+        })
     }
 
     /// All that the database has, the first one in front.
@@ -233,6 +265,25 @@ impl Shards {
             let now = stats.writes + stats.reads;
             *rate = (now, now.saturating_sub(rate.0));
         }
+    }
+
+    /// Notes how many slots are left to move. How many this node has seen move, and in how many seconds the rest will have at that pace.
+    pub(crate) fn progress(&self, left: usize) -> (usize, Option<usize>) {
+        let same_plan = self.moving.get().filter(|(_, _, last)| left <= *last && left > 0);
+        let (since, first, _) = same_plan.unwrap_or((Instant::now(), left, left));
+        self.moving.set(Some((since, first, left)));
+        let ms = (since.elapsed().as_millis() as usize * left).checked_div(first - left);
+        (first - left, if left == 0 { Some(0) } else { ms.map(|ms| ms.div_ceil(1000)) })
+    }
+
+    /// What an operator should know of keys that have not moved with their slots.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let count = self.division().pins().len();
+        (count > 0).then(|| {
+            format!(
+                "{count} values are larger than move-value-max and have not moved: QUORATE SLOTS lists them"
+            )
+        })
     }
 
     /// Counts the keys that may be evicted.

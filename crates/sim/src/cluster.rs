@@ -12,7 +12,7 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Census, Founding, StartArgs};
 use quorate_env::Env;
 use quorate_keyspace::level;
-use quorate_replica::{Replica, Secret, Stats, Timing, View};
+use quorate_replica::{Member, Replica, Secret, Stats, Timing, View};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
 use tokio::sync::{Notify, oneshot};
@@ -57,6 +57,10 @@ pub struct Settings {
     pub memory: Option<fn() -> u64>,
     /// The newest level that the software of the nodes knows; none: all that there are.
     pub newest: Option<u16>,
+    /// Nodes stand in these zones, in turn.
+    pub zones: Vec<&'static str>,
+    /// So many nodes are beyond `replication-factor`.
+    pub learners: usize,
 }
 
 impl Settings {
@@ -163,7 +167,7 @@ impl SimCluster {
         cluster.start(1);
         cluster.run_until(|c| c.leader() == Some(1), FOUNDING);
         (2..=nodes).for_each(|n| cluster.start(n));
-        if nodes.is_multiple_of(2) {
+        if nodes.is_multiple_of(2) && cluster.settings.learners == 0 {
             // The last of an even number votes only if it is told to (R19).
             cluster
                 .run_until(|c| c.view(1).is_some_and(|v| v.voters.len() + 1 == nodes && !v.joint), FOUNDING);
@@ -219,7 +223,7 @@ impl SimCluster {
     /// # Panics
     /// If that takes longer than `max`, or a node stops by itself.
     pub fn wait_until_all_vote(&mut self, max: Duration) {
-        let nodes = self.machines.len();
+        let nodes = self.machines.len() - self.settings.learners;
         let votes = |v: View| v.voters.len() == nodes && !v.joint && v.leader.is_some();
         let all_vote = self.run_until(|c| c.numbers().all(|n| c.view(n).is_some_and(votes)), max);
         let exits: Vec<_> = self.numbers().filter_map(|n| Some((n, self.exit(n)?))).collect();
@@ -259,7 +263,8 @@ impl SimCluster {
     /// The same with parameters, `(name, value)`, of this node alone.
     pub fn start_with(&mut self, n: usize, own: &[(&str, &str)]) {
         let join = if n == 1 && !self.is_founded { Vec::new() } else { self.others(n) };
-        let config = self.config(own);
+        let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
+        let config = self.config(&[own, zone.as_slice()].concat());
         self.machines[n - 1].start(&mut self.world, n, join, config);
     }
 
@@ -449,7 +454,7 @@ impl SimCluster {
         self.look_at(n, |node| node.replicas().iter().map(look).collect()).unwrap_or_default()
     }
 
-    /// How many slots have yet to move to new shards, by the node that knows of most.
+    /// How many slots have yet to move, by the node that knows of most.
     pub fn slots_to_move(&self) -> usize {
         self.numbers().filter_map(|n| self.look_at(n, Node::slots_to_move)).max().unwrap_or(0)
     }
@@ -672,7 +677,7 @@ impl SimCluster {
 
     fn config(&self, own: &[(&str, &str)]) -> Config {
         let config = Config::default();
-        let nodes = self.machines.len().to_string();
+        let nodes = (self.machines.len() - self.settings.learners).to_string();
         let always = [
             ("protected-mode", "no"),
             ("replication-factor", &*nodes),
@@ -697,7 +702,10 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
     StartArgs {
         data_dir: Path::new(DATA_DIR).to_path_buf(),
         bus,
-        member: quorate_cluster::member(&format!("{}:{PORT}", bus.ip()), &bus.to_string()),
+        member: Member {
+            zone: config.get("zone").unwrap_or_default(),
+            ..quorate_cluster::member(&format!("{}:{PORT}", bus.ip()), &bus.to_string())
+        },
         join,
         founding: Founding::AtOnce,
         moved: false,

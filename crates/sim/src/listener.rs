@@ -111,6 +111,10 @@ pub struct Listener {
     has_failed: bool,
     /// Messages of the log are noted.
     follows_log: bool,
+    /// See [`Self::among_shards`].
+    is_among_shards: bool,
+    /// Copies that an answer has shown to be old, and what it means if nothing says so along with that answer.
+    owed: BTreeMap<String, Violation>,
     record: Record,
 }
 
@@ -156,6 +160,8 @@ impl Listener {
             ready: None,
             has_failed: false,
             follows_log: true,
+            is_among_shards: false,
+            owed: BTreeMap::new(),
             record: Record::default(),
         }
     }
@@ -213,6 +219,12 @@ impl Listener {
     pub fn forget_log(&mut self) {
         self.record.of_log.clear();
         self.note(Notice::Gap);
+    }
+
+    /// With several shards a read that meets a hold goes through the log, so what the same entry has changed is told right behind its answer.
+    #[must_use]
+    pub fn among_shards(self, is_among_shards: bool) -> Self {
+        Self { is_among_shards, ..self }
     }
 
     /// Messages of the log are not noted any more.
@@ -343,7 +355,7 @@ impl Listener {
                 }
             }
         }
-        Ok(())
+        self.owed.pop_first().map_or(Ok(()), |(_, violation)| Err(violation))
     }
 
     fn pushed(&mut self, parts: &[Value], now: Duration) {
@@ -489,7 +501,11 @@ impl Listener {
                  told it of the change",
                 self.id, self.node, self.habits, copy.value, copy.at
             );
-            return Err(Violation::new(Promise::FreshCaches, what));
+            let violation = Violation::new(Promise::FreshCaches, what);
+            if !self.is_among_shards {
+                return Err(violation);
+            }
+            self.owed.insert(key.clone(), violation);
         }
         if keeps {
             self.copies.entry(key).or_insert(Kept { value, since: state, at: now });
@@ -502,6 +518,7 @@ impl Listener {
     }
 
     fn drop_copy(&mut self, key: &str) {
+        self.owed.remove(key);
         if let Some(Kept { value, since, at }) = self.copies.remove(key) {
             let (client, key, upto) = (self.id, key.to_owned(), self.known);
             self.record.held.push(Held { client, key, value, since, upto, at });

@@ -19,6 +19,7 @@ mod leases;
 mod listeners;
 mod locks;
 mod logs;
+mod moves;
 mod patterns;
 mod upgrades;
 mod waiters;
@@ -112,6 +113,15 @@ fn bugs_of_transactions_over_shards_are_caught() {
         Bug::RunsBehindStopped => Promise::ProgramOrder,
         Bug::ToldByEachShard => Promise::Messages,
         _ => Promise::Linearizable,
+    });
+}
+
+#[test]
+fn bugs_of_moves_and_placement_are_caught() {
+    prove(moves::SCENARIOS, |bug| match bug {
+        Bug::MovedKeyStays => Promise::Linearizable,
+        Bug::ReturnedKeyReadHere => Promise::SessionReads,
+        _ => Promise::Heals,
     });
 }
 

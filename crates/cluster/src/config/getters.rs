@@ -281,6 +281,20 @@ getters! {
     databases: usize = "databases" size;
     /// Into how many shards the keys are divided.
     shards: usize = "shards" size;
+    /// Bytes that may move in a second.
+    move_rate: usize = "move-rate" size;
+    /// Bytes of the largest value that moves.
+    move_value_max: usize = "move-value-max" size;
+    /// How long shards may be uneven; zero is for ever.
+    balance_after: Duration = "balance-after" seconds;
+    /// How long a voter may be silent; zero is for ever.
+    replace_after: Duration = "replace-after" seconds;
+    /// Where leaders belong; empty is anywhere.
+    leader_zone: Arc<str> = "leader-zone" |slot| slot.text();
+    /// Whether pipelines keep their order only within each slot.
+    orders_by_slot: bool = "pipeline-order" |slot| slot.number() != 0;
+    /// Whether connections begin with redirects.
+    redirect: bool = "redirect" |slot| slot.number() != 0;
     /// Microseconds from which on a command is slow; negative is never.
     slowlog_log_slower_than: i64 = "slowlog-log-slower-than" Slot::number;
     /// Slow commands that are kept.

@@ -34,7 +34,7 @@ mod lists;
 mod locks;
 mod lookup;
 mod migrate;
-mod moving;
+pub(crate) mod moving;
 mod object;
 pub(crate) mod once;
 mod pausing;

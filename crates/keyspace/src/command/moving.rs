@@ -1,7 +1,5 @@
-//! How a shard is born, and how slots move with all that belongs to their keys: the steps of one transaction each, which holds the first
+//! How a shard is born, and how keys move with all that belongs to them: the steps of one transaction each, which holds the first
 //! shard and those that change (R24, R46). At no moment a shard has keys that are not its own (R45).
-
-use std::ops::Range;
 
 use quorate_data::error::CommandError;
 use quorate_planted::{Bug, is_planted};
@@ -14,12 +12,16 @@ use crate::{
     state::{
         captures::Capture,
         contents::put_whole,
-        division::{DIVISION_SETTING, Division, FOUNDERS_PREFIX, Move, SHARDS_MAX},
+        division::{
+            DIVISION_SETTING, Division, FOUNDERS_PREFIX, SHARDS_MAX,
+            moves::Leg,
+            plan::{PLAN_SETTING, Plan},
+        },
         keyspace::Keyspace,
         leases::Lease,
         sessions::Handed,
         settings::{ARRIVED, SHARD, is_common},
-        slot::slot,
+        table::Record,
         users::put_users,
     },
 };
@@ -43,6 +45,34 @@ impl Division {
     }
 }
 
+impl Plan {
+    /// The step by which the first shard learns of it.
+    #[must_use]
+    pub fn step(&self) -> Vec<u8> {
+        let mut steps = Vec::new();
+        put(&mut steps, 0, &[b"\0directory.set", PLAN_SETTING.as_bytes(), self.to_string().as_bytes()]);
+        steps
+    }
+}
+
+/// Keys that move at one moment.
+#[derive(Debug)]
+pub struct Piece {
+    /// What comes of it.
+    pub division: Division,
+    /// Of the shard that gives them, and of the one that gets them.
+    pub steps: [Vec<u8>; 2],
+}
+
+/// Why there is no piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hitch {
+    /// An [inventory](Keyspace::take_inventory) has to be taken first.
+    NoInventory,
+    /// A value is too large, and no more keys can be pinned.
+    TooLarge,
+}
+
 impl Keyspace {
     /// The steps that make an empty keyspace the last shard of `division`, with all that shards have in common (R23).
     #[must_use]
@@ -64,26 +94,59 @@ impl Keyspace {
         steps
     }
 
-    /// The last of these slots that take about `bytes` together: one at least, unless it takes more than `bytes_max`. `None`: there is no
-    /// [inventory](Self::take_inventory) of them.
-    #[must_use]
-    pub fn last_slots(&self, slots: &Range<u16>, bytes: usize, bytes_max: usize) -> Option<Range<u16>> {
-        let (mut sum, mut first) = (0, slots.start);
-        self.for_records_of(slots, |slot, _, record| {
-            sum += KEY_BYTES + record.memory_bytes();
-            let fits = sum <= if slot + 1 == slots.end { bytes_max } else { bytes };
-            first = if fits { first } else { slot + 1 };
-            fits
-        })?;
-        Some(first..slots.end)
+    /// The next keys of a leg, which go from this shard to `to`: about `bytes` of them. Those that take more than `value_max` are
+    /// pinned, because everybody would wait for them (R47). Both shards are held.
+    ///
+    /// # Errors
+    /// If nothing can move now.
+    pub fn next_piece(
+        &self,
+        to: &Self,
+        division: &Division,
+        leg: &Leg,
+        (bytes, value_max): (usize, usize),
+    ) -> Result<Piece, Hitch> {
+        let (mut sum, mut records, mut stay) = (0, Vec::new(), Vec::new());
+        let done = self.take_from_leg(leg, |db, record| {
+            match record.memory_bytes() {
+                size if size > value_max && !is_planted(Bug::LargeValueHoldsAll) => {
+                    stay.push(record.key.as_bytes().into())
+                }
+                size => {
+                    sum += KEY_BYTES + size;
+                    records.push((db, record));
+                }
+            }
+            sum >= bytes || !stay.is_empty()
+        });
+        let next = division.advanced(leg, done.ok_or(Hitch::NoInventory)?, stay).ok_or(Hitch::TooLarge)?;
+        Ok(self.piece(to, records, next))
     }
 
-    /// The steps of this shard and of `to` by which slots move there, so that `division` comes of it. Both are held. `None`: there is no
-    /// [inventory](Self::take_inventory) of them.
+    /// A pinned key, which goes to the shard where it is due. Both are held.
     #[must_use]
-    pub fn steps_of_move(&self, to: &Self, of: &Move, division: &Division) -> Option<[Vec<u8>; 2]> {
+    pub fn pinned_piece(&self, to: &Self, division: &Division, key: &[u8]) -> Piece {
+        self.piece(to, self.records_of(key).collect(), division.unpinned(key))
+    }
+
+    /// What the largest value of a key takes, in whatever database.
+    #[must_use]
+    pub fn bytes_of(&self, key: &[u8]) -> usize {
+        self.records_of(key).map(|(_, record)| record.memory_bytes()).max().unwrap_or(0)
+    }
+
+    fn records_of(&self, key: &[u8]) -> impl Iterator<Item = (usize, &Record)> {
+        let hash = self.hash(key);
+        self.databases
+            .iter()
+            .enumerate()
+            .filter_map(move |(db, database)| Some((db, database.table.get(hash, key)?)))
+    }
+
+    /// What has to happen for `division` to come about. All keys that move are among `records`.
+    fn piece(&self, to: &Self, records: Vec<(usize, &Record)>, division: Division) -> Piece {
         let (mut here, mut there, mut value) = (Vec::new(), Vec::new(), Vec::new());
-        let moves = |key: &[u8]| of.slots.contains(&slot(key));
+        let moves = |key: &[u8]| self.owns(key) && division.shard_of(key) == to.shard();
         let (text, version) = (division.to_string(), self.meta.version.to_string());
         put_step(
             &mut there,
@@ -92,14 +155,15 @@ impl Keyspace {
             0,
             &[b"\0division", text.as_bytes(), version.as_bytes()],
         );
-        self.for_records_of(&of.slots, |_, db, record| {
+        for (db, record) in records.into_iter().filter(|(_, record)| moves(record.key.as_bytes())) {
             let (key, deadline) = (record.key.as_bytes(), record.expire_at_ms().to_le_bytes());
             value.clear();
             put_whole(&mut value, &record.value);
             put(&mut there, db, &[b"\0arrive", key, &deadline, &value]);
-            put(&mut here, db, &[b"\0leave", key]);
-            true
-        })?;
+            if !is_planted(Bug::MovedKeyStays) {
+                put(&mut here, db, &[b"\0leave", key]);
+            }
+        }
         for ((db, key), lease) in self.meta.leases.iter().filter(|((_, key), _)| moves(key)) {
             let [token, until] = [lease.token, lease.until_ms].map(|n| n.to_string());
             put(&mut there, *db, &[b"\0lease", key, token.as_bytes(), until.as_bytes()]);
@@ -114,12 +178,12 @@ impl Keyspace {
         }
         self.put_sessions(to, &mut there);
         here.extend(division.step());
-        Some([here, there])
+        Piece { division, steps: [here, there] }
     }
 
     /// What was carried out once is looked for where its keys are now. Nobody knows which those were, so all of it goes along.
     fn put_sessions(&self, to: &Self, steps: &mut Vec<u8>) {
-        let is_new = to.settings.arrived_version == 0;
+        let is_new = to.division().is_none_or(|division| !division.uses(to.shard()));
         self.meta.sessions.hand_over(&to.meta.sessions, is_new, |session, handed| match handed {
             Handed::Begin => put(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"begin"]),
             Handed::End => put(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"end"]),

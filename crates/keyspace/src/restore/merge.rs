@@ -24,6 +24,9 @@ pub enum MergeError {
         /// How many have it.
         owners: usize,
     },
+    /// A shard lacks its part in a move.
+    #[error("shard {0} has not got or given all keys that others have moved")]
+    Behind(usize),
     /// A key is in two shards, or in a database that the first one lacks.
     #[error("the key {0} has no place of its own")]
     Key(String),
@@ -40,7 +43,7 @@ impl Keyspace {
         self.end_command();
     }
 
-    /// Whether each slot is in exactly one of these shards, the first one in front.
+    /// Whether each key is in exactly one of these shards, the first one in front.
     ///
     /// # Errors
     /// If a shard is missing, or they are not of one moment.
@@ -57,7 +60,13 @@ impl Keyspace {
                 return Err(MergeError::Slot { slot, owners });
             }
         }
-        Ok(())
+        let divided = || shards.iter().filter_map(|shard| Some((shard.shard(), shard.division()?)));
+        let Some((_, newest)) = divided().max_by_key(|(_, division)| division.epoch()) else { return Ok(()) };
+        let own = |number| divided().find(|(shard, _)| *shard == number).map(|(_, division)| division);
+        let is_behind = |shard: &usize| {
+            own(*shard).map_or_else(|| newest.uses(*shard), |own| !own.agrees_on(newest, *shard))
+        };
+        (0..newest.count()).find(is_behind).map_or(Ok(()), |shard| Err(MergeError::Behind(shard)))
     }
 
     /// This first shard with everything that the others have, as the only one. All transactions are [concluded](Self::conclude). Its index
@@ -70,7 +79,9 @@ impl Keyspace {
         for mut other in others {
             self.take_keys_of(&mut other)?;
             self.take_rest_of(&other);
-            if other.settings.arrived_version > 0 {
+            if other.settings.arrived_version > 0
+                && other.division().is_some_and(|division| division.uses(other.shard()))
+            {
                 self.learn_from_owner(&other);
             }
         }

@@ -1,15 +1,32 @@
-//! Which shard has which slots.
+//! Which shard has which keys.
 //!
-//! Each shard has a copy among its settings, which is right about its own slots; that of the first shard is right about all. As text it is
-//! `epoch count first:shard ...`: from each first slot on, up to the next one, slots belong to that shard.
+//! A key belongs to the shard of its slot, unless a [rule](ranges) names another one. While a [move](moves) is under way, some of its keys
+//! have gone and others have not; and a key whose value was too large to go along is *pinned* where it is.
+//!
+//! Each shard has a copy among its settings, which is right about its own keys; that of the first shard is right about all. As text it is
+//! `epoch count`, and then these words:
+//!
+//! | word | says |
+//! |---|---|
+//! | `first:shard` | from this slot on, up to the next one that is named, slots belong to that shard |
+//! | `s` `epoch=shard` | when that shard last got or gave keys |
+//! | `r` `range=shard` | a rule |
+//! | `p` `key=shard` | a pinned key, in hexadecimal |
+//! | `t` `move=rank` | the move under way, and how far it is |
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    ops::Range,
+pub(crate) mod moves;
+pub(crate) mod plan;
+pub(crate) mod ranges;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, fmt, ops::Range};
+
+use self::{
+    moves::{Move, Rank},
+    ranges::KeyRange,
 };
-
-use crate::state::slot::{SLOTS, slot};
+use crate::state::slot::{SLOTS, hash_tag, slot};
 
 /// So many shards there can be.
 pub const SHARDS_MAX: usize = 128;
@@ -24,20 +41,15 @@ pub const FOUNDERS_PREFIX: &str = "shards.founders.";
 #[derive(Clone, PartialEq, Eq)]
 pub struct Division {
     epoch: u64,
-    count: usize,
+    /// By shard, the epoch at which it last got or gave keys.
+    since: Vec<u64>,
     /// By slot.
     owners: Vec<u8>,
-}
-
-/// Slots that go from one shard to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Move {
-    /// The shard that has them.
-    pub from: usize,
-    /// The one that gets them.
-    pub to: usize,
-    /// Which.
-    pub slots: Range<u16>,
+    /// In order; no key is in two of them.
+    rules: Vec<(KeyRange, usize)>,
+    pins: BTreeMap<Box<[u8]>, usize>,
+    /// Its keys below this rank have gone.
+    transit: Option<(Move, Rank)>,
 }
 
 impl Default for Division {
@@ -51,7 +63,18 @@ impl Division {
     #[must_use]
     pub fn even(count: usize) -> Self {
         let slots = usize::from(SLOTS);
-        Self { epoch: 0, count, owners: (0..slots).map(|slot| (slot * count / slots) as u8).collect() }
+        Self::of_slots(count, (0..slots).map(|slot| (slot * count / slots) as u8).collect())
+    }
+
+    fn of_slots(count: usize, owners: Vec<u8>) -> Self {
+        Self {
+            epoch: 0,
+            since: vec![0; count],
+            owners,
+            rules: Vec::new(),
+            pins: BTreeMap::new(),
+            transit: None,
+        }
     }
 
     /// The one that these settings have.
@@ -64,15 +87,30 @@ impl Division {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');
         let epoch = words.next()?.parse().ok()?;
         let count = words.next()?.parse().ok().filter(|count| *count <= SHARDS_MAX)?;
-        let (mut owners, mut end) = (vec![0; usize::from(SLOTS)], usize::from(SLOTS));
+        let shard = |word: &str| word.parse().ok().filter(|shard: &usize| *shard < count);
+        let mut end = usize::from(SLOTS);
+        let mut this = Self { epoch, ..Self::of_slots(count, vec![0; end]) };
         for word in words.rev() {
-            let (first, shard) = word.split_once(':')?;
-            let shard = shard.parse().ok().filter(|shard: &u8| usize::from(*shard) < count)?;
-            let first = first.parse().ok()?;
-            owners.get_mut(first..end)?.fill(shard);
-            end = first;
+            let Some((what, number)) = word.rsplit_once('=') else {
+                let (first, owner) = word.split_once(':')?;
+                let first = first.parse().ok()?;
+                this.owners.get_mut(first..end)?.fill(shard(owner)? as u8);
+                end = first;
+                continue;
+            };
+            match what.split_at_checked(1)? {
+                ("s", epoch) => this.since[shard(number)?] = epoch.parse().ok()?,
+                ("r", range) => this.rules.push((range.parse().ok()?, shard(number)?)),
+                ("p", key) => _ = this.pins.insert(from_hex(key)?, shard(number)?),
+                ("t", of) => {
+                    let of = Move::from_word(of).filter(|of| of.to().is_none_or(|to| to < count))?;
+                    this.transit = Some((of, number.parse().ok()?));
+                }
+                _ => return None,
+            }
         }
-        (end == 0).then_some(Self { epoch, count, owners })
+        this.rules.sort();
+        (end == 0).then_some(this)
     }
 
     /// Goes up with each change.
@@ -84,7 +122,7 @@ impl Division {
     /// How many shards there are. A new one has no slots at first.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.count
+        self.since.len()
     }
 
     /// The shard that has a slot.
@@ -93,10 +131,51 @@ impl Division {
         self.owners[usize::from(slot)].into()
     }
 
+    /// Whether each key is in the shard of its slot.
+    #[must_use]
+    pub fn is_by_slots(&self) -> bool {
+        self.rules.is_empty() && !self.splits_slots()
+    }
+
+    /// Whether keys with the same hash tag may be in different shards.
+    #[must_use]
+    pub fn splits_slots(&self) -> bool {
+        !self.pins.is_empty() || self.transit.is_some()
+    }
+
     /// The shard that has a key.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> usize {
-        self.owner(slot(key))
+        if self.is_by_slots() {
+            return self.owner(slot(key));
+        }
+        self.pins.get(key).copied().unwrap_or_else(|| self.due_shard(key))
+    }
+
+    /// The shard that a rule gives a key to.
+    #[must_use]
+    pub fn ruled(&self, key: &[u8]) -> Option<usize> {
+        ranges::find(&self.rules, hash_tag(key))
+    }
+
+    /// The rules, each with its shard.
+    #[must_use]
+    pub fn rules(&self) -> &[(KeyRange, usize)] {
+        &self.rules
+    }
+
+    /// The pinned keys, each with its shard.
+    pub fn pins(&self) -> impl ExactSizeIterator<Item = (&[u8], usize)> {
+        self.pins.iter().map(|(key, shard)| (&**key, *shard))
+    }
+
+    /// Whether any key may belong to a shard.
+    #[must_use]
+    pub fn uses(&self, shard: usize) -> bool {
+        self.owners.contains(&(shard as u8))
+            || self.rules.iter().any(|(_, of)| *of == shard)
+            || self.pins.values().any(|of| *of == shard)
+            || self.under_way().is_some_and(|of| of.to() == Some(shard))
     }
 
     /// All slots in order, in ranges of one shard each.
@@ -110,110 +189,56 @@ impl Division {
     /// The slots of each shard.
     #[must_use]
     pub fn slots(&self) -> Vec<Vec<Range<u16>>> {
-        let mut all = vec![Vec::new(); self.count];
+        let mut all = vec![Vec::new(); self.count()];
         self.ranges().for_each(|(slots, shard)| all[shard].push(slots));
         all
     }
 
-    /// Whether both give a shard the same slots.
+    /// Whether a shard has neither got nor given keys between the two. That it has the same ones is not enough: they may have been
+    /// elsewhere, and changed there.
     #[must_use]
     pub fn agrees_on(&self, other: &Self, shard: usize) -> bool {
-        let shard = shard as u8;
-        let both = self.owners.iter().zip(&other.owners);
-        self.epoch == other.epoch || both.fold(true, |all, (a, b)| all & ((*a == shard) == (*b == shard)))
+        self.since.get(shard).unwrap_or(&0) == other.since.get(shard).unwrap_or(&0)
     }
 
     /// With one more shard.
     #[must_use]
     pub fn grown(&self) -> Self {
-        Self { epoch: self.epoch + 1, count: self.count + 1, owners: self.owners.clone() }
+        let mut next = self.next(&[]);
+        next.since.push(0);
+        next
     }
 
-    /// After a move.
-    #[must_use]
-    pub fn moved(&self, of: &Move) -> Self {
-        let mut owners = self.owners.clone();
-        owners[of.slots.start.into()..of.slots.end.into()].fill(of.to as u8);
-        Self { epoch: self.epoch + 1, count: self.count, owners }
+    /// The next one, in which these shards get or give keys.
+    fn next(&self, changed: &[usize]) -> Self {
+        let mut next = Self { epoch: self.epoch + 1, ..self.clone() };
+        changed.iter().for_each(|shard| next.since[*shard] = next.epoch);
+        next
     }
+}
 
-    /// How many slots each of so many shards has beyond its share.
-    fn surplus(&self, count: usize) -> Vec<isize> {
-        let (slots, count) = (usize::from(SLOTS), count.max(self.count));
-        let share = |shard: usize| slots / count + usize::from(shard < slots % count);
-        let mut surplus: Vec<isize> = (0..count).map(|shard| -(share(shard) as isize)).collect();
-        self.ranges().for_each(|(slots, shard)| surplus[shard] += slots.len() as isize);
-        surplus
-    }
-
-    /// How many slots have to move until each of so many shards has its share.
-    #[must_use]
-    pub fn slots_to_move(&self, count: usize) -> usize {
-        self.surplus(count).into_iter().filter_map(|more| usize::try_from(more).ok()).sum()
-    }
-
-    /// What brings the shards nearer to their shares, without the slots that `stay`. Shares only fall, so a shard that has given
-    /// never gets, and no slot returns to where it was: a replica that has a key by its own division, and by a newer one, has had it since.
-    #[must_use]
-    pub fn next_move(&self, stay: &BTreeSet<u16>) -> Option<Move> {
-        let surplus = self.surplus(self.count);
-        let to = surplus.iter().rposition(|more| *more < 0)?;
-        let may_go = |slot: &u16| surplus[self.owner(*slot)] > 0 && !stay.contains(slot);
-        let last = (0..SLOTS).rev().find(may_go)?;
-        let from = self.owner(last);
-        let run = (0..=last).rev().take_while(|slot| self.owner(*slot) == from && may_go(slot));
-        let first = run.take(surplus[from].min(-surplus[to]).unsigned_abs()).last()?;
-        Some(Move { from, to, slots: first..last + 1 })
-    }
+fn from_hex(text: &str) -> Option<Box<[u8]>> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 impl fmt::Display for Division {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.epoch, self.count)?;
-        self.ranges().try_for_each(|(slots, shard)| write!(f, " {}:{shard}", slots.start))
+        write!(f, "{} {}", self.epoch, self.count())?;
+        self.ranges().try_for_each(|(slots, shard)| write!(f, " {}:{shard}", slots.start))?;
+        let mut changed = self.since.iter().enumerate().filter(|(_, epoch)| **epoch > 0);
+        changed.try_for_each(|(shard, epoch)| write!(f, " s{epoch}={shard}"))?;
+        self.rules.iter().try_for_each(|(range, shard)| write!(f, " r{range}={shard}"))?;
+        for (key, shard) in &self.pins {
+            f.write_str(" p")?;
+            key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+            write!(f, "={shard}")?;
+        }
+        self.transit.iter().try_for_each(|(of, done)| write!(f, " t{}={done}", of.word()))
     }
 }
 
 impl fmt::Debug for Division {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_division_survives_as_text() {
-        let division = Division::even(2).grown().moved(&Move { from: 0, to: 2, slots: 5..7 });
-        assert_eq!(division.to_string(), "2 3 0:0 5:2 7:0 8192:1");
-        assert_eq!(Division::parse(b"2 3 0:0 5:2 7:0 8192:1"), Some(division));
-        for text in ["", "1 1", "1 1 1:0", "1 1 0:1", "1 2 9:0 0:1", "1 2 0:0 20000:1", "1 999 0:0"] {
-            assert_eq!(Division::parse(text.as_bytes()), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn growing_moves_no_more_slots_than_it_must_and_none_that_stay() {
-        let (mut division, stay) = (Division::default(), BTreeSet::from([9000, SLOTS - 1]));
-        for count in [2, 3, 7, 20] {
-            let mut left = division.slots_to_move(count);
-            while division.count() < count {
-                division = division.grown();
-            }
-            while let Some(next) = division.next_move(&stay) {
-                assert!(
-                    next.from < next.to && next.slots.clone().all(|slot| division.owner(slot) == next.from)
-                );
-                left -= next.slots.len();
-                division = division.moved(&next);
-            }
-            let sizes = division.slots().into_iter().map(|slots| slots.into_iter().flatten().count());
-            assert!(
-                sizes.into_iter().all(|size| size.abs_diff(usize::from(SLOTS) / count) <= 1) && left == 0
-            );
-            assert!(stay.iter().all(|slot| division.owner(*slot) == 0));
-        }
     }
 }

@@ -15,7 +15,7 @@ use quorate_planted::{Bug, is_planted};
 const KEPT_MS: u64 = 100;
 /// Who has tried for long may need longer to come: for half of that time, up to this.
 const KEPT_MS_MAX: u64 = 1000;
-/// What a try counts for while time stands still.
+/// While time stands still, a try counts for a third of what is left, and for this at least.
 const TRY_MS: u64 = 10;
 /// So many who were refused something are remembered, the oldest ones,
 const WISHES_MAX: usize = 256;
@@ -202,7 +202,8 @@ impl Holds {
         if is_free && self.wishes.get(&me).is_some_and(|own| own.until_ms == kept_until(me, now_ms)) {
             // The log's time has stood still since its last try, as it does while the leader's clock is behind it: then tries count.
             for (_, wish) in self.wishes.range_mut(..me).filter(|(_, wish)| wish.part.meets(&part)) {
-                wish.until_ms = wish.until_ms.saturating_sub(TRY_MS);
+                wish.until_ms =
+                    wish.until_ms.saturating_sub(TRY_MS.max(wish.until_ms.saturating_sub(now_ms) / 3));
             }
             // Or its own release would renew them.
             self.forget_wishes(now_ms);

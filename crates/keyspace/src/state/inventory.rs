@@ -1,18 +1,26 @@
-//! The keys of slots that are about to move. Tables know no slots: the node that moves them goes through all keys once, in slices, and
+//! The keys that are about to move. Tables know no slots: the node that moves them goes through all keys once, in slices, and
 //! notes those that are made meanwhile. No part of the state.
 
 use std::{
     collections::BTreeSet,
-    ops::Range,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use quorate_planted::{Bug, is_planted};
 
-use crate::state::{keyspace::Keyspace, slot::slot, table::Record};
+use crate::state::{
+    division::{
+        Division,
+        moves::{Leg, Rank},
+        plan::Weights,
+    },
+    keyspace::Keyspace,
+    slot::slot,
+    table::Record,
+};
 
-/// With more keys than this it ends.
-const KEYS_MAX: usize = 8 << 20;
+/// So many keys are noted, those that go first. For the rest there is another inventory.
+const KEYS_MAX: usize = 1 << 20;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -20,18 +28,25 @@ pub(crate) struct Inventory(Mutex<Option<Box<Found>>>);
 
 #[derive(Debug)]
 struct Found {
-    slots: Range<u16>,
-    /// Slots and hashes of keys, in whatever database. Some are gone.
-    keys: BTreeSet<(u16, u64)>,
+    division: Division,
+    /// As far as its keys are noted.
+    leg: Leg,
+    /// Ranks and hashes of keys, in whatever database. Some are gone.
+    keys: BTreeSet<(Rank, u64)>,
     /// The hash from which on nothing was looked at yet: one for all databases, which may change places.
     next: Option<u64>,
 }
 
 impl Found {
     fn note(&mut self, hash: u64, key: &[u8]) {
-        let slot = slot(key);
-        if self.slots.contains(&slot) {
-            self.keys.insert((slot, hash));
+        let Leg { of, ranks, .. } = &mut self.leg;
+        let Some(rank) = self.division.rank_in(of, key).filter(|rank| ranks.contains(rank)) else { return };
+        self.keys.insert((rank, hash));
+        if let Some(&(last, _)) =
+            self.keys.last().filter(|(last, _)| self.keys.len() > KEYS_MAX && *last > ranks.start)
+        {
+            self.keys.pop_last();
+            ranks.end = last;
         }
     }
 }
@@ -43,7 +58,6 @@ impl Inventory {
         let place = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some(found) = place.as_mut().filter(|_| !is_planted(Bug::NewKeyLeftBehind)) {
             found.note(hash, key);
-            place.take_if(|found| found.keys.len() > KEYS_MAX);
         }
     }
 
@@ -53,10 +67,10 @@ impl Inventory {
 }
 
 impl Keyspace {
-    /// Begins to look for the keys of these slots; `None`: forgets what was found.
-    pub fn take_inventory(&self, slots: Option<Range<u16>>) {
+    /// Begins to look for the keys of a leg; `None`: forgets what was found.
+    pub fn take_inventory(&self, of: Option<(Division, Leg)>) {
         *self.inventory.found() =
-            slots.map(|slots| Box::new(Found { slots, keys: BTreeSet::new(), next: Some(0) }));
+            of.map(|(division, leg)| Box::new(Found { division, leg, keys: BTreeSet::new(), next: Some(0) }));
     }
 
     /// Looks at about so many more keys. Whether there are further ones.
@@ -78,24 +92,43 @@ impl Keyspace {
         found.next.is_some()
     }
 
-    /// Calls `f` with all that these slots hold, with slot and database, the last slot first, until it says false. `None`: that is not known.
-    pub(crate) fn for_records_of(
-        &self,
-        slots: &Range<u16>,
-        mut f: impl FnMut(u16, usize, &Record) -> bool,
-    ) -> Option<()> {
+    /// Calls `take` with the records of a leg in their order, each with its database, until it says that these are enough, and with all others
+    /// of the last one's rank. The rank of what is left; `None`: the inventory does not tell.
+    pub(crate) fn take_from_leg<'a>(
+        &'a self,
+        leg: &Leg,
+        mut take: impl FnMut(usize, &'a Record) -> bool,
+    ) -> Option<Rank> {
         let found = self.inventory.found();
-        let covers = |of: &Range<u16>| of.start <= slots.start && slots.end <= of.end;
-        let found = found.as_ref().filter(|found| found.next.is_none() && covers(&found.slots))?;
-        for (of, hash) in found.keys.range((slots.start, 0)..(slots.end, 0)).rev() {
+        let found = found
+            .as_ref()
+            .filter(|found| found.next.is_none() && found.leg.ranks.contains(&leg.ranks.start))?;
+        let (end, mut enough_at) = (found.leg.ranks.end.min(leg.ranks.end), None);
+        for &(rank, hash) in found.keys.range((leg.ranks.start, 0)..(end, 0)) {
+            if enough_at.is_some_and(|last| last < rank) {
+                return Some(rank);
+            }
+            let is_meant =
+                |record: &&Record| found.division.rank_in(&found.leg.of, record.key.as_bytes()) == Some(rank);
             for (db, database) in self.databases.iter().enumerate().filter(|(_, d)| !d.table.is_empty()) {
-                let mut records =
-                    database.same_hash(*hash).filter(|record| slot(record.key.as_bytes()) == *of);
-                if !records.all(|record| f(*of, db, record)) {
-                    return Some(());
+                for record in database.same_hash(hash).filter(is_meant) {
+                    enough_at = take(db, record).then_some(rank).or(enough_at);
                 }
             }
         }
-        Some(())
+        Some(end)
+    }
+
+    /// Adds what the keys take with their values, in bytes, judged by about so many of them.
+    pub fn weigh(&self, division: &Division, samples: usize, weights: &mut Weights) {
+        let every = self.databases.iter().map(|database| database.table.len()).sum::<usize>() / samples + 1;
+        for database in &self.databases {
+            for (_, record) in
+                database.table.iter_from(0).take_while(|(hash, _)| *hash <= u64::MAX / every as u64)
+            {
+                let key = record.key.as_bytes();
+                weights.add(slot(key), division.ruled(key), (record.memory_bytes() * every) as u64);
+            }
+        }
     }
 }

@@ -15,7 +15,8 @@ pub fn shard(key: &[u8], shards: usize) -> usize {
     usize::from(slot(key)) * shards / usize::from(SLOTS)
 }
 
-fn hash_tag(key: &[u8]) -> &[u8] {
+/// What decides where a key is.
+pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
     let rest = &key[open + 1..];
     match rest.iter().position(|&b| b == b'}') {

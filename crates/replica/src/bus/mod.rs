@@ -46,6 +46,7 @@ pub use publish::Publication;
 pub(crate) use publish::{Held, Inbox, Publisher};
 pub(crate) use server::{Server, Shards, serve};
 
+use crate::heat::Sample;
 use crate::identity::Run;
 use crate::room::DiskRoom;
 use crate::timing::Pace;
@@ -230,6 +231,8 @@ pub(crate) enum Request {
     Willing,
     /// The request that stands behind this one is for a further shard.
     For(Group),
+    /// Which keys its clients have used lately. From level 6 on.
+    Heat,
 }
 
 /// Which further shard a message on a control connection is about. It says of the sender's log what a greeting says of the first
@@ -321,6 +324,7 @@ pub(crate) enum Response {
     For(Group),
     /// That shard does not let the caller in.
     Unwelcome(Refusal),
+    Heat(Vec<Sample>),
 }
 
 /// What a linearizable read must wait for.

@@ -358,6 +358,7 @@ impl Server {
             Request::Admin(a) => self.handler.admin(a).await.into_response(),
             Request::Probe => Response::Probe(self.probe()),
             Request::Room => Response::Room(self.room.get()),
+            Request::Heat => Response::Heat(self.handler.heat()),
             Request::Willing => {
                 let is_willing = self.trust.is_sure() && self.handler.would_lead();
                 let round_trip = self.leadership.round_trip().filter(|_| is_willing);

@@ -32,6 +32,9 @@ const REPAIR_PAUSE: Duration = Duration::from_millis(200);
 /// The delay of a slow node's messages, milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 5..60;
 
+/// Nodes stand in so many zones, in turn.
+const ZONES: u64 = 3;
+
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -58,6 +61,10 @@ pub(crate) enum FaultKind {
     DiskFull,
     /// A bit turns on a node's disk while it is down; if it refuses to go on, it is replaced. Needs root and FUSE
     Damage,
+    /// Slots or ranges of keys move to another shard. With --shards
+    Move,
+    /// SIGKILL of all nodes of one of three zones. With five nodes or more
+    ZoneLoss,
 }
 
 impl FaultKind {
@@ -75,6 +82,8 @@ impl FaultKind {
             Self::PowerLoss => "power-loss",
             Self::DiskFull => "disk-full",
             Self::Damage => "damage",
+            Self::Move => "move",
+            Self::ZoneLoss => "zone-loss",
         }
     }
 
@@ -274,7 +283,8 @@ impl<'a> Storm<'a> {
         let free: Vec<u64> = (1..=self.machines.count()).filter(|id| !busy.contains(id)).collect();
         let network_is_busy = self.active.iter().any(|active| matches!(active.undo, Undo::Heal { .. }));
         let blocked = match kind {
-            FaultKind::KillAll | FaultKind::Damage => !busy.is_empty(),
+            FaultKind::KillAll | FaultKind::Damage | FaultKind::ZoneLoss => !busy.is_empty(),
+            FaultKind::Move => false,
             FaultKind::PowerLoss if self.takes_all_power(pick) => !busy.is_empty(),
             kind if kind.hits_processes() => free.is_empty(),
             FaultKind::Transfer => leader.is_none_or(|id| busy.contains(&id)),
@@ -293,7 +303,8 @@ impl<'a> Storm<'a> {
         let record = Record {
             kind,
             what,
-            hits_leader: leader == Some(node)
+            hits_leader: leader == Some(node) && kind != FaultKind::Move
+                || kind == FaultKind::ZoneLoss && leader.is_some_and(|id| nodes.contains(&id))
                 || kind == FaultKind::KillAll
                 || kind == FaultKind::PowerLoss && nodes.len() > 1,
             alone: self.active.is_empty(),
@@ -336,6 +347,21 @@ impl<'a> Storm<'a> {
                     self.machines.kill(*id)?;
                 }
                 ("all nodes killed".into(), all.iter().copied().collect(), Undo::Start(all))
+            }
+            FaultKind::ZoneLoss => {
+                let hit: Vec<u64> = all.into_iter().filter(|id| id % ZONES == node % ZONES).collect();
+                hit.iter().try_for_each(|id| self.machines.kill(*id))?;
+                (
+                    format!("the zone of nodes {hit:?}, killed"),
+                    hit.iter().copied().collect(),
+                    Undo::Start(hit),
+                )
+            }
+            FaultKind::Move => {
+                // It goes on by itself, under the faults that follow.
+                let what =
+                    self.machines.move_keys(node, pick).unwrap_or_else(|_| "keys moved (refused)".into());
+                (what, BTreeSet::new(), Undo::Nothing)
             }
             FaultKind::PowerLoss => {
                 let hit = if self.takes_all_power(pick) { all } else { vec![node] };

@@ -62,8 +62,15 @@ fn mount(command: &cli::Torture, dir: &Path, seed: u64) -> Result<Disks, String>
 fn reason_against(kind: FaultKind, command: &cli::Torture) -> Option<String> {
     let named = command.faults.contains(&kind);
     let everysec = command.set.iter().any(|pair| pair == "appendfsync=everysec");
-    if !command.faults.is_empty() && !named {
+    let lacks = match kind {
+        FaultKind::Move if command.shards.is_none_or(|shards| shards < 2) => Some("there is only one shard"),
+        FaultKind::ZoneLoss if command.nodes < 5 => Some("it needs five nodes"),
+        _ => None,
+    };
+    if !named && (!command.faults.is_empty() || lacks.is_some()) {
         Some(NOT_ASKED_FOR.into())
+    } else if let Some(reason) = lacks {
+        Some(reason.into())
     } else if command.nodes == 1 && kind.needs_others() {
         Some("there is only one node".into())
     } else if command.nodes < 3 && kind == FaultKind::Damage {

@@ -35,6 +35,10 @@ pub(super) trait Machines {
     fn ended(&mut self) -> Vec<(u64, String)>;
     /// Asks for another leader; `to` if it is given.
     fn transfer(&mut self, leader: u64, to: Option<u64>) -> anyhow::Result<()>;
+    /// Asks one of them to have keys move that `pick` chooses; which, for people.
+    fn move_keys(&mut self, _id: u64, _pick: u64) -> anyhow::Result<String> {
+        anyhow::bail!("there are no shards")
+    }
     /// Whether it takes writes, and votes: before that, another damaged one could be one too many.
     fn works(&self, id: u64) -> bool;
     /// Asks the others to remove it from their cluster; true when it is no member any more.
@@ -76,6 +80,19 @@ impl Machines for LocalCluster {
             None => client.expect(&["QUORATE", "FAILOVER"])?,
         };
         Ok(())
+    }
+
+    fn move_keys(&mut self, id: u64, pick: u64) -> anyhow::Result<String> {
+        let (mut client, mut rng) = (self.connect(id, SHORT_TIME)?, fastrand::Rng::with_seed(pick));
+        let shard = rng.usize(..admin::shards(&mut client).len().max(1)).to_string();
+        let prefix = rng.choice(["account", "counter", "list", "queue", "register"]).expect("there are some");
+        let (keys, to) = match (rng.u8(..4), rng.u16(..12_000)) {
+            (0, n) => (format!("{prefix}:{}..", n % 4), shard),
+            (1, _) => (format!("{prefix}:0.."), "HASH".to_owned()),
+            (_, first) => (format!("{first}-{}", first + 4384), shard),
+        };
+        client.expect(&["QUORATE", "SLOTS", "MOVE", &keys, "TO", &to])?;
+        Ok(format!("keys moved: {keys} TO {to}"))
     }
 
     fn works(&self, id: u64) -> bool {

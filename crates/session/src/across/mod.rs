@@ -14,11 +14,13 @@
 //! | [`reading`] | reads, which hold nothing and write nothing if they find nobody at work |
 //! | [`everywhere`] | what every shard answers for itself: DBSIZE, KEYS, SCAN, RANDOMKEY |
 //! | [`tend`] | transactions whose node is gone, and commands of jobs |
-//! | [`growing`] | more shards |
+//! | [`layout`], [`moving`], [`balance`] | which shard has which keys; new shards, and keys that move; moves that nobody has asked for |
 
+mod balance;
 mod everywhere;
-mod growing;
 mod held;
+mod layout;
+mod moving;
 mod reading;
 mod sleepers;
 mod tend;
@@ -35,6 +37,8 @@ use quorate_keyspace::{Bench, Spread, Usage};
 use quorate_replica::{Client, Strayed, Transaction};
 use tokio::task::spawn_local;
 
+pub(crate) use balance::Measure;
+pub(crate) use layout::Layout;
 pub(crate) use reading::watch;
 
 use crate::connection::Connection;
@@ -64,7 +68,7 @@ impl Across {
 /// Begins what a node does by itself for as long as it runs.
 pub(crate) fn begin(node: &Rc<Node>) {
     spawn_local(tend::tend(node.clone()));
-    spawn_local(growing::grow(node.clone()));
+    spawn_local(moving::keep_moving(node.clone()));
     spawn_local(sleepers::wake(node.clone()));
 }
 

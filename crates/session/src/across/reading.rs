@@ -104,6 +104,7 @@ fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
     let keys = seen.iter().map(|seen| seen.key.clone()).collect();
     let (replies, ran) = work.run(&Given { keys, all: None, base: seen[0].shard, time_ms: now_ms });
     if !ran.is_whole() || !ran.steps.is_empty() {
+        work.client.postpone();
         return Err(ran.missing);
     }
     work.deliver(&replies);

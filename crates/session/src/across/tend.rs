@@ -35,6 +35,9 @@ pub(super) async fn tend(node: Rc<Node>) {
     let busy = Busy::default();
     loop {
         clock::sleep(LOOK).await;
+        if node.is_asked_for_routes.get() || node.config.redirect() {
+            node.look_at_routes();
+        }
         if !node.shards.are_several() {
             continue;
         }

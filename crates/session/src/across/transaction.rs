@@ -97,6 +97,8 @@ async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<
         if round >= ROUNDS_MAX || needs.keys.len() > KEYS_MAX {
             needs.all = needs.all.max(Some(All::Held));
         }
+        // What the client was told since a draft that does not count comes before the next one (R42).
+        work.client.postpone();
         hold(work, held, needs, &new, round == 0).await?;
         (round, new) = (round + 1, Vec::new());
         let (base, time_ms) = (*held.shards.first().expect("it holds something"), held.time_ms());

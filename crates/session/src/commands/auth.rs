@@ -182,6 +182,7 @@ pub(crate) fn reset(state: &State) {
     c.reply_mode.set(ReplyMode::On);
     c.db.set(0);
     c.readonly.set(false);
+    c.redirects.set(state.node.config.redirect());
     c.no_evict.set(false);
     c.no_touch.set(false);
     c.name.borrow_mut().clear();

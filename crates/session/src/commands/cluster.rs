@@ -55,7 +55,7 @@ pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         if up { "ok" } else { "fail" },
         usize::from(SLOTS) - assigned,
         view.members.len(),
-        cx.node.shards.all().len(),
+        cx.node.shards.division().slots().iter().filter(|slots| !slots.is_empty()).count(),
         view.term,
         view.term,
     );
@@ -142,7 +142,9 @@ pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     for (slots, view) in ranges {
         let mut nodes = ordered(view);
         // As in Redis: clients would send reads to a replica that is named here.
-        nodes.retain(|(id, _)| view.leader == Some(*id) || !census.is_gone(*id));
+        nodes.retain(|(id, _)| {
+            view.leader == Some(*id) || !census.is_gone(*id) && !cx.node.cluster.is_drained(*id)
+        });
         reply.array(2 + nodes.len());
         reply.int(slots.start.into());
         reply.int(i64::from(slots.end) - 1);
@@ -159,7 +161,8 @@ pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 }
 
 pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let (shards, census) = (shards_of(cx), cx.census());
+    let (mut shards, census) = (shards_of(cx), cx.census());
+    shards.retain(|(slots, _)| !slots.is_empty());
     reply.array(shards.len());
     for (slots, view) in &shards {
         reply.map(2);
@@ -209,11 +212,26 @@ fn parse_slot(arg: &[u8]) -> Result<u16, CommandError> {
     count(arg).ok().and_then(|n| u16::try_from(n).ok()).filter(|n| *n < SLOTS).ok_or(bad)
 }
 
+/// Calls `f` with the keys of a slot. Rules and moves may have them in any shard.
+fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
+    let division = cx.node.shards.division();
+    for (number, shard) in cx.node.shards.all().iter().enumerate() {
+        if !division.is_by_slots() || number == division.owner(wanted) {
+            shard.with_keyspace(|k| {
+                k.for_each_key(0, &mut |key| {
+                    if slot(key) == wanted && division.shard_of(key) == number {
+                        f(key);
+                    }
+                })
+            });
+        }
+    }
+}
+
 pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     let wanted = parse_slot(args[2])?;
     let mut n = 0;
-    let shard = &cx.node.shards.all()[cx.node.shards.division().owner(wanted)];
-    shard.with_keyspace(|k| k.for_each_key(0, &mut |key| n += usize::from(slot(key) == wanted)));
+    for_each_key(cx, wanted, |_| n += 1);
     reply.count(n);
     Ok(())
 }
@@ -222,13 +240,10 @@ pub(super) fn get_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_
     let wanted = parse_slot(args[2])?;
     let most = count(args[3]).map_err(|_| CommandError::fixed("ERR Invalid number of keys"))? as usize;
     let mut keys: Vec<Vec<u8>> = Vec::new();
-    let shard = &cx.node.shards.all()[cx.node.shards.division().owner(wanted)];
-    shard.with_keyspace(|k| {
-        k.for_each_key(0, &mut |key| {
-            if keys.len() < most && slot(key) == wanted {
-                keys.push(key.to_vec());
-            }
-        });
+    for_each_key(cx, wanted, |key| {
+        if keys.len() < most {
+            keys.push(key.to_vec());
+        }
     });
     reply.array(keys.len());
     keys.iter().for_each(|k| reply.bulk(k));

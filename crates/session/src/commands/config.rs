@@ -61,12 +61,6 @@ fn shown_password(node: &Node) -> &'static str {
 
 /// Whether the cluster can have so many shards.
 fn check_shards(node: &Node, count: usize) -> Result<(), CommandError> {
-    let now = node.config.shards().max(node.shards.opened().len());
-    if count < now {
-        return Err(CommandError::new(format!(
-            "ERR there are {now} shards, and their number cannot fall: nothing was changed"
-        )));
-    }
     if count > 1 && !node.replica.with_keyspace(|k| k.level().knows_shards) {
         return Err(CommandError::fixed(
             "ERR several shards need a newer level than the one in force: start all nodes with this version, then QUORATE UPGRADE NOW",

@@ -6,6 +6,7 @@ use quorate_keyspace::command::resolve;
 use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::{Admin, NodeId, Outcome};
 
+use super::drain::{drain, resume};
 use super::{Answer, Cx, count, text};
 use crate::connection::Connection;
 use crate::node::Node;
@@ -102,6 +103,17 @@ pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args:
     }
 }
 
+/// `QUORATE REDIRECT ON|OFF`
+pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+    cx.connection.redirects.set(match &*text(args[2]).to_ascii_lowercase() {
+        "on" => true,
+        "off" => false,
+        _ => return Err(CommandError::fixed("ERR usage: QUORATE REDIRECT ON|OFF")),
+    });
+    reply.ok();
+    Ok(())
+}
+
 const DIGEST_USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE DIGEST [FULL | SHARD number]");
 
 /// `QUORATE DIGEST FULL`: the digest of all contents at one index, which takes a while. Commands go on meanwhile, those of
@@ -151,6 +163,8 @@ pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answ
 
 enum Request {
     List,
+    Drain(NodeId),
+    Resume(NodeId),
     Admin(Admin),
 }
 
@@ -166,25 +180,32 @@ fn parse(args: &[Vec<u8>]) -> Result<Request, CommandError> {
         ["upgrade", "now"] => Ok(Request::Admin(Admin::Upgrade { now: true })),
         ["upgrade", ..] => Err(CommandError::fixed("ERR usage: QUORATE UPGRADE [NOW]")),
         ["node", "list"] => Ok(Request::List),
+        ["node", "drain", _] => Ok(Request::Drain(id(&args[3])?)),
+        ["node", "resume", _] => Ok(Request::Resume(id(&args[3])?)),
         ["node", "promote", _] => Ok(Request::Admin(Admin::Promote(id(&args[3])?))),
         ["node", "remove", _] => Ok(Request::Admin(Admin::Remove(id(&args[3])?))),
-        _ => Err(CommandError::fixed("ERR usage: QUORATE NODE LIST | PROMOTE id | REMOVE id")),
+        _ => Err(CommandError::fixed(
+            "ERR usage: QUORATE NODE LIST | PROMOTE id | REMOVE id | DRAIN id | RESUME id",
+        )),
     }
 }
 
 pub(super) async fn admin(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
-    match parse(&args) {
-        Err(error) => connection.reply(&mut |reply| reply.error(&error)),
-        Ok(Request::List) => list(&node, &connection).await,
-        Ok(Request::Admin(request)) => {
-            let outcome = node.cluster.admin(request).await;
-            connection.reply(&mut |reply| match &outcome {
-                Outcome::Done(text) => reply.simple(text),
-                Outcome::Failed(why) => reply.error(&CommandError::new(format!("ERR {why}"))),
-                other => reply.error(&CommandError::new(format!("ERR {other:?}"))),
-            });
-        }
-    }
+    let outcome = match parse(&args) {
+        Err(error) => Err(error),
+        Ok(Request::List) => return list(&node, &connection).await,
+        Ok(Request::Drain(id)) => drain(&node, id).await,
+        Ok(Request::Resume(id)) => resume(&node, id).await,
+        Ok(Request::Admin(request)) => match node.cluster.admin(request).await {
+            Outcome::Done(text) => Ok(text),
+            Outcome::Failed(why) => Err(CommandError::new(format!("ERR {why}"))),
+            other => Err(CommandError::new(format!("ERR {other:?}"))),
+        },
+    };
+    connection.reply(&mut |reply| match &outcome {
+        Ok(text) => reply.simple(text),
+        Err(error) => reply.error(error),
+    });
 }
 
 async fn list(node: &Rc<Node>, connection: &Rc<Connection>) {

@@ -9,7 +9,8 @@ use quorate_keyspace::{
 
 use super::{
     Answer, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, info, latency,
-    latency_report, lolwut, memory, migrate, monitor, pubsub, quorate, save, sentinel, slowlog, tracking,
+    latency_report, lolwut, memory, migrate, monitor, pubsub, quorate, save, sentinel, slots, slowlog,
+    tracking,
 };
 use crate::{channels::Kind, connection::Connection, node::Node};
 
@@ -204,13 +205,18 @@ static RECORDS: &[Record] = &[
         )
         .at(Place::Before),
     in_time("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    in_time("quorate|hotkeys", |t| Box::pin(slots::answer(t))),
+    in_time("quorate|hotslots", |t| Box::pin(slots::answer(t))),
     in_time("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    in_time("quorate|rebalance", |t| Box::pin(slots::answer(t))),
+    now("quorate|redirect", quorate::redirect),
     now("quorate|shards", quorate::shards)
         .or_in_time(
             |_, args| args.len() == 3,
             |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)),
         )
         .at(Place::Before),
+    in_time("quorate|slots", |t| Box::pin(slots::answer(t))),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).at(Place::Before),
     in_time("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {

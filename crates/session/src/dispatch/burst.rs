@@ -7,11 +7,11 @@ use std::rc::Rc;
 
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler};
-use quorate_keyspace::{Keyspace, Reply, Spread};
+use quorate_keyspace::{Division, Keyspace, Reply, Spread};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Client, Lines};
 
-use super::State;
+use super::{State, shares};
 use crate::across;
 use crate::connection::{Connection, Lane, ReplyMode};
 use crate::node::Node;
@@ -34,6 +34,9 @@ pub(super) struct Burst {
     items: Vec<Item>,
     lines: Lines,
     place: Spread,
+    /// The shard of each command that needs only one, by the division at this epoch.
+    shards: Vec<usize>,
+    epoch: u64,
     writes: bool,
     /// More has arrived behind the command at hand.
     goes_on: Cell<bool>,
@@ -43,6 +46,10 @@ impl State {
     /// Says whether more has arrived behind the command that comes next.
     pub(crate) fn goes_on(&self, more: bool) {
         self.burst.borrow().goes_on.set(more);
+    }
+
+    pub(super) fn more_has_arrived(&self) -> bool {
+        self.burst.borrow().goes_on.get()
     }
 
     /// Whether the next command is to wait until what was gathered is on its way.
@@ -66,12 +73,18 @@ impl State {
         // Who keeps copies is told of changes between its replies.
         if command.may_wait(args)
             || command.keys.is_empty() && !command.is_write()
-// It stands alone in the logs, so that it can be found and undone.
-|| matches!(command.name, "flushall" | "flushdb")
+            // It stands alone in the logs, so that it can be found and undone.
+            || matches!(command.name, "flushall" | "flushdb")
             || self.may_publish(command, args)
             || c.tracked.borrow().is_some()
         {
             return false;
+        }
+        if burst.items.is_empty() {
+            burst.epoch = self.node.shards.division().epoch();
+        }
+        if let Spread::One(shard) = spread {
+            burst.shards.push(shard);
         }
         burst.place = burst.place.and(spread);
         burst.writes |= matches!(command.handler, Handler::Write(_));
@@ -147,20 +160,24 @@ impl State {
         }
     }
 
-    /// It takes effect at one moment, and each command has its own reply.
+    /// It is in several. It takes effect at one moment, unless its client needs order only within each slot.
     fn hand_on_together(&self, burst: Burst) {
-        let Burst { items, mut lines, writes, .. } = burst;
-        let (c, mut batch) = (&self.connection, BatchBuilder::new());
-        for item in &items {
-            c.begin_alone();
-            if let Item::Command = item {
-                let (db, args) = lines.take();
-                batch.command_by(c.user(), db, &args);
-            }
-        }
+        let Burst { items, lines, writes, shards, epoch, .. } = burst;
+        let (node, c) = (&self.node, &self.connection);
+        items.iter().for_each(|_| c.begin_alone());
+        // While a slot is on its way, its commands would take two ways.
+        let is_steady = |division: &Division| division.epoch() == epoch && !division.splits_slots();
+        let may_part = (c.redirects.get() || node.config.orders_by_slot())
+            && shards.len() == items.iter().filter(|item| matches!(item, Item::Command)).count()
+            && is_steady(&node.shards.division());
         let client =
-            Singly { node: self.node.clone(), connection: c.clone(), items: RefCell::new(items.into()) };
-        across::commands(self.node.clone(), Rc::new(client), batch, !writes);
+            Rc::new(Singly { node: node.clone(), connection: c.clone(), items: RefCell::new(items.into()) });
+        if may_part {
+            return shares::hand_on(node, c, client, &lines, &shards, writes);
+        }
+        let mut batch = BatchBuilder::new();
+        lines.iter().for_each(|(db, args)| _ = batch.command_by(c.user(), db, &args));
+        across::commands(node.clone(), client, batch, !writes);
     }
 }
 

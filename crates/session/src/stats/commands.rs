@@ -56,7 +56,7 @@ impl CommandStats {
 }
 
 /// Commands that somebody may have to answer for.
-const AUDITED: [&str; 17] = [
+const AUDITED: [&str; 19] = [
     "acl|deluser",
     "acl|load",
     "acl|setuser",
@@ -71,6 +71,8 @@ const AUDITED: [&str; 17] = [
     "function|restore",
     "quorate|failover",
     "quorate|node",
+    "quorate|rebalance",
+    "quorate|slots",
     "quorate|upgrade",
     "shutdown",
     "swapdb",

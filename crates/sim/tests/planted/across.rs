@@ -27,12 +27,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const SHARDS: usize = 3;
 
 /// A key of a shard.
-fn key_in(shard: usize, name: &str) -> String {
+pub(super) fn key_in(shard: usize, name: &str) -> String {
     let of = |key: &String| usize::from(slot(key.as_bytes())) * SHARDS / usize::from(SLOTS);
     (0..).map(|n| format!("{name}{n}")).find(|key| of(key) == shard).expect("every shard has some")
 }
 
-fn lab(seed: u64, settings: Settings) -> Lab {
+pub(super) fn lab(seed: u64, settings: Settings) -> Lab {
     let mut lab = Lab::new(seed, 3, settings.with("shards", &SHARDS.to_string()));
     let leads = |c: &quorate_sim::SimCluster, n: usize| {
         c.shards(n).get(n - 1).is_some_and(|(view, _)| view.is_leader) && c.shards(n).len() == SHARDS
@@ -42,7 +42,7 @@ fn lab(seed: u64, settings: Settings) -> Lab {
     lab
 }
 
-fn text(value: Option<Value>) -> String {
+pub(super) fn text(value: Option<Value>) -> String {
     value.and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
@@ -193,17 +193,17 @@ fn power_loss_between_two_shards(seed: u64) -> Vec<Violation> {
     violations
 }
 
-fn say(lab: &mut Lab, line: usize, words: &str) {
+pub(super) fn say(lab: &mut Lab, line: usize, words: &str) {
     lab.post(line, &words.split(' ').map(str::as_bytes).collect::<Vec<_>>());
 }
 
-fn ask(lab: &mut Lab, line: usize, words: &str) -> Option<Value> {
+pub(super) fn ask(lab: &mut Lab, line: usize, words: &str) -> Option<Value> {
     say(lab, line, words);
     lab.hear(line)
 }
 
 /// What the cluster has seen by itself, and that something is not as it has to be.
-fn unless(lab: &Lab, holds: bool, promise: Promise, what: String) -> Vec<Violation> {
+pub(super) fn unless(lab: &Lab, holds: bool, promise: Promise, what: String) -> Vec<Violation> {
     lab.c.violations().iter().cloned().chain((!holds).then_some(Violation { promise, what })).collect()
 }
 

@@ -1,4 +1,4 @@
-//! An operator who asks for more shards in the middle of a storm.
+//! An operator who asks for more shards in the middle of a storm, and then perhaps moves keys and leaders about.
 
 use std::time::Duration;
 
@@ -6,27 +6,70 @@ use quorate_sim::{SimClient, SimCluster};
 
 /// It asks so often, at one node after the other: an answer may be lost, or the request with the power.
 const EVERY: Duration = Duration::from_millis(700);
+/// The same if it does more than that.
+const RESTLESS_EVERY: Duration = Duration::from_millis(250);
+
+/// Ranges that have keys of the clients.
+const RANGES: [&str; 8] = ["t:..k4", "t:k2..", "o:0..3", "o:2..", "qf:..1", "j:..", "u:20..", "a:0.."];
 
 pub(super) struct Growth {
     wanted: usize,
+    is_restless: bool,
     next: Duration,
     asked: usize,
-    client: Option<SimClient>,
+    /// They stay, so that what they have asked for goes on.
+    clients: Vec<SimClient>,
 }
 
 impl Growth {
-    pub(super) fn new(wanted: usize, first: Duration) -> Self {
-        Self { wanted, next: first, asked: 0, client: None }
+    pub(super) fn new(wanted: usize, is_restless: bool, first: Duration) -> Self {
+        Self { wanted, is_restless, next: first, asked: 0, clients: Vec::new() }
     }
 
     pub(super) fn step(&mut self, cluster: &mut SimCluster) {
-        if cluster.now() >= self.next {
-            let node = 1 + self.asked % cluster.numbers().count();
-            // Half of the way at first.
-            let count = if self.asked == 0 { self.wanted.div_ceil(2) } else { self.wanted };
-            let client = self.client.insert(cluster.connect(node));
-            client.send(&[b"QUORATE", b"SHARDS", count.to_string().as_bytes()]);
-            (self.next, self.asked) = (cluster.now() + EVERY, self.asked + 1);
+        if cluster.now() < self.next {
+            return;
         }
+        let nodes = cluster.numbers().count();
+        let line = match self.asked {
+            // Half of the way at first.
+            0 => format!("QUORATE SHARDS {}", self.wanted.div_ceil(2)),
+            2.. if self.is_restless => self.wish(cluster.world().rng(), nodes),
+            _ => format!("QUORATE SHARDS {}", self.wanted),
+        };
+        let mut client = cluster.connect(1 + self.asked % nodes);
+        client.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        self.clients.push(client);
+        self.next = cluster.now() + if self.is_restless { RESTLESS_EVERY } else { EVERY };
+        self.asked += 1;
+    }
+
+    fn wish(&self, rng: &mut fastrand::Rng, nodes: usize) -> String {
+        let (to, range, slot) =
+            (rng.usize(..self.wanted), RANGES[rng.usize(..RANGES.len())], rng.u16(..10_000));
+        match rng.u8(..16) {
+            0..4 => format!("QUORATE SLOTS MOVE {slot}-{} TO {to}", slot + 6383),
+            4..7 => format!("QUORATE SLOTS MOVE {range} TO {to}"),
+            7 => format!("QUORATE SLOTS MOVE {range} TO HASH"),
+            8 => format!("QUORATE REBALANCE BY {}", ["SLOTS", "BYTES", "LOAD"][rng.usize(..3)]),
+            9 => "QUORATE REBALANCE CANCEL".to_owned(),
+            10 => format!("QUORATE SHARDS {}", to + 1),
+            11 => format!("QUORATE SHARDS {}", self.wanted),
+            12 | 13 => format!("CONFIG SET move-rate {} move-value-max 2kb", ["8kb", "64kb"][rng.usize(..2)]),
+            14 => format!("QUORATE NODE DRAIN {}", rng.usize(1..=nodes)),
+            _ => format!("QUORATE NODE RESUME {}", rng.usize(1..=nodes)),
+        }
+    }
+
+    /// On a whole cluster: nothing holds up what is left to move.
+    pub(super) fn finish(&self, cluster: &mut SimCluster) {
+        let line: Vec<_> =
+            "CONFIG SET move-rate 1gb move-value-max 64mb".split(' ').map(str::as_bytes).collect();
+        let mut client = cluster.connect(1);
+        let mut tries = (0..10).map(|_| cluster.call(&mut client, &line, Duration::from_secs(20)));
+        assert!(
+            !self.is_restless || tries.any(|reply| reply.is_ok_and(|reply| reply.as_error().is_none())),
+            "CONFIG SET fails"
+        );
     }
 }

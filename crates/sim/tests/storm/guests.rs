@@ -190,7 +190,8 @@ impl Guests {
             habits.subscriptions.extend([of, Subscription::Channel(CHANGES)]);
         }
         let pause = rng.u32(..=PAUSE_MS) * MS;
-        let listener = Listener::new(cluster.connect(node), self.ids, node, habits);
+        let listener =
+            Listener::new(cluster.connect(node), self.ids, node, habits).among_shards(self.ways.is_sharded);
         Guest { listener, since: cluster.now(), next: cluster.now() + pause, seen: None }
     }
 

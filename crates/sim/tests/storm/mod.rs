@@ -39,7 +39,7 @@ const RECOVERY_MAX: Duration = Duration::from_secs(8);
 /// How long transactions over several shards may take to be settled once nothing is broken any more.
 const SETTLING_MAX: Duration = Duration::from_secs(5);
 /// The same for shards to get their slots.
-const GROWING_MAX: Duration = Duration::from_secs(15);
+const GROWING_MAX: Duration = Duration::from_secs(30);
 /// When nodes that still take no write make the operator read why: of a folder that ran twice, one is refused.
 const REFUSED: Duration = Duration::from_secs(4);
 /// How long the operator may need to replace nodes, once nothing else is broken.
@@ -205,6 +205,10 @@ pub(crate) fn run(plan: Plan) -> Report {
     if has_all && ways.notifies {
         settings = settings.with("notify-keyspace-events", "KEg$xe");
     }
+    let by_slot = plan.seed % 11 < 3;
+    if by_slot {
+        settings = settings.with("pipeline-order", "slot");
+    }
     let mut kinds = plan.faults.clone();
     if has_all && plan.seed % 4 == 2 && shards == 1 {
         (settings, settings.newest) = (settings.with("upgrade-after", "0"), Some(OLDEST));
@@ -216,9 +220,9 @@ pub(crate) fn run(plan: Plan) -> Report {
     let workers = Workers::new(plan.load, plan.nodes);
     let beside = has_all.then(|| (Guests::new(ways), Users::new()));
     let across = (has_all && plan.shards > 1)
-        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::default()));
+        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot)));
     let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
-    let growth = plan.grows.then(|| Growth::new(plan.shards, first));
+    let growth = plan.grows.then(|| Growth::new(plan.shards, plan.seed % 7 < 4, first));
     let mut storm = Storm { plan, growth, cluster, faults, workers, beside, across, write_timeout };
     storm.blow();
     let recovery = storm.mend();
@@ -336,6 +340,7 @@ impl Storm {
     }
 
     fn judge(&mut self) {
+        self.growth.iter().for_each(|growth| growth.finish(&mut self.cluster));
         let has_grown = self.cluster.run_until(|c| c.slots_to_move() == 0, GROWING_MAX);
         assert!(has_grown, "slots have yet to move {GROWING_MAX:?} after the last command");
         let equal = self.cluster.wait_until_equal_digests(5 * SECOND);

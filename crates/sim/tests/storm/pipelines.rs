@@ -51,6 +51,8 @@ struct Sight {
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Pipelines {
+    /// There is order only within each slot: keys have two tags, in turn.
+    by_slot: bool,
     writer: Option<Line>,
     readers: VecDeque<Line>,
     authors: Vec<Author>,
@@ -60,6 +62,14 @@ pub(crate) struct Pipelines {
 }
 
 impl Pipelines {
+    pub(crate) fn new(by_slot: bool) -> Self {
+        Self { by_slot, ..Self::default() }
+    }
+
+    fn name(&self, author: u64, key: usize) -> String {
+        if self.by_slot { format!("{{o:{author}:{}}}{key}", key % 2) } else { format!("o:{author}:{key}") }
+    }
+
     /// How often somebody looked.
     pub(crate) fn looks(&self) -> u64 {
         self.looks
@@ -95,7 +105,7 @@ impl Pipelines {
                 line.author = self.authors.len() as u64 - 1;
                 let author = line.author;
                 line.expected = KEYS;
-                let keys: Vec<String> = (0..KEYS).rev().map(|key| name(author, key)).collect();
+                let keys: Vec<String> = (0..KEYS).rev().map(|key| self.name(author, key)).collect();
                 keys.iter().for_each(|key| line.client.send(&[b"GET", key.as_bytes()]));
             }
             self.readers.push_back(line);
@@ -142,7 +152,7 @@ impl Pipelines {
                 if is_mixed && key == 1 {
                     line.client.send(&[b"MULTI"]);
                 }
-                line.client.send(&[b"SET", name(author, key).as_bytes(), number.as_bytes()]);
+                line.client.send(&[b"SET", self.name(author, key).as_bytes(), number.as_bytes()]);
                 if is_mixed && key == KEYS - 2 {
                     line.client.send(&[b"EXEC"]);
                 }
@@ -155,18 +165,15 @@ impl Pipelines {
     pub(crate) fn judge(&mut self) {
         for Sight { author, at, numbers } in std::mem::take(&mut self.sights) {
             let excused = self.authors[author as usize].excused.unwrap_or(u64::MAX);
-            let is_missing = |pair: &[u64]| pair[0] < pair[1] && pair[1] < excused;
+            let next = 1 + usize::from(self.by_slot);
+            let is_missing = |some: &[u64]| some[0] < some[next] && some[next] < excused;
             assert!(
-                !numbers.windows(2).any(is_missing),
+                !numbers.windows(next + 1).any(is_missing),
                 "program-order: the keys of writer {author} were from pipelines {numbers:?} at {at:?}: a later command was seen \
                  without an earlier one (R40)"
             );
         }
     }
-}
-
-fn name(author: u64, key: usize) -> String {
-    format!("o:{author}:{key}")
 }
 
 fn arrive(cluster: &mut SimCluster) -> Line {
