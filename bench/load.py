@@ -59,6 +59,12 @@ class Client:
 
 def drive(seconds: float, *groups: Group) -> Figures:
     """The figures of the first group; the others run beside it. An error or a null among the answers ends the program."""
+    times, took = waits(seconds, WARM_SECONDS, *groups)
+    return Figures(len(times) / took, times[len(times) // 2] * 1000, times[len(times) * 99 // 100] * 1000)
+
+
+def waits(seconds: float, warm_seconds: float, *groups: Group) -> tuple[list[float], float]:
+    """The same as seconds: of each request, the shortest first, and of all."""
     clients, owners = [], {}
     with select.epoll() as poll:
         for group in groups:
@@ -71,7 +77,7 @@ def drive(seconds: float, *groups: Group) -> Figures:
                     line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     owners[line.fileno()] = client, line
                     poll.register(line, select.EPOLLIN)
-        begin = time.monotonic() + WARM_SECONDS
+        begin = time.monotonic() + warm_seconds
         for client in clients:
             client.send(time.monotonic())
         busy, last = len(clients), begin
@@ -94,8 +100,7 @@ def drive(seconds: float, *groups: Group) -> Figures:
                     last = now if client.times is clients[0].times else last
     for _, line in owners.values():
         line.close()
-    times = sorted(clients[0].times)
-    return Figures(len(times) / (last - begin), times[len(times) // 2] * 1000, times[len(times) * 99 // 100] * 1000)
+    return sorted(clients[0].times), last - begin
 
 
 def in_turn(rounds: int, cells: Mapping[Name, Callable[[], Sequence[float]]]) -> dict[Name, list[float]]:

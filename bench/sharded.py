@@ -39,16 +39,16 @@ def reply(stream: BinaryIO) -> Any:
 class Cluster:
     """It has all its shards, and their leaders are spread."""
 
-    def __init__(self, args: argparse.Namespace, nodes: int, shards: int, cores: int = 1) -> None:
+    def __init__(self, args: argparse.Namespace, nodes: int, shards: int, cores: int = 1, last_role: str = "data") -> None:
         self.ports, self.servers = [next(PORTS) for _ in range(nodes)], Servers()
         self.port = self.ports[0]
         founds = ["--found", "--shards", str(shards), "--set", f"appendfsync={args.appendfsync}"]
         joins = ["--join", f"127.0.0.1:{self.port}", "--cluster-secret-file", f"{args.folder}/{self.port}/cluster-secret"]
         for number, port in enumerate(self.ports, 1):
             argv = [args.binary, "server", "--listen", f"127.0.0.1:{port}", "--data-dir", f"{args.folder}/{port}", "--node-id", str(number)]
-            self.servers.spawn([*argv, "--cores", str(cores), *(founds if number == 1 else joins)], f"{args.folder}/{port}.log")
-            wait(port, "quorate", lambda s: b"$-1" in command(s, "GET", "nothing"))
-        wait(self.port, "the last voter", lambda s: b"quorate_voters:%d" % nodes in command(s, "INFO", "replication"))
+            self.servers.spawn([*argv, "--cores", str(cores), "--role", last_role if number == nodes else "data", *(founds if number == 1 else joins)], f"{args.folder}/{port}.log")
+            wait(port, "quorate", lambda s: b"PONG" in command(s, "PING"))
+        wait(self.port, "the last voter", lambda s: b"quorate_voters:%d" % min(nodes, 3) in command(s, "INFO", "replication"))
         found = self.settled(shards)
         self.leaders: list[int] = [self.ports[leader - 1] for _, leader in found]
         ranges = [(shard, ends) for shard, (slots, _) in enumerate(found) for ends in re.findall(r"(\d+)(?:-(\d+))?", slots)]

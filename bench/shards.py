@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from load import Group, Request, against, drive, encode, in_turn, row, table
+from servers import ask
 from sharded import REQUESTS, VALUE, Cluster, run_parts
 
 CLIENTS = 50
@@ -45,18 +46,22 @@ def transactions(args: argparse.Namespace) -> None:
 
 
 def pipelines(args: argparse.Namespace) -> None:
-    one, four = Cluster(args, 3, 1), Cluster(args, 3, 4)
-    one.fill()
-    four.fill()
-    kinds = {(1, "either"): (one, True), (4, "plain"): (four, False), (4, "cluster"): (four, True)}
+    one, four, by_slot = Cluster(args, 3, 1), Cluster(args, 3, 4), Cluster(args, 3, 4)
+    for cluster in (one, four, by_slot):
+        cluster.fill()
+    for port in by_slot.ports:
+        ask(port, "CONFIG", "SET", "pipeline-order", "slot")
+    kinds = {(1, "either", "all"): (one, True)}
+    for order, cluster in (("all", four), ("slot", by_slot)):
+        kinds |= {(4, "plain", order): (cluster, False), (4, "cluster", order): (cluster, True)}
     title = f"Pipelines of {PIPELINE} random keys, {CLIENTS} clients. A plain client sends all to one node, a cluster client each key to its leader:"
-    table(title, ["command", "shards", "client"], ["commands/s", *TIMES])
+    table(title, ["command", "shards", "client", "`pipeline-order`"], ["commands/s", *TIMES])
     for name in ("SET", "GET"):
         groups = {kind: Group(CLIENTS, cluster.pipelines(name, PIPELINE, divides)) for kind, (cluster, divides) in kinds.items()}
         found = in_turn(args.rounds, {kind: partial(drive, args.seconds, group) for kind, group in groups.items()})
         found = {kind: [rate * PIPELINE, *times] for kind, (rate, *times) in found.items()}
         for kind, figures in found.items():
-            row(f"`{name}`", *kind, *against(figures, found[1, "either"]))
+            row(f"`{name}`", *kind, *against(figures, found[1, "either", "all"]))
 
 
 def held(args: argparse.Namespace) -> None:

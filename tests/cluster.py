@@ -337,7 +337,7 @@ class Cluster:
         def there():
             for node in self.running:
                 rows = node.members().values()
-                voters = [row for row in rows if row["role"] in ("leader", "follower")]
+                voters = [row for row in rows if row["role"] in ("leader", "follower", "witness")]
                 leads = [row for row in rows if row["role"] == "leader"]
                 if len(voters) != count or len(leads) != 1 or not all(row["reachable"] for row in voters):
                     return None

@@ -254,3 +254,13 @@ def test_jobs_and_captures_reach_other_shards(sharded):
     assert sorted(fields[5].decode() for _, fields in node.call("XRANGE", "changes", "-", "+")) == KEYS
     node.call("DEL", "changes")
     assert [node.call("INCR", key) for key in KEYS] == [2] * len(KEYS) and not node.call("EXISTS", "changes")
+
+
+def test_pipelines_that_need_order_only_by_slot_get_their_replies_in_order(sharded):
+    node = sharded.nodes[1]
+    node.call("CONFIG", "SET", "pipeline-order", "slot")
+    writes = [line for n in range(1, 40) for key in KEYS for line in (("INCR", key), ("ECHO", n), ("GET", key))]
+    with node.connect() as connection:
+        assert connection.pipeline(writes) == [reply for n in range(1, 40) for _ in KEYS for reply in (n, b"%d" % n, b"%d" % n)]
+        assert connection.pipeline([("APPEND", key, key) for key in KEYS] + [("EXISTS", *KEYS)]) == [10] * 8 + [8]
+        assert connection.pipeline([("GET", key) for key in KEYS]) == [f"39{key}".encode() for key in KEYS]

@@ -238,6 +238,7 @@ impl Register {
 pub fn role(view: &View, id: NodeId) -> &'static str {
     match view.members.get(&id).map(|m| m.role) {
         _ if view.leader == Some(id) => "leader",
+        Some(Role::Witness) if view.voters.contains(&id) => "witness",
         _ if view.voters.contains(&id) => "follower",
         Some(Role::Reader) => "reader",
         _ => "learner",
@@ -254,7 +255,20 @@ mod tests {
             let member = Member { addr: format!("10.0.0.{id}:6379"), ..Member::default() };
             let answered = there.then_some(Duration::ZERO);
             let (matched, applied, room) = (None, None, None);
-            (id, Seen { id, member, votes: true, answered, is_gone: !there, matched, applied, room })
+            (
+                id,
+                Seen {
+                    id,
+                    member,
+                    votes: true,
+                    answered,
+                    is_gone: !there,
+                    silent: Duration::ZERO,
+                    matched,
+                    applied,
+                    room,
+                },
+            )
         };
         Census { members: voters.iter().enumerate().map(seen).collect() }
     }

@@ -56,11 +56,18 @@ impl Health {
 }
 
 impl Cluster {
-    /// Whether others should lead: this node stops, is drained, or its disk is nearly full.
+    /// Whether others should lead: this node stops, is drained or a witness, or its disk is nearly full.
     pub(crate) fn is_leaving(&self) -> bool {
         self.health().phase.load(Ordering::Relaxed) == STOPS
             || self.is_drained(self.node_id())
+            || self.is_witness()
             || self.consensus().room().is_some_and(|room| room.is_short)
+    }
+
+    /// Whether this node holds no data.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.consensus().identity().is_witness()
     }
 
     /// This node has applied what was committed before it was started: clients are served.

@@ -24,7 +24,11 @@ impl Cluster {
             return;
         }
         if self.is_leaving() || !first.voters.contains(&me) {
-            let least = if view.voters.contains(&me) { Fitness::Far } else { Fitness::Unwilling };
+            let least = if view.voters.contains(&me) && !self.is_witness() {
+                Fitness::Far
+            } else {
+                Fitness::Unwilling
+            };
             return self.hand_on(shard, least).await;
         }
         let home = home_of(shard.shard(), &self.inner.wishes().leaders(&view), first.leader);
@@ -41,7 +45,9 @@ impl Cluster {
         if !view.is_leader || view.joint || wanted.contains(&self.node_id()) || first.level() == OLDEST {
             return;
         }
-        if self.is_drained(self.node_id()) {
+        if self.is_witness() {
+            self.hand_on(first, Fitness::Unwilling).await;
+        } else if self.is_drained(self.node_id()) {
             self.hand_on(first, Fitness::Far).await;
         } else if let Some(home) = wanted.into_iter().find(|id| first.has_heard(*id, crate::SILENCE_MAX)) {
             self.hand_home(first, home, due).await;
@@ -69,7 +75,9 @@ impl Cluster {
     /// Hands a shard to one of the fittest other voters, if this node leads it.
     async fn hand_on(&self, shard: &Consensus, least: Fitness) {
         let (first, view) = (self.consensus().view(), shard.view());
-        let stays = |id: &&NodeId| view.is_leader && **id != self.node_id() && first.voters.contains(id);
+        let stays = |id: &&NodeId| {
+            view.is_leader && **id != self.node_id() && first.voters.contains(id) && !first.is_witness(**id)
+        };
         let ask = |id: &NodeId| {
             let (id, view) = (*id, &view);
             async move { (fitness(shard, view, id).await, id) }

@@ -15,7 +15,7 @@ use quorate_env::net::BoxFuture;
 use quorate_keyspace::level::OLDEST;
 use quorate_log::Durability;
 use quorate_replica::{
-    Admin, Consensus, Handler, Member, NOT_LEADING, NodeId, Outcome, Pace, Role, Sample, View,
+    Admin, Consensus, Handler, Member, NOT_LEADING, NodeId, Outcome, Pace, Role, Sample, View, WITNESS_LEVEL,
 };
 
 use crate::census::{Register, Seen};
@@ -36,6 +36,11 @@ pub(crate) const CAUGHT_UP_ENTRIES: u64 = 200;
 /// Whether a member has nearly the whole log, as its leader sees it.
 pub(crate) fn has_caught_up(view: &View, id: NodeId) -> bool {
     view.matched.get(&id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
+}
+
+/// Whether whatever these voters commit is on a node with data.
+fn has_data_in_each_majority(view: &View, voters: &[NodeId]) -> bool {
+    voters.iter().filter(|id| view.is_witness(**id)).count() * 2 <= voters.len()
 }
 
 /// The greatest number of a node: the ids of its clients begin with it.
@@ -111,7 +116,8 @@ impl Cluster {
 
     /// Changes when a write counts as being on this node (R8). Called when the log says so.
     pub fn set_appendfsync(&self, mode: Appendfsync) {
-        let everysec = mode == Appendfsync::Everysec;
+        // A witness would hear late that it is `always` again.
+        let everysec = mode == Appendfsync::Everysec && !self.is_witness();
         if self.inner.everysec.swap(everysec, Ordering::Relaxed) != everysec {
             let durability = if everysec { Durability::EverySecond } else { Durability::Always };
             tracing::info!(?durability, "durability");
@@ -276,8 +282,21 @@ impl Inner {
         if let Err(why) = self.consensus().check_newest(newest) {
             return Outcome::Refused(why);
         }
+        if self.consensus().identity().is_witness() {
+            return Outcome::NotLeader(None);
+        }
+        if member.role == Role::Witness && self.consensus().level() < WITNESS_LEVEL {
+            return Outcome::Failed(
+                "a witness needs a newer level than the one in force: see QUORATE UPGRADE".to_owned(),
+            );
+        }
         let cluster = self.consensus().identity().cluster();
         if let Some((&known, _)) = view.members.iter().find(|(_, m)| m.incarnation == member.incarnation) {
+            if view.is_witness(known) != (member.role == Role::Witness) {
+                return Outcome::Refused(format!(
+                    "this folder has joined as node {known} with another --role"
+                ));
+            }
             return Outcome::Joined { id: known, cluster };
         }
         let ours = self.consensus().timing().pace();
@@ -330,6 +349,10 @@ impl Inner {
         let view = self.consensus().view();
         if !view.is_leader {
             return Self::not_leader(&view);
+        }
+        // It leads only until a node with data has its log (R50).
+        if self.consensus().identity().is_witness() && !matches!(request, Admin::Readdress(..)) {
+            return Outcome::NotLeader(None);
         }
         let outcome = match request {
             Admin::Promote(id) => self.promote(&view, id).await,
@@ -423,11 +446,14 @@ impl Inner {
         let best = view
             .voters
             .iter()
-            .filter(|v| **v != me)
+            .filter(|v| **v != me && !view.is_witness(**v))
             .max_by_key(|v| (is_wanted(v), view.matched.get(v).copied()));
         let Some(to) = to.or(best.copied()) else {
             return Outcome::Failed("there is no other voter".to_owned());
         };
+        if view.is_witness(to) {
+            return Outcome::Failed(format!("node {to} is a witness, which does not lead"));
+        }
         if !view.voters.contains(&to) {
             return Outcome::Failed(format!("node {to} does not vote: QUORATE NODE LIST shows who does"));
         }
@@ -447,7 +473,7 @@ impl Inner {
             return self.finish_change().await;
         }
         // Until then it may know an old replication-factor.
-        if !self.knows_its_log(&view) {
+        if !self.knows_its_log(&view) || self.consensus().identity().is_witness() {
             return Ok(());
         }
         let surplus = self.surplus(&view).await;
@@ -528,7 +554,7 @@ impl Inner {
         let there = self.there(view, &others).await;
         others.sort_by_key(|id| {
             let matched = view.matched.get(id).copied();
-            (!is_reader(id), there.contains(id), matched, std::cmp::Reverse(*id))
+            (!is_reader(id), !view.is_witness(*id), there.contains(id), matched, std::cmp::Reverse(*id))
         });
         let readers = others.iter().filter(|id| is_reader(id)).count();
         others.truncate(beyond.max(readers));
@@ -603,6 +629,11 @@ impl Inner {
                 "another change of the voters is under way: try again when it is done".to_owned(),
             );
         }
+        if !has_data_in_each_majority(&view, &voters) {
+            return Outcome::Failed(
+                "nothing was changed: witnesses alone would be a majority of the voters".to_owned(),
+            );
+        }
         let there = self.there(&view, &voters).await;
         if there.len() * 2 <= voters.len() {
             return Outcome::Failed(format!(
@@ -643,7 +674,7 @@ impl Inner {
             return Ok(());
         }
         let eligible = |m: &BTreeMap<NodeId, Member>, id: &NodeId| {
-            m.get(id).is_some_and(|m| m.role == Role::Data) && !self.wishes().drained.contains(id)
+            m.get(id).is_some_and(|m| m.role != Role::Reader) && !self.wishes().drained.contains(id)
         };
         let learners: Vec<NodeId> = view
             .members
@@ -656,7 +687,11 @@ impl Inner {
             return Ok(());
         }
         let mut ready = self.there(view, &learners).await;
+        ready.sort_by_key(|id| view.is_witness(*id));
         ready.truncate(wanted);
+        while !has_data_in_each_majority(view, &[&view.voters[..], &ready].concat()) && ready.pop().is_some()
+        {
+        }
         // From one voter to two would be a step back.
         if (view.voters.len() + ready.len()).is_multiple_of(2) {
             ready.pop();
@@ -691,6 +726,7 @@ impl Handler for Inner {
 
     fn would_lead(&self) -> bool {
         self.health.serves()
+            && !self.consensus().identity().is_witness()
             && !self.wishes().drained.contains(&self.consensus().identity().node_id())
             && !self.consensus().room().is_some_and(|room| room.is_short)
     }

@@ -29,7 +29,7 @@ pub(crate) struct Candidate {
     pub(crate) votes: bool,
     /// For how long it has not answered, if it is gone.
     pub(crate) silent: Option<Duration>,
-    /// It could vote: it is no reader, answers, has caught up, and has room.
+    /// It could vote: it is neither reader nor witness, answers, has caught up, and has room.
     pub(crate) is_able: bool,
 }
 
@@ -50,7 +50,8 @@ impl Wishes {
         let is_near = |id: &NodeId| {
             self.leader_zone.is_empty() || view.members.get(id).is_some_and(|m| m.zone == self.leader_zone)
         };
-        narrowed(narrowed(view.voters.clone(), &|id| !self.drained.contains(id)), &is_near)
+        let with_data = narrowed(view.voters.clone(), &|id| !view.is_witness(*id));
+        narrowed(narrowed(with_data, &|id| !self.drained.contains(id)), &is_near)
     }
 
     /// The most urgent change of one vote. `leader` gives up its own last.

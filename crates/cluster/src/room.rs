@@ -63,7 +63,10 @@ impl Cluster {
     /// A leader cannot fall behind.
     async fn leave_it_to_a_larger_disk(&self, census: &Census) {
         let view = self.view();
-        let others = census.members.values().filter(|seen| seen.votes && seen.id != self.node_id());
+        let others = census
+            .members
+            .values()
+            .filter(|seen| seen.votes && seen.id != self.node_id() && !view.is_witness(seen.id));
         let best = others.filter(|seen| seen.is_up() && !seen.is_short()).max_by_key(|seen| seen.matched);
         if let Some(best) = best.filter(|_| view.is_leader) {
             let outcome = self.transfer(best.id).await;

@@ -49,11 +49,20 @@ pub struct StartArgs {
 /// Starts a node on the present runtime, which becomes its consensus runtime.
 pub async fn start(env: Env, args: StartArgs) -> io::Result<(Cluster, Feed)> {
     folder::check_existing(&env, &args)?;
+    if args.member.role == Role::Witness
+        && args.join.is_empty()
+        && !Identity::is_member(&env, &args.data_dir)?
+    {
+        return Err(io::Error::other(
+            "a witness cannot found a cluster: start a node with data, and name it with --join",
+        ));
+    }
     folder::check_whole(&env, &args.data_dir)?;
     env.disk.create_dir(&args.data_dir)?;
     env.disk.lock(&args.data_dir)?;
     let identity = Identity::open(&env, &args.data_dir)?;
     identity.set_newest(args.newest);
+    identity.set_witness(args.member.role == Role::Witness)?;
     let member = Member { incarnation: identity.incarnation(), ..args.member.clone() };
     let secret = secret(&env, &identity, &args)?;
     let listen = || env.net.listen_nodes(args.bus, quorate_replica::listening());

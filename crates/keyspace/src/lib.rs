@@ -93,6 +93,7 @@ pub use self::{
         evict::{Chooser, Order, Policy, Victim},
         holding::Parts,
         holds::Tid,
+        hollow::Outline,
         keyspace::{DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, Keyspace, Origin},
         news::{Events, Interest, News},
         notebook::All,

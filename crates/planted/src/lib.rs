@@ -259,6 +259,8 @@ LargeValueHoldsAll,
 ReturnedKeyReadHere,
 /// The voters of a zone that is silent as a whole are replaced.
 SilentZoneReplaced,
+/// A witness gives up log that a voter with data lacks.
+WitnessGivesUpLog,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].

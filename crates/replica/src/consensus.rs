@@ -34,6 +34,7 @@ use crate::identity::Identity;
 use crate::leadership::Leadership;
 use crate::machine::{Event, Events, Machine};
 use crate::network::Network;
+use crate::replica::Told;
 use crate::responder::Responder;
 use crate::room::{self, DiskRoom, OwnRoom};
 use crate::runtime::seed;
@@ -42,7 +43,7 @@ use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::storage::{Storage, decode_vote};
 use crate::tempo::{self, Tempo};
 use crate::timing::Pace;
-use crate::types::{Batch, Member, NodeId, Raft, SnapshotMeta, TypeConfig};
+use crate::types::{Batch, Member, NodeId, Raft, Role, SnapshotMeta, TypeConfig};
 use crate::unsure::{Doubts, Trust};
 
 /// How long a member may take to answer the first request of a node that has been started.
@@ -269,6 +270,7 @@ pub struct Consensus {
     pub(crate) log: Log,
     pub(crate) events: Events,
     pub(crate) probe: Arc<Mutex<Probe>>,
+    pub(crate) told: Arc<Told>,
     pub(crate) proposals: Proposals,
     pub(crate) freshness: Arc<Freshness>,
     pub(crate) leadership: Leadership,
@@ -315,6 +317,14 @@ pub struct View {
     pub purged: u64,
     /// On the leader: milliseconds since a majority answered.
     pub quorum_ms: Option<u64>,
+}
+
+impl View {
+    /// Whether a member is a witness.
+    #[must_use]
+    pub fn is_witness(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(|member| member.role == Role::Witness)
+    }
 }
 
 impl Consensus {
@@ -439,6 +449,7 @@ impl Consensus {
             log,
             events,
             probe: probe.clone(),
+            told: Arc::default(),
             proposals: proposals.clone(),
             freshness: Arc::default(),
             leadership: leadership.clone(),
@@ -478,6 +489,7 @@ impl Consensus {
             trust,
             alone,
             probe,
+            told: this.told.clone(),
             inbox: Inbox::new(this.events.tx.clone(), this.peers.listeners().clone()),
             refused: Mutex::default(),
             closing: this.closing.clone(),

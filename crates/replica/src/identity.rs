@@ -45,6 +45,9 @@ pub(crate) struct Stored {
     /// Where the folder lay when its node was last started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     place: Option<Place>,
+    /// Whether it is the folder of a witness, which has no data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) witness: bool,
 }
 
 /// Where a folder lay, and where its node was reached.
@@ -348,6 +351,27 @@ impl Identity {
     /// The newest level that the software of another node knows; the oldest one if it has not told yet.
     pub fn newest_of(&self, id: NodeId) -> u16 {
         self.known().newest.get(&id).copied().unwrap_or(level::OLDEST)
+    }
+
+    /// Whether this is the folder of a witness.
+    pub fn is_witness(&self) -> bool {
+        self.stored().witness
+    }
+
+    /// Says whether it is to be one. That is written down when it becomes a member, and cannot change afterwards.
+    pub fn set_witness(&self, witness: bool) -> io::Result<()> {
+        let mut stored = self.stored();
+        if stored.node_id != 0 && stored.witness != witness {
+            let (kind, with) =
+                if stored.witness { ("a witness", "with") } else { ("a node with data", "without") };
+            let (folder, id) = (self.folder().display(), stored.node_id);
+            return Err(io::Error::other(format!(
+                "{folder} is the folder of {kind}: start it {with} --role witness. To change its role, run QUORATE NODE REMOVE {id}, \
+                 empty the folder, and start it with --join"
+            )));
+        }
+        stored.witness = witness;
+        Ok(())
     }
 
     /// Whether this folder founded its cluster.

@@ -98,7 +98,7 @@ pub use secret::Secret;
 pub use stage::{Inline, Stage, Work, on_stage};
 pub use timing::Pace;
 pub use trace::{Passage, TraceParent, Tracer};
-pub use types::{Member, NodeId, Role};
+pub use types::{Member, NodeId, Role, WITNESS_LEVEL};
 pub use unsure::Doubts;
 
 /// Something to be done at a certain place among the commands of a connection: it sees the state there, and the

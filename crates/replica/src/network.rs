@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyerror::AnyError;
+use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
@@ -27,7 +28,7 @@ use crate::bus::{
 use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::storage::encode;
 use crate::tempo::{self, Tempo};
-use crate::types::{LogId, Member, NodeId, Snapshot, TypeConfig, Vote};
+use crate::types::{LogId, Member, NodeId, Role, Snapshot, TypeConfig, Vote};
 use crate::wire5;
 
 /// How many append requests may be unanswered on one connection.
@@ -64,6 +65,7 @@ impl Network {
             tempo: self.tempo.clone(),
             is_silent: self.is_silent.clone(),
             target,
+            to_witness: node.role == Role::Witness,
             purpose,
             dial_from: None,
         }
@@ -95,6 +97,7 @@ pub(crate) struct Client {
     tempo: Arc<Tempo>,
     is_silent: Arc<AtomicBool>,
     target: NodeId,
+    to_witness: bool,
     purpose: Purpose,
     /// After a failed attempt the next one waits until then: openraft asks again with every new entry.
     dial_from: Option<Instant>,
@@ -282,7 +285,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::pin!(cancel);
-        let transfer = send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot);
+        let hollow = self.to_witness.then(|| crate::snapshot::hollow(&snapshot.meta));
+        let transfer = send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot, hollow);
         tokio::select! {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
@@ -420,19 +424,24 @@ async fn answer(
     answers.send((Ok(result), true)).await.is_ok() && go_on
 }
 
+/// `hollow`: what goes in place of its file.
 async fn send_snapshot(
     peers: &Peers,
     store: &SnapshotStore,
     to: NodeId,
     vote: Vote,
     snapshot: Snapshot,
+    hollow: Option<Bytes>,
 ) -> io::Result<Vote> {
+    if hollow.is_none() && peers.identity().is_witness() {
+        return Err(io::Error::other("a witness has no data to send"));
+    }
     let c = peers.dial(to, Class::Snapshot).await?;
     let _sending = store.send();
     // Who loses power leaves the connection open, and a snapshot has long to arrive.
     let restarted = peers.identity().superseded(to, c.run);
     tokio::select! {
-        sent = transfer_snapshot(peers, store, to, c, vote, snapshot) => sent,
+        sent = transfer_snapshot(peers, store, to, c, vote, snapshot, hollow) => sent,
         () = restarted => Err(io::Error::new(io::ErrorKind::ConnectionReset, "it was started anew")),
     }
 }
@@ -444,15 +453,19 @@ async fn transfer_snapshot(
     mut c: Connection,
     vote: Vote,
     snapshot: Snapshot,
+    hollow: Option<Bytes>,
 ) -> io::Result<Vote> {
     let file = snapshot.snapshot;
-    let (bytes, last) = (file.bytes, snapshot.meta.last_log_id.map(|last| last.index));
+    let (bytes, last) = (
+        hollow.as_ref().map_or(file.bytes, |hollow| hollow.len() as u64),
+        snapshot.meta.last_log_id.map(|last| last.index),
+    );
     let shard = peers.identity().group().map(|group| group.shard);
     tracing::info!(peer = to, bytes, shard, "sending a snapshot");
     c.writer.push(&[&encode(&SnapshotHeader { vote, meta: snapshot.meta, bytes })]);
     let mut offset = 0;
     while offset < bytes {
-        let piece = store.read_raw(&file, offset)?;
+        let piece = hollow.clone().map_or_else(|| store.read_raw(&file, offset), Ok)?;
         if piece.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

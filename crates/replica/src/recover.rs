@@ -330,6 +330,9 @@ pub(crate) fn only_voter(id: NodeId, old: &Membership, incarnation: u64) -> io::
 fn identity(env: &Env, dir: &Path) -> io::Result<Stored> {
     let stored = Identity::stored_in(env, dir)?;
     match stored {
+        Some(stored) if stored.witness => {
+            Err(refused(dir, "a witness has no data: take the folder of another node"))
+        }
         Some(stored) if stored.node_id != 0 && stored.initialized => Ok(stored),
         _ => Err(refused(dir, "it never joined a cluster: start it with `quorate server`")),
     }

@@ -11,6 +11,7 @@ mod apply;
 mod crew;
 mod snapshots;
 mod turn;
+mod witness;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,11 +52,12 @@ use crate::waiting::Waiting;
 use crate::{AtPlace, Client, Manner};
 
 use apply::follow_users;
-use snapshots::{Building, Growth, check_level, use_seed};
+use snapshots::{Building, Growth, check_level, load_as, use_seed};
 
 pub use crew::{Cores, Crew, Lending, Task};
 pub(crate) use snapshots::load;
 pub use turn::Runner;
+pub(crate) use witness::Told;
 
 /// Is told of the replicated directory at the start and after each change of it, before anything else happens.
 pub type OnDirectory = Rc<dyn Fn(&BTreeMap<String, Vec<u8>>)>;
@@ -171,6 +173,8 @@ struct Shared {
     answers: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
     inner: RefCell<Inner>,
     ready: Cell<bool>,
+    /// Up to which entry a witness knows settings and users; of anybody else the greatest number.
+    outlined: Cell<u64>,
     /// How often [`Replica::read_now`] was called.
     read_now: Cell<u64>,
     /// Commands that are to wait no longer, as sessions have asked.
@@ -182,6 +186,8 @@ pub(crate) struct Inner {
     pub(crate) digests: Digests,
     shard: u32,
     options: Options,
+    is_witness: bool,
+    told: Arc<Told>,
     outbox: Outbox,
     waiting: Waiting,
     aside: Aside,
@@ -213,6 +219,8 @@ pub(crate) struct Inner {
     directory_seen: Option<u64>,
     /// The changes of users that [`Options::on_users`] was told of.
     users_seen: Option<u64>,
+    /// Those of both that witnesses can be told of.
+    told_seen: Option<(u64, u64)>,
     /// The writes that [`Inner::answered`] has told of.
     writes_seen: u64,
     stats: Stats,
@@ -273,11 +281,15 @@ impl Replica {
     /// Loads the snapshot that consensus began with. Then [`Runner::run`] must be driven.
     pub fn new(consensus: Consensus, feed: Feed, options: Options) -> io::Result<(Self, Runner)> {
         let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
+        let is_witness = consensus.identity.is_witness();
+        if is_witness {
+            keyspace.take_outline(keyspace.outline());
+        }
         let mut membership = StoredMembership::default();
         let mut growth = Growth::default();
         if let Some((meta, file)) = &feed.snapshot {
             tracing::info!(bytes = file.bytes, "loading the snapshot");
-            keyspace = load(feed.snapshots.reader(file)?)?;
+            keyspace = load_as(feed.snapshots.reader(file)?, is_witness)?;
             check_level(&keyspace, &consensus.identity)?;
             membership = meta.last_membership.clone();
             growth.last_snapshot_bytes = file.bytes;
@@ -292,6 +304,8 @@ impl Replica {
             identity: consensus.identity.clone(),
             keyspace,
             digests: Digests::default(),
+            is_witness,
+            told: consensus.told.clone(),
             shard: consensus.shard().0,
             desk: Desk::new(options.audience.clone(), consensus.shard().0 as usize),
             options,
@@ -316,6 +330,7 @@ impl Replica {
             vigil: Vigil::new(),
             directory_seen: None,
             users_seen: None,
+            told_seen: None,
             writes_seen: 0,
             stats: Stats::default(),
             started_ms: wall_ms(),
@@ -325,6 +340,7 @@ impl Replica {
             saved_version,
         };
         let shared = Shared {
+            outlined: Cell::new(if is_witness && consensus.identity.is_first() { 0 } else { u64::MAX }),
             consensus,
             kick: Notify::new(),
             answers,
@@ -658,7 +674,8 @@ impl Replica {
         loop {
             let leader = self.shared.inner.borrow().target.leader;
             if let Some(read) = self.shared.consensus.read_index(leader).await {
-                while self.shared.inner.borrow().keyspace.index() < read.index {
+                while self.shared.inner.borrow().keyspace.index().min(self.shared.outlined.get()) < read.index
+                {
                     self.shared.consensus.pause(Duration::from_millis(1)).await;
                 }
                 self.shared.ready.set(true);

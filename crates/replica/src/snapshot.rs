@@ -15,12 +15,13 @@ use std::sync::{Arc, Mutex};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_env::{Env, Instant, Op, Part, Queue};
+use quorate_keyspace::Outline;
 use quorate_log::{Log, ShardId};
 use quorate_planted::{Bug, is_planted};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::storage::durable;
-use crate::types::{SnapshotMeta, term_of};
+use crate::types::{SnapshotMeta, WITNESS_LEVEL, term_of};
 use crate::wire5;
 
 pub(crate) use read::{Reader, Verifier};
@@ -267,6 +268,16 @@ impl SnapshotStore {
     pub(crate) fn read_raw(&self, file: &SnapshotFile, offset: u64) -> io::Result<Bytes> {
         self.env.disk.read(&file.path, offset, READ_BYTES)
     }
+}
+
+/// The file that a witness gets in place of a snapshot.
+pub(crate) fn hollow(meta: &SnapshotMeta) -> Bytes {
+    let entry = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
+    let mut file = BytesMut::from(&MAGIC[..]);
+    for piece in [&wire5::encode(meta)[..], &Outline::default().into_snapshot(entry, WITNESS_LEVEL), &[]] {
+        put_piece(&mut file, piece);
+    }
+    file.freeze()
 }
 
 fn put_piece(out: &mut BytesMut, data: &[u8]) {

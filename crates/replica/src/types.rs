@@ -35,6 +35,9 @@ pub(crate) type Snapshot =
 /// What openraft asks of a log.
 pub(crate) type Payload = EntryPayload<Batch, NodeId, Member>;
 
+/// The level from which on there may be witnesses.
+pub const WITNESS_LEVEL: u16 = 6;
+
 /// What kind of replica a node holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Role {
@@ -43,6 +46,8 @@ pub enum Role {
     Data,
     /// Gets the log and serves reads, never votes.
     Reader,
+    /// Votes and keeps the log, holds no data.
+    Witness,
 }
 
 /// One member of the cluster, as it stands in the replicated membership.

@@ -27,7 +27,7 @@ pub(crate) struct Member {
 impl Member {
     /// Whether it votes.
     pub(crate) fn is_voter(&self) -> bool {
-        matches!(self.role.as_str(), "leader" | "follower")
+        matches!(self.role.as_str(), "leader" | "follower" | "witness")
     }
 }
 

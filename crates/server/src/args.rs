@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use quorate_cluster::Founding;
 use quorate_cluster::config::{Config, Encryption};
+pub(crate) use quorate_replica::Role;
 use quorate_replica::Secret;
 
 use crate::announce::{Announce, BUS_OFFSET, HTTP_OFFSET, PORT_MAX, bus_of, host_and_port};
@@ -27,16 +28,6 @@ const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 /// What Redis leaves in its data folder.
 const OF_REDIS: &[&str] = &["dump.rdb", "appendonlydir"];
-
-/// What a node may become.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// Holds the data, may vote and lead.
-    #[default]
-    Data,
-    /// Gets the log and answers reads, never votes.
-    Reader,
-}
 
 /// Everything that a node is started with.
 #[derive(Debug)]

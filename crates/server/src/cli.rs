@@ -311,7 +311,7 @@ pub(crate) struct Server {
     )]
     pub(crate) zone: String,
 
-    /// data: may vote and lead; reader: gets the log and answers reads, never votes [default: data]
+    /// data: may vote and lead; reader: gets the log and answers reads, never votes; witness: votes and keeps the log, holds no data [default: data]
     #[arg(long, value_name = "ROLE", value_parser = parse_role, help_heading = "Cluster")]
     pub(crate) role: Option<Role>,
 
@@ -625,12 +625,12 @@ fn parse_point(text: &str) -> Result<Point, String> {
     }
 }
 
-fn parse_role(text: &str) -> Result<Role, String> {
+pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
     match text {
         "data" => Ok(Role::Data),
         "reader" => Ok(Role::Reader),
-        "witness" => Err("the role witness is not implemented yet; use data or reader".into()),
-        _ => Err("the roles are data and reader".into()),
+        "witness" => Ok(Role::Witness),
+        _ => Err("the roles are data, reader and witness".into()),
     }
 }
 
@@ -672,7 +672,7 @@ mod tests {
 
     #[test]
     fn roles_that_do_not_exist_are_refused_with_a_reason() {
-        assert!(server("--role witness").unwrap_err().contains("not implemented yet"));
+        assert!(server("--role judge").unwrap_err().contains("data, reader and witness"));
         assert!(server("--role boss").unwrap_err().contains("data and reader"));
         assert!(server("--node-id 0").is_err());
     }
@@ -729,6 +729,6 @@ mod tests {
         for word in ["server", "dev", "demo", "torture", "status", "recover", "Examples:"] {
             assert!(help.contains(word), "{word}");
         }
-        assert!(!help.contains("witness"));
+        assert!(help.contains("witness"));
     }
 }

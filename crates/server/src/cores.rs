@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_env::real::RESTLESS;
 use quorate_replica::{Cores, Crew, Lending, STACK_BYTES, Task};
 
-use crate::{allocator, witness};
+use crate::{allocator, marks};
 
 /// A thread that had nothing to do for so long ends. Its interpreters go with it, and others can use what was freed in its pages.
 const IDLE: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ impl Shared {
 impl Cores for Threads {
     fn count(&self) -> usize {
         // The file names one entry: it has to be the one that ends the process.
-        if witness::writes_down() { 0 } else { self.most }
+        if marks::writes_down() { 0 } else { self.most }
     }
 
     fn start(&self, task: Task, count: usize) -> bool {
@@ -81,7 +81,7 @@ impl Cores for Threads {
 
 fn work(shared: &Shared) {
     while let Some(task) = shared.next() {
-        task(witness::note);
+        task(marks::note);
         allocator::tell();
     }
     allocator::tell_from_now_on();

@@ -69,10 +69,13 @@ pub(crate) struct NodeStatus {
     pub(crate) version: String,
     /// Time since the process started, milliseconds.
     pub(crate) uptime_ms: u64,
-    /// `leader`, `follower`, `learner` or `reader`.
+    /// `leader`, `follower`, `witness`, `learner` or `reader`.
     pub(crate) role: String,
     /// Why clients are not served; `None` if they are.
     pub(crate) not_ready: Option<String>,
+    /// Clients are never served.
+    #[serde(skip)]
+    pub(crate) is_witness: bool,
     /// Present term.
     pub(crate) term: u64,
     /// Who leads, if that is known.
@@ -283,12 +286,17 @@ async fn respond<B>(
     }
     match path {
         "/health/live" => text(StatusCode::OK, "live\n".into()),
-        "/health/ready" => match status().not_ready {
-            None => text(StatusCode::OK, "ready\n".into()),
-            Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
+        "/health/ready" => match status() {
+            NodeStatus { is_witness: true, .. } => {
+                text(StatusCode::SERVICE_UNAVAILABLE, "not ready: a witness serves no clients\n".into())
+            }
+            NodeStatus { not_ready: None, .. } => text(StatusCode::OK, "ready\n".into()),
+            NodeStatus { not_ready: Some(reason), .. } => {
+                text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
+            }
         },
         "/health/leader" => match status() {
-            NodeStatus { not_ready: None, id, leader, .. } if leader == Some(id) => {
+            NodeStatus { not_ready: None, is_witness: false, id, leader, .. } if leader == Some(id) => {
                 text(StatusCode::OK, "leader\n".into())
             }
             _ => text(StatusCode::SERVICE_UNAVAILABLE, "not the leader, or not ready\n".into()),

@@ -25,6 +25,7 @@ mod local_cluster;
 mod logging;
 mod machine;
 mod manual;
+mod marks;
 mod metrics;
 mod node;
 mod notify;
@@ -40,7 +41,6 @@ mod tls;
 mod torture;
 mod traces;
 mod upgrade;
-mod witness;
 
 use std::io::Write;
 use std::process::ExitCode;

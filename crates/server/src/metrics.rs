@@ -237,7 +237,11 @@ impl Collector for Page {
             ("committed_index", "The last entry known here to be committed", status.committed as f64),
             ("applied_index", "The last entry applied here", status.applied as f64),
             ("members", "Members of the cluster", status.members.len() as f64),
-            ("voters", "Members that vote", (members("leader") + members("follower")) as f64),
+            (
+                "voters",
+                "Members that vote",
+                (members("leader") + members("follower") + members("witness")) as f64,
+            ),
             (
                 "members_unreachable",
                 "Members that have not answered this node for two seconds",

@@ -13,14 +13,14 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Cluster, StartArgs, role};
 use quorate_env::{Env, Instant, real};
 use quorate_keyspace::level;
-use quorate_replica::{Member, Role, Stage, Timing};
+use quorate_replica::{Member, Stage, Timing};
 use quorate_session::{Courier, Process, ServeArgs, note_outages, serve};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
 use crate::allocator;
 use crate::announce::bus_of;
-use crate::args::{self, NodeArgs};
+use crate::args::NodeArgs;
 use crate::backup::{self, Progress, Schedule};
 use crate::cores;
 use crate::dashboard::{self, Dashboard};
@@ -28,6 +28,7 @@ use crate::http::{self, MemberStatus, NodeStatus, Sources};
 use crate::limits;
 use crate::logging::LogFile;
 use crate::machine;
+use crate::marks;
 use crate::notify;
 use crate::origins::Http;
 use crate::settings;
@@ -35,7 +36,6 @@ use crate::shutdown::{self, Signals};
 use crate::stage::{Deputy, NodeStage};
 use crate::tls::{Tls, TlsNetwork};
 use crate::traces;
-use crate::witness;
 
 /// The allocator, by name, for INFO.
 const ALLOCATOR: &str = "mimalloc";
@@ -121,7 +121,7 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
     };
     let _first = place.set(cluster.clone());
     tokio::spawn(warn_of_certificate(cluster.clone(), tls));
-    witness::begin(&args.data_dir);
+    marks::begin(&args.data_dir);
     let folder = args.data_dir.clone();
     let stop = stop(signals, cluster.clone(), args.config.clone());
     let schedule =
@@ -146,7 +146,7 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
             resident: resident_bytes,
             cpu: cpu_seconds,
             allocator: ALLOCATOR,
-            on_entry: witness::note,
+            on_entry: marks::note,
             clients_max: limits::clients_max(),
             tracer,
             courier: origins.clone().map(|http| http as Rc<dyn Courier>),
@@ -156,20 +156,24 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
         on_ready: Box::new(move |node: &Rc<_>| {
             // From now on it is known what the program takes.
             resident_bytes();
-            witness::end(&folder);
+            marks::end(&folder);
             notify::tell(notify::READY);
             let sources = (schedule.progress.clone(), tally);
             tokio::task::spawn_local(board.follow(node.clone(), sources, resident_bytes));
-            tokio::task::spawn_local(backup::see_to_it(schedule, node.clone()));
+
             let (door, visitors) = mpsc::unbounded_channel();
             let _first = dashboard.door.set(door);
             tokio::task::spawn_local(dashboard::let_in(visitors, node.clone()));
-            let (served, keep) = witness::served(&folder);
+            if node.cluster().is_witness() {
+                return;
+            }
+            tokio::task::spawn_local(backup::see_to_it(schedule, node.clone()));
+            let (served, keep) = marks::served(&folder);
             tokio::task::spawn_local(note_outages(node.clone(), served, keep));
         }),
     };
     let served = serve(serve_args, stop).await;
-    witness::end(&args.data_dir);
+    marks::end(&args.data_dir);
     end(&cluster).await?;
     Ok(served?)
 }
@@ -228,10 +232,7 @@ fn start_args(args: &NodeArgs) -> anyhow::Result<StartArgs> {
             http: args.announce.http.clone(),
             incarnation: 0,
             zone: args.zone.clone(),
-            role: match args.role {
-                args::Role::Data => Role::Data,
-                args::Role::Reader => Role::Reader,
-            },
+            role: args.role,
         },
         join: args.join.iter().map(|addr| bus_of(addr)).collect::<anyhow::Result<_>>()?,
         founding: args.founding,
@@ -267,6 +268,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         uptime_ms: since.elapsed().as_millis() as u64,
         role: role(&view, id).to_owned(),
         not_ready: cluster.not_ready(),
+        is_witness: cluster.is_witness(),
         term: view.term,
         leader: view.leader,
         leader_answers: cluster.answering_leader().is_some(),

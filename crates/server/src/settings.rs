@@ -77,7 +77,7 @@ impl Settings {
 /// Options of the command line are parameters, too: they win, and `CONFIG GET` shows them.
 fn united(command: &cli::Server, config: &Config) -> anyhow::Result<cli::Server> {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
-    let role = command.role.map(|role| if role == Role::Reader { "reader" } else { "data" }.to_owned());
+    let role = command.role.map(|role| format!("{role:?}").to_lowercase());
     let options = [
         ("http-listen", command.http_listen.clone()),
         ("announce", command.announce.clone()),
@@ -104,7 +104,7 @@ fn united(command: &cli::Server, config: &Config) -> anyhow::Result<cli::Server>
         join: given("join").map(words).unwrap_or_default(),
         cluster_secret_file: given("cluster-secret-file").map(PathBuf::from),
         zone: given("zone").unwrap_or_default(),
-        role: Some(if given("role").as_deref() == Some("reader") { Role::Reader } else { Role::Data }),
+        role: Some(given("role").and_then(|role| cli::parse_role(&role).ok()).unwrap_or(Role::Data)),
         node_id: given("node-id").and_then(|id| id.parse().ok()).filter(|id| *id > 0),
         ..command.clone()
     })

@@ -257,7 +257,7 @@ fn status_without_a_node_fails() {
 
 #[test]
 fn a_command_line_that_makes_no_sense_is_refused() {
-    for args in [&["serve"][..], &["server", "--role", "witness"], &["dev", "--nodes", "0"]] {
+    for args in [&["serve"][..], &["server", "--role", "judge"], &["dev", "--nodes", "0"]] {
         let output = Command::new(QUORATE).args(args).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}");
     }

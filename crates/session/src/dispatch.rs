@@ -54,6 +54,9 @@ pub(crate) const LOADING: CommandError = CommandError::fixed(
     "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far it is. \
      Nothing was applied",
 );
+const WITNESS: CommandError = CommandError::fixed(
+    "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the others",
+);
 /// What touches data, which a connection in MONITOR does not.
 const DATA: Flags = Flags::WRITE.union(Flags::READONLY).union(Flags::MAY_REPLICATE);
 const MONITORS_ONLY: CommandError =
@@ -222,6 +225,9 @@ impl State {
                 return Some(self.refuse_or_abort(command, &NOAUTH));
             }
             c.authenticated.set(true);
+        }
+        if self.node.is_witness && !runs_on_witness(command, args) {
+            return Some(self.refuse(&WITNESS));
         }
         if c.only_listens() && !runs_while_listening(command) {
             let name = command.name;
@@ -664,6 +670,7 @@ impl State {
             _ if self.connection.pending.get() > 0 => Dispatch::WhenIdle,
             _ if authenticates(command, args)
                 && self.node.is_ready()
+                && !self.node.is_witness
                 && self.node.shards.users_are_changing() =>
             {
                 Dispatch::Soon
@@ -751,6 +758,14 @@ fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     matches!(command.name, "info" | "quorate|status" | "role")
         || (command.name == "quorate|node" && lists_nodes)
         || command.name.starts_with("command")
+}
+
+/// What concerns only the node itself.
+fn runs_on_witness(command: &Command, args: &[&[u8]]) -> bool {
+    runs_while_loading(command, args)
+        || command.flags.contains(Flags::NO_AUTH)
+        || command.name.starts_with("client|")
+        || matches!(command.name, "ping" | "time" | "config|get" | "shutdown")
 }
 
 /// What a client may send that gets messages between its answers and cannot tell one from the other.

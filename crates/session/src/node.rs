@@ -41,6 +41,8 @@ pub struct Node {
     pub(crate) cluster: Cluster,
     pub(crate) config: Config,
     pub(crate) started: Instant,
+    /// It holds no data, and tells only how it fares.
+    pub(crate) is_witness: bool,
     pub(crate) run_id: String,
     pub(crate) connections: Rc<Connections>,
     next_client: Cell<u64>,
@@ -220,6 +222,7 @@ impl Node {
         );
         Rc::new(Self {
             is_settled: Cell::new(false),
+            is_witness: cluster.is_witness(),
             renamed: Renamed::new(config.renamed_commands()),
             replica,
             shards,
@@ -346,10 +349,16 @@ impl Node {
         self.view_of_shard(0, connection)
     }
 
-    /// The same of one of its shards.
+    /// The same of one of its shards. Witnesses are nothing for clients.
     pub(crate) fn view_of_shard(&self, shard: usize, connection: &Connection) -> View {
         let mut view =
             if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
+        let witnesses: Vec<NodeId> = view.members.keys().copied().filter(|id| view.is_witness(*id)).collect();
+        for id in witnesses.iter().filter(|_| !self.is_witness) {
+            view.members.remove(id);
+            view.matched.remove(id);
+            view.leader.take_if(|leader| leader == id);
+        }
         if connection.is_secured.get() {
             view.members.iter_mut().for_each(|(id, member)| self.use_secured_address(*id, member));
         }

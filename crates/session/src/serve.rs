@@ -264,7 +264,9 @@ fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Option
 /// Catches up, and does what has to be done before the first client is served.
 async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
     node.shards.catch_up().await;
-    across::begin(&node);
+    if !node.is_witness {
+        across::begin(&node);
+    }
     // The first client of a new cluster finds all of its shards.
     let identity = node.replica.consensus().identity();
     let is_new = identity.is_founder()
@@ -275,9 +277,11 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
     }
     node.forget_replay();
     node.access.caught_up();
-    settle(&node).await;
-    tell_secured_address(&node).await;
-    send_writes(&node).await;
+    if !node.is_witness {
+        settle(&node).await;
+        tell_secured_address(&node).await;
+        send_writes(&node).await;
+    }
     node.is_settled.set(true);
     log_in_again(&node);
     tracing::info!("caught up");

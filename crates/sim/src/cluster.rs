@@ -12,7 +12,7 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Census, Founding, StartArgs};
 use quorate_env::Env;
 use quorate_keyspace::level;
-use quorate_replica::{Member, Replica, Secret, Stats, Timing, View};
+use quorate_replica::{Member, Replica, Role, Secret, Stats, Timing, View};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
 use tokio::sync::{Notify, oneshot};
@@ -61,6 +61,8 @@ pub struct Settings {
     pub zones: Vec<&'static str>,
     /// So many nodes are beyond `replication-factor`.
     pub learners: usize,
+    /// So many nodes, the last ones, are witnesses.
+    pub witnesses: usize,
 }
 
 impl Settings {
@@ -245,6 +247,15 @@ impl SimCluster {
         1..=self.machines.len()
     }
 
+    /// The numbers of those that serve clients.
+    pub fn data_nodes(&self) -> impl Iterator<Item = usize> + use<> {
+        1..=self.machines.len() - self.settings.witnesses
+    }
+
+    fn is_witness(&self, n: usize) -> bool {
+        n + self.settings.witnesses > self.machines.len()
+    }
+
     /// The machine of a node, for [`World`], its network and its disks.
     pub fn machine(&self, n: usize) -> NodeId {
         self.machines[n - 1].id
@@ -263,8 +274,7 @@ impl SimCluster {
     /// The same with parameters, `(name, value)`, of this node alone.
     pub fn start_with(&mut self, n: usize, own: &[(&str, &str)]) {
         let join = if n == 1 && !self.is_founded { Vec::new() } else { self.others(n) };
-        let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
-        let config = self.config(&[own, zone.as_slice()].concat());
+        let config = self.config_of(n, own);
         self.machines[n - 1].start(&mut self.world, n, join, config);
     }
 
@@ -290,7 +300,7 @@ impl SimCluster {
     /// Starts a copy of the folder of a node on a machine of its own, while the node may run on: two processes with one
     /// identity (R5). There is one such machine; what ran on it before is killed.
     pub fn start_twin(&mut self, n: usize) {
-        let (join, config, at) = (self.others(n), self.config(&[]), self.machines.len() + 1);
+        let (join, config, at) = (self.others(n), self.config_of(n, &[]), self.machines.len() + 1);
         let (image, member) = (self.data_disk(n).image(DATA_DIR), self.machines[n - 1].member);
         self.crash_twin();
         let mut twin = self.twin.take().unwrap_or_else(|| Machine::new(&mut self.world, at));
@@ -523,7 +533,7 @@ impl SimCluster {
         self.run_until(
             |c| {
                 let all = |node: &Node| node.replicas().iter().map(of).collect::<Vec<_>>();
-                let digests: Vec<_> = c.numbers().map(|n| c.look_at(n, all)).collect();
+                let digests: Vec<_> = c.data_nodes().map(|n| c.look_at(n, all)).collect();
                 digests[0].is_some() && digests.iter().all(|d| *d == digests[0])
             },
             max,
@@ -583,6 +593,9 @@ impl SimCluster {
             }
         }
         for (n, index, digest) in self.digests() {
+            if self.is_witness(n) {
+                continue;
+            }
             let verdict = self.digests.look(n, index, digest);
             self.report(Promise::EqualDigests, verdict);
         }
@@ -612,12 +625,13 @@ impl SimCluster {
                 };
                 node.replicas().iter().skip(1).map(look).collect::<Vec<_>>()
             };
-            let seen = self.look_at(n, look).unwrap_or_default();
+            let (seen, is_witness) = (self.look_at(n, look).unwrap_or_default(), self.is_witness(n));
             self.of_shards.resize_with(self.of_shards.len().max(seen.len()), Default::default);
             for (shard, (index, digest, leads)) in seen.into_iter().enumerate() {
                 let (digests, leaders) = &mut self.of_shards[shard];
                 let of_shard = |why| format!("shard {}: {why}", shard + 1);
-                let verdict = digests.look(n, index, digest).map_err(of_shard);
+                let verdict =
+                    if is_witness { Ok(()) } else { digests.look(n, index, digest).map_err(of_shard) };
                 let one = leads.map_or(Ok(()), |term| leaders.look(n, term)).map_err(of_shard);
                 self.report(Promise::EqualDigests, verdict);
                 self.report(Promise::OneLeader, one);
@@ -640,7 +654,7 @@ impl SimCluster {
     pub fn look_at_contents(&mut self) {
         self.next_contents = self.now() + CONTENTS;
         let mut at = BTreeMap::new();
-        for n in self.numbers() {
+        for n in self.data_nodes() {
             let foreign = self.look_at(n, |node| {
                 node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys))
             });
@@ -675,6 +689,12 @@ impl SimCluster {
         }
     }
 
+    fn config_of(&self, n: usize, own: &[(&str, &str)]) -> Config {
+        let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
+        let role = self.is_witness(n).then_some(("role", "witness"));
+        self.config(&[own, zone.as_slice(), role.as_slice()].concat())
+    }
+
     fn config(&self, own: &[(&str, &str)]) -> Config {
         let config = Config::default();
         let nodes = (self.machines.len() - self.settings.learners).to_string();
@@ -704,6 +724,11 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
         bus,
         member: Member {
             zone: config.get("zone").unwrap_or_default(),
+            role: if config.get("role").is_some_and(|role| role == "witness") {
+                Role::Witness
+            } else {
+                Role::Data
+            },
             ..quorate_cluster::member(&format!("{}:{PORT}", bus.ip()), &bus.to_string())
         },
         join,

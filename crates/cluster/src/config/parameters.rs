@@ -295,10 +295,10 @@ const OWN: &[Parameter] = &[
     Parameter {
         name: "role",
         scope: Scope::Node,
-        kind: Kind::Enum(&["data", "reader"]),
+        kind: Kind::Enum(&["data", "reader", "witness"]),
         default: "data",
         changes: Changes::AtStart,
-        doc: "`data` may vote and lead, `reader` gets the log and answers reads; `--role` sets it.",
+        doc: "`data` may vote and lead, `reader` gets the log and answers reads, `witness` votes and holds no data; `--role` sets it.",
     },
     Parameter {
         name: "node-id",

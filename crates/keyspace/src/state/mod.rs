@@ -21,6 +21,7 @@
 //! | `walk`, `contents` | going through the state while it changes |
 //! | `snapshot` | the whole state in slices |
 //! | `digest` | a hash over the whole state in slices |
+//! | `hollow` | the state of a witness |
 //! | `slot`, `division`, `inventory` | hash slots of keys; which shard has which; the keys of those that are about to move |
 
 pub(crate) mod access;
@@ -37,6 +38,7 @@ pub(crate) mod evict;
 pub(crate) mod garbage;
 pub(crate) mod holding;
 pub(crate) mod holds;
+pub(crate) mod hollow;
 pub(crate) mod inventory;
 pub(crate) mod key;
 pub(crate) mod keyspace;

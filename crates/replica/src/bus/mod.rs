@@ -233,6 +233,8 @@ pub(crate) enum Request {
     For(Group),
     /// Which keys its clients have used lately. From level 6 on.
     Heat,
+    /// A witness asks for settings and users, which it knows as of this entry.
+    Outline(u64),
 }
 
 /// Which further shard a message on a control connection is about. It says of the sender's log what a greeting says of the first
@@ -325,6 +327,8 @@ pub(crate) enum Response {
     /// That shard does not let the caller in.
     Unwelcome(Refusal),
     Heat(Vec<Sample>),
+    /// As of which entry; and, if they have changed, a hollow snapshot with them.
+    Outline(u64, Option<Vec<u8>>),
 }
 
 /// What a linearizable read must wait for.

@@ -30,6 +30,7 @@ use crate::clock::Clock;
 use crate::consensus::{Handler, Proposals, matched};
 use crate::identity::{Identity, Run};
 use crate::leadership::Leadership;
+use crate::replica::Told;
 use crate::room::OwnRoom;
 use crate::secret::Secret;
 use crate::snapshot::SnapshotStore;
@@ -69,6 +70,7 @@ pub(crate) struct Server {
     /// The only voter has nobody to promise to.
     pub(crate) alone: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
+    pub(crate) told: Arc<Told>,
     /// On this node's disk.
     pub(crate) room: Arc<OwnRoom>,
     /// Where published messages go.
@@ -358,6 +360,9 @@ impl Server {
             Request::Admin(a) => self.handler.admin(a).await.into_response(),
             Request::Probe => Response::Probe(self.probe()),
             Request::Room => Response::Room(self.room.get()),
+            Request::Outline(known) => {
+                self.told.answer(known, self.probe().applied, self.proposals.level.load(Ordering::Relaxed))
+            }
             Request::Heat => Response::Heat(self.handler.heat()),
             Request::Willing => {
                 let is_willing = self.trust.is_sure() && self.handler.would_lead();

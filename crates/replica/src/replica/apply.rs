@@ -303,6 +303,11 @@ impl Inner {
         };
         self.growth.add(entry.index, bytes.len() as u64);
         let header = header_of(entry.index, &bytes, self.identity.newest())?;
+        if self.is_witness {
+            self.keyspace.pass((entry.index, entry.term), header.semantics, header.time_ms);
+            self.desk.deliver(entry.index);
+            return Ok(Sequel { pause: Duration::ZERO, aside: Vec::new() });
+        }
         if header.time_ms < self.started_ms {
             self.time_before_start = self.time_before_start.max(header.time_ms);
         }
@@ -384,6 +389,10 @@ impl Inner {
     /// Errors: this node's folder is a copy.
     pub(super) fn follow_directory(&mut self) -> io::Result<()> {
         follow_users(&self.options, &self.keyspace, &mut self.users_seen);
+        let both = (self.keyspace.directory_changes(), self.keyspace.users_changes());
+        if self.shard == 0 && self.told_seen.replace(both) != Some(both) {
+            self.told.follow(&self.keyspace);
+        }
         let now = Some(self.keyspace.directory_changes());
         if now != self.directory_seen {
             self.directory_seen = now;

@@ -121,13 +121,31 @@ pub(super) fn check_level(keyspace: &Keyspace, identity: &Identity) -> io::Resul
 }
 
 /// Reads a whole snapshot. Blocks; start of a node only.
-pub(crate) fn load(mut reader: Reader) -> io::Result<Keyspace> {
+pub(crate) fn load(reader: Reader) -> io::Result<Keyspace> {
+    load_as(reader, false)
+}
+
+/// The same of one that has to be that of a witness, or not.
+pub(super) fn load_as(mut reader: Reader, is_hollow: bool) -> io::Result<Keyspace> {
     let file = reader.file().clone();
     let mut restore = Restore::new();
     while let Some(piece) = reader.piece()? {
         restore.push(&piece).map_err(|e| not_restored(&file, e))?;
     }
-    restore.finish().map_err(|e| not_restored(&file, e))
+    finish(restore, &file, is_hollow)
+}
+
+fn finish(restore: Restore, file: &SnapshotFile, is_hollow: bool) -> io::Result<Keyspace> {
+    let keyspace = restore.finish().map_err(|e| not_restored(file, e))?;
+    if keyspace.is_hollow() != is_hollow {
+        let what =
+            if is_hollow { "is not that of a witness" } else { "is that of a witness, and has no data" };
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("snapshot {} {what}", file.path.display()),
+        ));
+    }
+    Ok(keyspace)
 }
 
 /// Why the pieces of a snapshot, which are as they were written, make no state.
@@ -188,6 +206,10 @@ impl Replica {
 
     /// Gives up the log behind a snapshot, but for what followers that are a little behind may need.
     async fn purge(&self, covered: u64) {
+        // It asks others first.
+        if self.shared.inner.borrow().is_witness {
+            return;
+        }
         // openraft must have taken note of the snapshot first; a purge beyond it is ignored.
         clock::sleep(SWEEP).await;
         while self.shared.inner.borrow().snapshots.is_sending() {
@@ -222,6 +244,7 @@ impl Replica {
             (!inner.growth.keeps_nothing).then(|| inner.growth.spare(covered))
         };
         match covered {
+            Some(_) if self.shared.inner.borrow().is_witness => {}
             Some(covered) => self.shared.consensus.purge(covered),
             None => {
                 let _ = self.snapshot();
@@ -315,7 +338,7 @@ impl Replica {
             self.keep_time();
             tokio::task::yield_now().await;
         }
-        let keyspace = restore.finish().map_err(|e| not_restored(file, e))?;
+        let mut keyspace = finish(restore, file, self.shared.consensus.identity.is_witness())?;
         check_level(&keyspace, &self.shared.consensus.identity)?;
         let mut inner = self.shared.inner.borrow_mut();
         if let Some(building) = inner.building.take() {
@@ -333,6 +356,9 @@ impl Replica {
         tracing::info!(index = keyspace.index(), bytes = file.bytes, "installed a snapshot");
         inner.applied_term = keyspace.term();
         keyspace.go_on_from(inner.keyspace.usage());
+        if inner.is_witness {
+            keyspace.take_outline(inner.keyspace.outline());
+        }
         inner.keyspace = keyspace;
         self.note_clock(&mut inner);
         let index = inner.keyspace.index();
@@ -355,7 +381,7 @@ impl Replica {
         inner.growth = Growth { last_snapshot_bytes: file.bytes, ..Growth::default() };
         inner.saved_version = inner.keyspace.version();
         inner.stats.installs += 1;
-        inner.directory_seen = None;
+        (inner.directory_seen, inner.told_seen) = (None, None);
         inner.follow_directory()
     }
 }

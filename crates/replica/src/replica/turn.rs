@@ -25,7 +25,7 @@ use super::{Inner, Lap, Replica, START_PREFIX, Waiter, use_seed};
 const GARBAGE_SLICE: usize = 500;
 /// Work that nobody waits for gets one part of the time in so many at least, and all the time that is left.
 const ASIDE_PARTS: u32 = 4;
-/// A node whose disk is short of room makes a snapshot when its log has grown by so much.
+/// A witness, and a node whose disk is short of room, makes a snapshot when its log has grown by so much.
 const SHORT_SNAPSHOT_LOG_BYTES: u64 = 8 << 20;
 /// How often waiting commands are checked against the write timeout, and expiry against the clock.
 pub(super) const SWEEP: Duration = Duration::from_millis(100);
@@ -54,7 +54,16 @@ impl Runner {
     /// Turns until consensus stops. The error says why the node must stop.
     pub async fn run(self) -> io::Result<()> {
         let span = self.replica.consensus().span();
-        tracing::Instrument::instrument(self.turns(), span).await
+        let replica = self.replica.clone();
+        let turns = tracing::Instrument::instrument(self.turns(), span);
+        if !replica.consensus().identity.is_witness() {
+            return turns.await;
+        }
+        tokio::select! {
+            biased;
+            ended = turns => ended,
+            ended = replica.bear_witness() => ended,
+        }
     }
 
     async fn turns(mut self) -> io::Result<()> {
@@ -167,7 +176,7 @@ impl Replica {
         }
         loop {
             let this = self.clone();
-            let (rest, pause) = match stage.crew() {
+            let (rest, pause) = match stage.crew().filter(|_| !self.shared.inner.borrow().is_witness) {
                 Some(crew) if !entries.is_empty() && crew.regards(self.consensus().shard().0) => {
                     crew.clone().apply(&*stage, this, entries).await
                 }
@@ -272,7 +281,7 @@ impl Replica {
     /// Whether there is a leader and a way to it.
     fn can_send(&self, inner: &Inner) -> bool {
         let me = self.shared.consensus.identity.node_id();
-        inner.target.leader.is_some_and(|leader| leader == me || inner.way_open)
+        !inner.is_witness && inner.target.leader.is_some_and(|leader| leader == me || inner.way_open)
     }
 
     fn set_target(&self, target: Target) {
@@ -330,6 +339,7 @@ impl Replica {
         let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
         let (evictor, outbox) = (&mut inner.evictor, &mut inner.outbox);
         let is_short = leads
+            && !inner.is_witness
             && evictor.look(&inner.keyspace, &(inner.options.memory)(), |client, db, args| {
                 outbox.write(client, db, args).is_ok()
             });
@@ -461,7 +471,7 @@ impl Replica {
         inner.reclaimed_at = inner.keyspace.index();
         let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
         self.remake_dead_way(inner, leads, way_time);
-        if leads {
+        if leads && !inner.is_witness {
             let now = self.shared.consensus.clock.now_ms();
             if inner.keyspace.next_deadline().is_some_and(|d| d <= now) {
                 inner.outbox.tick();
@@ -490,7 +500,7 @@ impl Replica {
         // The log before a snapshot goes, and makes room.
         let room = self.shared.consensus.room();
         let is_short = room.is_some_and(|room| room.is_short);
-        let due = if is_short { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
+        let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
         if grown >= due && !inner.growth.requested && inner.building.is_none() && inner.fits_snapshot(room) {
             inner.growth.requested = true;
             self.shared.consensus.trigger_snapshot();

@@ -165,8 +165,12 @@ impl Schedule {
     fn is_due_here(&self) -> bool {
         let (me, leader) = (self.cluster.node_id(), self.cluster.view().leader);
         let census = self.cluster.census();
-        let mut followers =
-            census.members.values().filter(|seen| seen.votes && seen.is_up() && Some(seen.id) != leader);
+        let mut followers = census.members.values().filter(|seen| {
+            seen.votes
+                && seen.member.role == quorate_replica::Role::Data
+                && seen.is_up()
+                && Some(seen.id) != leader
+        });
         followers.next().map_or(leader == Some(me), |first| first.id == me)
     }
 }

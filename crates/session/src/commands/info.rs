@@ -345,7 +345,8 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
     let view = cx.view();
     let me = cx.node.cluster.node_id();
     let census = cx.census();
-    let others: Vec<_> = census.members.values().filter(|seen| seen.id != me).collect();
+    let others: Vec<_> =
+        census.members.values().filter(|seen| seen.id != me && view.members.contains_key(&seen.id)).collect();
     let split = |addr: &str| {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())
@@ -450,7 +451,11 @@ pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     };
     if cx.node.is_called_master() {
         let (me, census) = (cx.node.cluster.node_id(), cx.census());
-        let others: Vec<_> = census.members.values().filter(|seen| seen.id != me && !seen.is_gone).collect();
+        let others: Vec<_> = census
+            .members
+            .values()
+            .filter(|seen| seen.id != me && !seen.is_gone && view.members.contains_key(&seen.id))
+            .collect();
         reply.array(3);
         reply.bulk(b"master");
         reply.int(view.last as i64);

@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::outages::Downtime;
 
 pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let view = cx.view();
+    let view = cx.node.cluster.view();
     let (index, digest) = cx.node.replica.with_keyspace(|k| (k.index(), k.digest()));
     let number = |reply: &mut Reply<'_>, field: &str, n: u64| {
         reply.bulk(field.as_bytes());
@@ -209,7 +209,8 @@ pub(super) async fn admin(node: Rc<Node>, connection: Rc<Connection>, args: Vec<
 }
 
 async fn list(node: &Rc<Node>, connection: &Rc<Connection>) {
-    let view = node.view_for(connection);
+    let mut view = node.cluster.view();
+    view.members.extend(node.view_for(connection).members);
     let ids: Vec<NodeId> = view.members.keys().copied().collect();
     let probes = node.replica.probe_all(&ids).await;
     connection.reply(&mut |reply| {

@@ -153,7 +153,11 @@ fn help(reply: &mut Reply<'_>) {
 pub(crate) fn announcer(config: Config, cluster: Cluster, channels: Rc<Channels>) -> Rc<dyn Fn(NodeId)> {
     let last = RefCell::new((0, String::new()));
     Rc::new(move |leader| {
-        let members = cluster.view().members;
+        let view = cluster.view();
+        if view.is_witness(leader) {
+            return;
+        }
+        let members = view.members;
         // A node that has just joined may not know the address yet; the one that led may be a member no more.
         let addr_of = |id: NodeId| members.get(&id).map(|member| member.addr.clone());
         let addr = addr_of(leader).unwrap_or_default();

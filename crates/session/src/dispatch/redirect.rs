@@ -47,9 +47,12 @@ impl Node {
                 .get(shard)
                 .filter(|route| route.term == view.term && before.division.agrees_on(&division, shard));
             let since = same.map_or_else(Instant::now, |route| route.since);
-            let leader = view
-                .leader
-                .filter(|id| *id != self.cluster.node_id() && since.elapsed() >= STEADY && census.is_up(*id));
+            let leader = view.leader.filter(|id| {
+                *id != self.cluster.node_id()
+                    && since.elapsed() >= STEADY
+                    && census.is_up(*id)
+                    && !view.is_witness(*id)
+            });
             let addrs = leader.and_then(|id| {
                 let plain = &view.members.get(&id)?.addr;
                 // Clients take what stands before the last colon for the host.

@@ -14,6 +14,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ReturnedKeyReadHere, key_returns_to_a_replica_that_is_behind, 1),
     (Bug::LargeValueHoldsAll, slot_with_a_large_value_moves, 1),
     (Bug::SilentZoneReplaced, zone_is_away_for_a_while, 1),
+    (Bug::WitnessGivesUpLog, leader_dies_when_only_the_witness_has_its_log, 1),
 ];
 
 fn order(key: &str, to: usize) -> String {
@@ -89,4 +90,20 @@ fn zone_is_away_for_a_while(seed: u64) -> Vec<Violation> {
     [1, 4].into_iter().for_each(|n| lab.c.crash(n));
     lab.c.start(3);
     lab.judge(&[2, 3])
+}
+
+/// The other node with data was down while the log grew by several snapshots.
+fn leader_dies_when_only_the_witness_has_its_log(seed: u64) -> Vec<Violation> {
+    let settings = Settings { witnesses: 1, ..Settings::default() };
+    let mut lab = Lab::new(seed, 3, settings.with("snapshot-log-size", "1mb").with("log-keep-size", "64kb"));
+    lab.c.crash(2);
+    let line = lab.connect(1);
+    for _ in 0..8 {
+        lab.tell(line, &[b"SET", b"large", &[b'x'; 400_000]]);
+        lab.write(line, "a");
+    }
+    lab.run_for(3 * SECOND);
+    lab.c.crash(1);
+    lab.c.start(2);
+    lab.judge(&[2])
 }

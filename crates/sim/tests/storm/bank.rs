@@ -328,7 +328,7 @@ impl Bank {
             self.generation = generation;
             let keys = self.keys();
             let mut seen = Vec::new();
-            for n in cluster.numbers() {
+            for n in cluster.data_nodes() {
                 let mut client = cluster.connect(n);
                 let words: Vec<&[u8]> =
                     [&b"MGET"[..]].into_iter().chain(keys.iter().map(String::as_bytes)).collect();
@@ -354,7 +354,7 @@ impl Bank {
 }
 
 fn arrive(cluster: &mut SimCluster) -> Teller {
-    let nodes = cluster.numbers().count();
+    let nodes = cluster.data_nodes().count();
     let node = cluster.world().rng().usize(1..=nodes);
     let now = cluster.now();
     Teller { node, since: now, client: cluster.connect(node), job: None, next: now }

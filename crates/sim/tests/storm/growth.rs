@@ -30,7 +30,7 @@ impl Growth {
         if cluster.now() < self.next {
             return;
         }
-        let nodes = cluster.numbers().count();
+        let nodes = cluster.data_nodes().count();
         let line = match self.asked {
             // Half of the way at first.
             0 => format!("QUORATE SHARDS {}", self.wanted.div_ceil(2)),

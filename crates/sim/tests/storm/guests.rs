@@ -147,7 +147,7 @@ impl Guests {
 
     fn arrive_in_pair(&mut self, cluster: &mut SimCluster) -> Pair {
         self.ids += 1;
-        let nodes = cluster.numbers().count();
+        let nodes = cluster.data_nodes().count();
         let rng = cluster.world().rng();
         let node = rng.usize(1..=nodes);
         let kinds = [Caching::Default, Caching::Default, Caching::Broadcast, Caching::OptIn, Caching::OptOut];
@@ -160,7 +160,7 @@ impl Guests {
 
     fn arrive(&mut self, cluster: &mut SimCluster) -> Guest {
         self.ids += 1;
-        let nodes = cluster.numbers().count();
+        let nodes = cluster.data_nodes().count();
         let rng = cluster.world().rng();
         let node = rng.usize(1..=nodes);
         let kinds = [
@@ -389,7 +389,7 @@ fn act(listener: &mut Listener, cluster: &mut SimCluster, wipes: bool) -> bool {
 
 /// Once everything is mended, messages from each node reach clients of each node, and none is missing.
 fn hear_each_other(cluster: &mut SimCluster, ids: &mut u64) {
-    let nodes: Vec<usize> = cluster.numbers().collect();
+    let nodes: Vec<usize> = cluster.data_nodes().collect();
     let habits = Habits {
         readonly: false,
         caching: Caching::No,

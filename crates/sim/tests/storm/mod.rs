@@ -57,6 +57,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
     pub(crate) shards: usize,
+    /// Among the nodes, unless these begin with an older version.
+    pub(crate) witnesses: usize,
     /// It begins with one shard, and gets the others in the storm.
     pub(crate) grows: bool,
     /// How long there are faults.
@@ -129,6 +131,7 @@ impl Plan {
             seed,
             nodes: 3,
             shards: 1,
+            witnesses: 0,
             grows: false,
             duration: 4 * SECOND,
             faults,
@@ -141,7 +144,7 @@ impl Plan {
     /// The same as it was before there were other types: with the seeds that `docs/PROOF.md` names.
     pub(crate) fn of_strings(self) -> Self {
         let load = if self.load.mix == Mix::Everything { STRINGS } else { self.load };
-        Self { load, shards: 1, grows: false, ..self }
+        Self { load, shards: 1, witnesses: 0, grows: false, ..self }
     }
 
     /// All that there is: clusters of one to seven nodes, one to eight shards, short and long storms, both fsync modes.
@@ -152,7 +155,8 @@ impl Plan {
         let everysec = rng.u8(..3) == 0;
         let (registers, shards) = (rng.u8(..8) == 0, [1, 1, 2, 2, 3, 4, 5, 8][rng.usize(..8)]);
         let grows = shards > 1 && rng.bool();
-        let plan = Self { nodes, shards, grows, duration, everysec, ..Self::everything(seed) };
+        let witnesses = if nodes % 2 == 1 && rng.u8(..4) == 0 { nodes / 2 } else { 0 };
+        let plan = Self { nodes, shards, witnesses, grows, duration, everysec, ..Self::everything(seed) };
         if registers { Self { faults: LEASES.to_vec(), load: REGISTERS, ..plan } } else { plan }
     }
 }
@@ -214,10 +218,11 @@ pub(crate) fn run(plan: Plan) -> Report {
         (settings, settings.newest) = (settings.with("upgrade-after", "0"), Some(OLDEST));
     } else {
         kinds.retain(|kind| *kind != FaultKind::Upgrade);
+        settings.witnesses = plan.witnesses;
     }
     let cluster = SimCluster::with(plan.seed, plan.nodes, settings);
     let faults = Faults::new(&kinds, (plan.nodes, shards), plan.everysec, world(plan.seed).disk);
-    let workers = Workers::new(plan.load, plan.nodes);
+    let workers = Workers::new(plan.load, cluster.data_nodes().count());
     let beside = has_all.then(|| (Guests::new(ways), Users::new()));
     let across = (has_all && plan.shards > 1)
         .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot)));
@@ -288,7 +293,7 @@ impl Storm {
         self.faults.mend(&mut self.cluster);
         self.replace_nodes();
         let mut begin = self.cluster.now();
-        let nodes: Vec<usize> = self.cluster.numbers().collect();
+        let nodes: Vec<usize> = self.cluster.data_nodes().collect();
         let mut writing: Vec<(usize, u32, Option<quorate_sim::SimClient>)> =
             nodes.iter().map(|n| (*n, 0, None)).collect();
         while !writing.is_empty() {
@@ -357,9 +362,13 @@ impl Storm {
         );
         self.cluster.look_at_contents();
         self.cluster.look_at_time();
-        let leaders: Vec<_> =
-            self.cluster.numbers().map(|n| self.cluster.view(n).and_then(|v| v.leader)).collect();
-        assert!(leaders[0].is_some() && leaders.iter().all(|l| *l == leaders[0]), "who leads? {leaders:?}");
+        let leaders =
+            |c: &SimCluster| c.numbers().map(|n| c.view(n).and_then(|v| v.leader)).collect::<Vec<_>>();
+        // A witness or a drained node may be handing over.
+        let is_agreed = self
+            .cluster
+            .run_until(|c| leaders(c).iter().all(|l| l.is_some() && *l == leaders(c)[0]), 2 * SECOND);
+        assert!(is_agreed, "who leads? {:?}", leaders(&self.cluster));
         if let Some((guests, users)) = &mut self.beside {
             guests.judge(&mut self.cluster);
             users.judge(&mut self.cluster);
@@ -375,7 +384,7 @@ impl Storm {
 
     /// Reads keys from all nodes in turn.
     fn read_everything(&mut self, keys: &[String]) -> verdict::Values {
-        let mut clients: Vec<_> = self.cluster.numbers().map(|n| self.cluster.connect(n)).collect();
+        let mut clients: Vec<_> = self.cluster.data_nodes().map(|n| self.cluster.connect(n)).collect();
         let nodes = clients.len();
         for (i, key) in keys.iter().enumerate() {
             for line in last_reads(key) {
@@ -429,10 +438,10 @@ impl Drop for Storm {
     #[allow(clippy::print_stderr, reason = "a test that fails tells its story")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let Plan { seed, nodes, shards, grows, duration, everysec, .. } = &self.plan;
+            let Plan { seed, nodes, witnesses, shards, grows, duration, everysec, .. } = &self.plan;
             let sync = if *everysec { "everysec" } else { "always" };
             eprintln!(
-                "\n=== seed {seed}: {nodes} nodes, {shards} shards (grows: {grows}), {sync}, {duration:?} of faults; at {:?}",
+                "\n=== seed {seed}: {nodes} nodes ({witnesses} witnesses), {shards} shards (grows: {grows}), {sync}, {duration:?} of faults; at {:?}",
                 self.cluster.now()
             );
             eprintln!("{}\nnow:{}", self.faults.story(), self.cluster.describe());

@@ -177,7 +177,7 @@ impl Pipelines {
 }
 
 fn arrive(cluster: &mut SimCluster) -> Line {
-    let nodes = cluster.numbers().count();
+    let nodes = cluster.data_nodes().count();
     let node = cluster.world().rng().usize(1..=nodes);
     let (since, client) = (cluster.now(), cluster.connect(node));
     Line { node, since, client, next: since, replies: Vec::new(), expected: 0, author: 0 }

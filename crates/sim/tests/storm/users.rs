@@ -70,7 +70,7 @@ enum Asked {
 
 impl Line {
     fn new(cluster: &mut SimCluster) -> Self {
-        let nodes = cluster.numbers().count();
+        let nodes = cluster.data_nodes().count();
         let node = cluster.world().rng().usize(1..=nodes);
         Self {
             node,

@@ -7,8 +7,7 @@ const OWN_LOCKS: &str = "Of Quorate: see [locks](patterns.md#locks).";
 const OWN_QUEUES: &str = "Of Quorate: see [work queues](patterns.md#work-queues).";
 const OF_ALL: &str = "Subscribers of all nodes. Its node hears of those elsewhere a moment later.";
 const MODULES: &str = "there are no modules: no JSON, search, time series or Bloom filters";
-const SLOTS: &str =
-    "slots are not assigned by hand: they follow from the number of shards, and nodes join with `--join`";
+const SLOTS: &str = "slots move with QUORATE SLOTS MOVE and QUORATE REBALANCE, and nodes join with `--join`";
 const REPLICATION: &str = "replication is the log that all nodes share, not a stream from a primary";
 
 pub(super) static GENERIC: &[Entry] = &[
@@ -317,7 +316,7 @@ pub(super) static SERVER: &[Entry] = &[
 ];
 
 pub(super) static CLUSTER: &[Entry] = &[
-    with_note("asking", "Accepted: nothing is redirected."),
+    with_note("asking", "Accepted: there is no ASK."),
     complete("cluster"),
     absent("cluster|addslots", SLOTS),
     absent("cluster|addslotsrange", SLOTS),
@@ -346,7 +345,7 @@ pub(super) static CLUSTER: &[Entry] = &[
     complete("cluster|myshardid"),
     with_note(
         "cluster|nodes",
-        "The leader has all slots; every node takes every command, so there are no redirections.",
+        "Leaders have the slots of their shards. Every node takes every command: MOVED comes only after QUORATE REDIRECT ON.",
     ),
     complete("cluster|replicas"),
     absent("cluster|replicate", REPLICATION),
@@ -354,11 +353,11 @@ pub(super) static CLUSTER: &[Entry] = &[
     absent("cluster|saveconfig", SLOTS),
     absent("cluster|set-config-epoch", SLOTS),
     absent("cluster|setslot", SLOTS),
-    with_note("cluster|shards", "Each shard has as many slots as the next. Their leaders change."),
+    with_note("cluster|shards", "Shards without slots are left out. Their leaders change."),
     complete("cluster|slaves"),
     with_note(
         "cluster|slots",
-        "The leader has all slots; every node takes every command, so there are no redirections.",
+        "Leaders have the slots of their shards. Every node takes every command: MOVED comes only after QUORATE REDIRECT ON.",
     ),
     with_note(
         "readonly",

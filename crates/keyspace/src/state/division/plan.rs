@@ -2,7 +2,7 @@
 //!
 //! As text its first line is `shards move ...`; each further one is `time-ms words`.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, ops::Range};
 
 use super::{Division, moves::Move};
 use crate::state::slot::SLOTS;
@@ -12,6 +12,9 @@ pub(crate) const PLAN_SETTING: &str = "shards.plan";
 
 /// So many decisions are remembered.
 const HISTORY_MAX: usize = 16;
+
+/// By rough weights, nothing moves for less than one part in so many of a share.
+const SLACK_PARTS: i64 = 50;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,17 +90,20 @@ pub struct Weights {
     slots: Vec<u64>,
     /// By shard, what rules keep there.
     ruled: BTreeMap<usize, u64>,
+    /// They come from samples.
+    are_rough: bool,
 }
 
 impl Weights {
     /// Each slot has so much.
     #[must_use]
     pub fn each(weight: u64) -> Self {
-        Self { slots: vec![weight; SLOTS.into()], ruled: BTreeMap::new() }
+        Self { slots: vec![weight; SLOTS.into()], ruled: BTreeMap::new(), are_rough: false }
     }
 
     /// Counts a key, by its slot and the shard that a rule gives it to.
     pub fn add(&mut self, slot: u16, ruled: Option<usize>, weight: u64) {
+        self.are_rough = true;
         *match ruled {
             Some(shard) => self.ruled.entry(shard).or_default(),
             None => &mut self.slots[usize::from(slot % SLOTS)],
@@ -139,16 +145,18 @@ impl Division {
         (0..count)
             .zip(&mut surplus)
             .for_each(|(shard, more)| *more -= total / count + i64::from(shard < total % count));
+        let slack = if weights.are_rough { total / count / SLACK_PARTS } else { 0 };
         let mut moves = Vec::new();
         for slot in (0..SLOTS).rev() {
             let (from, weight) = (this.owner(slot), weights.slots[usize::from(slot)] as i64);
             let must_go = from >= shards;
             // Both come nearer to their shares, or it stays.
-            if !must_go && 2 * surplus[from] <= weight {
+            if !must_go && surplus[from] <= slack.max(weight / 2) {
                 continue;
             }
             let lightest = || (0..shards).min_by_key(|shard| surplus[*shard]).filter(|_| must_go);
-            let Some(to) = surplus[..shards].iter().rposition(|more| -2 * more > weight).or_else(lightest)
+            let Some(to) =
+                surplus[..shards].iter().rposition(|more| -more > slack.max(weight / 2)).or_else(lightest)
             else {
                 continue;
             };
@@ -161,6 +169,11 @@ impl Division {
                 _ => moves.push(Move::Slots(slot..slot + 1, to)),
             }
         }
+        let is_worth = |slots: &Range<u16>| {
+            let weight: u64 = weights.slots[slots.start.into()..slots.end.into()].iter().sum();
+            weight as i64 > slack / 4 || slots.clone().any(|slot| this.owner(slot) >= shards)
+        };
+        moves.retain(|of| matches!(of, Move::Slots(slots, _) if is_worth(slots)));
         let homeless = this.rules.iter().filter(|(_, shard)| *shard >= shards);
         moves.extend(homeless.map(|(range, shard)| Move::Range(range.clone(), Some(shard % shards))));
         moves

@@ -109,6 +109,14 @@ fn hot_slots_part_and_then_stay() {
     [10, 20].into_iter().for_each(|slot| weights.add(slot, None, 1_000_000));
     let (division, _) = evened(&Division::even(2), 2, &weights);
     assert_ne!(division.owner(10), division.owner(20));
-    let (again, _) = evened(&division, 2, &weights);
-    assert_eq!((again.owner(10), again.owner(20)), (division.owner(10), division.owner(20)));
+    assert_eq!(division.evening(2, &weights), []);
+}
+
+#[test]
+fn samples_make_few_moves() {
+    let mut weights = Weights::each(1);
+    (0..SLOTS).step_by(7).for_each(|slot| weights.add(slot, None, u64::from(slot)));
+    assert!(Division::even(4).evening(4, &weights).len() <= 4);
+    let shares = weights.by_shard(&evened(&Division::even(4), 4, &weights).0);
+    assert!(shares.iter().all(|share| (23..27).contains(&(share * 100 / weights.total()))), "{shares:?}");
 }

@@ -1,0 +1,92 @@
+#!/usr/bin/env python3
+"""What it costs when a cluster changes: nodes with one core each, under 10 clients that send SET. Ratios within this run, as Markdown.
+
+    move     all slots of a shard go to another one
+    replace  a voter is killed, and a learner gets its vote
+    witness  the third voter has data, or is a witness
+"""
+
+import argparse
+import re
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+from load import Group, against, drive, in_turn, row, table, waits
+from sharded import Cluster, run_parts
+
+CLIENTS = 10
+VALUE = "v" * 1000
+COLUMNS = ["commands/s", "p99 ms", "longest wait, ms"]
+
+
+def megabytes(count: int) -> Iterator[list[str]]:
+    return ([f"data:{mb}:{n}" for n in range(1000)] for mb in range(count))
+
+
+def fill(cluster: Cluster, count: int) -> None:
+    for keys in megabytes(count):
+        cluster.call("MSET", *(word for key in keys for word in (key, VALUE)))
+
+
+def until(cluster: Cluster, seconds: float, is_over: Callable[[], bool]) -> tuple[float, list[float]]:
+    """How long it takes under load, in steps of so many seconds, and the COLUMNS."""
+    group, begun = Group(CLIENTS, cluster.pipelines("SET", 1)), time.monotonic()
+    times: list[float] = []
+    while not times or not is_over():
+        times += waits(seconds, 0, group)[0]
+    took = time.monotonic() - begun
+    times.sort()
+    return took, [len(times) / took, times[len(times) * 99 // 100] * 1000, times[-1] * 1000]
+
+
+def move(args: argparse.Namespace) -> None:
+    cluster = Cluster(args, 3, 2)
+
+    def move_all(to: int) -> tuple[float, list[float]]:
+        cluster.call("QUORATE", "SLOTS", "MOVE", "0-16383", "TO", str(to))
+        return until(cluster, 1, lambda: cluster.call("QUORATE", "REBALANCE", "STATUS")[3] == 0)
+
+    move_all(0)
+    fill(cluster, args.megabytes)
+    cluster.call("SAVE")
+    _, before = until(cluster, 3 * args.seconds, lambda: True)
+    took, during = move_all(1)
+    lost = sum(value != VALUE for keys in megabytes(args.megabytes) for value in cluster.call("MGET", *keys))
+    table(f"{args.megabytes} MB in values of 1 kB move in {took:.0f} s; {lost} are lost:", [""], COLUMNS)
+    row("before", *against(before, before))
+    row("meanwhile", *against(during, before))
+
+
+def replace(args: argparse.Namespace) -> None:
+    cluster = Cluster(args, 4, 1)
+    cluster.call("CONFIG", "SET", "replace-after", "5")
+    _, before = until(cluster, args.seconds, lambda: True)
+    cluster.servers.processes[2].kill()
+    took, during = until(cluster, 0.2, lambda: "follower" in cluster.call("QUORATE", "NODE", "LIST")[3])
+    table(f"With `replace-after 5` a learner votes {took:.1f} s after a follower is killed:", [""], COLUMNS)
+    row("before", *against(before, before))
+    row("meanwhile", *against(during, before))
+
+
+def witness(args: argparse.Namespace) -> None:
+    clusters = {role: Cluster(args, 3, 1, last_role=role) for role in ("data", "witness")}
+    found = in_turn(args.rounds, {role: partial(drive, args.seconds, Group(CLIENTS, each.pipelines("SET", 1))) for role, each in clusters.items()})
+    table(f"The third voter, and what it holds of the machine's memory with {args.megabytes // 4} MB of data:", ["role"], ["commands/s", "p50 ms", "p99 ms", "MB"])
+    for role, cluster in clusters.items():
+        fill(cluster, args.megabytes // 4)
+        status = Path(f"/proc/{cluster.servers.processes[2].pid}/status").read_text()
+        found[role].append(int(re.findall(r"VmRSS:\s*(\d+)", status)[0]) / 1000)
+        row(role, *against(found[role], found["data"]))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--megabytes", type=int, default=1000)
+    parts = {"move": move, "replace": replace, "witness": witness}
+    run_parts(parser, parts, ",".join(parts), 2)
+
+
+if __name__ == "__main__":
+    main()
