@@ -623,8 +623,10 @@ impl Identity {
     ///
     /// `is_certain`: no earlier run can be there any more. Otherwise a new one is let in, and does not displace that (R90).
     pub(crate) fn check(&self, id: NodeId, it: &Credentials, is_certain: bool) -> Result<(), Refusal> {
+        // A witness is told of starts beside its log: also of members that this does not name yet.
+        let starts_follow_log = !self.is_witness();
         let mut known = self.known();
-        let was_heard_of = known.former.contains(&id) || known.starts.contains_key(&id);
+        let was_heard_of = known.former.contains(&id) || starts_follow_log && known.starts.contains_key(&id);
         if was_heard_of && !known.members.contains_key(&id) {
             return Err(no_member(id).into());
         }
