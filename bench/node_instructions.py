@@ -2,6 +2,7 @@
 """Instructions of a whole node with one core and one shard for a SET and a GET, from 50 clients with pipelines of 16.
 
 Give the program to compare with first, and build both alike. Counted by callgrind, in all threads and without the kernel; medians of the rounds.
+Needs valgrind and strace.
 """
 
 import argparse
@@ -16,13 +17,15 @@ from servers import Servers, command, wait
 
 PORT = 21_291
 COMMANDS = 160_000
+# Valgrind takes the vDSO away, but prctl(PR_GET_AUXV) still names it. Without that call rustix reads /proc/self/auxv, which valgrind corrects.
+WITHOUT_PRCTL = ["strace", "-D", "-o", "/dev/null", "-f", "-e", "trace=prctl", "-e", "inject=prctl:error=EINVAL"]
 
 
 def count(binary: str, rounds: int, folder: Path) -> list[float]:
     servers = Servers()
     has_cores = "--cores" in subprocess.check_output([binary, "server", "--help"], text=True)
     node = [binary, "server", "--found", "--listen", f"127.0.0.1:{PORT}", "--data-dir", f"{folder}/data", *["--cores", "1"] * has_cores]
-    servers.spawn(["valgrind", "--tool=callgrind", f"--callgrind-out-file={folder}/counts", *node], f"{folder}/log")
+    servers.spawn([*WITHOUT_PRCTL, "valgrind", "--tool=callgrind", f"--callgrind-out-file={folder}/counts", *node], f"{folder}/log")
     wait(PORT, binary, lambda line: b"$-1" in command(line, "GET", "nothing"))
 
     def once(name: str) -> float:

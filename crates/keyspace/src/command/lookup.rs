@@ -13,14 +13,25 @@ const PLACES: usize = 1024;
 const QUOTED_LEN_MAX: usize = 128;
 
 /// Open addressing over [`PLACES`]: this lies on the path of each command, twice.
-struct Index(Vec<Option<(u64, &'static Command)>>);
+struct Index(Box<[Option<Place>; PLACES]>);
+
+#[derive(Clone, Copy)]
+struct Place {
+    ends: Ends,
+    /// No other word has these ends: they cover the name, and it is all letters.
+    is_unmistakable: bool,
+    command: &'static Command,
+}
 
 static INDEX: LazyLock<Index> = LazyLock::new(|| {
-    let mut places = vec![None; PLACES];
+    let mut places = Box::new([None; PLACES]);
     for command in table::all() {
-        let sum = sum_of(command.name.as_bytes()).expect("every command has a name");
-        let free = probe(sum).find(|&i| places[i].is_none()).expect("half of the places are free");
-        places[free] = Some((sum, command));
+        let name = command.name.as_bytes();
+        let ends = Ends::of(name).expect("every command has a name");
+        let free =
+            (ends.place()..).find(|i| places[i % PLACES].is_none()).expect("half of the places are free");
+        let is_unmistakable = name.len() <= 16 && name.iter().all(u8::is_ascii_alphabetic);
+        places[free % PLACES] = Some(Place { ends, is_unmistakable, command });
     }
     Index(places)
 });
@@ -28,11 +39,15 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
 /// The command of this name, in capital or small letters. Not the internal ones.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static Command> {
-    let sum = sum_of(name)?;
-    probe(sum)
-        .map_while(|i| INDEX.0[i])
-        .find(|(known, command)| *known == sum && command.name.as_bytes().eq_ignore_ascii_case(name))
-        .map(|(_, command)| command)
+    let (wanted, places) = (Ends::of(name)?, &INDEX.0);
+    let mut i = wanted.place();
+    while let Some(Place { ends, is_unmistakable, command }) = &places[i % PLACES] {
+        if *ends == wanted && (*is_unmistakable || command.name.as_bytes().eq_ignore_ascii_case(name)) {
+            return Some(command);
+        }
+        i += 1;
+    }
+    None
 }
 
 /// The internal command of this name.
@@ -157,28 +172,39 @@ fn beginning(bytes: &[u8], len_max: usize) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(&shown[..shown.len().min(len_max)])
 }
 
-/// The same for capital and small letters; different for the names in the table, mostly. `None`: nothing is named so.
-fn sum_of(name: &[u8]) -> Option<u64> {
-    let word = |from: usize| name.get(from..from + 8)?.try_into().ok().map(u64::from_le_bytes);
-    let half = |from: usize| name.get(from..from + 4)?.try_into().ok().map(u32::from_le_bytes);
-    let (first, last) = match name.len() {
-        0 => return None,
-        len @ 1..4 => (u64::from_le_bytes([name[0], name[len / 2], 0, 0, 0, 0, 0, 0]), name[len - 1].into()),
-        len @ 4..8 => (half(0)?.into(), half(len - 4)?.into()),
-        len => (word(0)?, word(len - 8)?),
-    };
-    // The bit in which capital letters differ from small ones.
-    const SMALL: u64 = 0x2020_2020_2020_2020;
-    let mixed = (first | SMALL).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
-        ^ (last | SMALL)
-        ^ name.len() as u64;
-    Some(mixed.wrapping_mul(0xd6e8_feb8_6659_fd93))
+/// Up to eight bytes from each end of a name, the same for capital and small letters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Ends {
+    first: u64,
+    last: u64,
+    len: usize,
 }
 
-/// The places where a name may stand, best first.
-fn probe(sum: u64) -> impl Iterator<Item = usize> {
-    let first = (sum >> 40) as usize;
-    (0..PLACES).map(move |i| (first + i) % PLACES)
+impl Ends {
+    /// `None`: nothing is named so.
+    #[inline]
+    fn of(name: &[u8]) -> Option<Self> {
+        let word = |from: usize| name.get(from..from + 8)?.try_into().ok().map(u64::from_le_bytes);
+        let half = |from: usize| name.get(from..from + 4)?.try_into().ok().map(u32::from_le_bytes);
+        let (first, last) = match name.len() {
+            0 => return None,
+            len @ 1..4 => {
+                (u64::from_le_bytes([name[0], name[len / 2], 0, 0, 0, 0, 0, 0]), name[len - 1].into())
+            }
+            len @ 4..8 => (half(0)?.into(), half(len - 4)?.into()),
+            len => (word(0)?, word(len - 8)?),
+        };
+        // The bit in which capital letters differ from small ones.
+        const SMALL: u64 = 0x2020_2020_2020_2020;
+        Some(Self { first: first | SMALL, last: last | SMALL, len: name.len() })
+    }
+
+    /// Where the search for it begins.
+    fn place(self) -> usize {
+        let mixed =
+            self.first.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ self.last ^ self.len as u64;
+        (mixed.wrapping_mul(0xd6e8_feb8_6659_fd93) >> 40) as usize
+    }
 }
 
 #[cfg(test)]
@@ -195,8 +221,18 @@ mod tests {
         }
         assert!(count > 80, "{count} commands");
         assert!(count < PLACES / 2);
-        let sums: std::collections::BTreeSet<_> = table::all().map(|c| sum_of(c.name.as_bytes())).collect();
-        assert_eq!(sums.len(), count);
+    }
+
+    #[test]
+    fn a_name_with_any_other_byte_is_not_that_command() {
+        for command in table::all() {
+            let name = command.name.as_bytes();
+            for (at, byte) in (0..name.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let other = [&name[..at], &[byte], &name[at + 1..]].concat();
+                let is_found = lookup(&other).is_some_and(|found| std::ptr::eq(found, command));
+                assert_eq!(is_found, other.eq_ignore_ascii_case(name), "{other:?}");
+            }
+        }
     }
 
     #[test]
