@@ -73,7 +73,8 @@ def replace(args: argparse.Namespace) -> None:
 def witness(args: argparse.Namespace) -> None:
     clusters = {role: Cluster(args, 3, 1, last_role=role) for role in ("data", "witness")}
     found = in_turn(args.rounds, {role: partial(drive, args.seconds, Group(CLIENTS, each.pipelines("SET", 1))) for role, each in clusters.items()})
-    table(f"The third voter, and what it holds of the machine's memory with {args.megabytes // 4} MB of data:", ["role"], ["commands/s", "p50 ms", "p99 ms", "MB"])
+    title = f"The third voter, and what it holds of the machine's memory with {args.megabytes // 4} MB of data:"
+    table(title, ["role"], ["commands/s", "p50 ms", "p99 ms", "MB"])
     for role, cluster in clusters.items():
         fill(cluster, args.megabytes // 4)
         status = Path(f"/proc/{cluster.servers.processes[2].pid}/status").read_text()

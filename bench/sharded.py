@@ -46,7 +46,8 @@ class Cluster:
         joins = ["--join", f"127.0.0.1:{self.port}", "--cluster-secret-file", f"{args.folder}/{self.port}/cluster-secret"]
         for number, port in enumerate(self.ports, 1):
             argv = [args.binary, "server", "--listen", f"127.0.0.1:{port}", "--data-dir", f"{args.folder}/{port}", "--node-id", str(number)]
-            self.servers.spawn([*argv, "--cores", str(cores), "--role", last_role if number == nodes else "data", *(founds if number == 1 else joins)], f"{args.folder}/{port}.log")
+            argv += ["--cores", str(cores), "--role", last_role if number == nodes else "data"]
+            self.servers.spawn([*argv, *(founds if number == 1 else joins)], f"{args.folder}/{port}.log")
             wait(port, "quorate", lambda s: b"PONG" in command(s, "PING"))
         wait(self.port, "the last voter", lambda s: b"quorate_voters:%d" % min(nodes, 3) in command(s, "INFO", "replication"))
         found = self.settled(shards)

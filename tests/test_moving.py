@@ -45,7 +45,8 @@ def test_ranges_go_by_rule_and_back(node):
     assert [row[1::2] for row in ask(node, "SLOTS")[3:]] == [[b"user:0..90", 1], [b"user:90..120", 0], [b"user:120..", 2]]
     assert ask(node, "SLOTS OF {user:7}:cart") == 1
     assert node.call("CLUSTER", "GETKEYSINSLOT", node.call("CLUSTER", "KEYSLOT", "user:7"), 9) == [b"user:7"]
-    for move, why in (("user:a..m TO 1", "another way"), ("0-99 TO 3", "no such shard"), ("0-16384 TO 1", "16383"), ("5 TO HASH", "only ranges"), ("5", "usage")):
+    wrong = {"user:a..m TO 1": "another way", "0-99 TO 3": "no such shard", "0-16384 TO 1": "16383", "5 TO HASH": "only ranges", "5": "usage"}
+    for move, why in wrong.items():
         with pytest.raises(ErrorReply, match=why):
             ask(node, f"SLOTS MOVE {move}")
     ask(node, "SLOTS MOVE user:0.. TO HASH")

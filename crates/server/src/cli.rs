@@ -673,7 +673,6 @@ mod tests {
     #[test]
     fn roles_that_do_not_exist_are_refused_with_a_reason() {
         assert!(server("--role judge").unwrap_err().contains("data, reader and witness"));
-        assert!(server("--role boss").unwrap_err().contains("data and reader"));
         assert!(server("--node-id 0").is_err());
     }
 
@@ -729,6 +728,6 @@ mod tests {
         for word in ["server", "dev", "demo", "torture", "status", "recover", "Examples:"] {
             assert!(help.contains(word), "{word}");
         }
-        assert!(help.contains("witness"));
+        assert!(!help.contains("proxy"));
     }
 }

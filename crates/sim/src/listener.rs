@@ -113,8 +113,9 @@ pub struct Listener {
     follows_log: bool,
     /// See [`Self::among_shards`].
     is_among_shards: bool,
-    /// Copies that an answer has shown to be old, and what it means if nothing says so along with that answer.
-    owed: BTreeMap<String, Violation>,
+    /// Copies that an answer has shown to be old, how many more answers may have been sent along with it, and what it means if
+    /// another one comes before the client is told.
+    owed: BTreeMap<String, (usize, Violation)>,
     record: Record,
 }
 
@@ -355,7 +356,7 @@ impl Listener {
                 }
             }
         }
-        self.owed.pop_first().map_or(Ok(()), |(_, violation)| Err(violation))
+        Ok(())
     }
 
     fn pushed(&mut self, parts: &[Value], now: Duration) {
@@ -420,6 +421,9 @@ impl Listener {
     }
 
     fn replied(&mut self, reply: &Value, now: Duration) -> Result<(), Violation> {
+        for (along, violation) in self.owed.values_mut() {
+            *along = along.checked_sub(1).ok_or_else(|| violation.clone())?;
+        }
         let asked = self.asked.pop_front().expect("SimClient counts replies");
         if let Some(error) = reply.as_error() {
             // Of a transaction that was not even queued.
@@ -505,7 +509,7 @@ impl Listener {
             if !self.is_among_shards {
                 return Err(violation);
             }
-            self.owed.insert(key.clone(), violation);
+            self.owed.entry(key.clone()).or_insert((self.asked.len(), violation));
         }
         if keeps {
             self.copies.entry(key).or_insert(Kept { value, since: state, at: now });

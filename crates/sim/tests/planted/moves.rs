@@ -85,6 +85,8 @@ fn zone_is_away_for_a_while(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 4, settings.with("replace-after", "2").with("shards", "2"));
     let is_spread = |c: &SimCluster| c.view(1).is_some_and(|view| view.voters == [1, 2, 3] && !view.joint);
     assert!(lab.run_until(is_spread, 10 * SECOND), "{}", lab.c.describe());
+    let line = lab.connect(2);
+    lab.write(line, "a");
     lab.c.crash(3);
     lab.run_for(5 * SECOND);
     [1, 4].into_iter().for_each(|n| lab.c.crash(n));

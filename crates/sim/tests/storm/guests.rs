@@ -213,7 +213,10 @@ impl Guests {
 
     /// On a whole cluster: compares all copies that are left, has everybody hear everybody, and judges everything.
     pub(crate) fn judge(&mut self, cluster: &mut SimCluster) {
-        self.compare_all(cluster);
+        // With shards an old copy counts only at the answer after the one that has shown it.
+        for _ in 0..=u8::from(self.ways.is_sharded) {
+            self.compare_all(cluster);
+        }
         let published: Vec<Published> =
             self.all_records().flat_map(|record| record.published.clone()).collect();
         for guest in self.guests.iter().flatten() {
