@@ -191,6 +191,18 @@ def test_a_cluster_grows_under_load_while_its_leader_dies(make_cluster):
             node.call("QUORATE", "SHARDS", count)
 
 
+def test_all_slots_have_a_node_during_an_election(make_cluster):
+    cluster = make_cluster(["shards=3"]).start(3)
+    dead, node, last = cluster.nodes
+    eventually(lambda: {row[2][1] for row in node.call("CLUSTER", "SLOTS")} == {each.port for each in cluster.nodes}, "each node leads")
+    with node.connect() as connection:
+        dead.kill()
+        deadline = time.monotonic() + 60
+        while not {shard[b"leader"] for shard in shards(node)} <= {node.number, last.number}:
+            assert time.monotonic() < deadline, "no leader was elected"
+            assert sum(end - first + 1 for first, end, *_ in connection.call("CLUSTER", "SLOTS")) == 16384
+
+
 def test_all_that_belongs_to_a_key_moves_with_it(make_cluster):
     node = make_cluster(["shards=1", "enable-debug-command=yes"]).start(1).nodes[0]
     variety.send(node, 2, "moves", 150)

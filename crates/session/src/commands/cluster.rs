@@ -24,8 +24,16 @@ fn bus_port(member: &Member) -> u16 {
 }
 
 /// The slots of each shard, and its members as this node sees them.
+///
+/// During an election this node stands in for the leader: it takes every command, and there are clients that keep a map with a hole
+/// for good. Without a majority it does not, so that they ask another node.
 fn shards_of(cx: &Cx<'_>) -> Vec<(Vec<Range<u16>>, View)> {
-    let view = |(shard, slots)| (slots, cx.node.view_of_shard(shard, cx.connection));
+    let stand_in = cx.node.cluster.census().failures_to_spare().map(|_| cx.node.cluster.node_id());
+    let view = |(shard, slots)| {
+        let view = cx.node.view_of_shard(shard, cx.connection);
+        let leader = view.leader.or(stand_in.filter(|id| view.members.contains_key(id)));
+        (slots, View { leader, ..view })
+    };
     cx.node.shards.division().slots().into_iter().enumerate().map(view).collect()
 }
 
