@@ -102,6 +102,9 @@ def test_only_keys_with_a_deadline_go(make_cluster, policy):
         errors = fill(client, "more", 10_000)
         assert errors and all(error.code == "OOM" for error in errors), errors[:3]
         eventually(lambda: node.info("keyspace")["db0"].split(",")[1] == "expires=0", "no key with a deadline is left")
+        if SHARDS > 1:
+            # One shard may have refused while another still made room.
+            assert fill(client, "rest", 4000)
         with pytest.raises(ErrorReply, match="^OOM "):
             client.call("SET", "b", 1)
         assert client.call("GET", "stays0")

@@ -92,7 +92,8 @@ def test_transactions_and_scripts_publish_when_they_are_carried_out(cluster):
     node = cluster.nodes[0]
     eventually(lambda: node.call("PUBSUB", "NUMSUB", "c") == [b"c", 3], "it knows the subscribers of all nodes")
     with node.connect() as client:
-        client.pipeline([("MULTI",), ("SET", "a", 1), ("PUBLISH", "c", "from a transaction")])
+        # Messages are in order within a shard: this key is in the first one, where scripts without keys run.
+        client.pipeline([("MULTI",), ("SET", "b", 1), ("PUBLISH", "c", "from a transaction")])
         assert client.call("EXEC") == ["OK", 3]
         assert client.call("EVAL", "return redis.call('PUBLISH', 'c', 'from a script')", 0) == 3
         client.pipeline([("MULTI",), ("PUBLISH", "c", "never")])
@@ -172,19 +173,19 @@ def test_what_happens_to_keys_is_told_on_every_node(cluster):
     listeners = [subscribed(node, "PSUBSCRIBE", "__key*__:*") for node in cluster.nodes]
     with cluster.nodes[0].connect() as client:
         client.call("SET", "k", "v")
-        client.call("SET", "soon", "v", "PX", 50)
+        client.call("SET", "{k}soon", "v", "PX", 50)
         client.call("DEL", "k")
     expected = [
         ("__keyspace@0__:k", "set"),
         ("__keyevent@0__:set", "k"),
-        ("__keyspace@0__:soon", "set"),
-        ("__keyevent@0__:set", "soon"),
-        ("__keyspace@0__:soon", "expire"),
-        ("__keyevent@0__:expire", "soon"),
+        ("__keyspace@0__:{k}soon", "set"),
+        ("__keyevent@0__:set", "{k}soon"),
+        ("__keyspace@0__:{k}soon", "expire"),
+        ("__keyevent@0__:expire", "{k}soon"),
         ("__keyspace@0__:k", "del"),
         ("__keyevent@0__:del", "k"),
-        ("__keyspace@0__:soon", "expired"),
-        ("__keyevent@0__:expired", "soon"),
+        ("__keyspace@0__:{k}soon", "expired"),
+        ("__keyevent@0__:expired", "{k}soon"),
     ]
     for listener in listeners:
         heard = [tuple(part.decode() for part in listener.receive()[2:]) for _ in expected]

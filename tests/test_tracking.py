@@ -180,8 +180,8 @@ def test_what_is_asked_for(cluster):
         assert client.call("CLIENT", "TRACKINGINFO")[5] == [b"", b"user:"][: 1 + len(first) // 2]
         with pytest.raises(ErrorReply, match="'item:' overlaps with an existing prefix ''"):
             client.call("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "item:")
-        other.call("MSET", "other", 1, "user:1", 1)
-        assert client.push() == [b"invalidate", [b"other", b"user:1"]]
+        other.call("MSET", "other{t}", 1, "user:1{t}", 1)
+        assert client.push() == [b"invalidate", [b"other{t}", b"user:1{t}"]]
         assert client.silent() == []
         client.call("CLIENT", "TRACKING", "OFF")
     # A flush is told once, though nothing was there.

@@ -245,22 +245,22 @@ def wire(commands):
     return b"".join(encode(*words) for words, _ in commands)
 
 
-def _near(a, b):
-    # TTL in s and ms, EXPIRETIME in s and ms: within 5 s, and codes below 0 exactly.
+def _near(a, b, apart):
+    # TTL in s and ms, EXPIRETIME in s and ms: within so many seconds, and codes below 0 exactly.
     if a.kind != b":" or b.kind != b":" or min(a.value, b.value) < 0:
         return a.raw == b.raw
     scale = 1000 if max(a.value, b.value) >= 1_000_000 and a.value not in range(FUTURE // 10, FUTURE * 10) else 1
-    return abs(a.value - b.value) <= 5 * scale
+    return abs(a.value - b.value) <= apart * scale
 
 
-def same(mode, a, b):
+def same(mode, a, b, apart=5):
     """Whether two replies are equal as far as they must be."""
     if a.raw == b.raw:
         return True
     if a.is_error or b.is_error or a.raw == b"+QUEUED\r\n" or mode == "same":
         return False
     if mode == "near":
-        return _near(a, b)
+        return _near(a, b, apart)
     if mode == "set":
         return a.kind == b.kind and sorted(i.raw for i in a.items) == sorted(i.raw for i in b.items)
     if mode == "scan":
@@ -283,7 +283,7 @@ def _pairs(reply, hidden):
     return [(k.raw, v.raw if k.value not in hidden else None) for k, v in zip(reply.items[::2], reply.items[1::2])]
 
 
-def compare(commands, expected, actual):
+def compare(commands, expected, actual, apart=5):
     """The first difference, as a text; None if there is none. Replies of EXEC are compared command by command."""
     queued = None
     for at, ((words, mode), a, b) in enumerate(zip(commands, expected, actual)):
@@ -294,7 +294,7 @@ def compare(commands, expected, actual):
             queued.append((words, mode))
         elif name == "EXEC" and queued is not None and a.items is not None and b.items is not None:
             equal = len(a.items) == len(b.items) == len(queued) and all(
-                same(m, x, y) for (_, m), x, y in zip(queued, a.items, b.items))
+                same(m, x, y, apart) for (_, m), x, y in zip(queued, a.items, b.items))
         if name == "MULTI" and a.raw == b"+OK\r\n":
             queued = []
         elif name in ("EXEC", "DISCARD", "RESET") and not (a.is_error and b"without MULTI" in a.raw):
@@ -303,12 +303,12 @@ def compare(commands, expected, actual):
         else:
             detail = None
         if equal is None:
-            equal = same(mode, a, b)
+            equal = same(mode, a, b, apart)
         if not equal:
             lines = [f"command {at} {words!r} [{mode}]", f"  redis:   {a}", f"  quorate: {b}"]
             if a.items and b.items and detail:
                 for (w, m), x, y in zip(detail, a.items, b.items):
-                    if not same(m, x, y):
+                    if not same(m, x, y, apart):
                         lines.append(f"    {w!r} [{m}]: redis {x} quorate {y}")
             lines += ["  before it:"] + [f"    {w!r} -> {r}" for (w, _), r in
                                          list(zip(commands, expected))[max(0, at - CONTEXT):at]]

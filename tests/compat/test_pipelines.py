@@ -1,5 +1,6 @@
 """Random pipelines on one connection: to redis-server, to a leader, to a follower. The reply bytes are equal."""
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -53,13 +54,13 @@ def test_equal_to_redis_under_load(redis, cluster, seed):
         for n in range(10 if LONG else 4):
             generator = pipelines.Generator(f"load {seed} {number} {n}")
             commands = [c for c in generator.pipeline(500) if without_others(c[0])]
-            replies = []
+            replies, begun = [], time.monotonic()
             for port in (redis.port, node.port):
                 with Raw(port, timeout=60) as c:
                     c.call("SELECT", 4 + number)
                     c.call("FLUSHDB")
                     replies.append(c.exchange(pipelines.wire(commands), len(commands)))
-            if difference := pipelines.compare(commands, *replies):
+            if difference := pipelines.compare(commands, *replies, apart=time.monotonic() - begun + 2):
                 return f"connection {number} pipeline {n}: {difference}"
         return None
 
