@@ -42,6 +42,8 @@ pub(crate) struct Shards {
     rates: RefCell<Vec<(u64, u64)>>,
     /// How many keys each had a moment ago that may be evicted.
     evictable: RefCell<Vec<u64>>,
+    /// Told when one has asked for that: memory is above its limit.
+    is_full: Notify,
     /// While slots move: since when, how many were left then, and how many at the last look.
     moving: Cell<Option<(Instant, usize, usize)>>,
 }
@@ -59,6 +61,7 @@ impl Shards {
             users_changed: Cell::new(None),
             rates: RefCell::default(),
             evictable: RefCell::default(),
+            is_full: Notify::new(),
             moving: Cell::new(None),
         }
     }
@@ -292,9 +295,22 @@ impl Shards {
             .replace(self.all().iter().map(|shard| shard.with_keyspace(Keyspace::evictable)).collect());
     }
 
+    /// Counts them often while memory is above its limit: writes are let in for as long as any seem to be left.
+    pub(crate) async fn count_while_full(&self) {
+        loop {
+            self.is_full.notified().await;
+            self.count_evictable();
+            clock::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// How many of them other shards than this one had then.
     pub(crate) fn evictable_beside(&self, shard: usize) -> u64 {
         let counts = self.evictable.borrow();
-        counts.iter().sum::<u64>() - counts.get(shard).unwrap_or(&0)
+        let beside = counts.iter().sum::<u64>() - counts.get(shard).unwrap_or(&0);
+        if beside > 0 {
+            self.is_full.notify_one();
+        }
+        beside
     }
 }

@@ -70,6 +70,8 @@ pub(crate) fn begin(node: &Rc<Node>) {
     spawn_local(tend::tend(node.clone()));
     spawn_local(moving::keep_moving(node.clone()));
     spawn_local(sleepers::wake(node.clone()));
+    let node = node.clone();
+    spawn_local(async move { node.shards.count_while_full().await });
 }
 
 /// Carries out a command that touches several shards, and has [begun alone](Connection::begin_alone).
