@@ -18,7 +18,7 @@ from servers import Servers, command, wait
 PORT = 21_291
 COMMANDS = 160_000
 # Valgrind takes the vDSO away, but prctl(PR_GET_AUXV) still names it. Without that call rustix reads /proc/self/auxv, which valgrind corrects.
-WITHOUT_PRCTL = ["strace", "-D", "-o", "/dev/null", "-f", "-e", "trace=prctl", "-e", "inject=prctl:error=EINVAL"]
+WITHOUT_PRCTL = ["strace", "--seccomp-bpf", "-D", "-o", "/dev/null", "-f", "-e", "trace=prctl", "-e", "inject=prctl:error=EINVAL"]
 
 
 def count(binary: str, rounds: int, folder: Path) -> list[float]:
