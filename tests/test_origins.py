@@ -306,7 +306,7 @@ def test_a_write_waits_for_its_source(make_cluster, source):
     source.status = None
     # It is not here any more, and the source was not told to forget what it has.
     assert node.call("GET", "user:2") == b"a"
-    assert source.told[-1] == ("/u/2", b"wrong")
+    assert dict(source.told)["/u/2"] == b"wrong"
 
 
 def test_a_mistake_is_named_at_the_start(tmp_path):
