@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_cluster::config::Config;
 use quorate_cluster::{Census, Founding, StartArgs};
 use quorate_env::Env;
-use quorate_keyspace::level;
+use quorate_keyspace::{Tid, level};
 use quorate_replica::{Member, Replica, Role, Secret, Stats, Timing, View};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
@@ -471,19 +471,25 @@ impl SimCluster {
 
     /// What transactions over several shards have left: a line for each that still holds something, or whose verdict is still
     /// remembered.
-    pub fn unfinished(&self) -> Vec<String> {
+    pub fn unfinished(&self) -> Vec<(Tid, String)> {
         let left = |replica: &Replica| {
             replica.with_keyspace(|k| {
-                let held = k.overdue_holds(u64::MAX).into_iter().map(|held| format!("held: {held:?}"));
-                held.chain(k.unsettled().iter().map(|verdict| format!("not settled: {verdict:?}"))).collect()
+                let held = k
+                    .overdue_holds(u64::MAX)
+                    .into_iter()
+                    .map(|(tid, home)| (tid, format!("held for {home}")));
+                held.chain(k.unsettled().iter().map(|(tid, others)| (*tid, format!("waits for {others:?}"))))
+                    .collect()
             })
         };
         let mut lines = Vec::new();
         for n in self.numbers() {
-            let of_shards: Vec<Vec<String>> =
+            let of_shards: Vec<Vec<(Tid, String)>> =
                 self.look_at(n, |node| node.replicas().iter().map(left).collect()).unwrap_or_default();
             for (shard, left) in of_shards.iter().enumerate() {
-                lines.extend(left.iter().map(|line| format!("node {n}, shard {shard}: {line}")));
+                lines.extend(
+                    left.iter().map(|(tid, line)| (*tid, format!("node {n}, shard {shard}: {line}"))),
+                );
             }
         }
         lines

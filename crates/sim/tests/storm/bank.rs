@@ -108,6 +108,11 @@ impl Bank {
         self.answered
     }
 
+    /// Whether a teller waits for an answer.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.tellers.iter().flatten().any(|teller| teller.job.is_some())
+    }
+
     fn account(&self, n: usize) -> String {
         format!("{}:{}:{n}", self.name, self.generation)
     }

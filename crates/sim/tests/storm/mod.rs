@@ -16,6 +16,7 @@ mod verdict;
 mod workers;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_keyspace::level::OLDEST;
@@ -324,11 +325,15 @@ impl Storm {
         }
         let recovery = self.cluster.now() - begin;
         let answered = self.cluster.now() + self.write_timeout + 2 * SECOND;
-        while self.workers.are_waiting() && self.cluster.now() < answered {
+        while self.are_clients_waiting() && self.cluster.now() < answered {
             self.step(false);
         }
         self.workers.give_up();
         recovery
+    }
+
+    fn are_clients_waiting(&self) -> bool {
+        self.workers.are_waiting() || self.across.iter().flat_map(|(banks, _)| banks).any(Bank::is_waiting)
     }
 
     /// Lets the operator finish.
@@ -354,11 +359,15 @@ impl Storm {
             "the nodes have not applied the same 5 s after the last command{}",
             self.cluster.describe()
         );
-        let is_settled = self.cluster.run_until(|c| c.unfinished().is_empty(), SETTLING_MAX);
+        // Recurring jobs begin new ones for ever.
+        let begun: BTreeSet<_> = self.cluster.unfinished().into_iter().map(|(tid, _)| tid).collect();
+        let is_settled = self
+            .cluster
+            .run_until(|c| c.unfinished().iter().all(|(tid, _)| !begun.contains(tid)), SETTLING_MAX);
         assert!(
             is_settled,
-            "transactions are not settled {SETTLING_MAX:?} after the last command:\n{}",
-            self.cluster.unfinished().join("\n")
+            "transactions are not settled {SETTLING_MAX:?} after the last command: {:#?}",
+            self.cluster.unfinished()
         );
         self.cluster.look_at_contents();
         self.cluster.look_at_time();
