@@ -87,6 +87,13 @@ impl Census {
         self.members.get(&id).is_some_and(|seen| seen.is_gone)
     }
 
+    /// As a shard with these voters sees it.
+    pub(crate) fn with_voters(&self, voters: &[NodeId]) -> Self {
+        let mut census = self.clone();
+        census.members.values_mut().for_each(|seen| seen.votes = voters.contains(&seen.id));
+        census
+    }
+
     /// How many voters may still be lost before nothing is answered any more; `None`: it has come to that.
     #[must_use]
     pub fn failures_to_spare(&self) -> Option<usize> {

@@ -195,6 +195,7 @@ impl Cluster {
         census
             .warning()
             .into_iter()
+            .chain(self.warning_of_copies(&census))
             .chain(lacking)
             .chain(census.warnings_of_disks())
             .chain(census.warnings_of_clocks(&clocks))

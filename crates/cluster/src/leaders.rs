@@ -19,7 +19,7 @@ const PROBATION_AFTER_FAILURE: Duration = Duration::from_secs(10);
 impl Cluster {
     /// Hands a shard that this node leads to whom it belongs, if it is time. `due`: not before then.
     pub(crate) async fn place_leader(&self, shard: &Consensus, due: &mut Instant) {
-        let (first, view, me) = (self.consensus().view(), shard.view(), self.node_id());
+        let (first, view, me) = (self.inner.wanted(shard), shard.view(), self.node_id());
         if !view.is_leader || view.joint {
             return;
         }
@@ -31,7 +31,7 @@ impl Cluster {
             };
             return self.hand_on(shard, least).await;
         }
-        let home = home_of(shard.shard(), &self.inner.wishes().leaders(&view), first.leader);
+        let home = self.inner.home_of(shard);
         let is_steady = first.leader.is_some() && first.voters == view.voters;
         let Some(home) = home.filter(|id| *id != me && is_steady) else { return };
         self.hand_home(shard, home, due).await;
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Hands a shard to one of the fittest other voters, if this node leads it.
     async fn hand_on(&self, shard: &Consensus, least: Fitness) {
-        let (first, view) = (self.consensus().view(), shard.view());
+        let (first, view) = (self.inner.wanted(shard), shard.view());
         let stays = |id: &&NodeId| {
             view.is_leader && **id != self.node_id() && first.voters.contains(id) && !first.is_witness(**id)
         };
@@ -86,8 +86,7 @@ impl Cluster {
         let best = answers.iter().map(|(fitness, _)| *fitness).fold(Some(least), Option::max);
         let fittest: Vec<_> =
             answers.iter().filter(|(fitness, _)| *fitness == best).map(|(_, id)| *id).collect();
-        let home = home_of(shard.shard(), &self.inner.wishes().leaders(&first), first.leader)
-            .filter(|id| fittest.contains(id));
+        let home = self.inner.home_of(shard).filter(|id| fittest.contains(id));
         if let Some(to) = home.or_else(|| home_of(shard.shard(), &fittest, None)) {
             transfer(shard, to).await;
         }

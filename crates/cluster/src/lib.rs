@@ -3,7 +3,7 @@
 //! - [`start()`] opens a data folder, joins or founds a cluster and starts consensus.
 //! - [`Cluster`] is the handle on it: the members, joins, promotions, removals, transfers of leadership (R19).
 //! - [`Census`] says who of them is there, [`Cluster::not_ready`] whether this node is ready for clients.
-//! - [`Wishes`] say where votes and leaders belong.
+//! - [`Wishes`] say where votes and leaders belong, [`Places`] which nodes hold which shards.
 //! - [`config`] is the one table of parameters.
 
 mod census;
@@ -14,8 +14,10 @@ mod heat;
 mod leaders;
 mod membership;
 mod placement;
+mod places;
 mod room;
 mod shards;
+mod spreading;
 mod start;
 mod upgrade;
 
@@ -25,4 +27,5 @@ pub use health::Removed;
 pub use heat::HEAT_SECONDS;
 pub use membership::{Cluster, NODE_ID_MAX};
 pub use placement::{DRAINED_PREFIX, Wishes};
+pub use places::{PLACES_SETTING, Places};
 pub use start::{StartArgs, member, start};

@@ -64,7 +64,9 @@ pub(crate) struct Inner {
     pub(crate) upgrade: Upgrade,
     pub(crate) shards: Shards,
     pub(crate) heat: Heat,
-    wishes: Mutex<Wishes>,
+    wishes: Mutex<Arc<Wishes>>,
+    /// The member that was last to be removed here, and when.
+    pub(crate) leaving: Mutex<Option<(NodeId, quorate_env::Instant)>>,
 }
 
 impl Cluster {
@@ -80,6 +82,7 @@ impl Cluster {
             shards: Shards::default(),
             heat: Heat::default(),
             wishes: Mutex::default(),
+            leaving: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -132,7 +135,7 @@ impl Cluster {
 
     /// Changes where votes and leaders belong. Called when the log says so.
     pub fn set_wishes(&self, wishes: Wishes) {
-        *self.inner.wishes.lock().expect("not poisoned") = wishes;
+        *self.inner.wishes.lock().expect("not poisoned") = Arc::new(wishes);
     }
 
     /// Whether a member is drained.
@@ -147,6 +150,7 @@ impl Cluster {
         let view = self.view();
         let is_led_elsewhere = |shard: &Consensus| shard.view().leader.is_some_and(|leader| leader != id);
         self.groups().iter().all(is_led_elsewhere)
+            && self.is_relieved_of_copies(id)
             && !view.joint
             && (!view.voters.contains(&id) || self.inner.next_swap(&view).is_none())
     }
@@ -205,7 +209,7 @@ impl Cluster {
     #[must_use]
     pub fn view(&self) -> View {
         let mut view = self.consensus().view();
-        if let Some(voters) = self.shards().voters_other_than(&view.voters) {
+        if let Some(voters) = self.shards().voters_other_than(&view.voters, &self.inner.wishes()) {
             (view.voters, view.joint) = (voters, true);
         }
         view
@@ -264,7 +268,11 @@ impl Inner {
         self.consensus.get().expect("attached at the start")
     }
 
-    pub(crate) fn wishes(&self) -> Wishes {
+    pub(crate) fn replication_factor(&self) -> usize {
+        self.replication_factor.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn wishes(&self) -> Arc<Wishes> {
         self.wishes.lock().expect("not poisoned").clone()
     }
 
@@ -381,7 +389,7 @@ impl Inner {
                 "node {id} is a reader, which never votes: restart it with --role data, then it can"
             ));
         }
-        let wanted = self.replication_factor.load(Ordering::Relaxed);
+        let wanted = self.replication_factor();
         if view.voters.len() >= wanted {
             return Outcome::Failed(format!(
                 "there are {} voters, and replication-factor is {wanted}: raise it (CONFIG SET replication-factor {}), or \
@@ -415,6 +423,9 @@ impl Inner {
             && let Err(outcome) = self.catch_up().await
         {
             return outcome;
+        }
+        if let Err(why) = self.until_unplaced(id).await {
+            return Outcome::Failed(format!("node {id} could not be removed: {why}"));
         }
         if self.consensus().view().voters.contains(&id) {
             let without = |voters: &[NodeId]| voters.iter().copied().filter(|v| *v != id).collect();
@@ -486,11 +497,16 @@ impl Inner {
 
     /// Which vote should go where, as this node sees the members.
     fn next_swap(&self, view: &View) -> Option<Swap> {
+        self.wishes().swap(&self.candidates(view), view.leader?)
+    }
+
+    pub(crate) fn candidates(&self, view: &View) -> Vec<Candidate> {
         let census =
             self.register.census(view, self.consensus().identity().node_id(), self.consensus().room());
         let candidate = |seen: Seen| Candidate {
             id: seen.id,
             votes: seen.votes,
+            role: seen.member.role,
             silent: seen.is_gone.then_some(seen.silent),
             is_able: seen.member.role == Role::Data
                 && seen.is_up()
@@ -498,14 +514,14 @@ impl Inner {
                 && (!view.is_leader || has_caught_up(view, seen.id)),
             zone: seen.member.zone,
         };
-        self.wishes().swap(&census.members.into_values().map(candidate).collect::<Vec<_>>(), view.leader?)
+        census.members.into_values().map(candidate).collect()
     }
 
     /// Gives one vote to the member that should have it.
     async fn place_vote(&self) -> Result<(), String> {
         let Ok(one) = self.changing.try_lock() else { return Ok(()) };
         let view = self.consensus().view();
-        let Some(Swap { from, to, why }) = self.next_swap(&view).filter(|_| view.is_leader) else {
+        let Some(Swap { from, to, why, .. }) = self.next_swap(&view).filter(|_| view.is_leader) else {
             return Ok(());
         };
         // A leader that is drained hands over first.
@@ -543,7 +559,7 @@ impl Inner {
             tracing::debug!(?outcome, "a reader does not lead");
             return Vec::new();
         }
-        let wanted = self.replication_factor.load(Ordering::Relaxed);
+        let wanted = self.replication_factor();
         // As many as are wanted, or one more, lest their number become even.
         let most = wanted + usize::from(wanted.is_multiple_of(2));
         let beyond = if wanted == 0 || view.voters.len() <= most { 0 } else { view.voters.len() - most };
@@ -659,7 +675,7 @@ impl Inner {
             if id == me
                 || (has_caught_up(view, id)
                     && self.consensus().probe(id).await.is_ok()
-                    && self.shards.are_at(id).await)
+                    && self.shards_are_at(id).await)
             {
                 there.push(id);
             }
@@ -669,7 +685,7 @@ impl Inner {
 
     /// Brings the number of voters up to the replication factor, by an odd number if it can.
     async fn promote_learners(&self, view: &View) -> Result<(), String> {
-        let wanted = self.replication_factor.load(Ordering::Relaxed);
+        let wanted = self.replication_factor();
         if view.voters.len() >= wanted {
             return Ok(());
         }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_planted::{Bug, is_planted};
-use quorate_replica::{NodeId, View};
+use quorate_replica::{Consensus, NodeId, Role, View};
+
+use crate::places::Places;
 
 /// Settings of the first shard: behind this the number of a node that is drained.
 pub const DRAINED_PREFIX: &str = "member.drained.";
@@ -18,6 +20,8 @@ pub struct Wishes {
     pub leader_zone: String,
     /// `replace-after`; zero: never.
     pub replace_after: Duration,
+    /// `None`: all nodes have always held all shards.
+    pub places: Option<Places>,
 }
 
 /// A member, as the leader sees it.
@@ -26,6 +30,7 @@ pub(crate) struct Candidate {
     pub(crate) id: NodeId,
     /// Empty: it has none.
     pub(crate) zone: String,
+    pub(crate) role: Role,
     pub(crate) votes: bool,
     /// For how long it has not answered, if it is gone.
     pub(crate) silent: Option<Duration>,
@@ -39,9 +44,16 @@ pub(crate) struct Swap {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) why: &'static str,
+    /// The lowest is the most urgent.
+    pub(crate) urgency: u8,
 }
 
 impl Wishes {
+    /// The voters that a shard is to have, unless they are those of the first one.
+    pub(crate) fn voters_of(&self, shard: &Consensus) -> Option<&Vec<NodeId>> {
+        self.places.as_ref()?.of(shard.shard().0)
+    }
+
     /// The voters that should lead: one at least.
     pub(crate) fn leaders(&self, view: &View) -> Vec<NodeId> {
         let narrowed = |all: Vec<NodeId>, is_wanted: &dyn Fn(&NodeId) -> bool| {
@@ -72,15 +84,15 @@ impl Wishes {
             let is_lost = !self.replace_after.is_zero() && from.silent >= Some(self.replace_after);
             let have_zones = !from.zone.is_empty() && !to.zone.is_empty();
             let (urgency, why) = if is_lost && !is_zone_away {
-                (0, "it has been silent for replace-after")
+                (0, "a voter has been silent for replace-after")
             } else if self.drained.contains(&from.id) {
-                (1, "it is drained")
+                (1, "a voter is drained")
             } else if is_calm && have_zones && company(to, from) < company(from, from) {
-                (2, "its zone has more than its share of the votes")
+                (2, "a zone has more than its share of the votes")
             } else {
                 return None;
             };
-            Some(((urgency, from.id == leader), Swap { from: from.id, to: to.id, why }))
+            Some(((urgency, from.id == leader), Swap { from: from.id, to: to.id, why, urgency }))
         };
         members
             .iter()
@@ -92,28 +104,34 @@ impl Wishes {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Each word is a member, from 1 on: its zone or `-`, then whether it votes (v), is silent for long (s) or briefly (b), or has no room (f).
-    fn swap(members: &str, drained: &[NodeId]) -> Option<(NodeId, NodeId)> {
+    pub(crate) fn members(words: &str) -> Vec<Candidate> {
         let member = |(id, word): (NodeId, &str)| Candidate {
             id,
             zone: word[..1].replace('-', ""),
+            role: Role::Data,
             votes: word.contains('v'),
             silent: word
                 .contains(['s', 'b'])
                 .then(|| Duration::from_secs(if word.contains('s') { 99 } else { 3 })),
             is_able: !word.contains(['s', 'b', 'f']),
         };
-        let wishes = Wishes {
+        (1..).zip(words.split(' ')).map(member).collect()
+    }
+
+    pub(crate) fn wishes(drained: &[NodeId]) -> Wishes {
+        Wishes {
             drained: drained.iter().copied().collect(),
             replace_after: Duration::from_secs(9),
             ..Wishes::default()
-        };
-        wishes
-            .swap(&(1..).zip(members.split(' ')).map(member).collect::<Vec<_>>(), 1)
-            .map(|swap| (swap.from, swap.to))
+        }
+    }
+
+    fn swap(words: &str, drained: &[NodeId]) -> Option<(NodeId, NodeId)> {
+        wishes(drained).swap(&members(words), 1).map(|swap| (swap.from, swap.to))
     }
 
     #[test]

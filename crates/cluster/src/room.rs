@@ -41,7 +41,7 @@ impl Cluster {
                 DiskRoom::measured(space.free, least(space, config.disk_free_min(), segment), was_short)
             });
             let census = self.census_with(room);
-            let is_full = census.is_out_of_room();
+            let is_full = census.is_out_of_room() || self.lacks_room_for_copies(&census);
             // While the others have room, this node may fall behind; what all have to note then is little.
             consensus.set_room(room, !is_full && room.is_some_and(|room| is_spent(room, segment)));
             self.set_full(is_full);

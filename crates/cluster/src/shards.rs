@@ -1,4 +1,4 @@
-//! The further shards of a node. Each is a consensus group of its own, and every member of the cluster has all of them: who
+//! The further shards of a node. Each is a consensus group of its own, and unless [`Places`](crate::Places) say otherwise, who
 //! belongs to a group, and who votes in it, follows the first shard.
 //!
 //! So the first shard's membership is the plan, and outlives whoever made it. Its leader makes no further change, lets no member go and
@@ -18,6 +18,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tracing::Instrument;
 
 use crate::membership::{CAUGHT_UP_ENTRIES, Cluster, Inner, has_caught_up};
+use crate::placement::Wishes;
+use crate::spreading::InOrder;
 
 /// How often the leader of a shard looks whether it has the members that the first shard has.
 const LOOK: Duration = Duration::from_millis(240);
@@ -56,22 +58,27 @@ impl Shards {
         self.open.lock().expect("not poisoned").clone()
     }
 
-    /// The voters of a shard that has others than these.
-    pub(crate) fn voters_other_than(&self, voters: &[NodeId]) -> Option<Vec<NodeId>> {
-        self.open.lock().expect("not poisoned").iter().find_map(|shard| shard.voters_other_than(voters))
-    }
-
-    /// Whether a member answers for each of them, and has nearly the whole log.
-    pub(crate) async fn are_at(&self, id: NodeId) -> bool {
-        let has = |shard: Consensus| async move {
-            let last = shard.view().last;
-            shard.probe(id).await.is_ok_and(|probe| probe.last + CAUGHT_UP_ENTRIES >= last)
-        };
-        join_all(self.open().into_iter().map(has)).await.into_iter().all(|has| has)
+    /// The voters of a shard that should have these, and has others.
+    pub(crate) fn voters_other_than(&self, voters: &[NodeId], wishes: &Wishes) -> Option<Vec<NodeId>> {
+        self.open
+            .lock()
+            .expect("not poisoned")
+            .iter()
+            .filter(|shard| wishes.voters_of(shard).is_none())
+            .find_map(|shard| shard.voters_other_than(voters))
     }
 }
 
 impl Inner {
+    /// Whether a member answers for each shard that follows the first, and has nearly the whole log.
+    pub(crate) async fn shards_are_at(&self, id: NodeId) -> bool {
+        let has = |shard: Consensus| async move {
+            let last = shard.view().last;
+            shard.probe(id).await.is_ok_and(|probe| probe.last + CAUGHT_UP_ENTRIES >= last)
+        };
+        join_all(self.following().into_iter().map(has)).await.into_iter().all(|has| has)
+    }
+
     /// Waits, on the leader of the first shard, until all others have its voters and are led by one of them. The error names one that has not.
     pub(crate) async fn until_shards_follow(&self) -> Result<(), String> {
         let end = Instant::now() + FOLLOW_TIME;
@@ -98,16 +105,19 @@ impl Inner {
         if is_due || open.len() < self.shards.born.load(Ordering::Relaxed) {
             return Some(open.len() + 1);
         }
-        let voters = first.view().voters;
+        let (voters, open) = (first.view().voters, self.following());
         let lags = |shard: &Consensus| {
             shard.voters_other_than(&voters).is_some()
                 || shard.view().leader.is_none_or(|id| !voters.contains(&id))
         };
         if let Some(at) = open.iter().position(lags) {
-            return Some(at + 1);
+            return Some(open[at].shard().0 as usize);
         }
         let current = join_all(open.iter().map(Consensus::is_current)).await;
-        open.iter().zip(current).position(|(shard, is_current)| !is_current || lags(shard)).map(|at| at + 1)
+        open.iter()
+            .zip(current)
+            .position(|(shard, is_current)| !is_current || lags(shard))
+            .map(|at| open[at].shard().0 as usize)
     }
 }
 
@@ -148,12 +158,13 @@ impl Cluster {
 async fn tend(cluster: Cluster, shard: Consensus) {
     let first = cluster.consensus();
     let (mut said, mut due) = (String::new(), Instant::now());
+    let mut in_order = InOrder::default();
     while shard.until_leading().await {
         if shard.level() < first.level() {
             shard.raise(first.level()).await;
         }
         cluster.place_leader(&shard, &mut due).await;
-        match follow(&cluster, &shard).await {
+        match follow(&cluster, &shard, &mut in_order).await {
             Some(Ok(())) => {
                 said.clear();
                 clock::sleep(FOLLOW_LOOK).await;
@@ -170,19 +181,23 @@ async fn tend(cluster: Cluster, shard: Consensus) {
 }
 
 /// One change towards what the first shard has. `None`: there is none to make now.
-async fn follow(cluster: &Cluster, shard: &Consensus) -> Option<Result<(), String>> {
-    let first = cluster.consensus();
-    let (wanted, view) = (first.view(), shard.view());
+async fn follow(cluster: &Cluster, shard: &Consensus, in_order: &mut InOrder) -> Option<Result<(), String>> {
+    let copied = cluster.tend_copies(shard, in_order).await;
+    if copied.as_ref().is_some_and(Result::is_ok) {
+        return copied;
+    }
+    let (wanted, view) = (cluster.inner.wanted(shard), shard.view());
     let is_alike = !view.joint && wanted.voters == view.voters && wanted.members == view.members;
     if is_alike || !view.is_leader {
-        return None;
+        return copied;
     }
     let _turn = cluster.shards().turn().await;
     // What is left half done is finished at the next look.
-    clock::timeout(TURN_TIME, change(first, shard)).await.unwrap_or(None)
+    clock::timeout(TURN_TIME, change(cluster, shard)).await.unwrap_or(None).or(copied)
 }
 
-async fn change(first: &Consensus, shard: &Consensus) -> Option<Result<(), String>> {
+async fn change(cluster: &Cluster, shard: &Consensus) -> Option<Result<(), String>> {
+    let first = cluster.consensus();
     if !shard.is_current().await {
         return None;
     }
@@ -193,8 +208,8 @@ async fn change(first: &Consensus, shard: &Consensus) -> Option<Result<(), Strin
     if !first.is_current().await {
         return None;
     }
-    let (wanted, view) = (first.view(), shard.view());
-    if first.voters_other_than(&wanted.voters).is_some() {
+    let (wanted, view) = (cluster.inner.wanted(shard), shard.view());
+    if first.voters_other_than(&first.view().voters).is_some() {
         return None;
     }
     for (id, member) in &wanted.members {
@@ -209,8 +224,15 @@ async fn change(first: &Consensus, shard: &Consensus) -> Option<Result<(), Strin
         if wanted.voters.iter().filter(is_there).count() * 2 <= wanted.voters.len() {
             return None;
         }
+        for new in wanted.voters.iter().filter(|id| !view.voters.contains(id)) {
+            cluster.has_copy(shard, *new).await?.then_some(())?;
+        }
         return Some(shard.set_voters(wanted.voters).await);
     }
     let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;
+    // Replies are kept for it only since it has lost its vote: earlier ones it must have.
+    if cluster.has_copy(shard, *gone).await == Some(false) {
+        return None;
+    }
     Some(shard.remove_learner(*gone).await)
 }

@@ -75,7 +75,7 @@ pub use self::{
     entry::{
         apply::{Applied, Host, NoHost, Outcome},
         batch::{self, Element},
-        bench::{Bench, Ran, Waits},
+        bench::{Bench, Ran, Waits, excerpt::Excerpt},
         tend::{DueCall, Fate, QueueFigures},
         warm::KeyName,
         words::Word,
@@ -93,7 +93,7 @@ pub use self::{
         evict::{Chooser, Order, Policy, Victim},
         holding::Parts,
         holds::Tid,
-        hollow::Outline,
+        hollow::{Outline, Position},
         keyspace::{DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, Keyspace, Origin},
         news::{Events, Interest, News},
         notebook::All,

@@ -55,14 +55,14 @@ fn who_waits_behind_a_dead_node_gets_what_it_leaves() {
     n.run(3, "lives", "BLPOP l 0");
     assert_eq!(n.run(2, "w", "RPUSH l a"), ["w: 1"]);
     assert_eq!(n.fetch(3), [""; 0], "it is for the first");
-    assert_eq!(n.keyspace.passed_over(3, 1), [], "who had no time to fetch it yet");
-    let over = n.keyspace.passed_over(3, 1);
+    assert_eq!(n.keyspace.passed_over(&[(3, 1)]), [], "who had no time to fetch it yet");
+    let over = n.keyspace.passed_over(&[(3, 1)]);
     assert_eq!(over.len(), 1);
     n.call(3, over[0]);
     assert_eq!(n.fetch(3), [r#"lives: ["l", "a"]"#]);
     assert_eq!(n.run(2, "w", "RPUSH l b"), ["w: 1"]);
-    n.keyspace.passed_over(3, 1);
-    assert_eq!(n.keyspace.passed_over(3, 1), [], "none of its clients waits");
+    n.keyspace.passed_over(&[(3, 1)]);
+    assert_eq!(n.keyspace.passed_over(&[(3, 1)]), [], "none of its clients waits");
     assert_eq!(n.run(3, "lives", "BLPOP l 0"), [r#"lives: ["l", "b"]"#]);
 }
 

@@ -261,6 +261,14 @@ ReturnedKeyReadHere,
 SilentZoneReplaced,
 /// A witness gives up log that a voter with data lacks.
 WitnessGivesUpLog,
+/// Followers keep nothing for guests: what the leader had not sent is lost with it.
+OnlyLeaderKeepsReplies,
+/// A guest takes what was kept for it for all that it has missed.
+GuestMissesNothing,
+/// Guests are told no messages and no changes of keys.
+GuestHearsNothing,
+/// A new copy of a shard serves before it has what the clients of its node have seen.
+CopyServesEarly,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].

@@ -28,7 +28,7 @@ use crate::replica::{START_PREFIX, load};
 use crate::secret::Secret;
 use crate::snapshot::{MAGIC, Pin, READ_BYTES, Reader, SnapshotFile, SnapshotStore};
 use crate::stage::{Stage, on_stage};
-use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id, term_of};
+use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id};
 
 /// So many bytes of entries may stand behind the snapshots of a backup, together.
 pub const TAIL_BYTES_MAX: usize = 256 << 20;
@@ -41,30 +41,45 @@ const ANOTHER_COPY: &str = "Take another copy of it, or an older backup";
 
 /// A snapshot of a running node that somebody fetches. It stays on the node's disk meanwhile.
 pub struct Pinned {
-    pub(crate) snapshots: SnapshotStore,
-    pub(crate) file: SnapshotFile,
-    pub(crate) meta: SnapshotMeta,
-    pub(crate) stage: Rc<dyn Stage>,
-    pub(crate) _pin: Pin,
+    /// Its last entry, and the term of that.
+    pub(crate) last: (u64, u64),
+    pub(crate) bytes: u64,
+    pub(crate) source: Source,
+}
+
+pub(crate) enum Source {
+    Here {
+        snapshots: SnapshotStore,
+        file: SnapshotFile,
+        stage: Rc<dyn Stage>,
+        _pin: Pin,
+    },
+    /// At the leader of a shard whose guest this node is, under the number of its entry.
+    There(crate::Replica, Rc<u64>),
 }
 
 impl Pinned {
     /// The last entry that it holds.
     #[must_use]
     pub fn index(&self) -> u64 {
-        self.meta.last_log_id.map_or(0, |id| id.index)
+        self.last.0
     }
 
     /// The term of that.
     #[must_use]
     pub fn term(&self) -> u64 {
-        self.meta.last_log_id.as_ref().map_or(0, term_of)
+        self.last.1
     }
 
     /// The next bytes from `offset` on.
-    async fn read(&self, offset: u64) -> io::Result<Bytes> {
-        let (snapshots, file) = (self.snapshots.clone(), self.file.clone());
-        on_stage(&*self.stage, move || snapshots.read_raw(&file, offset)).await
+    pub(crate) async fn read(&self, offset: u64) -> io::Result<Bytes> {
+        match &self.source {
+            Source::Here { snapshots, file, stage, .. } => {
+                let (snapshots, file) = (snapshots.clone(), file.clone());
+                on_stage(&**stage, move || snapshots.read_raw(&file, offset)).await
+            }
+            Source::There(shard, index) => shard.read_there(**index, offset).await,
+        }
     }
 }
 
@@ -88,7 +103,7 @@ impl Backup {
         let row = |((snapshot, tail), horizon): (&(Pinned, Vec<u8>), &u64)| bundle::Row {
             horizon: *horizon,
             last: (snapshot.index(), snapshot.term()),
-            snapshot_bytes: snapshot.file.bytes,
+            snapshot_bytes: snapshot.bytes,
             tail_bytes: tail.len() as u64,
         };
         let head = bundle::head(&shards.iter().zip(horizons).map(row).collect::<Vec<_>>()).into();
@@ -110,7 +125,7 @@ impl Backup {
     /// How long it is.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let shards = self.shards.iter().map(|(snapshot, tail)| snapshot.file.bytes + tail.len() as u64);
+        let shards = self.shards.iter().map(|(snapshot, tail)| snapshot.bytes + tail.len() as u64);
         self.head.len() as u64 + shards.sum::<u64>()
     }
 
@@ -122,7 +137,7 @@ impl Backup {
             return some(&self.head, offset);
         };
         for (snapshot, tail) in &self.shards {
-            let Some(in_tail) = at.checked_sub(snapshot.file.bytes) else { return snapshot.read(at).await };
+            let Some(in_tail) = at.checked_sub(snapshot.bytes) else { return snapshot.read(at).await };
             let Some(behind) = in_tail.checked_sub(tail.len() as u64) else { return some(tail, in_tail) };
             at = behind;
         }

@@ -29,6 +29,7 @@ use crate::bus::{
     Publisher, ReadIndex, Request, Response, Server, Shards, serve,
 };
 use crate::clock::Clock;
+use crate::copies::Copies;
 use crate::freshness::Freshness;
 use crate::identity::Identity;
 use crate::leadership::Leadership;
@@ -271,6 +272,8 @@ pub struct Consensus {
     pub(crate) events: Events,
     pub(crate) probe: Arc<Mutex<Probe>>,
     pub(crate) told: Arc<Told>,
+    pub(crate) copies: Arc<Copies>,
+    pub(crate) snapshots: SnapshotStore,
     pub(crate) proposals: Proposals,
     pub(crate) freshness: Arc<Freshness>,
     pub(crate) leadership: Leadership,
@@ -279,7 +282,7 @@ pub struct Consensus {
     secret: Secret,
     of_node: OfNode,
     closing: Closing,
-    runtime: tokio::runtime::Handle,
+    pub(crate) runtime: tokio::runtime::Handle,
 }
 
 /// Why a change of the members was not begun: another leader may do it, or this one a moment later.
@@ -293,7 +296,7 @@ fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String
 }
 
 /// A node's place in the cluster, as its own consensus sees it.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct View {
     /// The present term.
     pub term: u64,
@@ -450,6 +453,8 @@ impl Consensus {
             events,
             probe: probe.clone(),
             told: Arc::default(),
+            copies: Arc::default(),
+            snapshots: snapshots.clone(),
             proposals: proposals.clone(),
             freshness: Arc::default(),
             leadership: leadership.clone(),
@@ -490,6 +495,8 @@ impl Consensus {
             alone,
             probe,
             told: this.told.clone(),
+            copies: this.copies.clone(),
+            events: this.events.tx.clone(),
             inbox: Inbox::new(this.events.tx.clone(), this.peers.listeners().clone()),
             refused: Mutex::default(),
             closing: this.closing.clone(),
@@ -590,7 +597,7 @@ impl Consensus {
     }
 
     fn update_members(&self, alone: &AtomicBool) {
-        let view = self.view();
+        let view = self.own_view();
         for (id, member) in &view.members {
             if *id != self.identity.node_id() {
                 self.peers.set_addr(*id, member);
@@ -611,8 +618,12 @@ impl Consensus {
         }
     }
 
-    /// The state of consensus as this node sees it.
+    /// The state of consensus as this node sees it, or as a guest has heard.
     pub fn view(&self) -> View {
+        self.copies.hearsay().unwrap_or_else(|| self.own_view())
+    }
+
+    fn own_view(&self) -> View {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
         let membership = m.membership_config.membership();
@@ -635,7 +646,7 @@ impl Consensus {
         }
     }
 
-    /// Of the members, when this node has last heard of each, as far as it leads them.
+    /// Of members and guests, when this node has last heard of each, as far as it leads them.
     pub(crate) fn heard_from(&self) -> BTreeMap<NodeId, Option<Instant>> {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
@@ -647,7 +658,9 @@ impl Consensus {
                 .map(|at| self.leadership.tempo.real(at.0))
         };
         let members = m.membership_config.membership().nodes();
-        members.map(|(id, _)| (*id, if *id == me { Some(Instant::now()) } else { heard(*id) })).collect()
+        let members = members.map(|(id, _)| (*id, if *id == me { Some(Instant::now()) } else { heard(*id) }));
+        let others = if self.identity.is_first() { Vec::new() } else { self.peers.all() };
+        others.into_iter().map(|id| (id, self.copies.heard_guest(id))).chain(members).collect()
     }
 
     /// Whether this node, which leads, has heard from a member within this time.

@@ -36,6 +36,10 @@ impl Replica {
     /// A digest of all that a later entry can see, at one index: the same on every replica there. Commands go on
     /// meanwhile. `None`: the node is stopping.
     pub async fn full_digest(&self) -> Option<FullDigest> {
+        if self.is_guest() {
+            return self.full_digest_there().await;
+        }
+
         let (tx, rx) = oneshot::channel();
         self.with_digests(|digests| digests.next.push(tx));
         rx.await.ok()

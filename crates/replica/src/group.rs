@@ -63,6 +63,10 @@ impl Consensus {
     /// The voters that this group is known to depend on, if they are not `voters`, which are in order. While they change, those before.
     #[must_use]
     pub fn voters_other_than(&self, voters: &[NodeId]) -> Option<Vec<NodeId>> {
+        if let Some(view) = self.copies.hearsay() {
+            return (view.joint || view.voters != voters).then_some(view.voters);
+        }
+
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let known = [&metrics.committed_membership_config, &metrics.membership_config];

@@ -22,6 +22,7 @@ mod bus;
 pub mod calendar;
 mod clock;
 mod consensus;
+mod copies;
 mod freshness;
 mod full_digest;
 #[cfg(feature = "fuzzing")]
@@ -77,6 +78,7 @@ pub use birth::home_of;
 pub use bus::{Admin, CalledBy, Kind, Listeners, Names, Probe, Publication, caller, listening, look_out};
 pub use clock::Clock;
 pub use consensus::{Consensus, Feed, Handler, NOT_LEADING, Outcome, Start, Timing, View};
+pub use copies::Holding;
 pub use full_digest::FullDigest;
 pub use group::Fitness;
 pub use heat::Sample;
@@ -89,7 +91,7 @@ pub use outbox::{Failure, Local, Token, Transaction, Watched};
 pub use pulse::next_beat;
 /// What the thread that the serving half lives on needs for its stack.
 pub use quorate_keyspace::STACK_BYTES;
-pub use replica::{Cores, Crew, EntryId, Lending, Task};
+pub use replica::{Cores, Crew, EntryId, Figures, Lending, Task};
 pub use replica::{Lap, OnDirectory, OnLap, OnLeader, OnUsers, Options, Replica, Runner, Stats};
 pub use room::DiskRoom;
 pub use runtime::seed_thread;

@@ -58,6 +58,8 @@ pub(crate) enum Event {
     Published(Publication, Held),
     /// Another member says that this folder is a copy, and that its original runs.
     IsCopy(String),
+    /// A node that does not hold the shard has come, in this start.
+    Guest(NodeId, u64, crate::bus::Pipe),
     /// The way to the leader is open, or broken: what was on it may be lost.
     Way { open: bool },
 }

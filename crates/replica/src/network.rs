@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyerror::AnyError;
-use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
@@ -28,7 +27,7 @@ use crate::bus::{
 use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::storage::encode;
 use crate::tempo::{self, Tempo};
-use crate::types::{LogId, Member, NodeId, Role, Snapshot, TypeConfig, Vote};
+use crate::types::{LogId, Member, NodeId, Role, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire5;
 
 /// How many append requests may be unanswered on one connection.
@@ -285,8 +284,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::pin!(cancel);
-        let hollow = self.to_witness.then(|| crate::snapshot::hollow(&snapshot.meta));
-        let transfer = send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot, hollow);
+        let contents = if self.to_witness { Contents::Hollow } else { Contents::File(snapshot.snapshot) };
+        let transfer =
+            send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot.meta, contents);
         tokio::select! {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
@@ -424,16 +424,21 @@ async fn answer(
     answers.send((Ok(result), true)).await.is_ok() && go_on
 }
 
-/// `hollow`: what goes in place of its file.
-async fn send_snapshot(
+/// What a snapshot is sent with.
+pub(crate) enum Contents {
+    File(SnapshotFile),
+    Hollow,
+}
+
+pub(crate) async fn send_snapshot(
     peers: &Peers,
     store: &SnapshotStore,
     to: NodeId,
     vote: Vote,
-    snapshot: Snapshot,
-    hollow: Option<Bytes>,
+    meta: SnapshotMeta,
+    contents: Contents,
 ) -> io::Result<Vote> {
-    if hollow.is_none() && peers.identity().is_witness() {
+    if matches!(contents, Contents::File(_)) && peers.identity().is_witness() {
         return Err(io::Error::other("a witness has no data to send"));
     }
     let c = peers.dial(to, Class::Snapshot).await?;
@@ -441,7 +446,7 @@ async fn send_snapshot(
     // Who loses power leaves the connection open, and a snapshot has long to arrive.
     let restarted = peers.identity().superseded(to, c.run);
     tokio::select! {
-        sent = transfer_snapshot(peers, store, to, c, vote, snapshot, hollow) => sent,
+        sent = transfer_snapshot(peers, store, to, c, vote, meta, contents) => sent,
         () = restarted => Err(io::Error::new(io::ErrorKind::ConnectionReset, "it was started anew")),
     }
 }
@@ -452,20 +457,18 @@ async fn transfer_snapshot(
     to: NodeId,
     mut c: Connection,
     vote: Vote,
-    snapshot: Snapshot,
-    hollow: Option<Bytes>,
+    meta: SnapshotMeta,
+    contents: Contents,
 ) -> io::Result<Vote> {
-    let file = snapshot.snapshot;
-    let (bytes, last) = (
-        hollow.as_ref().map_or(file.bytes, |hollow| hollow.len() as u64),
-        snapshot.meta.last_log_id.map(|last| last.index),
-    );
+    let (hollow, last) = (crate::snapshot::hollow(&meta), meta.last_log_id.map(|last| last.index));
+    let bytes = if let Contents::File(file) = &contents { file.bytes } else { hollow.len() as u64 };
     let shard = peers.identity().group().map(|group| group.shard);
     tracing::info!(peer = to, bytes, shard, "sending a snapshot");
-    c.writer.push(&[&encode(&SnapshotHeader { vote, meta: snapshot.meta, bytes })]);
+    c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes })]);
     let mut offset = 0;
     while offset < bytes {
-        let piece = hollow.clone().map_or_else(|| store.read_raw(&file, offset), Ok)?;
+        let piece =
+            if let Contents::File(file) = &contents { store.read_raw(file, offset)? } else { hollow.clone() };
         if piece.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -73,27 +73,32 @@ impl Default for Audience {
 pub(crate) struct Desk {
     audience: Audience,
     shard: usize,
+    /// What guests want to hear of.
+    pub(crate) of_guests: Interest,
 }
 
 impl Desk {
     pub(crate) fn new(audience: Audience, shard: usize) -> Self {
-        Self { audience, shard }
+        Self { audience, shard, of_guests: Interest::default() }
     }
 
     /// Before an entry is applied. Whether it matters whose commands it carries.
     pub(crate) fn before(&self, keyspace: &mut Keyspace) -> bool {
         let interest = self.audience.interest.get();
-        keyspace.set_interest(interest);
+        let Interest { messages, keys } = self.of_guests;
+        keyspace
+            .set_interest(Interest { messages: messages || interest.messages, keys: keys || interest.keys });
         interest.keys
     }
 
     /// After it; `authors` are the clients of this node whose commands it carried, by place.
-    pub(crate) fn after(&mut self, keyspace: &mut Keyspace, authors: &[u64]) {
+    pub(crate) fn after(&mut self, keyspace: &mut Keyspace, authors: &[u64]) -> Vec<News> {
         let news = keyspace.take_news();
         if !news.is_empty() {
             (self.audience.on_news)(&news, authors);
         }
         self.deliver(keyspace.index());
+        news
     }
 
     /// Whether it takes time to hand out a message.

@@ -23,7 +23,7 @@ use crate::waiting::Nobody;
 use crate::{AtPlace, Client};
 
 /// How many batches may be on their way.
-const IN_FLIGHT_MAX: usize = 4;
+pub(crate) const IN_FLIGHT_MAX: usize = 4;
 /// While one is, the next one gathers; it follows before that one's outcome only if it has this many bytes. Each batch
 /// costs three nodes wake-ups and an fsync, so few large ones beat many small ones.
 const FOLLOW_BYTES_MIN: usize = 128 << 10;
@@ -167,7 +167,7 @@ pub(crate) struct Batch {
     since: Instant,
     charged: usize,
     /// The bytes as sent, the term stamped in them.
-    wire: Option<Bytes>,
+    pub(crate) wire: Option<Bytes>,
     pub(crate) seq: u64,
     /// The term it was last sent for; 0: it must be sent (again).
     sent_term: u64,

@@ -4,11 +4,12 @@
 //! happened: applies entries, executes reads, sends what gathered meanwhile. All costs are per turn or batch.
 //!
 //! Here is what sessions ask of it. [`turn`] drives it, [`apply`] and [`answers`] carry out, with the [`crew`] on several cores;
-//! [`snapshots`] keep the log short.
+//! [`snapshots`] keep the log short. A node that does not hold the shard is its [`guest`].
 
 mod answers;
 mod apply;
 mod crew;
+mod guest;
 mod snapshots;
 mod turn;
 mod witness;
@@ -52,9 +53,11 @@ use crate::waiting::Waiting;
 use crate::{AtPlace, Client, Manner};
 
 use apply::follow_users;
-use snapshots::{Building, Growth, check_level, load_as, use_seed};
+use guest::{Guest, Hosting};
+use snapshots::{Building, Growth, check_level, load_as, must_be_hollow, use_seed};
 
 pub use crew::{Cores, Crew, Lending, Task};
+pub use guest::Figures;
 pub(crate) use snapshots::load;
 pub use turn::Runner;
 pub(crate) use witness::Told;
@@ -188,6 +191,8 @@ pub(crate) struct Inner {
     options: Options,
     is_witness: bool,
     told: Arc<Told>,
+    guest: Option<Box<Guest>>,
+    hosting: Hosting,
     outbox: Outbox,
     waiting: Waiting,
     aside: Aside,
@@ -199,6 +204,8 @@ pub(crate) struct Inner {
     /// What both hold, in the node's budget.
     queued: Charge,
     target: Target,
+    /// Who leads, as this node's own consensus says. A guest does not go by it.
+    elected: Target,
     forwarder: Option<Forwarder>,
     /// Whether the forwarder has a connection to the leader.
     way_open: bool,
@@ -289,7 +296,7 @@ impl Replica {
         let mut growth = Growth::default();
         if let Some((meta, file)) = &feed.snapshot {
             tracing::info!(bytes = file.bytes, "loading the snapshot");
-            keyspace = load_as(feed.snapshots.reader(file)?, is_witness)?;
+            keyspace = load_as(feed.snapshots.reader(file)?, must_be_hollow(&consensus.identity))?;
             check_level(&keyspace, &consensus.identity)?;
             membership = meta.last_membership.clone();
             growth.last_snapshot_bytes = file.bytes;
@@ -306,6 +313,9 @@ impl Replica {
             digests: Digests::default(),
             is_witness,
             told: consensus.told.clone(),
+            guest: None,
+            hosting: Hosting::new(consensus.env.memory.clone()),
+            elected: Target::default(),
             shard: consensus.shard().0,
             desk: Desk::new(options.audience.clone(), consensus.shard().0 as usize),
             options,
@@ -617,8 +627,14 @@ impl Replica {
 
     /// The same for a look that may take long.
     pub async fn look<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
-        let (stage, shared) = (self.shared.inner.borrow().options.stage.clone(), self.shared.clone());
-        on_stage(&*stage, move || f(&shared.inner.borrow().keyspace)).await
+        let this = self.clone();
+        self.on_stage(move || this.with_keyspace(f)).await
+    }
+
+    /// Has `f` called where it may take long.
+    async fn on_stage<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
+        let stage = self.shared.inner.borrow().options.stage.clone();
+        on_stage(&*stage, f).await
     }
 
     /// Looks at who waits for a full digest, and goes on with it.
@@ -701,7 +717,7 @@ impl Replica {
     #[must_use]
     pub fn snapshot(&self) -> bool {
         let fits = self.shared.inner.borrow().fits_snapshot(self.shared.consensus.room());
-        if fits {
+        if fits && !self.is_guest() {
             self.shared.consensus.trigger_snapshot();
         }
         fits

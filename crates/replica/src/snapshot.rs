@@ -167,9 +167,14 @@ impl SnapshotStore {
 
     /// Removes all but the newest two: the one before may still be on its way to a follower.
     pub(crate) fn remove_old(&self) {
+        self.keep_newest(2);
+    }
+
+    /// Removes all but so many.
+    pub(crate) fn keep_newest(&self, count: usize) {
         let Ok(mut names) = self.env.disk.list(&self.dir) else { return };
         names.retain(|n| n.ends_with(".snap"));
-        names.truncate(names.len().saturating_sub(2));
+        names.truncate(names.len().saturating_sub(count));
         let pinned = self.pinned.lock().expect("not poisoned");
         let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !pinned.contains_key(&**path));
         let ops = old.map(|path| Op::Remove { path }).collect();

@@ -351,6 +351,10 @@ impl Consensus {
         if !trust.knows_its_vote() || view.leader.is_none() {
             return false;
         }
+        // A guest has a snapshot behind all that it acknowledged as a voter.
+        if self.copies.hearsay().is_some() {
+            return true;
+        }
         // A leader's own answer comes only when it has committed an entry of its term.
         self.read_index(view.leader).await.is_some_and(|read| self.view().committed >= read.index)
     }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::{Keyspace, Release, Reply, WaiterId};
+use quorate_keyspace::{Release, Reply, WaiterId};
 use quorate_resp::Protocol;
 
 use crate::outbox::Failure;
@@ -195,15 +195,16 @@ impl Waiting {
 
     /// A snapshot took the place of entries: those that do not wait in it were answered there, and nobody knows how. What
     /// waits there for clients of this node that it does not know of is nobody's.
-    pub(crate) fn compare(&mut self, keyspace: &Keyspace, node: u64, start: u64) {
-        let gone: Vec<_> = self.open.keys().copied().filter(|id| !keyspace.waits(*id)).collect();
+    pub(crate) fn compare(&mut self, waiters: &[WaiterId], index: u64) {
+        let waiters: BTreeSet<_> = waiters.iter().copied().collect();
+        let gone: Vec<_> = self.open.keys().copied().filter(|id| !waiters.contains(id)).collect();
         for id in gone {
             if let Some(client) = self.open.get_mut(&id).and_then(|open| open.client.take()) {
-                client.answer(keyspace.index(), &mut |reply| reply.error(&Failure::Unknown.error()));
+                client.answer(index, &mut |reply| reply.error(&Failure::Unknown.error()));
             }
             self.forget(id);
         }
-        for id in keyspace.waiters_of(node, start) {
+        for id in waiters {
             if !self.contains(id) {
                 self.begin(id, None, 0);
             }
@@ -452,7 +453,7 @@ mod tests {
     fn after_a_snapshot_who_was_served_does_not_know_with_what() {
         let (mut waiting, probe) = (Waiting::default(), Rc::new(Probe::default()));
         at(0, || waiting.begin(id(1), Some(probe.clone()), 0));
-        at(0, || waiting.compare(&Keyspace::new(1), 1, 2));
+        at(0, || waiting.compare(&[], 0));
         assert!(probe.answer.borrow().starts_with(b"-UNKNOWN"));
         assert!(!waiting.contains(id(1)) && waiting.next_timer().is_none());
     }

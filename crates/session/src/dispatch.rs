@@ -480,7 +480,7 @@ impl State {
             return self.read_here(command, args);
         }
 
-        let lane = if c.pending.get() == 0 { Lane::Reads } else { c.lane.get() };
+        let lane = if c.pending.get() == 0 { self.lane_of_reads(shard) } else { c.lane.get() };
         if is_planted(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
             self.node.tracking.register(c, command, args, 0);
         }
@@ -541,6 +541,11 @@ impl State {
                 );
             }
         }))
+    }
+
+    /// Reads of a shard that this node does not hold go through its log.
+    fn lane_of_reads(&self, shard: usize) -> Lane {
+        if shard != 0 && self.node.shards.opened()[shard].is_guest() { Lane::Writes } else { Lane::Reads }
     }
 
     /// Counts a command into a lane of a shard. False: the connection must finish what is under way in another first.

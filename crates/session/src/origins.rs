@@ -15,6 +15,7 @@ use std::rc::Rc;
 
 use quorate_cluster::config::{Origin, Writes};
 use quorate_env::BoxFuture;
+use quorate_keyspace::CommandError;
 use quorate_keyspace::command::{self, Command, Flags, Handler};
 use tokio::sync::{Notify, Semaphore};
 
@@ -142,6 +143,7 @@ impl Origins {
         Some(Box::pin(async move {
             connection.begin_command();
             let answer = match part {
+                _ if node.shards.all().iter().any(|shard| shard.is_guest()) => Err(LACKS_SHARDS),
                 Part::Source => reading::read(&node, &connection, &args).await,
                 Part::Judge => through::write(&node, &connection, &args).await,
             };
@@ -153,6 +155,10 @@ impl Origins {
         }))
     }
 }
+
+const LACKS_SHARDS: CommandError = CommandError::fixed(
+    "ORIGINDOWN the command was not applied: origins need a node that holds all shards, see shard-placement",
+);
 
 /// The queue of what a source has to hear of.
 fn queue_of(origin: &Origin) -> Vec<u8> {

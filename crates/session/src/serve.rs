@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_cluster::config::{Config, PARAMETERS, Scope};
-use quorate_cluster::{Cluster, DRAINED_PREFIX, Wishes};
+use quorate_cluster::{Cluster, DRAINED_PREFIX, PLACES_SETTING, Places, Wishes};
 use quorate_env::{Env, Listener, Listening, Liveness, clock};
 use quorate_keyspace::Release;
 use quorate_replica::{Feed, Lap, Memory, OnDirectory, OnLap, Options, Replica, Stage, Strayed, on_stage};
@@ -321,6 +321,9 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
                 .collect(),
             leader_zone: config.leader_zone().to_string(),
             replace_after: config.replace_after(),
+            places: directory
+                .get(PLACES_SETTING)
+                .and_then(|plan| Places::parse(plan, cluster.consensus().identity().cluster())),
         });
     })
 }

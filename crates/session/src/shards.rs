@@ -14,7 +14,7 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{Division, FOUNDERS_PREFIX, Keyspace, SHARDS_MAX, Spread, Usage};
 use quorate_planted::{Bug, is_planted};
-use quorate_replica::{NodeId, Options, Replica, Stats, on_stage};
+use quorate_replica::{Figures, NodeId, Options, Replica, Stats, on_stage};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
@@ -217,6 +217,8 @@ pub struct ShardSeen {
     pub slots: Vec<Range<u16>>,
     /// Who leads it, if anybody does.
     pub leader: Option<NodeId>,
+    /// The nodes that keep its log.
+    pub nodes: Vec<NodeId>,
     /// How many keys there are.
     pub keys: u64,
     /// What they take with their values, about.
@@ -241,11 +243,20 @@ impl Shards {
     pub(crate) fn seen(&self) -> Vec<ShardSeen> {
         let rates = self.rates.borrow();
         let see = |(number, (replica, slots)): (usize, (&Replica, _))| {
-            let (keys, bytes, applied) =
-                replica.with_keyspace(|k| (k.keys() as u64, k.about_bytes(), k.index()));
-            let (leader, ops_per_second) =
-                (replica.consensus().view().leader, rates.get(number).map_or(0, |(_, rate)| *rate));
-            ShardSeen { number, slots, leader, keys, bytes, ops_per_second, applied }
+            let (Figures { keys, bytes, .. }, applied) =
+                (replica.figures(), replica.with_keyspace(Keyspace::index));
+            let view = replica.consensus().view();
+            let (leader, ops_per_second) = (view.leader, rates.get(number).map_or(0, |(_, rate)| *rate));
+            ShardSeen {
+                number,
+                slots,
+                leader,
+                nodes: view.members.into_keys().collect(),
+                keys,
+                bytes,
+                ops_per_second,
+                applied,
+            }
         };
         self.all().iter().zip(self.division().slots()).enumerate().map(see).collect()
     }

@@ -3,7 +3,7 @@
 //!
 //! Each core has a process of its own, which takes every so-many-th seed. A storm that breaks a promise tells its story on
 //! standard error; the summary names the command that replays it. Ends with code 1 if there was any. With QUORATE_SIM_HISTORY it
-//! tells of every storm what its clients saw.
+//! tells of every storm what its clients saw. With QUORATE_SIM_SPREAD all storms have nodes that hold only some shards.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is what it is for")]
 #![allow(
@@ -42,10 +42,20 @@ fn main() -> ExitCode {
     run_all(first, first + seeds)
 }
 
+fn plan(seed: u64) -> Plan {
+    let plan = Plan::drawn(seed);
+    match std::env::var_os("QUORATE_SIM_SPREAD") {
+        Some(_) => {
+            Plan { nodes: plan.nodes.max(4), shards: plan.shards.max(2), witnesses: 0, spreads: true, ..plan }
+        }
+        None => plan,
+    }
+}
+
 /// Runs every `step`-th seed from `first` to before `end`, and says a line for each.
 fn run_seeds(first: u64, end: u64, step: u64) {
     for seed in (first..end).step_by(usize::try_from(step).expect("few cores")) {
-        let line = match catch_unwind(AssertUnwindSafe(|| storm::run(Plan::drawn(seed)))) {
+        let line = match catch_unwind(AssertUnwindSafe(|| storm::run(plan(seed)))) {
             Ok(r) => {
                 if std::env::var_os("QUORATE_SIM_HISTORY").is_some() {
                     eprint!("{}", r.history);

@@ -225,7 +225,7 @@ impl SimCluster {
     /// # Panics
     /// If that takes longer than `max`, or a node stops by itself.
     pub fn wait_until_all_vote(&mut self, max: Duration) {
-        let nodes = self.machines.len() - self.settings.learners;
+        let nodes = self.voters();
         let votes = |v: View| v.voters.len() == nodes && !v.joint && v.leader.is_some();
         let all_vote = self.run_until(|c| c.numbers().all(|n| c.view(n).is_some_and(votes)), max);
         let exits: Vec<_> = self.numbers().filter_map(|n| Some((n, self.exit(n)?))).collect();
@@ -464,6 +464,16 @@ impl SimCluster {
         self.look_at(n, |node| node.replicas().iter().map(look).collect()).unwrap_or_default()
     }
 
+    /// Whether a node serves without the data of a shard.
+    pub fn is_guest(&self, n: usize, shard: usize) -> bool {
+        self.look_at(n, |node| node.replicas().get(shard).is_some_and(Replica::is_guest)) == Some(true)
+    }
+
+    /// How many voters each shard should have.
+    pub fn voters(&self) -> usize {
+        self.machines.len() - self.settings.learners
+    }
+
     /// How many slots have yet to move, by the node that knows of most.
     pub fn slots_to_move(&self) -> usize {
         self.numbers().filter_map(|n| self.look_at(n, Node::slots_to_move)).max().unwrap_or(0)
@@ -577,6 +587,13 @@ impl SimCluster {
                 }
             };
             text += &format!("\n  node {n}: {state}");
+            for (shard, (v, applied)) in self.shards(n).iter().enumerate().skip(1) {
+                let guest = if self.is_guest(n, shard) { ", as a guest" } else { "" };
+                text += &format!(
+                    "\n    shard {shard}: leader {:?} applied {applied} voters {:?}{guest}",
+                    v.leader, v.voters
+                );
+            }
         }
         text
     }
@@ -627,17 +644,17 @@ impl SimCluster {
                 let look = |replica: &Replica| {
                     let view = replica.consensus().view();
                     let leads = view.is_leader.then_some(view.term);
-                    replica.with_keyspace(|k| (k.index(), k.digest(), leads))
+                    replica.with_keyspace(|k| (k.index(), (!k.is_hollow()).then(|| k.digest()), leads))
                 };
                 node.replicas().iter().skip(1).map(look).collect::<Vec<_>>()
             };
-            let (seen, is_witness) = (self.look_at(n, look).unwrap_or_default(), self.is_witness(n));
+            let seen = self.look_at(n, look).unwrap_or_default();
             self.of_shards.resize_with(self.of_shards.len().max(seen.len()), Default::default);
             for (shard, (index, digest, leads)) in seen.into_iter().enumerate() {
                 let (digests, leaders) = &mut self.of_shards[shard];
                 let of_shard = |why| format!("shard {}: {why}", shard + 1);
                 let verdict =
-                    if is_witness { Ok(()) } else { digests.look(n, index, digest).map_err(of_shard) };
+                    digest.map_or(Ok(()), |digest| digests.look(n, index, digest).map_err(of_shard));
                 let one = leads.map_or(Ok(()), |term| leaders.look(n, term)).map_err(of_shard);
                 self.report(Promise::EqualDigests, verdict);
                 self.report(Promise::OneLeader, one);
@@ -668,6 +685,9 @@ impl SimCluster {
             let look = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.content_digest()));
             let seen = self.look_at(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
             for (shard, (index, digest)) in seen.into_iter().flatten().enumerate() {
+                if self.is_guest(n, shard) {
+                    continue;
+                }
                 let (other, expected) = *at.entry((shard, index)).or_insert((n, digest));
                 let differ = || {
                     format!(
@@ -703,7 +723,7 @@ impl SimCluster {
 
     fn config(&self, own: &[(&str, &str)]) -> Config {
         let config = Config::default();
-        let nodes = (self.machines.len() - self.settings.learners).to_string();
+        let nodes = self.voters().to_string();
         let always = [
             ("protected-mode", "no"),
             ("replication-factor", &*nodes),

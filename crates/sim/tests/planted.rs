@@ -13,6 +13,7 @@ mod disks;
 mod distances;
 mod folders;
 mod groups;
+mod guests;
 mod health;
 mod lab;
 mod leases;
@@ -118,7 +119,7 @@ fn bugs_of_transactions_over_shards_are_caught() {
 
 #[test]
 fn bugs_of_moves_and_placement_are_caught() {
-    prove(moves::SCENARIOS, |bug| match bug {
+    prove(moves::SCENARIOS, guests::SCENARIOS, |bug| match bug {
         Bug::MovedKeyStays => Promise::Linearizable,
         Bug::ReturnedKeyReadHere => Promise::SessionReads,
         _ => Promise::Heals,

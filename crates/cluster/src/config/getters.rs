@@ -291,6 +291,8 @@ getters! {
     replace_after: Duration = "replace-after" seconds;
     /// Where leaders belong; empty is anywhere.
     leader_zone: Arc<str> = "leader-zone" |slot| slot.text();
+    /// Whether nodes hold only some shards.
+    spreads_shards: bool = "shard-placement" |slot| slot.number() != 0;
     /// Whether pipelines keep their order only within each slot.
     orders_by_slot: bool = "pipeline-order" |slot| slot.number() != 0;
     /// Whether connections begin with redirects.

@@ -705,6 +705,14 @@ const OWN: &[Parameter] = &[
         doc: "A voter that is silent for so long loses its vote to a learner, unless a whole zone is silent. 0: never. See [placement](operate/placement.md).",
     },
     Parameter {
+        name: "shard-placement",
+        scope: Scope::Cluster,
+        kind: Kind::Enum(&["everywhere", "spread"]),
+        default: "everywhere",
+        changes: Changes::Live,
+        doc: "`everywhere`: all nodes hold all shards. `spread`: each shard but the first is on `replication-factor` nodes, for [more data than one machine takes](operate/placement.md#more-data-than-one-machine-takes).",
+    },
+    Parameter {
         name: "leader-zone",
         scope: Scope::Cluster,
         kind: Kind::Text,

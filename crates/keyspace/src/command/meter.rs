@@ -36,7 +36,7 @@ pub trait Meter {
 }
 
 /// Who has asked for a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Place {
     /// A client.
     Client,

@@ -139,6 +139,10 @@ impl Keyspace {
     /// Whether a read cannot be answered here and now.
     #[must_use]
     pub fn turns_away(&self, args: &[&[u8]]) -> bool {
+        if self.is_hollow() {
+            return args[0] != b"PING";
+        }
+
         named(args).is_some_and(|command| {
             self.has_holds() && self.needs_held(command, args) || self.is_elsewhere(command, args)
         })

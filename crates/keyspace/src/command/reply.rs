@@ -1,5 +1,7 @@
 //! Where a command writes its answer.
 
+mod neutral;
+
 use std::cell::Cell;
 
 use quorate_data::{error::CommandError, level::Behaviour};
@@ -34,6 +36,8 @@ pub struct Reply<'a> {
     refused: Cell<bool>,
     /// See [`Reply::draft`].
     is_cut: bool,
+    /// See [`Reply::neutral`].
+    is_neutral: bool,
 }
 
 struct Out<'a> {
@@ -122,6 +126,7 @@ impl<'a> Reply<'a> {
             meter: None,
             refused: Cell::default(),
             is_cut: false,
+            is_neutral: false,
         }
     }
 
@@ -285,7 +290,7 @@ impl<'a> Reply<'a> {
     /// Null where an array was asked for (`*-1` in RESP2).
     pub fn null_array(&mut self) {
         self.take_in_number(Element::NullArray, 0);
-        self.write(|w| w.null_array());
+        self.write_or(neutral::NULL_ARRAY, 0, |w| w.null_array());
     }
 
     /// The head of an array of `n` elements, which follow.
@@ -313,13 +318,15 @@ impl<'a> Reply<'a> {
     pub fn pairs(&mut self, n: usize) {
         self.take_in_number(Element::Pairs, n as u64);
         self.expect(n);
-        self.write(|w| w.array(if w.protocol() == Protocol::Resp2 { 2 * n } else { n }));
+        self.write_or(neutral::PAIRS, n, |w| {
+            w.array(if w.protocol() == Protocol::Resp2 { 2 * n } else { n })
+        });
     }
 
     /// The beginning of one of [`Reply::pairs`]; its two elements follow.
     pub fn pair(&mut self) {
         self.take_in_number(Element::Pair, 0);
-        self.write(|w| {
+        self.write_or(neutral::PAIR, 0, |w| {
             if w.protocol() == Protocol::Resp3 {
                 w.array(2);
             }
@@ -341,7 +348,9 @@ impl<'a> Reply<'a> {
     /// array of arrays of two.
     pub fn close_named(&mut self, open: Open, n: usize) {
         self.take_in_number(Element::Closed, n as u64);
+        let is_neutral = self.is_neutral;
         self.insert_head(open, |w| match w.protocol() {
+            _ if is_neutral => neutral::put(w, neutral::NAMED, n),
             Protocol::Resp2 => w.array(n),
             Protocol::Resp3 => w.map(n),
         });
@@ -350,11 +359,15 @@ impl<'a> Reply<'a> {
     /// The name of a thing, which follows: see [`Reply::close_named`].
     pub fn name(&mut self, name: &[u8]) {
         self.take_in(Element::Named, name);
-        self.write(|w| {
+        self.begin_name();
+        self.write(|w| w.bulk(name));
+    }
+
+    fn begin_name(&mut self) {
+        self.write_or(neutral::NAME, 0, |w| {
             if w.protocol() == Protocol::Resp2 {
                 w.array(2);
             }
-            w.bulk(name);
         });
     }
 
@@ -381,7 +394,7 @@ impl<'a> Reply<'a> {
     /// Some text behind an attribute, which RESP2 does not have.
     pub(crate) fn example_attribute(&mut self) {
         self.take_in(Element::Example, b"attribute");
-        self.write(|w| {
+        self.write_or(neutral::ATTRIBUTE, 0, |w| {
             if w.protocol() == Protocol::Resp3 {
                 w.attribute(1);
                 w.bulk(b"key-popularity");
@@ -396,7 +409,7 @@ impl<'a> Reply<'a> {
     /// Some text behind an out-of-band message; an error in RESP2, which has none.
     pub(crate) fn example_push(&mut self) {
         self.take_in(Element::Example, b"push");
-        self.write(|w| match w.protocol() {
+        self.write_or(neutral::PUSH, 0, |w| match w.protocol() {
             Protocol::Resp2 => w.error("ERR RESP2 is not supported by this command"),
             Protocol::Resp3 => {
                 w.push(2);

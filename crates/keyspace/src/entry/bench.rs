@@ -9,6 +9,7 @@
 //!              ─▶ steps for each shard, the reply is written ─▶ clear
 //! ```
 
+pub(crate) mod excerpt;
 mod needs;
 #[cfg(test)]
 mod tests;
@@ -370,7 +371,9 @@ impl Keyspace {
     #[must_use]
     pub fn lacks_scripts(&self, element: &Element<'_>) -> bool {
         let asks = |args: &[&[u8]]| args[0].eq_ignore_ascii_case(b"script") || args[0] == b"\0call";
-        self.lacking_scripts(element).next().is_some() || lines(element).any(asks)
+        self.lacking_scripts(element).next().is_some()
+            || lines(element).any(asks)
+            || self.is_hollow() && Needs::of(std::slice::from_ref(element)).has_scripts
     }
 
     fn lacking_scripts(&self, element: &Element<'_>) -> impl Iterator<Item = Sha> {

@@ -112,7 +112,7 @@ impl Left {
 impl Keyspace {
     /// Commands that wait for clients of this start of a node beside something that was left for others before the last call, and
     /// that nobody has fetched. The node fetches it for them: who was before them is dead, or too slow.
-    pub fn passed_over(&mut self, node: u64, start: u64) -> Vec<WaiterId> {
+    pub fn passed_over(&mut self, origins: &[(u64, u64)]) -> Vec<WaiterId> {
         let mut found = Vec::new();
         let left = self.waiters.take_left();
         if !self.level().waiters_fetch {
@@ -125,7 +125,7 @@ impl Keyspace {
             while let Some(number) = self.waiters.next_for((db, &key), value, now, from) {
                 from = number + 1;
                 let waiter = self.waiters.by_number(number).expect("it is in the queue");
-                if (waiter.id.node, waiter.id.start) != (node, start) {
+                if !origins.contains(&(waiter.id.node, waiter.id.start)) {
                     continue;
                 }
                 match left.turn(value, now, waiter, false) {

@@ -97,6 +97,18 @@ struct Large {
     fields: u64,
 }
 
+impl Keyspace {
+    /// The state in a whole snapshot.
+    ///
+    /// # Errors
+    /// If it is none.
+    pub fn from_snapshot(bytes: &[u8]) -> Result<Self> {
+        let mut restore = Restore::new();
+        restore.push(bytes)?;
+        restore.finish()
+    }
+}
+
 impl Default for Restore {
     fn default() -> Self {
         Self::new()

@@ -83,7 +83,9 @@ impl Division {
         Self::parse(directory.get(DIVISION_SETTING)?)
     }
 
-    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+    /// The inverse of its text.
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');
         let epoch = words.next()?.parse().ok()?;
         let count = words.next()?.parse().ok().filter(|count| *count <= SHARDS_MAX)?;

@@ -31,7 +31,9 @@ const RECORD_BYTES: usize = 128;
 const NO_NODE: u64 = u64::MAX;
 
 /// A transaction over several shards, or one try of it. Unique for ever.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Tid {
     /// The number under which its origin sends batches.
     pub node: u64,

@@ -156,7 +156,7 @@ impl Default for Meta {
 }
 
 /// The last batch applied of one node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Origin {
     /// The node's start counter.
     pub start: u64,
@@ -178,7 +178,7 @@ pub enum Expiry {
 }
 
 /// Counts of one database.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DatabaseStats {
     /// Keys, without those past their deadline.
     pub keys: usize,

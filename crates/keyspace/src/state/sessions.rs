@@ -157,6 +157,18 @@ impl Sessions {
         }
     }
 
+    /// What is known of these numbers and their sessions, or of all.
+    pub(crate) fn excerpt(&self, numbers: Option<&[(u64, u64)]>) -> Self {
+        let Some(numbers) = numbers else { return self.clone() };
+        let mut part = Self::default();
+        for &(token, n) in numbers {
+            part.follow(self, token, n);
+            // By that one a snapshot tells which are forgotten.
+            part.follow(self, token, self.by_token.get(&token).map_or(n, |session| session.newest));
+        }
+        part
+    }
+
     /// Tells what `others` have to learn who get keys from here. What either has forgotten, they do not know afterwards, unless they
     /// are new.
     pub(crate) fn hand_over(&self, others: &Self, are_new: bool, mut tell: impl FnMut(u64, Handed<'_>)) {

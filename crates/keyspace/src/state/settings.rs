@@ -52,6 +52,8 @@ pub struct Settings {
     pub(crate) shard: u64,
     /// [`ARRIVED`]
     pub(crate) arrived_version: u64,
+    /// The state has no data.
+    pub(crate) is_hollow: bool,
 }
 
 /// Those that are no [`Rules`].
@@ -98,6 +100,7 @@ impl Settings {
             reclaims_lazily: meta.directory.contains_key(RECLAIMS_LAZILY),
             shard: number(SHARD),
             arrived_version: number(ARRIVED),
+            is_hollow: meta.directory.contains_key(super::hollow::HOLLOW),
         }
     }
 }

@@ -189,6 +189,14 @@ impl Keyspace {
         done
     }
 
+    /// The whole snapshot of a small state.
+    pub(crate) fn into_snapshot(mut self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.snapshot_begin();
+        while !self.snapshot_slice(&mut bytes, usize::MAX) {}
+        bytes
+    }
+
     /// Abandons the snapshot under way, if any.
     pub fn snapshot_abort(&mut self) {
         if let Some(snapshot) = self.walks.snapshot.take() {

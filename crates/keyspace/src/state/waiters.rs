@@ -15,7 +15,7 @@ use quorate_data::{error::CommandError, types::queue::Now, value::Value};
 pub(crate) const WAITER_BYTES_MAX: usize = 1 << 20;
 
 /// Which command waits: the batch that brought it, and its number in there. Unique for ever.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct WaiterId {
     /// The node whose client waits.
     pub node: u64,
@@ -99,7 +99,7 @@ impl Release {
 }
 
 /// What can serve a command that waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[repr(u8)]
 pub enum WaitsFor {
     /// A list.

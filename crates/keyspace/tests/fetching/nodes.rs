@@ -87,8 +87,8 @@ impl Nodes {
     /// Whom a node finds waiting beside something that others have left. Each of two nodes has a replica of its own.
     pub(crate) fn passed_over(&mut self, node: u64) -> Vec<WaiterId> {
         let replica = if node == 2 { &mut self.keyspace } else { &mut self.other };
-        let found = replica.passed_over(node, 1);
-        if node == 2 { found } else { replica.passed_over(node, 1) }
+        let found = replica.passed_over(&[(node, 1)]);
+        if node == 2 { found } else { replica.passed_over(&[(node, 1)]) }
     }
 
     /// A node fetches what is there for its clients.

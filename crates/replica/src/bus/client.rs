@@ -271,9 +271,16 @@ impl Peers {
 
     /// The members whose machines answered, when last asked, that nobody listens there.
     pub(crate) fn down(&self) -> BTreeSet<NodeId> {
-        let links = self.links.lock().expect("not poisoned");
-        let down = links.iter().filter(|(_, peer)| peer.route.is_down.load(Ordering::Relaxed));
-        down.map(|(id, _)| *id).collect()
+        self.all()
+            .into_iter()
+            .filter(|id| self.route(*id).is_ok_and(|route| route.is_down.load(Ordering::Relaxed)))
+            .collect()
+    }
+
+    /// The other members of any shard.
+    pub(crate) fn all(&self) -> Vec<NodeId> {
+        let routes = self.routes.lock().expect("not poisoned");
+        routes.iter().filter(|(_, route)| route.strong_count() > 0).map(|(id, _)| *id).collect()
     }
 
     /// How long a member takes to answer. Unknown for one that is none.

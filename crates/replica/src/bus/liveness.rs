@@ -29,7 +29,7 @@ impl Class {
             Self::Log => Duration::from_secs(10),
             // Left unread for as long as there is no memory (R21); the origin looks after it.
             Self::Forward | Self::Messages => Duration::ZERO,
-            Self::Snapshot => Duration::from_secs(30),
+            Self::Snapshot | Self::Guest => Duration::from_secs(30),
         })
     }
 }

@@ -19,6 +19,7 @@ mod hostile;
 mod listeners;
 mod liveness;
 mod lookout;
+mod pipe;
 mod publish;
 mod server;
 mod who;
@@ -42,6 +43,7 @@ pub(crate) use handshake::HANDSHAKE_BYTES_MAX;
 pub use listeners::{Kind, Listeners, Names};
 pub use liveness::listening;
 pub use lookout::{CalledBy, look_out};
+pub(crate) use pipe::Pipe;
 pub use publish::Publication;
 pub(crate) use publish::{Held, Inbox, Publisher};
 pub(crate) use server::{Server, Shards, serve};
@@ -71,6 +73,8 @@ pub(crate) enum Class {
     Join,
     /// What clients publish, or how many of them listen.
     Messages,
+    /// Between a guest and the leader of a shard.
+    Guest,
 }
 
 /// The first message on a connection.
@@ -235,6 +239,8 @@ pub(crate) enum Request {
     Heat,
     /// A witness asks for settings and users, which it knows as of this entry.
     Outline(u64),
+    /// What the node has of a further shard.
+    Holding,
 }
 
 /// Which further shard a message on a control connection is about. It says of the sender's log what a greeting says of the first
@@ -329,6 +335,7 @@ pub(crate) enum Response {
     Heat(Vec<Sample>),
     /// As of which entry; and, if they have changed, a hollow snapshot with them.
     Outline(u64, Option<Vec<u8>>),
+    Holding(crate::Holding),
 }
 
 /// What a linearizable read must wait for.

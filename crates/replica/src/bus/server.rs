@@ -23,13 +23,15 @@ use super::door::{Door, Place};
 use super::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter};
 use super::handshake::{self, Heard};
 use super::{
-    Class, Credentials, Group, Hello, Inbox, JOIN_BYTES_MAX, Peers, Probe, ReadIndex, Refusal, Request,
+    Class, Credentials, Group, Hello, Inbox, JOIN_BYTES_MAX, Peers, Pipe, Probe, ReadIndex, Refusal, Request,
     Response, SnapshotHeader, Tail, decode_append, encode_append_reply,
 };
 use crate::clock::Clock;
 use crate::consensus::{Handler, Proposals, matched};
+use crate::copies::Copies;
 use crate::identity::{Identity, Run};
 use crate::leadership::Leadership;
+use crate::machine::Event;
 use crate::replica::Told;
 use crate::room::OwnRoom;
 use crate::secret::Secret;
@@ -71,6 +73,8 @@ pub(crate) struct Server {
     pub(crate) alone: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
     pub(crate) told: Arc<Told>,
+    pub(crate) copies: Arc<Copies>,
+    pub(crate) events: mpsc::UnboundedSender<Event>,
     /// On this node's disk.
     pub(crate) room: Arc<OwnRoom>,
     /// Where published messages go.
@@ -196,6 +200,11 @@ impl Server {
                     Class::Forward => self.forward(caller, reader, writer).await,
                     Class::Snapshot => self.snapshot(reader, writer).await,
                     Class::Messages => self.inbox.receive(caller.id, reader, || self.check_run(caller)).await,
+                    Class::Guest => {
+                        let (ours, driven) = Pipe::pair();
+                        let _stops = self.events.send(Event::Guest(caller.id, caller.run.0, ours));
+                        driven.drive(reader, writer).await
+                    }
                     Class::Join => unreachable!("handled above"),
                 }
             }
@@ -363,6 +372,7 @@ impl Server {
             Request::Outline(known) => {
                 self.told.answer(known, self.probe().applied, self.proposals.level.load(Ordering::Relaxed))
             }
+            Request::Holding => Response::Holding(self.copies.holding(&self.raft)),
             Request::Heat => Response::Heat(self.handler.heat()),
             Request::Willing => {
                 let is_willing = self.trust.is_sure() && self.handler.would_lead();

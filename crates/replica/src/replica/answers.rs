@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use quorate_keyspace::{CommandError, Keyspace, Random, ReadOutcome};
+use quorate_keyspace::{CommandError, Keyspace, Random, ReadOutcome, WaiterId};
 
 use crate::aside::{Again, Run};
 use crate::outbox::{Batch, Failure, Item};
@@ -135,7 +135,8 @@ impl Inner {
 
     fn execute(&mut self, chunk: &mut Chunk, now_ms: u64, room: &mut usize) -> Executed {
         let index = self.keyspace.index();
-        let (mut warmed, is_divided) = (0, self.keyspace.division().is_some() || self.keyspace.has_holds());
+        let (mut warmed, is_divided) =
+            (0, self.keyspace.division().is_some() || self.keyspace.has_holds() || self.keyspace.is_hollow());
         while let Some(item) = chunk.items.pop_front() {
             match item {
                 Read::Local(_, f) => f(&self.keyspace, index),
@@ -190,11 +191,20 @@ impl Inner {
             self.outbox.set_sharded();
         }
         for (id, payload) in self.keyspace.take_displaced() {
-            if let Some(client) = self.waiting.displace(id, self.keyspace.index()) {
-                let mut run = Run::new(client, 0, false);
-                run.items.push(Again::Write(payload, Vec::new()));
-                self.go_on(run);
+            if self.hosting.records_for(id.node, self.identity.node_id(), &self.membership) {
+                self.hosting.displaced(id, self.keyspace.index(), payload);
+            } else {
+                self.displace(id, payload);
             }
+        }
+    }
+
+    /// Sends again a command that waited for a key which has moved.
+    pub(super) fn displace(&mut self, id: WaiterId, payload: Vec<u8>) {
+        if let Some(client) = self.waiting.displace(id, self.keyspace.index()) {
+            let mut run = Run::new(client, 0, false);
+            run.items.push(Again::Write(payload, Vec::new()));
+            self.go_on(run);
         }
     }
 

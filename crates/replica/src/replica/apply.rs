@@ -10,6 +10,7 @@ use quorate_keyspace::batch::{self, BatchError, Header};
 use quorate_keyspace::{Element, Host, Keyspace, Outcome, Random, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 
+use super::guest::Relay;
 use crate::aside::{Again, Run, Strayed, payload_of};
 use crate::machine::{Committed, CommittedPayload};
 use crate::other_version::other_version;
@@ -29,7 +30,7 @@ const FATAL: &[u8] = b"no node outlives this";
 ///
 /// # Errors
 /// If its commands mean what this node does not know: it stops before them, and goes on there with another version.
-fn header_of(index: u64, bytes: &[u8], newest: u16) -> io::Result<Header> {
+pub(super) fn header_of(index: u64, bytes: &[u8], newest: u16) -> io::Result<Header> {
     let (format, level) = match batch::parse_header(bytes) {
         Ok(header) if header.semantics <= newest => return Ok(header),
         Ok(header) => (batch::FORMAT, header.semantics),
@@ -67,19 +68,19 @@ pub(super) struct Origin<'a> {
     reads: u64,
     pub(super) on_lap: &'a dyn Fn(Lap),
     /// The clients of the commands so far, by place; empty unless somebody wants to know.
-    authors: Vec<u64>,
-    names_authors: bool,
+    pub(super) authors: Vec<u64>,
+    pub(super) names_authors: bool,
     /// Traces of the clients, if somebody follows them.
     traces: Option<Vec<TraceParent>>,
     /// What did not run of this node's clients.
-    aside: Vec<Run>,
+    pub(super) aside: Vec<Run>,
     /// The last command did not: what its connection has sent behind it stands aside, too.
     is_aside: bool,
     pub(super) releases: u64,
 }
 
 impl<'a> Origin<'a> {
-    fn new(
+    pub(super) fn new(
         outbox: &'a mut Outbox,
         waiting: &'a mut Waiting,
         header: Header,
@@ -158,6 +159,15 @@ impl<'a> Origin<'a> {
             Item::Write(client, locals) => Some((client, locals)),
             _ => None,
         }
+    }
+
+    /// Counts what was answered, and how long the writes took.
+    pub(super) fn count(&self, stats: &mut super::Stats, took: &mut crate::Histogram) {
+        if let Some(batch) = self.batch.as_ref().filter(|_| self.writes > 0) {
+            took.count_many(batch.age().as_nanos() as u64, self.writes);
+        }
+        stats.writes += self.writes;
+        stats.reads += self.reads;
     }
 
     fn finish(&mut self, _keyspace: &Keyspace) {
@@ -320,7 +330,15 @@ impl Inner {
         if is_planted(Bug::EntryEndsProcess) && bytes.windows(FATAL.len()).any(|words| words == FATAL) {
             panic!("{}", String::from_utf8_lossy(FATAL));
         }
+        let mut recordings = None;
         let applied = match loan {
+            None if self.hosting.is_on => {
+                let is_guest = |id| self.hosting.records_for(id, self.identity.node_id(), &self.membership);
+                let mut relay = Relay::new(&mut host, &is_guest, header.origin_node, &bytes);
+                let applied = self.keyspace.apply(entry.index, entry.term, &bytes, &mut relay);
+                recordings = Some(relay.recordings);
+                applied
+            }
             None => self.keyspace.apply(entry.index, entry.term, &bytes, &mut host),
             Some(loan) => loan.redeem(&mut self.keyspace, &mut host, &mut self.desk),
         };
@@ -329,7 +347,10 @@ impl Inner {
         if !is_planted(Bug::MessageBeforeRights) {
             follow_users(&self.options, &self.keyspace, &mut self.users_seen);
         }
-        self.desk.after(&mut self.keyspace, &host.authors);
+        let news = self.desk.after(&mut self.keyspace, &host.authors);
+        if self.hosting.is_on {
+            self.hosting.applied(&self.keyspace, recordings.unwrap_or_default(), &news);
+        }
         on_lap(Lap::Applied);
         self.keyspace.take_script_lines().iter().for_each(script_log::report);
         if let (Some(tracer), Some(begun), Some(clients)) = (&self.options.tracer, begun, host.traces.take())
@@ -344,11 +365,7 @@ impl Inner {
                 clients,
             });
         }
-        if let Some(batch) = host.batch.as_ref().filter(|_| host.writes > 0) {
-            self.took.0.count_many(batch.age().as_nanos() as u64, host.writes);
-        }
-        self.stats.writes += host.writes;
-        self.stats.reads += host.reads;
+        host.count(&mut self.stats, &mut self.took.0);
         let (pause, aside) = (Duration::from_millis(host.pause_ms), host.aside);
         match applied.outcome {
             Outcome::Applied | Outcome::Damaged => {}
@@ -369,20 +386,18 @@ impl Inner {
 
     /// What did not run waits for a release, or is handed on. What has waited and may run now is sent again.
     fn go_on_with(&mut self, new: Vec<Run>) {
-        for mut run in new {
-            if !run.strays {
-                self.aside.put(run);
-                continue;
-            }
-            let Again::Write(payload, locals) = run.items.remove(0) else {
-                unreachable!("a write has strayed")
-            };
-            let client = run.client.clone();
-            (self.options.on_strayed)(Strayed { client, payload, locals, rest: run });
+        for run in new {
+            if run.strays { self.hand_on(run) } else { self.aside.put(run) }
         }
         for run in self.aside.take_released(&self.keyspace) {
             self.outbox.again(run);
         }
+    }
+
+    /// Hands on what has strayed.
+    pub(super) fn hand_on(&self, mut run: Run) {
+        let Again::Write(payload, locals) = run.items.remove(0) else { unreachable!("a write has strayed") };
+        (self.options.on_strayed)(Strayed { client: run.client.clone(), payload, locals, rest: run });
     }
 
     /// Tells whoever follows the directory, or the users, that they have changed.
@@ -390,8 +405,12 @@ impl Inner {
     pub(super) fn follow_directory(&mut self) -> io::Result<()> {
         follow_users(&self.options, &self.keyspace, &mut self.users_seen);
         let both = (self.keyspace.directory_changes(), self.keyspace.users_changes());
-        if self.shard == 0 && self.told_seen.replace(both) != Some(both) {
-            self.told.follow(&self.keyspace);
+        if self.told_seen.replace(both) != Some(both) {
+            if self.shard == 0 {
+                self.told.follow(&self.keyspace)
+            } else {
+                self.hosting.follow(&self.keyspace)
+            }
         }
         let now = Some(self.keyspace.directory_changes());
         if now != self.directory_seen {

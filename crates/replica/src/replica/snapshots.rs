@@ -11,14 +11,14 @@ use quorate_planted::{Bug, is_planted};
 use tokio::sync::oneshot;
 
 use crate::archive;
-use crate::backup::Pinned;
+use crate::backup::{Pinned, Source};
 use crate::consensus::View;
 use crate::identity::Identity;
 use crate::other_version::other_version;
 use crate::room::DiskRoom;
 use crate::snapshot::{READ_BYTES, Reader, SnapshotFile, Writer};
 use crate::stage::on_stage;
-use crate::types::{Snapshot, SnapshotMeta, log_id};
+use crate::types::{Snapshot, SnapshotMeta, log_id, term_of};
 
 use super::turn::SWEEP;
 use super::{Inner, Replica, follow_users};
@@ -122,11 +122,16 @@ pub(super) fn check_level(keyspace: &Keyspace, identity: &Identity) -> io::Resul
 
 /// Reads a whole snapshot. Blocks; start of a node only.
 pub(crate) fn load(reader: Reader) -> io::Result<Keyspace> {
-    load_as(reader, false)
+    load_as(reader, Some(false))
 }
 
-/// The same of one that has to be that of a witness, or not.
-pub(super) fn load_as(mut reader: Reader, is_hollow: bool) -> io::Result<Keyspace> {
+/// Whether the snapshots of a replica are hollow. `None`: they are while it is a guest.
+pub(super) fn must_be_hollow(identity: &Identity) -> Option<bool> {
+    (identity.is_witness() || identity.is_first()).then(|| identity.is_witness())
+}
+
+/// [`load`] of one that has to be hollow, or not.
+pub(super) fn load_as(mut reader: Reader, is_hollow: Option<bool>) -> io::Result<Keyspace> {
     let file = reader.file().clone();
     let mut restore = Restore::new();
     while let Some(piece) = reader.piece()? {
@@ -135,11 +140,16 @@ pub(super) fn load_as(mut reader: Reader, is_hollow: bool) -> io::Result<Keyspac
     finish(restore, &file, is_hollow)
 }
 
-fn finish(restore: Restore, file: &SnapshotFile, is_hollow: bool) -> io::Result<Keyspace> {
+fn finish(restore: Restore, file: &SnapshotFile, is_hollow: Option<bool>) -> io::Result<Keyspace> {
     let keyspace = restore.finish().map_err(|e| not_restored(file, e))?;
-    if keyspace.is_hollow() != is_hollow {
-        let what =
-            if is_hollow { "is not that of a witness" } else { "is that of a witness, and has no data" };
+    if let Some(is_hollow) = is_hollow
+        && keyspace.is_hollow() != is_hollow
+    {
+        let what = if is_hollow {
+            "is not that of a witness"
+        } else {
+            "is that of a witness, or of a node that does not hold this shard, and has no data"
+        };
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!("snapshot {} {what}", file.path.display()),
@@ -236,7 +246,7 @@ impl Replica {
     pub fn let_go_of_log(&self) {
         let covered = {
             let mut inner = self.shared.inner.borrow_mut();
-            if inner.building.is_some() || inner.snapshots.is_sending() {
+            if inner.building.is_some() || inner.guest.is_some() || inner.snapshots.is_sending() {
                 return;
             }
             let covered = inner.growth.covered;
@@ -289,7 +299,12 @@ impl Replica {
             Ok::<_, io::Error>(newest.map(|(meta, file)| (meta, store.pin(&file), file)))
         });
         let (meta, pin, file) = newest.await?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(Pinned { snapshots, file, meta, stage, _pin: pin })
+        let last = meta.last_log_id.map_or((0, 0), |id| (id.index, term_of(&id)));
+        if self.is_guest() || last.0 > self.with_keyspace(Keyspace::index) {
+            return Err(io::Error::other("this node is just being sent another one: try again"));
+        }
+
+        Ok(Pinned { last, bytes: file.bytes, source: Source::Here { snapshots, file, stage, _pin: pin } })
     }
 
     /// Applied entries behind one with this term, durable and as an [archive] keeps them: some, or none yet. `None`: this node's
@@ -302,6 +317,9 @@ impl Replica {
         };
         if applied <= index {
             return Ok(Some(Vec::new()));
+        }
+        if self.is_guest() {
+            return self.log_there(index, term).await;
         }
         // What a loss of power could take back is not kept elsewhere (R93).
         if !self.sync_log().await {
@@ -338,50 +356,51 @@ impl Replica {
             self.keep_time();
             tokio::task::yield_now().await;
         }
-        let mut keyspace = finish(restore, file, self.shared.consensus.identity.is_witness())?;
+        let keyspace = finish(restore, file, must_be_hollow(&self.shared.consensus.identity))?;
         check_level(&keyspace, &self.shared.consensus.identity)?;
         let mut inner = self.shared.inner.borrow_mut();
         if let Some(building) = inner.building.take() {
             // An error would end consensus; a snapshot that is not newer than its own is passed over.
             let _ = building.ack.send(Ok(Snapshot { meta: meta.clone(), snapshot: file.clone() }));
         }
-        let node = self.shared.consensus.identity.node_id();
-        if let Some(o) = keyspace.origin(node) {
-            for (batch, failure) in inner.outbox.covered_by_snapshot(o.start, o.epoch, o.seq) {
-                inner.fail_batch(batch, failure);
-            }
-        }
-        let start = self.shared.consensus.identity.start();
-        inner.waiting.compare(&keyspace, node, start);
         tracing::info!(index = keyspace.index(), bytes = file.bytes, "installed a snapshot");
+        inner.membership = meta.last_membership;
+        inner.growth = Growth { last_snapshot_bytes: file.bytes, ..Growth::default() };
+        inner.saved_version = keyspace.version();
+        inner.stats.installs += 1;
+        if inner.is_witness || inner.guest.is_none() && !keyspace.is_hollow() {
+            return self.take_state(&mut inner, keyspace);
+        }
+        drop(inner);
+        snapshots.keep_newest(1);
+        self.be_guest(keyspace);
+        Ok(())
+    }
+
+    /// Goes on with a state that has not come of the present one.
+    pub(super) fn take_state(&self, inner: &mut Inner, mut keyspace: Keyspace) -> io::Result<()> {
+        let (node, start) = (inner.identity.node_id(), inner.identity.start());
+        inner.reconcile(keyspace.origin(node), &keyspace.waiters_of(node, start));
+        inner.hosting.end_visits();
         inner.applied_term = keyspace.term();
         keyspace.go_on_from(inner.keyspace.usage());
         if inner.is_witness {
             keyspace.take_outline(inner.keyspace.outline());
         }
         inner.keyspace = keyspace;
-        self.note_clock(&mut inner);
+        self.note_clock(inner);
         let index = inner.keyspace.index();
         inner.users_seen = None;
         if !is_planted(Bug::MessageBeforeRights) {
-            let inner = &mut *inner;
             follow_users(&inner.options, &inner.keyspace, &mut inner.users_seen);
         }
         if !is_planted(Bug::CachesOutliveSnapshot) {
             inner.desk.gap();
         }
         inner.desk.deliver(index);
-        // What was held may be free, and the new state counts releases anew.
-
-        for run in inner.aside.take_all() {
-            inner.outbox.again(run);
-        }
+        inner.begin_anew();
         inner.digests.begin_anew();
-        inner.membership = meta.last_membership;
-        inner.growth = Growth { last_snapshot_bytes: file.bytes, ..Growth::default() };
-        inner.saved_version = inner.keyspace.version();
-        inner.stats.installs += 1;
-        (inner.directory_seen, inner.told_seen) = (None, None);
+        self.tell_holding(inner);
         inner.follow_directory()
     }
 }
@@ -398,6 +417,13 @@ impl Inner {
 
     pub(super) fn begin_snapshot(&mut self, ack: oneshot::Sender<io::Result<Snapshot>>) {
         self.growth.requested = false;
+        if self.guest.is_some() {
+            // It was asked for before: one that is not newer is passed over.
+            let newest =
+                self.snapshots.newest().and_then(|newest| Ok(newest.ok_or(io::ErrorKind::NotFound)?));
+            let _ = ack.send(newest.map(|(meta, snapshot)| Snapshot { meta, snapshot }));
+            return;
+        }
         if let Some(building) = &mut self.building {
             // Both wait for the one that is being written.
             building.also.push(ack);

@@ -57,6 +57,9 @@ impl Runner {
         let replica = self.replica.clone();
         let turns = tracing::Instrument::instrument(self.turns(), span);
         if !replica.consensus().identity.is_witness() {
+            if let Some(own) = replica.with_keyspace(|k| k.is_hollow().then(|| k.hollow_twin())) {
+                replica.be_guest(own);
+            }
             return turns.await;
         }
         tokio::select! {
@@ -174,6 +177,16 @@ impl Replica {
             entries.extend(more);
             rooms.push(room);
         }
+        if self.is_guest() {
+            let this = self.clone();
+            let catch_up = move || {
+                entries
+                    .into_iter()
+                    .filter_map(|entry| this.apply_as_guest(entry).transpose())
+                    .collect::<io::Result<_>>()
+            };
+            entries = on_stage(&*stage, catch_up).await?;
+        }
         loop {
             let this = self.clone();
             let (rest, pause) = match stage.crew().filter(|_| !self.shared.inner.borrow().is_witness) {
@@ -209,7 +222,15 @@ impl Replica {
             Event::Apply(..) | Event::Stopped => unreachable!("the caller takes them"),
             Event::Build(ack) => self.shared.inner.borrow_mut().begin_snapshot(ack),
             Event::Install(meta, file) => self.install(meta, &file).await?,
-            Event::Leader { term, leader } => self.set_target(Target { term, leader }),
+            Event::Leader { term, leader } => {
+                self.shared.inner.borrow_mut().elected = Target { term, leader };
+                if !self.is_guest() {
+                    self.set_target(Target { term, leader });
+                }
+            }
+            Event::Guest(id, start, pipe) => {
+                drop(tokio::task::spawn_local(self.clone().host(id, start, pipe)))
+            }
             Event::Refused(header) => self.shared.inner.borrow_mut().outbox.refused(&header),
             Event::Published(publication, held) => self.published(publication, held).await,
             Event::IsCopy(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
@@ -274,7 +295,7 @@ impl Replica {
     fn next_timer(&self) -> Instant {
         let inner = self.shared.inner.borrow();
         let resend = inner.outbox.resend_at().filter(|_| self.can_send(&inner));
-        let timers = [resend, inner.waiting.next_timer()];
+        let timers = [resend, inner.waiting.next_timer(), inner.hosting.due(inner.keyspace.index())];
         timers.into_iter().flatten().fold(inner.next_sweep, Instant::min)
     }
 
@@ -284,7 +305,7 @@ impl Replica {
         !inner.is_witness && inner.target.leader.is_some_and(|leader| leader == me || inner.way_open)
     }
 
-    fn set_target(&self, target: Target) {
+    pub(super) fn set_target(&self, target: Target) {
         let mut inner = self.shared.inner.borrow_mut();
         if inner.target != target {
             inner.stats.leader_changes += u64::from(target.leader.is_some());
@@ -296,6 +317,9 @@ impl Replica {
                 (inner.options.on_leader)(leader);
             }
             inner.target = target;
+            let Inner { hosting, keyspace, .. } = &mut *inner;
+            hosting.send(keyspace);
+            hosting.end_visits();
             inner.outbox.new_target();
             if target.leader.is_some() && is_planted(Bug::WaiterRegisteredAgain) {
                 inner.register_again();
@@ -320,6 +344,10 @@ impl Replica {
         self.reclaim(&mut inner);
         self.send(&mut inner);
         self.ask(&mut inner);
+        let Inner { hosting, keyspace, .. } = &mut *inner;
+        if hosting.is_on {
+            hosting.send(keyspace);
+        }
     }
 
     /// Fetches what is there for commands that wait, and asks for the end of those that have waited long enough.
@@ -381,6 +409,7 @@ impl Replica {
         }
         let age_ms = self.shared.consensus.clock().now_ms().saturating_sub(keyspace.time_ms());
         memory.limit > 0 && keyspace.memory_is_short() && age_ms < SHORT_MEMORY_KNOWN_MS
+            || inner.host_is_short()
     }
 
     /// What this node, which leads, adds to a batch.
@@ -485,10 +514,14 @@ impl Replica {
         }
         let identity = &self.shared.consensus.identity;
         inner.waiting.look_after_failed(inner.keyspace.index());
-        for waiter in inner.keyspace.passed_over(identity.node_id(), identity.start()) {
-            inner.waiting.call(waiter);
-        }
         let (me, start) = (identity.node_id(), identity.start());
+        for waiter in
+            inner.keyspace.passed_over(&inner.hosting.origins().chain([(me, start)]).collect::<Vec<_>>())
+        {
+            inner.waiting.call(waiter);
+            inner.hosting.call(waiter);
+        }
+
         if inner.keyspace.has_waiters_before(me, start) || inner.keyspace.has_verdicts_before(me, start) {
             // Any batch of this start ends them.
             inner.outbox.tick();
@@ -501,7 +534,12 @@ impl Replica {
         let room = self.shared.consensus.room();
         let is_short = room.is_some_and(|room| room.is_short);
         let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
-        if grown >= due && !inner.growth.requested && inner.building.is_none() && inner.fits_snapshot(room) {
+        if grown >= due
+            && inner.guest.is_none()
+            && !inner.growth.requested
+            && inner.building.is_none()
+            && inner.fits_snapshot(room)
+        {
             inner.growth.requested = true;
             self.shared.consensus.trigger_snapshot();
         }
@@ -512,6 +550,14 @@ impl Replica {
         probe.leader = leads;
         let view = self.shared.consensus.view();
         self.look_at_log(inner, &view);
+        self.tell_holding(inner);
+        inner.greet_host();
+        inner.hosting.pulse(
+            &inner.keyspace,
+            &view,
+            self.shared.consensus.proposals.memory_short.load(Ordering::Relaxed),
+        );
+        inner.desk.of_guests = inner.hosting.interest();
         probe.last = view.last;
         if !view.is_leader {
             self.shared.consensus.identity.forget_acknowledged(view.term);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::clock;
-use quorate_keyspace::{Keyspace, Outline, Restore};
+use quorate_keyspace::{Keyspace, Outline};
 use quorate_planted::{Bug, is_planted};
 
 use super::Replica;
@@ -66,8 +66,7 @@ impl Replica {
             consensus.call(id, Request::Outline(known.get()), consensus.patience(id, ANSWER_TIME)).await;
         let Ok(Response::Outline(index, snapshot)) = answer else { return Ok(()) };
         if let Some(snapshot) = snapshot.filter(|_| index > known.get()) {
-            let mut restore = Restore::new();
-            let state = restore.push(&snapshot).and_then(|()| restore.finish()).map_err(io::Error::other)?;
+            let state = Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?;
             let mut inner = self.shared.inner.borrow_mut();
             inner.keyspace.take_outline(state.outline());
             inner.follow_directory()?;

@@ -51,7 +51,9 @@ impl Measure {
             Self::Slots => {}
             Self::Bytes => {
                 for shard in node.shards.all() {
-                    shard.with_keyspace(|k| k.weigh(&division, SAMPLES, &mut weights));
+                    if let Ok(more) = shard.weigh(division.to_string(), SAMPLES, weights.clone()).await {
+                        weights = more;
+                    }
                     tokio::task::yield_now().await;
                 }
             }

@@ -1,14 +1,16 @@
 //! What every shard answers for itself, each at its own moment between call and reply: the answers are put together.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use futures_util::future::{join_all, try_join_all};
 use quorate_env::Instant;
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{CommandError, Keyspace, Metered, Place, ReadOutcome, Reply};
+use quorate_keyspace::{CommandError, Division, Keyspace, Metered, Place, ReadOutcome, Reply};
 use quorate_replica::{Client as _, Failure};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits, parse_integer};
 
-use super::reading::{barrier, until};
+use super::reading::{barrier, until_released};
 use crate::connection::Connection;
 use crate::node::Node;
 
@@ -28,12 +30,15 @@ pub(super) async fn answer(
     let mut now_ms = node.now_ms();
     let error = loop {
         let count = node.shards.all().len();
-        if let Err(error) = settle(&node, count).await {
-            break error;
-        }
+        let told = match settle(&node, count).await {
+            Ok(()) => ask_others(&node, &connection, &args, now_ms).await,
+            Err(error) => break error,
+        };
         let (at, client, args) = (node.clone(), connection.clone(), args.clone());
-        let Err(late) =
-            node.replica.look(move |_| answer_now(&at, &client, command, &args, count, now_ms)).await
+        let Err(late) = node
+            .replica
+            .look(move |_| answer_now(&at, &client, command, &args, (count, now_ms), &told))
+            .await
         else {
             return;
         };
@@ -56,17 +61,22 @@ pub(super) async fn answer(
 /// What is held when the shards are asked may have happened, and been told to somebody: that is waited for, and nothing that is held later.
 async fn settle(node: &Node, count: usize) -> Result<(), CommandError> {
     barrier(node, 0..count).await?;
-    let shards = node.shards.all().iter();
-    let mut held: Vec<_> = shards
-        .flat_map(|shard| {
-            shard.with_keyspace(|k| k.overdue_holds(u64::MAX)).into_iter().map(move |(tid, _)| (shard, tid))
-        })
-        .collect();
-    until(node, || {
-        held.retain(|(shard, tid)| shard.with_keyspace(|k| k.is_held_by(*tid)));
-        held.is_empty()
-    })
-    .await
+    try_join_all(node.shards.all().iter().map(|shard| until_released(node, shard, None))).await.map(drop)
+}
+
+/// By shard, the division that it went by, and its answer.
+type Told = BTreeMap<usize, (Division, Value)>;
+
+/// Asks the shards that this node does not hold.
+async fn ask_others(node: &Node, c: &Connection, args: &[Vec<u8>], now_ms: u64) -> Told {
+    let each = node.shards.all().iter().enumerate().filter(|(_, shard)| shard.is_guest()).map(
+        async |(number, shard)| {
+            let (division, answer) =
+                shard.read_own(c.user(), c.db.get(), args.to_vec(), now_ms, node.random()).await.ok()??;
+            Some((number, (Division::parse(division.as_bytes())?, parsed(&answer))))
+        },
+    );
+    join_all(each).await.into_iter().flatten().collect()
 }
 
 /// Answers, if there are still so many shards, and each slot is in one of them here (R45). Otherwise the shards that need another entry.
@@ -75,8 +85,8 @@ fn answer_now(
     connection: &Connection,
     command: &'static Command,
     args: &[Vec<u8>],
-    count: usize,
-    now_ms: u64,
+    (count, now_ms): (usize, u64),
+    told: &Told,
 ) -> Result<(), Vec<usize>> {
     let (division, db, begun) = (node.shards.division(), connection.db.get(), node.stats.restart());
     let args: &[&[u8]] = &args.iter().map(Vec::as_slice).collect::<Vec<_>>();
@@ -88,7 +98,11 @@ fn answer_now(
             k.division().is_some_and(|own| own.agrees_on(&division, number))
                 && k.read_by(connection.user(), db, args, now_ms, node.random(), reply) == ReadOutcome::Done
         };
-        if number < count && shard.with_keyspace(read) {
+        if let Some((_, answer)) =
+            told.get(&number).filter(|(own, _)| number < count && own.agrees_on(&division, number))
+        {
+            answers.push(answer.clone());
+        } else if number < count && !shard.is_guest() && shard.with_keyspace(read) {
             answers.push(parsed(&bytes));
         } else {
             late.push(number);
@@ -161,8 +175,7 @@ fn put_portion(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
 
 /// A key of those that the shards have picked, each as often as the shard has keys.
 fn put_any(node: &Node, db: usize, reply: &mut Reply<'_>, answers: &[Value]) {
-    let keys =
-        |(number, _): &(usize, &Value)| node.shards.all()[*number].with_keyspace(|k| k.stats(db).keys as u64);
+    let keys = |(number, _): &(usize, &Value)| node.shards.all()[*number].stats_of(db).keys as u64;
     let found: Vec<_> = answers.iter().enumerate().filter(|(_, key)| !key.is_null()).collect();
     let total: u64 = found.iter().map(keys).sum();
     let mut place = node.random() % total.max(1);

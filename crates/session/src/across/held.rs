@@ -110,7 +110,12 @@ impl Held {
     pub(super) async fn confirm(&self) -> Result<(), Stop> {
         let Some(home) = self.home.filter(|_| !is_planted(Bug::HoldTakenForGranted)) else { return Ok(()) };
         barrier(&self.node, [home]).await.map_err(Stop::Failed)?;
-        self.node.shards.opened()[home].with_keyspace(|k| k.is_held_by(self.tid)).then_some(()).ok_or(AGAIN)
+        self.node.shards.opened()[home]
+            .is_held_by(vec![self.tid])
+            .await
+            .map_err(Stop::Failed)?
+            .then_some(())
+            .ok_or(AGAIN)
     }
 
     /// The latest time of what it holds.

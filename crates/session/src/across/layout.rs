@@ -7,6 +7,7 @@ use std::rc::Rc;
 use quorate_env::Instant;
 use quorate_keyspace::{CommandError, Division, Plan, Weights};
 
+use super::excerpts::Excerpts;
 use super::held::{Held, Steps, Stop, Wanted};
 use super::reading::barrier;
 use crate::node::Node;
@@ -53,7 +54,7 @@ impl Layout {
         node: &Rc<Node>,
         decide: impl FnOnce(&mut Self) -> Result<String, CommandError> + 'static,
     ) -> Result<String, CommandError> {
-        let amend = |node: &Node, layout: &mut Self, _: &mut Steps| {
+        let amend = |node: &Node, layout: &mut Self, _: &mut Steps, _: &Excerpts| {
             let what = decide(layout).map_err(Stop::Failed)?;
             layout.plan.note(node.now_ms(), what.clone());
             Ok(what)
@@ -69,17 +70,18 @@ impl Layout {
         }
     }
 
-    /// Holds whole shards, the first one among them, and brings into force what `change` makes of the layout, with its steps.
+    /// Holds whole shards, the first one among them, and brings into force what `change` makes of the layout, with its steps. A third
+    /// shard is one that gets keys.
     pub(super) async fn change<T: 'static, const N: usize>(
         node: &Rc<Node>,
         shards: [usize; N],
-        change: impl FnOnce(&Node, &mut Self, &mut Steps) -> Result<T, Stop> + 'static,
+        change: impl FnOnce(&Node, &mut Self, &mut Steps, &Excerpts) -> Result<T, Stop> + 'static,
     ) -> Result<T, Stop> {
         let (mut held, at) = (hold(node, shards).await?, node.clone());
-        let work = move || {
+        let work = move |excerpts: Excerpts| {
             let (before, mut steps) = (Self::of(&at), Steps::new());
             let mut layout = before.clone();
-            let result = change(&at, &mut layout, &mut steps)?;
+            let result = change(&at, &mut layout, &mut steps, &excerpts)?;
             if layout.division.epoch() != before.division.epoch() {
                 steps.entry(0).or_insert_with(|| layout.division.step());
             }
@@ -90,7 +92,8 @@ impl Layout {
             Ok((steps, result))
         };
         let outcome = async {
-            let (steps, result) = node.replica.look(|_| work()).await?;
+            let excerpts = Excerpts::for_move(node, shards.get(2).copied()).await?;
+            let (steps, result) = node.replica.look(|_| work(excerpts)).await?;
             if !steps.is_empty() {
                 let _ended = held.decide(held.time_ms(), steps).await?.await;
             }

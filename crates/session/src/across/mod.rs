@@ -13,14 +13,17 @@
 //! | [`sleepers`] | commands that wait for keys of several shards |
 //! | [`reading`] | reads, which hold nothing and write nothing if they find nobody at work |
 //! | [`everywhere`] | what every shard answers for itself: DBSIZE, KEYS, SCAN, RANDOMKEY |
+//! | [`placing`], [`excerpts`] | which nodes hold which shards; keys of those that this one lacks |
 //! | [`tend`] | transactions whose node is gone, and commands of jobs |
 //! | [`layout`], [`moving`], [`balance`] | which shard has which keys; new shards, and keys that move; moves that nobody has asked for |
 
 mod balance;
 mod everywhere;
+mod excerpts;
 mod held;
 mod layout;
 mod moving;
+mod placing;
 mod reading;
 mod sleepers;
 mod tend;
@@ -69,6 +72,7 @@ impl Across {
 pub(crate) fn begin(node: &Rc<Node>) {
     spawn_local(tend::tend(node.clone()));
     spawn_local(moving::keep_moving(node.clone()));
+    spawn_local(placing::keep_placing(node.clone()));
     spawn_local(sleepers::wake(node.clone()));
     let node = node.clone();
     spawn_local(async move { node.shards.count_while_full().await });

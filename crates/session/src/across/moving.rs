@@ -1,5 +1,5 @@
 //! Whoever leads the first shard has missing shards born, and carries out the plan. Each step is a [change](Layout::change) of its own:
-//! the next leader looks at the layout and goes on.
+//! the next leader looks at the layout and goes on. Keys of a shard that it does not hold are moved by the leader of that one.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,13 +29,13 @@ const STUCK: Duration = Duration::from_secs(10);
 pub(super) async fn keep_moving(node: Rc<Node>) {
     let mut balancer = Balancer::default();
     loop {
-        let is_due = node.leads()
+        let is_due = (node.leads() || (1..node.shards.all().len()).any(|shard| moves_from(&node, shard)))
             && (node.shards.are_several() || node.config.shards() > 1)
             && node.shards.is_newest(&node.shards.division())
             && node.replica.with_keyspace(|k| k.level().knows_shards);
         match if is_due { Some(step(&node).await) } else { None } {
             Some(Ok(true)) => balancer = Balancer::default(),
-            Some(Ok(false)) => {
+            Some(Ok(false)) if node.leads() => {
                 balancer.look(&node).await;
                 clock::sleep(LOOK).await;
             }
@@ -43,7 +43,7 @@ pub(super) async fn keep_moving(node: Rc<Node>) {
                 tracing::debug!("moving waits: {why:?}");
                 clock::sleep(if let Stop::Again(_) = why { PAUSE } else { LOOK }).await;
             }
-            None => {
+            None | Some(Ok(false)) => {
                 balancer = Balancer::default();
                 clock::sleep(LOOK).await;
             }
@@ -51,14 +51,25 @@ pub(super) async fn keep_moving(node: Rc<Node>) {
     }
 }
 
+/// Whether this node is the one that takes keys out of a shard.
+fn moves_from(node: &Node, shard: usize) -> bool {
+    let Some(shard) = node.shards.opened().get(shard).filter(|shard| !shard.is_guest()) else { return false };
+    let is_guest = |id| !shard.consensus().view().members.contains_key(&id);
+    node.leads() || shard.leads() && node.replica.consensus().view().leader.is_some_and(is_guest)
+}
+
 /// Does what comes next. False: there is nothing.
 async fn step(node: &Rc<Node>) -> Result<bool, Stop> {
     let (layout, wanted) = (Layout::of(node), node.config.shards());
     let Layout { division, plan } = &layout;
     let may_go = |(key, shard): &(&[u8], usize)| {
-        node.shards.opened()[*shard].with_keyspace(|k| k.bytes_of(key)) <= node.config.move_value_max()
+        moves_from(node, *shard)
+            && node.shards.opened()[*shard].with_keyspace(|k| k.bytes_of(key)) <= node.config.move_value_max()
     };
-    if division.count() < wanted {
+    let is_mine = |of: &&Move| division.next_leg(of).map_or(node.leads(), |leg| moves_from(node, leg.from));
+    if !node.leads() && (division.count() < wanted || plan.shards != wanted) {
+        return Ok(false);
+    } else if division.count() < wanted {
         bear(node, division, wanted).await?;
     } else if plan.shards != wanted {
         let config = node.config.clone();
@@ -73,7 +84,7 @@ async fn step(node: &Rc<Node>) -> Result<bool, Stop> {
             Ok(from.pinned_piece(to, division, &key))
         })
         .await?;
-    } else if let Some(of) = division.under_way().or(plan.moves.first()) {
+    } else if let Some(of) = division.under_way().or(plan.moves.first()).filter(is_mine) {
         carry_out(node, &layout, of.clone()).await?;
         if Layout::of(node).slots_left() == 0 {
             tracing::info!(shards = wanted, "all slots are where they were to go");
@@ -101,7 +112,7 @@ async fn bear(node: &Rc<Node>, division: &Division, wanted: usize) -> Result<(),
         .get(number)
         .filter(|new| new.with_keyspace(|k| k.level().knows_shards))
         .ok_or(AGAIN)?;
-    Layout::change(node, [0, number], move |node, layout, steps| {
+    Layout::change(node, [0, number], move |node, layout, steps, _| {
         layout.division =
             (layout.division.count() == number).then(|| layout.division.grown()).ok_or(AGAIN)?;
         steps.insert(number, node.replica.with_keyspace(|k| k.steps_of_birth(&layout.division)));
@@ -114,7 +125,7 @@ async fn bear(node: &Rc<Node>, division: &Division, wanted: usize) -> Result<(),
 async fn carry_out(node: &Rc<Node>, layout: &Layout, of: Move) -> Result<(), Stop> {
     let Some(leg) = layout.division.next_leg(&of) else {
         let before = layout.clone();
-        return Layout::change(node, [0], move |_, layout, _| {
+        return Layout::change(node, [0], move |_, layout, _, _| {
             check_unchanged(&before, layout)?;
             layout.division = layout.division.after(&of);
             Ok(())
@@ -136,7 +147,7 @@ async fn move_leg(node: &Rc<Node>, mut layout: Layout, of: &Move, way: (usize, u
     while let Some(leg @ Leg { from, to, .. }) =
         layout.division.next_leg(layout.division.under_way().unwrap_or(of))
         && (from, to) == way
-        && node.leads()
+        && moves_from(node, from)
         && node.config.shards() == layout.plan.shards
     {
         let bytes =
@@ -157,11 +168,12 @@ async fn move_piece(
     cut: impl FnOnce(&Keyspace, &Keyspace, &Division) -> Result<Piece, Hitch> + 'static,
 ) -> Result<Division, Stop> {
     let (began, before) = (Instant::now(), before.clone());
-    let moved = Layout::change(node, [0, from, to], move |node, layout, steps| {
+    let moved = Layout::change(node, [0, from, to], move |node, layout, steps, excerpts| {
+        excerpts.check(node, [from, to])?;
         check_unchanged(&before, layout)?;
         let all = node.shards.opened();
         let piece =
-            all[from].with_keyspace(|from| all[to].with_keyspace(|to| cut(from, to, &layout.division)));
+            all[from].with_keyspace(|from| excerpts.with(node, to, |to| cut(from, to, &layout.division)));
         Ok(piece.map(|Piece { division, steps: [here, there] }| {
             let bytes = there.len();
             steps.extend([(from, here), (to, there)]);

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::{CommandError, Element, Keyspace, Spread};
-use quorate_replica::{Failure, Token};
+use quorate_replica::{Failure, Replica, Token};
 
 use super::held::error_of;
 use super::work::{Given, Work};
@@ -42,6 +43,7 @@ impl Seen {
         node.shards.opened()[shard].with_keyspace(|k| {
             // Without a version the key was not here, or about to move.
             version > 0
+                && !k.is_hollow()
                 && !k.holds_key(key)
                 && (k.version() == version || k.owns(key) && !k.watch_broken(db, key, version, existed))
                 && k.exists_at(db, key, now_ms) == existed
@@ -64,6 +66,9 @@ pub(super) async fn run(work: &Rc<Work>) -> bool {
         let division = node.shards.division();
         let seen: Vec<Seen> = keys.iter().map(|(db, key)| Seen::now(node, *db, Rc::clone(key))).collect();
         let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
+        if shards.iter().any(|shard| node.shards.opened()[*shard].is_guest()) {
+            return false;
+        }
         if let Err(error) = barrier(node, shards.iter().copied()).await {
             work.fail(&error);
             return true;
@@ -102,7 +107,13 @@ fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
         return Ok(());
     }
     let keys = seen.iter().map(|seen| seen.key.clone()).collect();
-    let (replies, ran) = work.run(&Given { keys, all: None, base: seen[0].shard, time_ms: now_ms });
+    let (replies, ran) = work.run(&Given {
+        keys,
+        all: None,
+        base: seen[0].shard,
+        time_ms: now_ms,
+        excerpts: Default::default(),
+    });
     if !ran.is_whole() || !ran.steps.is_empty() {
         work.client.postpone();
         return Err(ran.missing);
@@ -113,31 +124,32 @@ fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
 
 /// How keys are, each no earlier than now. Without a leader it may be earlier, and EXEC finds out.
 pub(crate) async fn watch(node: &Node, db: usize, keys: &[Vec<u8>]) -> BTreeMap<Vec<u8>, Token> {
-    let shards: BTreeSet<usize> = keys.iter().map(|key| node.shards.of(key)).collect();
-    if barrier(node, shards).await.is_ok() {
+    let mut by_shard = BTreeMap::<usize, Vec<Vec<u8>>>::new();
+    keys.iter().for_each(|key| by_shard.entry(node.shards.of(key)).or_default().push(key.clone()));
+    let is_current = barrier(node, by_shard.keys().copied()).await.is_ok();
+    let each = by_shard.into_iter().map(async |(shard, keys)| {
+        let shard = &node.shards.opened()[shard];
         // What has happened and is not done yet is no change for who comes now.
-        let holders = keys.iter().map(|key| (key, node.shards.with_key(key)));
-        let mut holders: Vec<_> = holders
-            .filter_map(|(key, shard)| Some((shard, shard.with_keyspace(|k| k.holder(key))?)))
-            .collect();
-        let _late = until(node, || {
-            holders.retain(|(shard, tid)| shard.with_keyspace(|k| k.is_held_by(*tid)));
-            holders.is_empty()
-        })
-        .await;
-    }
-    let token = |key: &Vec<u8>| {
-        let (version, existed) =
-            node.shards.with_key(key).with_keyspace(|k| k.watch_token(db, key, node.now_ms()));
-        (key.clone(), Token { version, existed })
-    };
-    keys.iter().map(token).collect()
+        if is_current {
+            let _late = until_released(node, shard, Some(keys.clone())).await;
+        }
+        let is_known = is_current || !shard.is_guest();
+        let tokens =
+            if is_known { shard.watch_tokens(db, keys.clone(), node.now_ms()).await.ok() } else { None };
+        let tokens = tokens.into_iter().flatten().chain(std::iter::repeat((0, true)));
+        keys.into_iter().zip(tokens.map(|(version, existed)| Token { version, existed }))
+    });
+    join_all(each).await.into_iter().flatten().collect()
 }
 
-/// Waits until something is released.
-pub(super) async fn until(node: &Node, mut is_free: impl FnMut() -> bool) -> Result<(), CommandError> {
-    let since = Instant::now();
-    while !is_free() {
+/// Waits until the transactions have let go that hold one of these keys now, or anything.
+pub(super) async fn until_released(
+    node: &Node,
+    shard: &Replica,
+    keys: Option<Vec<Vec<u8>>>,
+) -> Result<(), CommandError> {
+    let (since, holders) = (Instant::now(), shard.holders(keys).await?);
+    while !holders.is_empty() && shard.is_held_by(holders.clone()).await? {
         if since.elapsed() > node.config.write_timeout() {
             return Err(Failure::Held.error());
         }

@@ -2,7 +2,7 @@
 //! and has them try again. Of those that would take an element from a key, one tries at a time, in the order in which they came.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::{Release, Waits, WaitsFor};
 use quorate_replica::Client;
 use tokio::sync::Notify;
+use tokio::task::spawn_local;
 
 use crate::node::Node;
 
@@ -31,6 +32,11 @@ type Line = BTreeMap<u64, (Rc<Bell>, Mark)>;
 #[derive(Default)]
 pub(super) struct Sleepers {
     lines: RefCell<BTreeMap<Place, Line>>,
+    /// What was last heard of places in shards that this node does not hold.
+    told: RefCell<BTreeMap<Place, Mark>>,
+    /// Those shards that are being asked, and whether they were asked since the last entry.
+    asked: RefCell<BTreeSet<usize>>,
+    is_asked: Cell<bool>,
     next: Cell<u64>,
     stirred: Notify,
 }
@@ -46,13 +52,43 @@ impl Sleepers {
     /// Something may have changed.
     pub(super) fn stir(&self) {
         if !self.lines.borrow().is_empty() {
+            self.is_asked.set(false);
             self.stirred.notify_one();
         }
     }
 }
 
-fn mark(node: &Node, (db, key, kind): &Place) -> Mark {
-    node.shards.with_key(key).with_keyspace(|k| k.may_serve(*db, key, *kind))
+fn mark(node: &Node, place @ (db, key, kind): &Place) -> Mark {
+    match node.shards.with_key(key) {
+        shard if shard.is_guest() => *node.across.sleepers.told.borrow().get(place)?,
+        shard => shard.with_keyspace(|k| k.may_serve(*db, key, *kind)),
+    }
+}
+
+/// Asks the shards that this node does not hold. None waits for another one.
+fn ask_others(node: &Rc<Node>) {
+    let (sleepers, mut places) = (&node.across.sleepers, BTreeMap::<usize, Vec<Place>>::new());
+    let lines = sleepers.lines.borrow();
+    sleepers.told.borrow_mut().retain(|place, _| lines.contains_key(place));
+    for place in lines.keys().filter(|(_, key, _)| node.shards.with_key(key).is_guest()) {
+        places.entry(node.shards.of(&place.1)).or_default().push(place.clone());
+    }
+    for (shard, places) in places.into_iter().filter(|(shard, _)| sleepers.asked.borrow_mut().insert(*shard))
+    {
+        let node = node.clone();
+        spawn_local(async move {
+            let sleepers = &node.across.sleepers;
+            let replica = &node.shards.opened()[shard];
+            let index = replica.with_keyspace(|k| k.index());
+            let marks = replica.may_serve(places.clone()).await.unwrap_or_default();
+            sleepers.told.borrow_mut().extend(places.into_iter().zip(marks));
+            sleepers.asked.borrow_mut().remove(&shard);
+            if index != replica.with_keyspace(|k| k.index()) {
+                sleepers.stir();
+            }
+            sleepers.stirred.notify_one();
+        });
+    }
 }
 
 /// Wakes those whose keys are worth a try, for as long as the node runs.
@@ -60,6 +96,9 @@ pub(super) async fn wake(node: Rc<Node>) {
     let sleepers = &node.across.sleepers;
     loop {
         sleepers.stirred.notified().await;
+        if !sleepers.is_asked.replace(true) {
+            ask_others(&node);
+        }
         let mut looks = 0;
         for (place, line) in &*sleepers.lines.borrow() {
             let (now, takes) = (mark(&node, place), matches!(place.2, WaitsFor::List | WaitsFor::SortedSet));
@@ -106,6 +145,9 @@ impl Sleeper {
     pub(super) fn lie_down(&self) {
         let sleepers = &self.node.across.sleepers;
         for place in &self.places {
+            if matches!(place.2, WaitsFor::List | WaitsFor::SortedSet) {
+                sleepers.told.borrow_mut().remove(place);
+            }
             let entry = (self.bell.clone(), mark(&self.node, place));
             sleepers.lines.borrow_mut().entry(place.clone()).or_default().insert(self.number, entry);
         }

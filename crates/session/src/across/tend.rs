@@ -107,7 +107,7 @@ async fn ask(node: Rc<Node>, tid: Tid, home: usize, shard: usize) {
     let Some(of_home) = node.shards.opened().get(home) else { return };
     // Nobody is there who would try again.
     let left =
-        if void(of_home, tid).await { Some((1, Vec::new())) } else { part_of(&node, tid, home, shard) };
+        if void(of_home, tid).await { Some((1, Vec::new())) } else { part_of(&node, tid, home, shard).await };
     // Otherwise it is known to have been done.
     if let Some((time_ms, steps)) = left {
         part(&node.shards.opened()[shard], tid, time_ms, steps).await;
@@ -125,12 +125,8 @@ async fn call(node: Rc<Node>, shard: usize) {
 }
 
 /// When a transaction happened, and what a shard has to do that is not known to have done it.
-fn part_of(node: &Node, tid: Tid, home: usize, shard: usize) -> Option<(u64, Vec<u8>)> {
-    node.shards.opened()[home].with_keyspace(|k| {
-        let (time_ms, parts) = k.verdict(tid)?;
-        let (_, steps) = parts.into_iter().find(|(number, _)| *number == shard as u64)?;
-        Some((time_ms, steps.to_vec()))
-    })
+async fn part_of(node: &Node, tid: Tid, home: usize, shard: usize) -> Option<(u64, Vec<u8>)> {
+    node.shards.opened()[home].part_of(tid, shard as u64).await.ok()?
 }
 
 /// Has the other shards do their parts in a transaction that has happened. If its node is no member any more, nobody else will say that it
@@ -141,7 +137,9 @@ async fn settle(node: Rc<Node>, tid: Tid, home: usize, others: Vec<u64>) {
         settled(&all[home], tid, &[]).await;
     }
     for other in others.into_iter().map(|other| other as usize) {
-        if let (Some(shard), Some((time_ms, steps))) = (all.get(other), part_of(&node, tid, home, other)) {
+        if let (Some(shard), Some((time_ms, steps))) =
+            (all.get(other), part_of(&node, tid, home, other).await)
+        {
             part(shard, tid, time_ms, steps).await;
             settled(&all[home], tid, &[other]).await;
         }

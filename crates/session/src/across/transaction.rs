@@ -8,6 +8,7 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::{All, Element, Ran, Spread, Waits};
 use quorate_planted::{Bug, is_planted};
 
+use super::excerpts::{Excerpts, TOO_LARGE};
 use super::held::{AGAIN, Held, Stop, Wanted};
 use super::sleepers::Sleeper;
 use super::work::{Given, Keys, Replies, Work};
@@ -48,7 +49,7 @@ async fn persist(work: &Rc<Work>) -> Option<Waits> {
         .replica
         .with_keyspace(|k| keys.iter().flat_map(|key| k.captured_into(key)).map(Rc::from).collect());
     keys.extend(captures);
-    let _turn = node.across.turns.take(&keys).await;
+    let turn = node.across.turns.take(&keys).await;
     let (age_ms, mut pause_us) = (node.now_ms(), PAUSE_US.0);
     let mut needs = Needs { all: is_for_all(work).then_some(All::Held), keys, shards: BTreeSet::new() };
     loop {
@@ -58,6 +59,10 @@ async fn persist(work: &Rc<Work>) -> Option<Waits> {
         match outcome {
             Ok(waits) => return waits,
             Err(Stop::Broken) => work.answer(&mut |reply| reply.null_array()),
+            Err(Stop::Failed(error)) if error == TOO_LARGE && work.elements().count() > 1 => {
+                drop(turn);
+                work.one_by_one().await;
+            }
             Err(Stop::Failed(error)) => work.fail(&error),
             Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
                 work.fail(&failure.error())
@@ -97,6 +102,10 @@ async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<
         if round >= ROUNDS_MAX || needs.keys.len() > KEYS_MAX {
             needs.all = needs.all.max(Some(All::Held));
         }
+        // Keys of other nodes are found one round after the other.
+        if round >= 2 * ROUNDS_MAX {
+            needs.all = Some(All::Loaded);
+        }
         // What the client was told since a draft that does not count comes before the next one (R42).
         work.client.postpone();
         hold(work, held, needs, &new, round == 0).await?;
@@ -107,9 +116,18 @@ async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<
             needs.shards.insert(0);
             continue;
         }
-        let mut given = Given { keys: std::mem::take(&mut needs.keys), all: needs.all, base, time_ms };
-        let ((replies, ran), given) = work.on_stage(move |work| (run_with(work, &mut given), given)).await;
-        (needs.keys, needs.all) = (given.keys, given.all.max(ran.needs_all));
+        let (excerpts, shards) =
+            (Excerpts::of(work, &held.shards, &needs.keys, needs.all).await?, held.shards.clone());
+        let mut given =
+            Given { keys: std::mem::take(&mut needs.keys), all: needs.all, base, time_ms, excerpts };
+        let (outcome, given) = work
+            .on_stage(move |work| {
+                (given.excerpts.check(&work.node, shards).map(|()| run_with(work, &mut given)), given)
+            })
+            .await;
+        needs.keys = given.keys;
+        let (replies, ran) = outcome?;
+        needs.all = given.all.max(ran.needs_all);
         if ran.is_whole() && ran.steps.keys().all(|shard| held.shards.contains(shard)) {
             break (replies, ran, time_ms);
         }
@@ -168,7 +186,7 @@ fn run_with(work: &Work, given: &mut Given) -> (Replies, Ran) {
     let mut room = None;
     loop {
         let (replies, ran) = work.run(given);
-        if given.all.is_none() || ran.is_whole() {
+        if given.all.is_none() || ran.is_whole() || !given.excerpts.is_empty() {
             return (replies, ran);
         }
         given.keys.extend(ran.missing.into_iter().map(Rc::from));

@@ -9,7 +9,9 @@ use quorate_keyspace::batch::{BatchBuilder, Header, elements};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{All, CommandError, Element, Host, Keyspace, Ran, Reply};
 use quorate_replica::{Client, Local, report_script_line};
+use tokio::sync::Notify;
 
+use super::excerpts::Excerpts;
 use crate::node::Node;
 
 /// See the module.
@@ -30,6 +32,7 @@ pub(super) struct Given {
     /// The shard whose settings, users and scripts count.
     pub(super) base: usize,
     pub(super) time_ms: u64,
+    pub(super) excerpts: Excerpts,
 }
 
 /// Replies that are not certain yet.
@@ -85,23 +88,24 @@ impl Work {
         for key in &given.keys {
             let shard = node.shards.of(key);
             touched.insert(shard);
-            shards[shard].with_keyspace(|k| bench.load(k, key));
+            given.excerpts.with(node, shard, |k| bench.load(k, key));
         }
         if given.all.is_some() {
             bench.hold_all();
         }
-        for (number, shard) in shards.iter().enumerate().filter(|_| given.all == Some(All::Loaded)) {
-            shard.with_keyspace(|k| bench.load_all(number, k));
+        for number in (0..shards.len()).filter(|_| given.all == Some(All::Loaded)) {
+            given.excerpts.with(node, number, |k| bench.load_all(number, k));
         }
         let header = Header {
             time_ms: given.time_ms,
             seed: node.random(),
             memory_short: touched.iter().any(|shard| shards[*shard].memory_is_short()),
-            few_replicas: shards[given.base].with_keyspace(Keyspace::lacks_replicas),
+            few_replicas: shards[if shards[given.base].is_guest() { 0 } else { given.base }]
+                .with_keyspace(Keyspace::lacks_replicas),
             ..Header::default()
         };
         node.stats.restart();
-        let mut ran = shards[given.base].with_keyspace(|base| bench.run(base, &header, &mut draft));
+        let mut ran = given.excerpts.with(node, given.base, |base| bench.run(base, &header, &mut draft));
         for shard in touched.into_iter().filter(|shard| *shard != given.base) {
             let steps = shards[shard].with_keyspace(|k| bench.scripts_for(&elements, k));
             if !steps.is_empty() {
@@ -140,6 +144,21 @@ impl Work {
         (db, Self::new(self.node.clone(), self.client.clone(), batch.finish_alone(), Vec::new()))
     }
 
+    /// Has its commands carried out one after the other, each where its keys are.
+    pub(super) async fn one_by_one(&self) {
+        for element in self.elements() {
+            let Element::Command { db, args, .. } = &element else {
+                unreachable!("a transaction stands alone")
+            };
+            let shard = element.keys().next().map_or(0, |key| self.node.shards.of(key));
+            let step =
+                Rc::new(Step { client: self.client.clone(), reply: RefCell::default(), done: Notify::new() });
+            self.node.shards.opened()[shard].write(&(step.clone() as Rc<dyn Client>), *db, args);
+            step.done.notified().await;
+            self.answer(&mut |reply| reply.raw(&step.reply.borrow()));
+        }
+    }
+
     /// Gives the client its next reply.
     pub(super) fn answer(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.client.answer(self.node.replica.with_keyspace(Keyspace::index), run);
@@ -158,6 +177,33 @@ impl Work {
     pub(super) fn fail(&self, error: &CommandError) {
         self.elements().for_each(|_| self.answer(&mut |reply| reply.error(error)));
     }
+}
+
+/// Keeps the reply to one command of several.
+struct Step {
+    client: Rc<dyn Client>,
+    reply: RefCell<Vec<u8>>,
+    done: Notify,
+}
+
+impl Client for Step {
+    fn user(&self) -> u64 {
+        self.client.user()
+    }
+
+    fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.draft(&mut self.reply.borrow_mut(), run);
+    }
+
+    fn draft(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.client.draft(out, run);
+    }
+
+    fn done(&self, _index: u64) {
+        self.done.notify_one();
+    }
+
+    fn postpone(&self) {}
 }
 
 /// Keeps replies until they are certain.

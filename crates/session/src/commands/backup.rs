@@ -128,9 +128,17 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
     // One that is under way is as good as a new one, and waiting for it would make the logs of the others long.
     let before: Vec<u64> = shards.iter().map(|shard| shard.stats().snapshots).collect();
     let (bounds, room) = (OnceCell::new(), Cell::new(TAIL_BYTES_MAX));
+    let elsewhere: Vec<bool> = shards.iter().map(Replica::is_guest).collect();
+    let has_changed = |n: usize| shards[n].is_guest() != elsewhere[n];
+    try_join_all(shards.iter().filter(|shard| shard.is_guest()).map(Replica::begin_snapshot_there))
+        .await
+        .map_err(|e| failed(&e))?;
     let bounding = async {
-        while shards.iter().zip(&before).any(|(shard, before)| begun(shard) == *before) {
+        while (0..shards.len()).any(|n| !elsewhere[n] && !has_changed(n) && begun(&shards[n]) == before[n]) {
             clock::sleep(LOOK).await;
+        }
+        if elsewhere.contains(&true) {
+            catch_up(shards).await?;
         }
         let latest = indexes();
         catch_up(shards).await?;
@@ -140,8 +148,16 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
         Ok::<_, CommandError>(horizons)
     };
     let each = shards.iter().enumerate().map(async |(n, shard)| {
-        save::write_until(shard, before[n] + 1).await?;
-        let snapshot = shard.backup().await.map_err(|e| failed(&e))?;
+        let snapshot = if elsewhere[n] {
+            shard.backup_there().await
+        } else {
+            save::write_until(shard, before[n] + 1).await?;
+            shard.backup().await
+        };
+        if has_changed(n) {
+            return Ok(None);
+        }
+        let snapshot = snapshot.map_err(|e| failed(&e))?;
         loop {
             match bounds.get() {
                 Some((latest, _)) if snapshot.index() > latest[n] => return Ok(None),

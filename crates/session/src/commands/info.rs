@@ -435,7 +435,7 @@ fn cluster(_: &Cx<'_>, out: &mut String) {
 fn keyspace(cx: &Cx<'_>, out: &mut String) {
     let shards = cx.node.shards.all();
     for db in 0..cx.node.databases() {
-        let stats = shards.iter().map(|shard| shard.with_keyspace(|k| k.stats(db)));
+        let stats = shards.iter().map(|shard| shard.stats_of(db));
         let (keys, expires) = stats.fold((0, 0), |sum, of| (sum.0 + of.keys, sum.1 + of.expires));
         if keys > 0 {
             let _ = write!(out, "db{db}:keys={keys},expires={expires},avg_ttl=0\r\n");

@@ -72,7 +72,7 @@ pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answ
     let shards = cx.node.shards_seen();
     reply.array(shards.len());
     for shard in shards {
-        reply.map(7);
+        reply.map(8);
         let number = |reply: &mut Reply<'_>, field: &str, n: u64| {
             reply.bulk(field.as_bytes());
             reply.int(n as i64);
@@ -89,6 +89,9 @@ pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answ
         number(reply, "bytes", shard.bytes);
         number(reply, "ops-per-second", shard.ops_per_second);
         number(reply, "applied", shard.applied);
+        reply.bulk(b"nodes");
+        reply.array(shard.nodes.len());
+        shard.nodes.iter().for_each(|id| reply.int(*id as i64));
     }
     Ok(())
 }

@@ -37,7 +37,7 @@ pub(super) async fn write_until(replica: &Replica, wanted: u64) -> Result<(), Co
     const FAILED: CommandError = CommandError::fixed("ERR no snapshot could be written, see the node's log");
     let mut asked = None;
     let mut deadline = Instant::now() + LIMIT;
-    while replica.stats().snapshots < wanted {
+    while replica.stats().snapshots < wanted && !replica.is_guest() {
         let written = replica.stats().snapshots;
         if replica.is_snapshotting() {
             deadline = Instant::now() + LIMIT;
@@ -94,7 +94,8 @@ pub(super) fn bgrewriteaof(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 
 /// `LASTSAVE`: in seconds since 1970. The start counts as one, as in Redis.
 pub(super) fn lastsave(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let last = cx.node.shards.all().iter().map(Replica::last_snapshot_ms).min();
+    let last =
+        cx.node.shards.all().iter().filter(|shard| !shard.is_guest()).map(Replica::last_snapshot_ms).min();
     reply.int((last.unwrap_or_default() / 1000) as i64);
     Ok(())
 }

@@ -138,7 +138,7 @@ impl State {
         let is_first = c.pending.get() == 0;
         let lane = match writes {
             true => Lane::Writes,
-            false if is_first => Lane::Reads,
+            false if is_first => self.lane_of_reads(shard),
             false => c.lane.get(),
         };
         for item in items {

@@ -62,7 +62,11 @@ pub(super) fn hand_on(
             Rc::new(Share { replies: replies.clone(), numbers: RefCell::new(numbers.to_vec().into()) });
         replica.together(|| {
             for (db, args) in numbers.iter().map(|n| &all[*n]) {
-                if writes { replica.write(&share, *db, args) } else { replica.read(&share, *db, args) }
+                if writes || replica.is_guest() {
+                    replica.write(&share, *db, args)
+                } else {
+                    replica.read(&share, *db, args)
+                }
             }
         });
     }

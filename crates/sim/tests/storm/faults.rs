@@ -585,7 +585,7 @@ impl Faults {
         !self.operator.is_busy()
             && self.operator.suspects_nobody()
             && !view.joint
-            && view.voters.len() == self.nodes
+            && view.voters.len() == cluster.voters()
             && digests.len() == self.nodes
             && digests.iter().all(|(_, index, _)| index + 20 >= view.committed)
             && self.are_shards_whole(cluster)
@@ -607,7 +607,7 @@ impl Faults {
             of_shard.len() == self.nodes
                 && of_shard.iter().all(|(view, applied)| {
                     !view.joint
-                        && view.voters.len() == self.nodes
+                        && view.voters.len() == cluster.voters()
                         && view.leader.is_some()
                         && view.leader == of_shard[0].0.leader
                         && applied + 20 >= committed

@@ -15,6 +15,8 @@ const RANGES: [&str; 8] = ["t:..k4", "t:k2..", "o:0..3", "o:2..", "qf:..1", "j:.
 pub(super) struct Growth {
     wanted: usize,
     is_restless: bool,
+    /// Nodes hold only some shards.
+    spreads: bool,
     next: Duration,
     asked: usize,
     /// They stay, so that what they have asked for goes on.
@@ -22,8 +24,8 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    pub(super) fn new(wanted: usize, is_restless: bool, first: Duration) -> Self {
-        Self { wanted, is_restless, next: first, asked: 0, clients: Vec::new() }
+    pub(super) fn new(wanted: usize, is_restless: bool, spreads: bool, first: Duration) -> Self {
+        Self { wanted, is_restless, spreads, next: first, asked: 0, clients: Vec::new() }
     }
 
     pub(super) fn step(&mut self, cluster: &mut SimCluster) {
@@ -33,7 +35,8 @@ impl Growth {
         let nodes = cluster.data_nodes().count();
         let line = match self.asked {
             // Half of the way at first.
-            0 => format!("QUORATE SHARDS {}", self.wanted.div_ceil(2)),
+            0 if !self.spreads => format!("QUORATE SHARDS {}", self.wanted.div_ceil(2)),
+            _ if self.spreads && self.asked % 3 == 1 => placement(cluster.world().rng(), nodes),
             2.. if self.is_restless => self.wish(cluster.world().rng(), nodes),
             _ => format!("QUORATE SHARDS {}", self.wanted),
         };
@@ -71,5 +74,15 @@ impl Growth {
             !self.is_restless || tries.any(|reply| reply.is_ok_and(|reply| reply.as_error().is_none())),
             "CONFIG SET fails"
         );
+    }
+}
+
+/// What has copies of shards go to other nodes.
+fn placement(rng: &mut fastrand::Rng, nodes: usize) -> String {
+    match rng.u8(..8) {
+        0 => "CONFIG SET shard-placement everywhere".to_owned(),
+        1 | 2 => "CONFIG SET shard-placement spread".to_owned(),
+        3 | 4 => format!("QUORATE NODE RESUME {}", rng.usize(1..=nodes)),
+        _ => format!("QUORATE NODE DRAIN {}", rng.usize(1..=nodes)),
     }
 }

@@ -62,6 +62,8 @@ pub(crate) struct Plan {
     pub(crate) witnesses: usize,
     /// It begins with one shard, and gets the others in the storm.
     pub(crate) grows: bool,
+    /// Three nodes hold each shard, and those that are silent are replaced.
+    pub(crate) spreads: bool,
     /// How long there are faults.
     pub(crate) duration: Duration,
     /// What may happen: every kind that is listed, and no other.
@@ -133,6 +135,7 @@ impl Plan {
             nodes: 3,
             shards: 1,
             witnesses: 0,
+            spreads: false,
             grows: false,
             duration: 4 * SECOND,
             faults,
@@ -145,7 +148,7 @@ impl Plan {
     /// The same as it was before there were other types: with the seeds that `docs/PROOF.md` names.
     pub(crate) fn of_strings(self) -> Self {
         let load = if self.load.mix == Mix::Everything { STRINGS } else { self.load };
-        Self { load, shards: 1, witnesses: 0, grows: false, ..self }
+        Self { load, shards: 1, witnesses: 0, spreads: false, grows: false, ..self }
     }
 
     /// All that there is: clusters of one to seven nodes, one to eight shards, short and long storms, both fsync modes.
@@ -157,7 +160,9 @@ impl Plan {
         let (registers, shards) = (rng.u8(..8) == 0, [1, 1, 2, 2, 3, 4, 5, 8][rng.usize(..8)]);
         let grows = shards > 1 && rng.bool();
         let witnesses = if nodes % 2 == 1 && rng.u8(..4) == 0 { nodes / 2 } else { 0 };
-        let plan = Self { nodes, shards, witnesses, grows, duration, everysec, ..Self::everything(seed) };
+        let spreads = nodes > 3 && shards > 1 && witnesses == 0 && rng.bool();
+        let plan =
+            Self { nodes, shards, witnesses, grows, spreads, duration, everysec, ..Self::everything(seed) };
         if registers { Self { faults: LEASES.to_vec(), load: REGISTERS, ..plan } } else { plan }
     }
 }
@@ -214,6 +219,11 @@ pub(crate) fn run(plan: Plan) -> Report {
     if by_slot {
         settings = settings.with("pipeline-order", "slot");
     }
+    if plan.spreads {
+        settings = settings.with("shard-placement", "spread").with("replace-after", "2");
+        settings.learners = plan.nodes - 3;
+        settings.zones = if plan.seed.is_multiple_of(3) { vec!["a", "b", "c"] } else { Vec::new() };
+    }
     let mut kinds = plan.faults.clone();
     if has_all && plan.seed % 4 == 2 && shards == 1 {
         (settings, settings.newest) = (settings.with("upgrade-after", "0"), Some(OLDEST));
@@ -228,7 +238,8 @@ pub(crate) fn run(plan: Plan) -> Report {
     let across = (has_all && plan.shards > 1)
         .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot)));
     let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
-    let growth = plan.grows.then(|| Growth::new(plan.shards, plan.seed % 7 < 4, first));
+    let growth = (plan.grows || plan.spreads)
+        .then(|| Growth::new(plan.shards, plan.seed % 7 < 4, plan.spreads, first));
     let mut storm = Storm { plan, growth, cluster, faults, workers, beside, across, write_timeout };
     storm.blow();
     let recovery = storm.mend();
@@ -447,10 +458,10 @@ impl Drop for Storm {
     #[allow(clippy::print_stderr, reason = "a test that fails tells its story")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let Plan { seed, nodes, witnesses, shards, grows, duration, everysec, .. } = &self.plan;
+            let Plan { seed, nodes, witnesses, shards, spreads, grows, duration, everysec, .. } = &self.plan;
             let sync = if *everysec { "everysec" } else { "always" };
             eprintln!(
-                "\n=== seed {seed}: {nodes} nodes ({witnesses} witnesses), {shards} shards (grows: {grows}), {sync}, {duration:?} of faults; at {:?}",
+                "\n=== seed {seed}: {nodes} nodes ({witnesses} witnesses), {shards} shards (grows: {grows}, spread: {spreads}), {sync}, {duration:?} of faults; at {:?}",
                 self.cluster.now()
             );
             eprintln!("{}\nnow:{}", self.faults.story(), self.cluster.describe());

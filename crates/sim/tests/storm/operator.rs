@@ -174,7 +174,7 @@ impl Job {
 
 /// Whether a node has a vote in each of its shards, if it has one in the first.
 fn votes_everywhere(cluster: &SimCluster, n: usize) -> bool {
-    let id = cluster.member_id(n);
+    let id = cluster.member_id(n).filter(|_| !has_learners(cluster));
     let shards = cluster.shards(n);
     let votes = |(view, _): &(View, u64)| id.is_some_and(|id| view.voters.contains(&id));
     shards.first().is_some_and(|first| !votes(first) || shards.iter().all(votes))
@@ -184,7 +184,14 @@ fn votes_everywhere(cluster: &SimCluster, n: usize) -> bool {
 fn is_voter(cluster: &SimCluster, n: usize) -> bool {
     let view = cluster.leader().and_then(|leader| cluster.view(leader));
     let id = cluster.member_id(n);
-    view.is_some_and(|v| id.is_some_and(|id| v.voters.contains(&id)))
+    view.is_some_and(|v| {
+        id.is_some_and(|id| v.voters.contains(&id) || has_learners(cluster) && v.members.contains_key(&id))
+    })
+}
+
+/// Whether not all nodes are meant to vote.
+fn has_learners(cluster: &SimCluster) -> bool {
+    cluster.voters() < cluster.numbers().count()
 }
 
 /// Whether a node serves, and has nearly all that is committed.

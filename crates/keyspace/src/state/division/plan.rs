@@ -85,7 +85,7 @@ impl fmt::Display for Plan {
 }
 
 /// How much there is of something that shards should have equal shares of.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Weights {
     slots: Vec<u64>,
     /// By shard, what rules keep there.

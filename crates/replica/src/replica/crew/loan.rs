@@ -94,6 +94,13 @@ impl Inner {
         if bytes.len() > ENTRY_BYTES_MAX || header.semantics > self.identity.newest() {
             return None;
         }
+        let records = |id| self.hosting.records_for(id, self.identity.node_id(), &self.membership);
+        if self.hosting.is_on
+            && (records(header.origin_node)
+                || self.keyspace.waiting_origins().iter().any(|(id, _)| records(*id)))
+        {
+            return None;
+        }
         let mut manners = Manners::default();
         for item in self.outbox.to_be_applied(&header).into_iter().flat_map(|batch| &batch.items) {
             match item {

@@ -1,0 +1,59 @@
+//! A connection of the bus between two serving halves.
+
+use std::io;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+
+use super::frame::{MessageReader, MessageWriter};
+
+/// So many messages wait to be written, and to be taken.
+const UNWRITTEN_MAX: usize = 4096;
+const UNTAKEN_MAX: usize = 16;
+
+/// One end of it.
+pub(crate) struct Pipe {
+    pub(crate) tx: mpsc::Sender<Bytes>,
+    pub(crate) rx: mpsc::Receiver<Bytes>,
+}
+
+impl Pipe {
+    /// The end for the serving half, and the one to be [driven](Self::drive).
+    pub(crate) fn pair() -> (Self, Self) {
+        let (out, back) = (mpsc::channel(UNWRITTEN_MAX), mpsc::channel(UNTAKEN_MAX));
+        (Self { tx: out.0, rx: back.1 }, Self { tx: back.0, rx: out.1 })
+    }
+
+    /// Carries messages until either side is gone.
+    pub(crate) async fn drive<R, W>(
+        self,
+        mut reader: MessageReader<R>,
+        mut writer: MessageWriter<W>,
+    ) -> io::Result<()>
+    where
+        R: AsyncRead + Unpin + Send,
+        W: AsyncWrite + Unpin + Send,
+    {
+        let Self { tx, mut rx } = self;
+        let reading = async {
+            while let Some(message) = reader.next().await?
+                && tx.send(message).await.is_ok()
+            {}
+            Ok(())
+        };
+        let writing = async {
+            while let Some(first) = rx.recv().await {
+                std::iter::successors(Some(first), |_| rx.try_recv().ok())
+                    .for_each(|message| writer.push_shared(vec![message]));
+                writer.flush().await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            ended = writing => ended,
+            ended = reading => ended,
+        }
+    }
+}
