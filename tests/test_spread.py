@@ -3,6 +3,7 @@
 import collections
 
 import pytest
+import redis
 from cluster import Cluster, eventually
 from load import Load
 from resp_client import as_map
@@ -59,8 +60,8 @@ def test_a_node_serves_the_keys_that_it_lacks(spread):
         # Too large to be fetched for a pipeline.
         c.call("SETRANGE", f"{away}big", 3_000_000, "x")
         assert c.pipeline([("INCR", f"{here}a"), ("PING",), ("APPEND", f"{away}big", "y"), ("GET", f"{here}a")]) == [4, "PONG", 3_000_002, b"4"]
-        c.call("HELLO", 3)
-        assert c.call("ZRANGE", f"{away}z", 0, -1, "WITHSCORES") == [[b"a", 1.5]]
+        assert redis.Redis(port=node.port, protocol=3).eval("return {double=1.5}", 1, away) == 1.5
+        assert redis.Redis(port=node.port, protocol=3).zscore(f"{away}z", "a") == 1.5
     eventually(lambda: len({each.full_digest() for each in spread.nodes}) == 1, "all nodes tell the same")
 
 

@@ -27,5 +27,5 @@ pub use health::Removed;
 pub use heat::HEAT_SECONDS;
 pub use membership::{Cluster, NODE_ID_MAX};
 pub use placement::{DRAINED_PREFIX, Wishes};
-pub use places::{PLACES_SETTING, Places};
+pub use places::{PLACES_SETTING, Places, Sizes};
 pub use start::{StartArgs, member, start};

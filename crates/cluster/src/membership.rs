@@ -64,6 +64,7 @@ pub(crate) struct Inner {
     pub(crate) upgrade: Upgrade,
     pub(crate) shards: Shards,
     pub(crate) heat: Heat,
+    pub(crate) sizes: Mutex<crate::Sizes>,
     wishes: Mutex<Arc<Wishes>>,
     /// The member that was last to be removed here, and when.
     pub(crate) leaving: Mutex<Option<(NodeId, quorate_env::Instant)>>,
@@ -81,6 +82,7 @@ impl Cluster {
             upgrade: Upgrade::default(),
             shards: Shards::default(),
             heat: Heat::default(),
+            sizes: Mutex::default(),
             wishes: Mutex::default(),
             leaving: Mutex::default(),
         };

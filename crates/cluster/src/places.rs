@@ -15,6 +15,15 @@ const COPIES_MAX: usize = 2;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Places(pub(crate) Vec<Vec<NodeId>>);
 
+/// What shards take of a node's memory.
+#[derive(Debug, Clone, Default)]
+pub struct Sizes {
+    /// Bytes of each, the first one in front.
+    pub shards: Vec<u64>,
+    /// What a node may hold; 0: any amount.
+    pub most: u64,
+}
+
 /// What a plan goes by.
 pub(crate) struct Survey {
     /// With the votes of the first shard.
@@ -25,6 +34,7 @@ pub(crate) struct Survey {
     pub(crate) copies: usize,
     /// A member that is being removed.
     pub(crate) leaving: Option<NodeId>,
+    pub(crate) sizes: Sizes,
 }
 
 impl Places {
@@ -68,8 +78,7 @@ impl Places {
                 .count();
             let steady = shards()
                 .filter(|(_, (planned, actual))| copying < COPIES_MAX && actual.as_ref() == Some(planned));
-            let steps =
-                steady.filter_map(|(at, (planned, _))| Some((at, self.step(planned, wishes, survey)?)));
+            let steps = steady.filter_map(|(at, _)| Some((at, self.step(at, wishes, survey)?)));
             steps.min_by_key(|(_, (urgency, ..))| *urgency).map(|(at, (_, voters, why))| (at, (voters, why)))
         })?;
         voters.sort_unstable();
@@ -86,13 +95,26 @@ impl Places {
     /// Better voters for a shard, and how urgent that is.
     pub(crate) fn step(
         &self,
-        voters: &[NodeId],
+        at: usize,
         wishes: &Wishes,
         survey: &Survey,
     ) -> Option<(u8, Vec<NodeId>, &'static str)> {
+        let (voters, Sizes { shards, most }) = (&self.0[at], &survey.sizes);
+        let has_room = |id: NodeId| {
+            let would_hold = |shard: u32| {
+                shard as usize == at + 1 || self.of(shard).is_none_or(|voters| voters.contains(&id))
+            };
+            *most == 0
+                || (0..)
+                    .zip(shards)
+                    .filter(|(shard, _)| would_hold(*shard))
+                    .map(|(_, bytes)| bytes)
+                    .sum::<u64>()
+                    <= *most
+        };
         let of_shard = |m: &Candidate| Candidate {
             votes: voters.contains(&m.id),
-            is_able: m.is_able && survey.leaving != Some(m.id),
+            is_able: m.is_able && has_room(m.id) && survey.leaving != Some(m.id),
             ..m.clone()
         };
         let mut members: Vec<_> = survey.members.iter().map(of_shard).collect();
@@ -208,9 +230,10 @@ mod tests {
     fn settled(mut places: Places, nodes: &str, drained: &[NodeId], leaving: Option<NodeId>) -> Places {
         for _ in 0..200 {
             let actual = (0..12).map(|at| places.0.get(at).cloned()).collect();
-            match places
-                .next(&wishes(drained), &Survey { members: members(nodes), actual, copies: 3, leaving })
-            {
+            match places.next(
+                &wishes(drained),
+                &Survey { members: members(nodes), actual, copies: 3, leaving, sizes: Sizes::default() },
+            ) {
                 Some((next, _)) => places = next,
                 None => return places,
             }
@@ -240,22 +263,24 @@ mod tests {
     }
 
     #[test]
-    fn few_are_copied_at_a_time_and_none_to_a_node_that_is_gone() {
-        let survey = |nodes| Survey {
+    fn few_are_copied_at_a_time_and_none_to_a_node_that_is_full_or_gone() {
+        let survey = |nodes, most| Survey {
+            sizes: Sizes { shards: vec![10; 13], most },
             members: members(nodes),
             actual: vec![Some(vec![1, 2, 3]); 12],
             copies: 3,
             leaving: None,
         };
-        let last = |from, nodes| {
+        let last = |from, nodes, most| {
             std::iter::successors(Some(from), |places: &Places| {
-                Some(places.next(&wishes(&[]), &survey(nodes))?.0)
+                Some(places.next(&wishes(&[]), &survey(nodes, most))?.0)
             })
             .last()
             .unwrap()
         };
-        let begun = last(Places::default(), "-v -v -v -");
+        let begun = last(Places::default(), "-v -v -v -", 0);
+        assert_eq!(last(Places::default(), "-v -v -v -", 25).load(4), 1);
         assert_eq!(begun.load(4), COPIES_MAX);
-        assert_eq!(last(begun, "-v -v -v -b").load(4), 0);
+        assert_eq!(last(begun, "-v -v -v -b", 0).load(4), 0);
     }
 }

@@ -10,7 +10,7 @@ use quorate_replica::{Consensus, Holding, NOT_LEADING, NodeId, Role, View, home_
 
 use crate::census::Census;
 use crate::membership::{Cluster, Inner};
-use crate::places::{Places, Survey, homes, list};
+use crate::places::{Places, Sizes, Survey, homes, list};
 
 /// How long a removal waits for the shards, and how long the plan keeps away from its node.
 const LEAVING_TIME: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(30));
@@ -80,6 +80,7 @@ impl Inner {
         Survey {
             members: self.candidates(&self.consensus().view()),
             actual: actual.collect(),
+            sizes: self.sizes.lock().expect("not poisoned").clone(),
             copies: self.replication_factor(),
             leaving: leaving.map(|(id, _)| id),
         }
@@ -117,6 +118,21 @@ impl Inner {
 }
 
 impl Cluster {
+    /// Notes what shards take.
+    pub fn set_sizes(&self, sizes: Sizes) {
+        *self.inner.sizes.lock().expect("not poisoned") = sizes;
+    }
+
+    /// [`Census::failures_to_spare`] of the shard that has the fewest.
+    #[must_use]
+    pub fn failures_to_spare(&self, census: &Census) -> Option<usize> {
+        self.inner
+            .placed()
+            .iter()
+            .map(|(_, view)| census.with_voters(&view.voters).failures_to_spare())
+            .fold(census.failures_to_spare(), Option::min)
+    }
+
     /// The next value of [`PLACES_SETTING`](crate::PLACES_SETTING) and what it means, for the leader of the first shard to write.
     #[must_use]
     pub fn next_places(&self, spread: bool) -> Option<(String, String)> {
@@ -135,11 +151,11 @@ impl Cluster {
         let (wishes, survey, census) = (self.inner.wishes(), self.inner.survey(), self.census());
         let Some(places) = &wishes.places else { return true };
         let stays = |voter: &&NodeId| !census.is_gone(**voter) && !wishes.drained.contains(voter);
-        places.0.iter().zip(&survey.actual).all(|(planned, actual)| {
+        places.0.iter().zip(&survey.actual).enumerate().all(|(at, (planned, actual))| {
             let Some(actual) = actual else { return false };
             !planned.contains(&id) && !actual.contains(&id)
                 || planned == actual
-                    && places.step(planned, &wishes, &survey).is_none()
+                    && places.step(at, &wishes, &survey).is_none()
                     && actual.iter().filter(stays).count() * 2 > actual.len()
         })
     }

@@ -269,6 +269,12 @@ GuestMissesNothing,
 GuestHearsNothing,
 /// A new copy of a shard serves before it has what the clients of its node have seen.
 CopyServesEarly,
+/// A proxy sends a read to a follower that lacks what its client has written,
+ProxyForgetsWrites,
+/// or has read at another one.
+ProxyForgetsReads,
+/// A proxy sends a write again whose node is lost.
+ProxyRepeatsWrites,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].

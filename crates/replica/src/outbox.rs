@@ -3,7 +3,7 @@
 //! Commands that arrive while a batch is on its way gather into the next one. A batch carries (origin, start,
 //! epoch, number): apply takes the batches of one origin in exactly that order and each once, so the origin may
 //! send a batch again whenever in doubt, to the same leader or to the next (R15). Whoever sent it answers its
-//! clients from its own apply: no reply travels between nodes.
+//! clients from its own apply: no reply travels between replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

@@ -235,7 +235,7 @@ fn open_address(listen: SocketAddr, config: &Config) -> anyhow::Result<SocketAdd
     Ok(SocketAddr::new(listen.ip(), port))
 }
 
-fn resolve_address(text: &str) -> anyhow::Result<SocketAddr> {
+pub(crate) fn resolve_address(text: &str) -> anyhow::Result<SocketAddr> {
     host_and_port(text)?;
     text.to_socket_addrs()?.next().context("the name has no address")
 }

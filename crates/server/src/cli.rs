@@ -160,6 +160,8 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run one node.
     Server(Server),
+    /// Run a proxy without data: one address for a cluster, which spreads reads
+    Proxy(crate::proxy::Command),
     /// Run a local cluster of real processes, in the foreground.
     Dev(Dev),
     /// Take the tour: start a cluster, write, kill its leader, and see what was lost (nothing) and how long it paused.
@@ -725,9 +727,8 @@ mod tests {
     #[test]
     fn help_names_what_is_there_and_nothing_else() {
         let help = <Cli as clap::CommandFactory>::command().render_long_help().to_string();
-        for word in ["server", "dev", "demo", "torture", "status", "recover", "Examples:"] {
+        for word in ["server", "proxy", "dev", "demo", "torture", "status", "recover", "Examples:"] {
             assert!(help.contains(word), "{word}");
         }
-        assert!(!help.contains("proxy"));
     }
 }

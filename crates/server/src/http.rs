@@ -119,6 +119,8 @@ pub(crate) struct ShardStatus {
     pub(crate) slots: Vec<[u16; 2]>,
     /// Who leads it, if anybody does.
     pub(crate) leader: Option<u64>,
+    /// The nodes that keep its log.
+    pub(crate) nodes: Vec<u64>,
     /// How many keys there are.
     pub(crate) keys: u64,
     /// What they take with their values, about.
@@ -135,6 +137,7 @@ impl From<&ShardSeen> for ShardStatus {
             shard: seen.number,
             slots: seen.slots.iter().map(|slots| [slots.start, slots.end - 1]).collect(),
             leader: seen.leader,
+            nodes: seen.nodes.clone(),
             keys: seen.keys,
             bytes: seen.bytes,
             ops_per_second: seen.ops_per_second,
@@ -211,7 +214,7 @@ struct Conversation {
 /// Answers requests until it is dropped; connections that are open then end by themselves.
 ///
 /// Whoever encrypts is answered with encryption, if `tls` has a certificate.
-pub(crate) async fn serve(listener: TcpListener, sources: Sources, tls: Option<Arc<Tls>>) -> Infallible {
+pub(crate) async fn serve(listener: TcpListener, sources: impl Pages, tls: Option<Arc<Tls>>) -> Infallible {
     let events = Arc::new(AtomicU64::new(0));
     let mut open: Vec<Conversation> = Vec::new();
     loop {
@@ -245,7 +248,7 @@ pub(crate) async fn serve(listener: TcpListener, sources: Sources, tls: Option<A
 async fn converse(
     stream: TcpStream,
     from: SocketAddr,
-    sources: Sources,
+    sources: impl Pages,
     tls: Option<Arc<Tls>>,
     hear: impl Fn(),
 ) {
@@ -262,7 +265,7 @@ async fn converse(
     let service = service_fn(|request: Request<Incoming>| {
         hear();
         let (sources, caller) = (&sources, caller.clone());
-        async move { Ok::<_, Infallible>(respond(request, sources, caller).await) }
+        async move { Ok::<_, Infallible>(respond(request.map(drop), sources, caller).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -273,60 +276,71 @@ async fn converse(
     let _ = timeout(CONNECTION_TIME_MAX, connection).await;
 }
 
-async fn respond<B>(
-    request: Request<B>,
-    Sources { status, metrics, dashboard }: &Sources,
-    caller: dashboard::Caller,
-) -> Response<Full<Bytes>> {
-    let (method, path) = (request.method(), request.uri().path());
+async fn respond(request: Request<()>, pages: &impl Pages, caller: dashboard::Caller) -> Page {
+    let method = request.method();
     if method != Method::GET && method != Method::HEAD {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n".into());
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return response;
     }
-    match path {
-        "/health/live" => text(StatusCode::OK, "live\n".into()),
-        "/health/ready" => match status() {
-            NodeStatus { is_witness: true, .. } => {
-                text(StatusCode::SERVICE_UNAVAILABLE, "not ready: a witness serves no clients\n".into())
+    pages.get(request, caller).await
+}
+
+/// An answer.
+pub(crate) type Page = Response<Full<Bytes>>;
+
+/// What a process has to show.
+pub(crate) trait Pages: Clone + Send + Sync + 'static {
+    fn get(&self, request: Request<()>, caller: dashboard::Caller) -> impl Future<Output = Page> + Send;
+}
+
+impl Pages for Sources {
+    async fn get(&self, request: Request<()>, caller: dashboard::Caller) -> Page {
+        let Self { status, metrics, dashboard } = self;
+        match request.uri().path() {
+            "/health/live" => text(StatusCode::OK, "live\n".into()),
+            "/health/ready" => match status() {
+                NodeStatus { is_witness: true, .. } => {
+                    text(StatusCode::SERVICE_UNAVAILABLE, "not ready: a witness serves no clients\n".into())
+                }
+                NodeStatus { not_ready: None, .. } => text(StatusCode::OK, "ready\n".into()),
+                NodeStatus { not_ready: Some(reason), .. } => {
+                    text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
+                }
+            },
+            "/health/leader" => match status() {
+                NodeStatus { not_ready: None, is_witness: false, id, leader, .. } if leader == Some(id) => {
+                    text(StatusCode::OK, "leader\n".into())
+                }
+                _ => text(StatusCode::SERVICE_UNAVAILABLE, "not the leader, or not ready\n".into()),
+            },
+            "/status" => match serde_json::to_vec_pretty(&status()) {
+                Ok(body) => answer(StatusCode::OK, "application/json", body.into()),
+                Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            },
+            "/metrics" if wants_older_text(&request) => {
+                answer(StatusCode::OK, OLDER_TEXT, as_older_text(&metrics()).into())
             }
-            NodeStatus { not_ready: None, .. } => text(StatusCode::OK, "ready\n".into()),
-            NodeStatus { not_ready: Some(reason), .. } => {
-                text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
-            }
-        },
-        "/health/leader" => match status() {
-            NodeStatus { not_ready: None, is_witness: false, id, leader, .. } if leader == Some(id) => {
-                text(StatusCode::OK, "leader\n".into())
-            }
-            _ => text(StatusCode::SERVICE_UNAVAILABLE, "not the leader, or not ready\n".into()),
-        },
-        "/status" => match serde_json::to_vec_pretty(&status()) {
-            Ok(body) => answer(StatusCode::OK, "application/json", body.into()),
-            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-        },
-        "/metrics" if wants_older_text(&request) => {
-            answer(StatusCode::OK, OLDER_TEXT, as_older_text(&metrics()).into())
-        }
-        "/metrics" => answer(StatusCode::OK, OPEN_METRICS, metrics().into()),
-        _ => {
-            let (head, _) = request.into_parts();
-            let asked = dashboard::Request { uri: head.uri, headers: head.headers, caller };
-            dashboard.respond(asked).await.unwrap_or_else(|| {
+            "/metrics" => answer(StatusCode::OK, OPEN_METRICS, metrics().into()),
+            _ => {
+                let (head, _) = request.into_parts();
+                let asked = dashboard::Request { uri: head.uri, headers: head.headers, caller };
+                dashboard.respond(asked).await.unwrap_or_else(|| {
                 text(
                     StatusCode::NOT_FOUND,
                     "there are /dashboard, /health/live, /health/ready, /health/leader, /metrics and /status\n".into(),
                 )
             })
+            }
         }
     }
 }
 
-fn text(code: StatusCode, body: String) -> Response<Full<Bytes>> {
+pub(crate) fn text(code: StatusCode, body: String) -> Response<Full<Bytes>> {
     answer(code, "text/plain; charset=utf-8", body.into())
 }
 
-fn answer(code: StatusCode, kind: &'static str, body: Bytes) -> Response<Full<Bytes>> {
+pub(crate) fn answer(code: StatusCode, kind: &'static str, body: Bytes) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));

@@ -31,6 +31,7 @@ mod node;
 mod notify;
 mod origins;
 mod parent;
+mod proxy;
 mod recover;
 mod restore;
 mod settings;
@@ -59,6 +60,7 @@ const EXIT_REMOVED: u8 = 3;
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Server(command) => server(&command).map(|()| ExitCode::SUCCESS),
+        Command::Proxy(command) => proxy::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Dev(command) => dev::run(&command),
         Command::Demo => demo::run(),
         Command::Torture(command) => torture::run(&command),

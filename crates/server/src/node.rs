@@ -276,7 +276,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         committed: view.committed,
         last: view.last,
         digest: Some(format!("{:016x}", probe.digest.1)),
-        failures_to_spare: census.failures_to_spare(),
+        failures_to_spare: cluster.failures_to_spare(&census),
         disk_free: cluster.consensus().room().map(|room| room.free),
         writes_refused: cluster.is_out_of_room(),
         clock_ahead_ms: cluster.consensus().clock().ahead_ms(),

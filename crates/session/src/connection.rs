@@ -131,6 +131,8 @@ pub struct Connection {
     /// Name and hash that it logged in with before the node had caught up: they must be right by then, too.
     pub(crate) early_login: RefCell<Option<(Vec<u8>, [u8; 32])>>,
     pub(crate) readonly: Cell<bool>,
+    /// A proxy says that its client is on another machine.
+    pub(crate) is_remote: Cell<bool>,
     /// QUORATE REDIRECT.
     pub(crate) redirects: Cell<bool>,
     pub(crate) no_evict: Cell<bool>,
@@ -236,6 +238,7 @@ impl Connection {
             is_secured: Cell::new(false),
             early_login: RefCell::default(),
             readonly: Cell::new(false),
+            is_remote: Cell::new(false),
             redirects: Cell::new(false),
             no_evict: Cell::new(false),
             no_touch: Cell::new(false),
@@ -455,7 +458,7 @@ impl Connection {
 
     /// Whether its client is on this machine.
     pub(crate) fn is_local(&self) -> bool {
-        self.tcp_addr().is_none_or(|addr| addr.ip().to_canonical().is_loopback())
+        !self.is_remote.get() && self.tcp_addr().is_none_or(|addr| addr.ip().to_canonical().is_loopback())
     }
 
     /// It belongs to this user from now on.

@@ -49,12 +49,12 @@ pub(crate) enum Dispatch {
 /// From this size on a write or a transaction is copied in steps.
 pub(crate) const LARGE_BYTES: usize = 4 << 20;
 
-const NOAUTH: CommandError = CommandError::fixed("NOAUTH Authentication required.");
+pub(crate) const NOAUTH: CommandError = CommandError::fixed("NOAUTH Authentication required.");
 pub(crate) const LOADING: CommandError = CommandError::fixed(
     "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far it is. \
      Nothing was applied",
 );
-const WITNESS: CommandError = CommandError::fixed(
+pub(crate) const WITNESS: CommandError = CommandError::fixed(
     "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the others",
 );
 /// What touches data, which a connection in MONITOR does not.

@@ -401,6 +401,11 @@ pub fn refusal(node: &Node, is_local: bool) -> Option<&'static str> {
     if !node.has_room() {
         return Some("-ERR max number of clients reached\r\n");
     }
+    protection(node, is_local)
+}
+
+/// The same as far as `protected-mode` goes.
+pub(crate) fn protection(node: &Node, is_local: bool) -> Option<&'static str> {
     if is_local || !node.config.protected_mode() {
         return None;
     }

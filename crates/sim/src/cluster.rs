@@ -278,6 +278,30 @@ impl SimCluster {
         self.machines[n - 1].start(&mut self.world, n, join, config);
     }
 
+    /// Starts a proxy on a machine of its own. The number by which clients [connect](Self::connect) to it.
+    pub fn start_proxy(&mut self) -> usize {
+        const N: usize = 100;
+        let machine = self.world.add_node(&format!("n{N}"), ip(N));
+        self.world.start(machine, async |env: Env| {
+            let listener = env.net.listen(SocketAddr::new(ip(N), PORT)).await.expect("the port is free");
+            let options = quorate_proxy::Options {
+                cluster: vec![format!("n1:{PORT}")],
+                dial: Box::new(move |addr| {
+                    let net = env.net.clone();
+                    Box::pin(async move { net.connect(&addr).await })
+                }),
+                login: Vec::new(),
+                balance: quorate_proxy::Balance::RoundRobin,
+                zone: String::new(),
+                lag_max: Duration::from_secs(1),
+                clients_max: 100,
+                memory: env.memory,
+            };
+            quorate_proxy::Proxy::start(options).serve(listener).await
+        });
+        N
+    }
+
     fn others(&self, n: usize) -> Vec<String> {
         let bus = |other: usize| format!("{}:{}", ip(other), self.machines[other - 1].bus_port);
         self.numbers().filter(|other| *other != n).map(bus).collect()

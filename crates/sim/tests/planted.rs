@@ -22,6 +22,7 @@ mod locks;
 mod logs;
 mod moves;
 mod patterns;
+mod proxies;
 mod upgrades;
 mod waiters;
 
@@ -119,10 +120,25 @@ fn bugs_of_transactions_over_shards_are_caught() {
 
 #[test]
 fn bugs_of_moves_and_placement_are_caught() {
-    prove(moves::SCENARIOS, guests::SCENARIOS, |bug| match bug {
+    prove(moves::SCENARIOS, |bug| match bug {
         Bug::MovedKeyStays => Promise::Linearizable,
         Bug::ReturnedKeyReadHere => Promise::SessionReads,
         _ => Promise::Heals,
+    });
+}
+
+#[test]
+fn bugs_of_guests_are_caught() {
+    prove(
+        guests::SCENARIOS,
+        |bug| if bug == Bug::GuestHearsNothing { Promise::Messages } else { Promise::Heals },
+    );
+}
+
+#[test]
+fn bugs_of_proxies_are_caught() {
+    prove(proxies::SCENARIOS, |bug| {
+        if bug == Bug::ProxyRepeatsWrites { Promise::ExactlyOnce } else { Promise::SessionReads }
     });
 }
 

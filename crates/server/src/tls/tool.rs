@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use quorate_env::Stream;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::files::{certificates, key};
@@ -61,6 +62,17 @@ impl TlsOptions {
         };
         Ok(Some(Arc::new(config)))
     }
+}
+
+/// Greets a node over a connection that is there, if connections are encrypted.
+pub(crate) async fn encrypt(
+    stream: Stream,
+    tls: Option<Arc<ClientConfig>>,
+    addr: &str,
+) -> io::Result<Stream> {
+    let Some(config) = tls else { return Ok(stream) };
+    let greeted = tokio_rustls::TlsConnector::from(config).connect(name_of(addr)?, stream).await?;
+    Ok(Box::new(super::stream::Encrypted::new(greeted.into())?))
 }
 
 /// A connection of a tool.

@@ -42,7 +42,7 @@ use tokio::task::spawn_local;
 
 pub(crate) use balance::Measure;
 pub(crate) use layout::Layout;
-pub(crate) use reading::watch;
+pub(crate) use reading::{barrier, watch};
 
 use crate::connection::Connection;
 use crate::node::Node;

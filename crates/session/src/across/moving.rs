@@ -17,7 +17,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// and how soon what could not be done is tried again.
 const PAUSE: Duration = Duration::from_millis(5);
 /// So many bytes move at once at most, about: clients of three shards wait meanwhile.
-const PIECE_BYTES: usize = 1 << 20;
+const PIECE_BYTES: usize = 512 << 10;
 /// At a low `move-rate` pieces are smaller: so many make a second.
 const PIECES_PER_SECOND: usize = 10;
 /// So many keys are looked at at a time.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_cluster::PLACES_SETTING;
+use quorate_cluster::{PLACES_SETTING, Sizes};
 use quorate_env::clock;
 
 use crate::node::Node;
@@ -19,6 +19,10 @@ pub(super) async fn keep_placing(node: Rc<Node>) {
         let (is_wanted, has_origins) = (node.config.spreads_shards(), node.origins.is_some());
         node.cluster
             .warn_of_process("placement", (is_wanted && has_origins).then(|| NOT_WITH_ORIGINS.to_owned()));
+        if is_wanted {
+            let shards = node.shards.all().iter().map(|shard| shard.figures().bytes).collect();
+            node.cluster.set_sizes(Sizes { shards, most: node.config.maxmemory() });
+        }
         while node.leads()
             && let Some((plan, why)) = node.cluster.next_places(is_wanted && !has_origins)
             && !node

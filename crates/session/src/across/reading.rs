@@ -159,7 +159,7 @@ pub(super) async fn until_released(
 }
 
 /// Returns when this node has applied what these shards had committed when it was called. Otherwise the error that says why it cannot know.
-pub(super) async fn barrier(
+pub(crate) async fn barrier(
     node: &Node,
     shards: impl IntoIterator<Item = usize>,
 ) -> Result<(), CommandError> {

@@ -18,6 +18,7 @@ mod lolwut;
 mod memory;
 mod migrate;
 mod monitor;
+mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
 mod save;

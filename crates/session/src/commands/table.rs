@@ -9,7 +9,7 @@ use quorate_keyspace::{
 
 use super::{
     Answer, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, info, latency,
-    latency_report, lolwut, memory, migrate, monitor, pubsub, quorate, save, sentinel, slots, slowlog,
+    latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots, slowlog,
     tracking,
 };
 use crate::{channels::Kind, connection::Connection, node::Node};
@@ -209,6 +209,8 @@ static RECORDS: &[Record] = &[
     in_time("quorate|hotslots", |t| Box::pin(slots::answer(t))),
     in_time("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     in_time("quorate|rebalance", |t| Box::pin(slots::answer(t))),
+    now("quorate|via", proxy::via),
+    in_time("quorate|position", |t| Box::pin(proxy::position(t))),
     now("quorate|redirect", quorate::redirect),
     now("quorate|shards", quorate::shards)
         .or_in_time(

@@ -87,7 +87,7 @@ fn script_publishes(seed: u64) -> Vec<Violation> {
     }
     lab.run_for(100 * MS);
     let heard = lab.values(line).len();
-    unless(&lab, heard == 3, Promise::Heals, format!("{heard} of 3 messages have come"))
+    unless(&lab, heard == 3, Promise::Messages, format!("{heard} of 3 messages have come"))
 }
 
 fn guest_gets_a_copy_while_its_client_waits(seed: u64) -> Vec<Violation> {

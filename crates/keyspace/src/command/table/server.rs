@@ -379,6 +379,32 @@ pub(super) static SERVER: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "quorate|via",
+                level: 6,
+                arity: 3,
+                arguments: &[arg("local-or-remote", "string")],
+                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR),
+                since: "7.2.0",
+                summary: "Says that this connection is that of a proxy's client.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
+                name: "quorate|position",
+                level: 6,
+                arity: -2,
+                arguments: &[arg("position", "string").optional()],
+                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR),
+                since: "7.2.0",
+                summary: "Tells how far this node is, once it is as far as another one.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
                 name: "quorate|redirect",
                 level: 6,
                 arity: 3,

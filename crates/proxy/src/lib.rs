@@ -1,0 +1,108 @@
+//! A proxy without data. Each client has a session at one node, its *home*, which judges and answers all that it sends. The proxy finds another
+//! home when that one goes, and sends the reads of READONLY connections to the nodes that are fit for them.
+//!
+//! | module | holds |
+//! |---|---|
+//! | [`nodes`], [`watch`] | what is known of the cluster, and how it is found out |
+//! | [`balance`] | which node gets a read |
+//! | [`relay`] | the way of a client's commands |
+//! | [`habits`] | what commands do to a session, and how another node is told |
+//! | [`client`], [`link`] | the two kinds of connections |
+
+mod balance;
+mod client;
+mod habits;
+mod link;
+mod nodes;
+mod relay;
+mod watch;
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_env::{BoxFuture, Budget, Listener, Stream, clock};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+
+pub use balance::Balance;
+pub use nodes::NodeSeen;
+use nodes::Nodes;
+
+/// Connects to a node's port for clients.
+pub type Dial = Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Stream>> + Send + Sync>;
+
+/// What a proxy is started with.
+pub struct Options {
+    /// Addresses of some nodes. They tell of the others.
+    pub cluster: Vec<String>,
+    /// See the type.
+    pub dial: Dial,
+    /// What follows AUTH when the proxy asks about the cluster; empty: no login. Clients log in themselves.
+    pub login: Vec<String>,
+    /// See the type.
+    pub balance: Balance,
+    /// Where the proxy stands; empty: not known.
+    pub zone: String,
+    /// A node gets no reads while it lacks what another one had so long ago.
+    pub lag_max: Duration,
+    /// How many clients there may be.
+    pub clients_max: usize,
+    /// For commands and replies that wait here.
+    pub memory: Budget,
+}
+
+/// See the crate.
+pub struct Proxy {
+    options: Options,
+    nodes: Nodes,
+    places: Arc<Semaphore>,
+}
+
+impl Proxy {
+    /// Begins to watch the cluster, on the present runtime.
+    #[must_use]
+    pub fn start(options: Options) -> Arc<Self> {
+        let places = Arc::new(Semaphore::new(options.clients_max));
+        let proxy = Arc::new(Self { options, nodes: Nodes::default(), places });
+        tokio::spawn(watch::watch_cluster(proxy.clone()));
+        proxy
+    }
+
+    /// Takes clients.
+    pub async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>) -> Infallible {
+        loop {
+            match (listener.accept().await, self.places.clone().try_acquire_owned()) {
+                (Ok((stream, from)), Ok(place)) => {
+                    let relay =
+                        relay::Relay::new(self.clone(), stream, from.ip().to_canonical().is_loopback());
+                    tokio::spawn(async move {
+                        relay.run().await;
+                        drop(place);
+                    });
+                }
+                (Ok((mut stream, _)), Err(_)) => drop(tokio::spawn(async move {
+                    stream.write_all(b"-ERR max number of clients reached\r\n").await?;
+                    stream.shutdown().await
+                })),
+                (Err(error), _) => {
+                    tracing::warn!(%error, "cannot accept a client");
+                    clock::sleep(Duration::from_millis(50)).await;
+                }
+            }
+        }
+    }
+
+    /// The nodes that serve clients.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeSeen> {
+        self.nodes.seen()
+    }
+
+    /// Why clients should not come here now, if so.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<String> {
+        self.nodes.not_ready()
+    }
+}

@@ -1,0 +1,232 @@
+//! `quorate proxy`: its command line, its ports and its life. The rest is [`quorate_proxy`].
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use hyper::{Request, StatusCode};
+use quorate_cluster::config::Config;
+use quorate_env::{Listening, Liveness, Network, real};
+use quorate_proxy::{Balance, Dial, NodeSeen, Options, Proxy};
+use serde_json::json;
+
+use crate::announce::{HTTP_OFFSET, host_and_port};
+use crate::args::resolve_address;
+use crate::http::{self, Page, Pages, answer, text};
+use crate::shutdown::{self, Signals};
+use crate::tls::tool::{TlsOptions, encrypt};
+use crate::tls::{Tls, TlsNetwork};
+use crate::{dashboard, limits, logging, machine, notify, parent};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate proxy --cluster db1:6379 db2:6379 db3:6379
+      Beside an application, which connects to 127.0.0.1:6379.
+
+  quorate proxy --listen 10.0.0.9:6379 --cluster db1:6379 --zone a --password \"$PASSWORD\"
+      For a zone: READONLY connections read at its followers.";
+
+/// Parameters of nodes that hold for a proxy, by their beginnings.
+const PARAMETERS: [&str; 9] = [
+    "tls-",
+    "loglevel",
+    "logfile",
+    "log-format",
+    "log-levels",
+    "maxclients",
+    "queue-memory-limit",
+    "tcp-",
+    "shutdown-drain",
+];
+
+/// `quorate proxy`
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Command {
+    /// Some nodes of the cluster; they tell of the others
+    #[arg(long, value_name = "HOST:PORT", required = true, num_args = 1.., value_delimiter = ',')]
+    cluster: Vec<String>,
+
+    /// Where clients connect; port 0: only to tls-port
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
+    listen: String,
+
+    /// Where /health and /status are [default: the port for clients + 3000]
+    #[arg(long, value_name = "HOST:PORT")]
+    http_listen: Option<String>,
+
+    /// How the reads of READONLY connections are spread over the followers
+    #[arg(long, default_value = Balance::ALL[0].0, value_parser = balances())]
+    balance: Balance,
+
+    /// The zone that this proxy stands in
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    zone: String,
+
+    /// A node gets no reads while it lacks what another one had so many milliseconds ago
+    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    max_lag: u64,
+
+    /// For asking about the cluster. Clients log in themselves
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+
+    /// Whose password that is
+    #[arg(long, value_name = "NAME", requires = "password")]
+    user: Option<String>,
+
+    /// A parameter as nodes have it: tls-…, tcp-…, those of the log file, maxclients, queue-memory-limit, shutdown-drain
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
+
+    #[command(flatten)]
+    tls: TlsOptions,
+}
+
+fn balances() -> impl TypedValueParser<Value = Balance> {
+    let named =
+        |name: String| Balance::ALL.iter().find(|(known, _)| *known == name).expect("it is one of them").1;
+    PossibleValuesParser::new(Balance::ALL.map(|(name, _)| name)).map(named)
+}
+
+/// Runs until a signal stops it.
+pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
+    parent::follow()?;
+    shutdown::outlive_hangup()?;
+    let config = Config::default();
+    for setting in &command.set {
+        let (name, value) =
+            setting.split_once('=').with_context(|| format!("--set {setting}: expected NAME=VALUE"))?;
+        ensure!(
+            PARAMETERS.iter().any(|known| name.to_ascii_lowercase().starts_with(known)),
+            "--set {name}: a proxy has no such parameter, see --help"
+        );
+        config.set_at_start(name, value)?;
+    }
+    for addr in &command.cluster {
+        host_and_port(addr).context("--cluster")?;
+        ensure!(
+            *addr != command.listen,
+            "--cluster {addr} is where the proxy would listen: give --listen another port"
+        );
+    }
+    logging::start(&config)?;
+    // A client takes one for itself, one for its home, and some for its reads.
+    if let Some(note) = limits::raise_open_files(config.maxclients().saturating_mul(4)) {
+        tracing::debug!("{note}");
+    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(live(command, config))
+}
+
+async fn live(command: &Command, config: Config) -> anyhow::Result<()> {
+    let (mut signals, env, tls) = (Signals::listen()?, real::env()?, Tls::new(config.clone())?);
+    let listen = match command.listen.strip_suffix(":0") {
+        Some(host) => resolve_address(&format!("{host}:1")).map(|addr| SocketAddr::new(addr.ip(), 0)),
+        None => resolve_address(&command.listen),
+    };
+    let listen = listen.with_context(|| format!("--listen {}", command.listen))?;
+    let ports: Vec<_> = [(listen.port(), false), (config.tls_port(), true)]
+        .into_iter()
+        .filter(|(port, _)| *port != 0)
+        .collect();
+    let (first, _) = ports.first().context("port 0 leaves clients no port, unless there is a tls-port")?;
+    let http = match &command.http_listen {
+        Some(addr) => resolve_address(addr).with_context(|| format!("--http-listen {addr}"))?,
+        None => SocketAddr::new(listen.ip(), first.saturating_add(HTTP_OFFSET)),
+    };
+    env.memory.set_limit(
+        Some(config.queue_memory_limit())
+            .filter(|given| *given > 0)
+            .unwrap_or_else(machine::default_queue_memory),
+    );
+    let (liveness, clients_max) =
+        (Liveness::after(config.tcp_keepalive()), config.maxclients().min(limits::clients_max() / 2));
+    let proxy = Proxy::start(Options {
+        cluster: command.cluster.clone(),
+        dial: dial(env.net.clone(), &command.tls, liveness)?,
+        login: command.user.iter().chain(&command.password).cloned().collect(),
+        balance: command.balance,
+        zone: command.zone.clone(),
+        lag_max: Duration::from_millis(command.max_lag),
+        clients_max,
+        memory: env.memory.clone(),
+    });
+    let network = TlsNetwork::new(env.net.clone(), tls.clone());
+    for (port, encrypts) in ports {
+        let (addr, how) = (
+            SocketAddr::new(listen.ip(), port),
+            Listening { backlog: config.tcp_backlog(), watch: Arc::new(move || liveness) },
+        );
+        let listener =
+            if encrypts { network.listen_secured(addr, how) } else { network.listen_with(addr, how) };
+        tokio::spawn(
+            proxy.clone().serve(
+                listener.await.with_context(|| format!("cannot listen on {addr}: choose another port"))?,
+            ),
+        );
+        tracing::info!(
+            "quorate {}, a proxy: up to {clients_max} clients on {addr}, http on {http}",
+            env!("QUORATE_VERSION")
+        );
+    }
+    let health = Health { proxy, stops: Arc::default() };
+    tokio::spawn(http::serve(http::bind(http).await?, health.clone(), Some(tls.clone())));
+    tokio::spawn(tls.follow());
+    notify::tell(notify::READY);
+    tracing::info!("{}", signals.next().await);
+    health.stops.store(true, Ordering::Relaxed);
+    quorate_env::sleep(config.shutdown_drain()).await;
+    Ok(())
+}
+
+fn dial(network: Arc<dyn Network>, tls: &TlsOptions, liveness: Liveness) -> anyhow::Result<Dial> {
+    let tls = tls.config()?;
+    Ok(Box::new(move |addr| {
+        let (network, tls) = (network.clone(), tls.clone());
+        Box::pin(async move { encrypt(network.connect_with(&addr, liveness).await?, tls, &addr).await })
+    }))
+}
+
+#[derive(Clone)]
+struct Health {
+    proxy: Arc<Proxy>,
+    stops: Arc<AtomicBool>,
+}
+
+impl Pages for Health {
+    async fn get(&self, request: Request<()>, _: dashboard::Caller) -> Page {
+        let stops = self.stops.load(Ordering::Relaxed).then(|| "the proxy is stopping".to_owned());
+        let (not_ready, nodes) = (stops.or_else(|| self.proxy.not_ready()), self.proxy.nodes());
+        match (request.uri().path(), not_ready) {
+            ("/health/live", _) => text(StatusCode::OK, "live\n".into()),
+            ("/health/ready", None) => text(StatusCode::OK, "ready\n".into()),
+            ("/health/leader", None) if nodes.iter().any(|node| node.leads && node.is_ready) => {
+                text(StatusCode::OK, "the leader answers\n".into())
+            }
+            ("/health/ready" | "/health/leader", why) => text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("not ready: {}\n", why.as_deref().unwrap_or("the leader does not answer")),
+            ),
+            ("/status", not_ready) => {
+                let node = |node: &NodeSeen| {
+                    json!({
+                        "id": node.id, "addr": node.addr, "zone": node.zone, "ready": node.is_ready, "lags": node.lags,
+                        "leads": node.leads, "clients": node.clients, "reads": node.reads,
+                        "outstanding": node.outstanding, "round_trip_us": node.round_trip.as_micros() as u64,
+                    })
+                };
+                let status =
+                    json!({ "not_ready": not_ready, "nodes": nodes.iter().map(node).collect::<Vec<_>>() });
+                answer(StatusCode::OK, "application/json", format!("{status:#}\n").into())
+            }
+            _ => text(
+                StatusCode::NOT_FOUND,
+                "there are /health/live, /health/ready, /health/leader and /status\n".into(),
+            ),
+        }
+    }
+}

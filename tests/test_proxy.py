@@ -1,0 +1,157 @@
+"""`quorate proxy`."""
+
+import json
+import signal
+import subprocess
+import urllib.request
+
+import pytest
+import redis
+from cluster import HTTP_OFFSET, Node, binary, eventually, free_ports
+from load import Load
+from resp_client import ErrorReply
+from test_placement import health
+from test_tls import client as encrypted
+from test_tls import make, settings
+
+
+class Proxy(Node):
+    def launch(self):
+        self.process = subprocess.Popen([binary(), "proxy", "--listen", f"{self.host}:{self.port}", *map(str, self.args)])
+        eventually(lambda: health(self, "live") == 200, "the proxy runs")
+        return self
+
+    def page(self):
+        with urllib.request.urlopen(f"http://{self.host}:{self.port + HTTP_OFFSET}/status", timeout=10) as answer:
+            return json.load(answer)
+
+    def of_nodes(self, field):
+        return {node["id"]: node[field] for node in self.page()["nodes"]}
+
+    def wait_fit(self, nodes):
+        fit = lambda: {node["id"] for node in self.page()["nodes"] if node["ready"] and not node["lags"]}  # noqa: E731
+        eventually(lambda: fit() == {node.number for node in nodes}, f"{nodes} are fit")
+        return self
+
+
+@pytest.fixture
+def start_proxy(tmp_path):
+    started = []
+
+    def start(port, *args):
+        started.append(Proxy(0, "127.0.0.1", next(free_ports()), tmp_path, ["--cluster", f"127.0.0.1:{port}", *args]))
+        return started[-1].launch()
+
+    yield start
+    for proxy in started:
+        proxy.process.send_signal(signal.SIGTERM)
+        assert proxy.process.wait(30) == 0
+
+
+def home(cluster, client_id):
+    return cluster.node(client_id >> 37)
+
+
+def test_a_connection_outlives_its_nodes_with_all_that_it_has_set(make_cluster, start_proxy):
+    cluster = make_cluster(["write-timeout=30000"]).start(3)
+    cluster.nodes[0].call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-quorate")
+    cluster.wait_caught_up()
+    proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
+    with proxy.connect(timeout=60) as c, Load([proxy], clients=3) as load:
+        c.pipeline([("HELLO", 2, "AUTH", "app", "secret", "SETNAME", "mine"), ("SELECT", 2), ("HSET", "h", "f", "v")])
+        drained = home(cluster, c.call("CLIENT", "ID"))
+        drained.call("QUORATE", "NODE", "DRAIN", drained.number, timeout=60)
+        eventually(lambda: c.call("PING") and proxy.of_nodes("clients")[drained.number] == 0, "all have left")
+        load.stop()
+        drained.call("QUORATE", "NODE", "RESUME", drained.number)
+        home(cluster, c.call("CLIENT", "ID")).kill()
+        assert c.call("HGETALL", "h") == [b"f", b"v"]
+        assert c.pipeline([("ACL", "WHOAMI"), ("CLIENT", "GETNAME")]) == [b"app", b"mine"]
+        assert not load.errors()
+        load.assert_kept(proxy)
+
+        last = home(cluster, c.call("CLIENT", "ID"))
+        c.call("WATCH", "h")
+        last.kill()
+        with pytest.raises(ConnectionError):
+            c.call("MULTI")
+    eventually(lambda: [health(proxy, what) for what in ("live", "ready", "leader")] == [200, 503, 503], "balancers hear of it")
+
+
+def test_reads_go_to_the_followers_that_are_fit_or_else_to_the_leader(make_cluster, start_proxy):
+    cluster = make_cluster(["shards=1"])
+    for zone, role in [("a", "data"), ("b", "reader"), ("c", "reader")]:
+        cluster.add("--zone", zone, "--role", role).wait_answers()
+
+    def readers(proxy, fit):
+        before = proxy.wait_fit(fit).of_nodes("reads")
+        with proxy.connect() as c:
+            c.call("READONLY")
+            for _ in range(10):
+                assert c.call("INCR", "n") == int(c.call("GET", "n"))
+        return {number for number, reads in proxy.of_nodes("reads").items() if reads > before[number]}
+
+    for balance, wanted in [("round-robin", [{2, 3}]), ("least-outstanding", [{2, 3}]), ("consistent-hash", [{2}, {3}]), ("nearest-zone", [{3}])]:
+        proxy = start_proxy(cluster.nodes[0].port, "--balance", balance, "--zone", "c")
+        eventually(lambda proxy=proxy, wanted=wanted: readers(proxy, cluster.nodes) in wanted, balance)
+    cluster.nodes[2].stop()
+    assert 2 in readers(proxy, cluster.nodes[:2])
+    cluster.nodes[1].kill()
+    assert readers(proxy, cluster.nodes[:1]) == {1}
+
+
+def test_a_library_does_through_a_proxy_what_it_does_at_a_node(make_cluster, start_proxy):
+    node = make_cluster().start(1).nodes[0]
+    proxy = start_proxy(node.port).wait_fit([node])
+    for protocol in (2, 3):
+        client = redis.Redis(port=proxy.port, protocol=protocol, db=protocol)
+        # More than sockets take, in both directions, before it reads anything.
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(200):
+            pipeline.echo("x" * 100_000)
+        assert pipeline.execute() == [b"x" * 100_000] * 200
+        assert client.pipeline().incr("n").incr("n").execute() == [1, 2]
+        with client.pubsub(ignore_subscribe_messages=True) as listener:
+            listener.subscribe(f"news{protocol}")
+            eventually(lambda client=client, protocol=protocol: client.publish(f"news{protocol}", "x"), "it listens")
+            assert next(listener.listen())["data"] == b"x"
+    with proxy.connect() as c:
+        c.send("BLPOP", "jobs", 0)
+        eventually(lambda: int(node.info("clients")["blocked_clients"]) == 1, "it waits")
+    eventually(lambda: int(node.info("clients")["blocked_clients"]) == 0, "nothing is taken for a client that is gone")
+    with proxy.connect() as c:
+        node.call("CLIENT", "KILL", "ID", c.call("CLIENT", "ID"))
+        with pytest.raises(ConnectionError):
+            c.receive()
+    with proxy.open_socket() as sock:
+        sock.sendall(b"PING\r\n*1\r\nnonsense\r\n")
+        assert sock.makefile("rb").read().startswith(b"+PONG\r\n-ERR Protocol error")
+
+
+def test_clients_get_nothing_of_the_address_or_the_password_of_the_proxy(make_cluster, start_proxy):
+    node = make_cluster(["protected-mode=yes"]).start(1).nodes[0]
+    with pytest.raises(ErrorReply, match="protected mode"):
+        node.call("QUORATE", "VIA", "REMOTE")
+    node.call("CONFIG", "SET", "requirepass", "secret")
+    for args, said in [([node.port], "--password"), ([node.port, "--password", "no"], "WRONGPASS"), ([node.port + HTTP_OFFSET], "Redis protocol")]:
+        proxy = start_proxy(*args)
+        eventually(lambda proxy=proxy, said=said: said in proxy.page()["not_ready"], said)
+    with start_proxy(node.port, "--password", "secret").wait_fit([node]).connect() as c:
+        refused = [("READONLY",), ("GET", "a"), ("QUORATE", "POSITION")]
+        replies = c.pipeline([*refused, ("AUTH", "secret"), ("SET", "a", "x" * 100_000), ("RESET",), *refused])
+        assert [getattr(reply, "code", reply) for reply in replies] == [*["NOAUTH"] * 3, "OK", "OK", "RESET", *["NOAUTH"] * 3]
+
+
+def test_both_sides_encrypt_and_clients_are_not_who_the_proxy_is(make_cluster, start_proxy, tmp_path):
+    cluster, folder = make_cluster(), tmp_path / "tls"
+    make(folder, "init", "localhost", "127.0.0.1")
+    make(folder, "user", "app")
+    behind, front = next(cluster.ports), next(cluster.ports)
+    node = cluster.add(*settings(folder, behind, tls_auth_clients_user="CN"))
+    node.wait_answers()
+    node.call("ACL", "SETUSER", "app", "on", "+@all")
+    shown = ["--tls", "--cacert", folder / "ca.crt", "--cert", folder / "app.crt", "--key", folder / "app.key"]
+    start_proxy(behind, *shown, *settings(folder, front)).wait_fit([node])
+    with encrypted(folder, behind, "app") as direct, encrypted(folder, front) as c:
+        assert (direct.acl_whoami(), c.acl_whoami()) == ("app", "default")
+        assert c.echo(b"x" * (3 << 20)) == b"x" * (3 << 20)
