@@ -59,7 +59,7 @@ def test_redis_cli(node, protocol):
     assert cli(node, flag, "DBSIZE") == "2\n"
     script = b"SET a 1\nINCR a\nMULTI\nINCR a\nGET a\nEXEC\nQUIT\n"
     assert cli(node, flag, stdin=script).split() == ["OK", "2", "OK", "QUEUED", "QUEUED", "3", "3"]
-    assert "redis_version:7.2" in cli(node, flag, "INFO", "server")
+    assert "redis_version:7.4" in cli(node, flag, "INFO", "server")
     assert "SET" in cli(node, flag, "COMMAND", "DOCS", "SET").upper()
     assert "PING" in cli(node, "help", "PING")
 
@@ -134,7 +134,7 @@ def test_redis_py(node, protocol):
     with pytest.raises(redis_py.ResponseError, match="WRONGTYPE"):
         c.incr("l")
     info = c.info()
-    assert info["redis_version"].startswith("7.2") and info["role"] in ("master", "slave") and info["db0"]["keys"] == 6
+    assert info["redis_version"].startswith("7.4") and info["role"] in ("master", "slave") and info["db0"]["keys"] == 6
     assert c.config_get("max*")["maxclients"] == "10000"
     assert c.client_setname("py") and c.client_getname() == "py"
     me = c.client_id()

@@ -133,7 +133,7 @@ def test_session_commands_within_a_transaction(cluster):
             errors = [(w, i) for w, i in found.items() if i.is_error]
             assert not errors
             assert found["CLIENT", "ID"].value == me
-            assert b"redis_version:7.2" in found["INFO",].value
+            assert b"redis_version:7.4" in found["INFO",].value
             assert found["CONFIG", "GET", "port"].value == [b"port", str(node.port).encode()]
             assert found["CLIENT", "GETNAME"].value == b"tx"
             assert f"id={me} ".encode() in found["CLIENT", "LIST"].value

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::{
+    members::WithDeadlines,
     rules::Rules,
     types::{hash::Hash, list::List, queue::QueueParts, set::Set, sorted_set::SortedSet, stream::Stream},
     value::Value,
@@ -57,6 +58,12 @@ pub mod kind {
     pub const LOCK: u8 = 6;
     /// A work queue.
     pub const QUEUE: u8 = 7;
+    /// A set with deadlines of [members](crate::members).
+    pub const TIMED_SET: u8 = 8;
+    /// Such a hash.
+    pub const TIMED_HASH: u8 = 9;
+    /// Such a sorted set.
+    pub const TIMED_SORTED_SET: u8 = 10;
 }
 
 /// What makes a value of this kind; `None` for a string and for kinds that do not exist.
@@ -68,6 +75,9 @@ pub fn builder(kind: u8, rules: &Rules) -> Option<Box<dyn Builder>> {
         kind::SORTED_SET => SortedSet::builder(rules),
         kind::STREAM => Stream::builder(rules),
         kind::QUEUE => Box::new(QueueParts::default()),
+        kind::TIMED_SET => WithDeadlines::around(Set::builder(rules), rules),
+        kind::TIMED_HASH => WithDeadlines::around(Hash::builder(rules), rules),
+        kind::TIMED_SORTED_SET => WithDeadlines::around(SortedSet::builder(rules), rules),
         _ => return None,
     })
 }

@@ -52,9 +52,17 @@ pub struct Behaviour {
     pub tells_listeners: bool,
     /// There may be several shards.
     pub knows_shards: bool,
+    /// Older commands have the options that Redis has added since 7.2, RESTORE takes later payloads, and the version says so.
+    pub follows_later_redis: bool,
 }
 
 impl Behaviour {
+    /// The version of Redis that clients and scripts are told. From 8.0 on, libraries would count on JSON and search.
+    #[must_use]
+    pub fn redis_version(&self) -> &'static str {
+        if self.follows_later_redis { "7.4.0" } else { "7.2.0" }
+    }
+
     const fn of(level: u16) -> Self {
         let six = level >= 6;
         Self {
@@ -75,6 +83,7 @@ impl Behaviour {
             reclaims_in_proportion: six,
             tells_listeners: six,
             knows_shards: six,
+            follows_later_redis: six,
         }
     }
 }

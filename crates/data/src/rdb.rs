@@ -2,7 +2,8 @@
 //!
 //! A payload is a byte that says what follows, the value, the version of the format (2 bytes) and a CRC-64 over all of
 //! that, little-endian. Values are written in the encodings of Redis 7.2 that are closest to how they are kept here. All
-//! encodings since Redis 2.6 are read, apart from zipmaps (which no Redis since 2.6 writes) and modules.
+//! encodings since Redis 2.6 are read, apart from zipmaps (which no Redis since 2.6 writes), modules, and types that are not here.
+//! A value whose members have deadlines is written in the first version of Redis that has such values.
 //!
 //! Payloads come from clients: nothing in one is trusted, and nothing is allocated that its length does not justify.
 
@@ -12,6 +13,7 @@ mod lzf;
 mod reader;
 mod save;
 mod stream;
+mod timed;
 mod ziplist;
 
 use crc::{CRC_64_REDIS, Crc, Table};
@@ -42,6 +44,20 @@ impl Version {
             Self::V11 => 11,
         }
     }
+}
+
+/// Later versions of the format.
+const REDIS_7_4: u16 = 12;
+const REDIS_8_12: u16 = 17;
+const VALKEY_9: u16 = 80;
+const VALKEY_10: u16 = 82;
+
+/// Whose numbers say the type: behind version 11, the same one means different things.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Family {
+    Both,
+    Redis,
+    Valkey,
 }
 
 /// Version and checksum.
@@ -76,6 +92,27 @@ mod kind {
     pub(super) const SET_LISTPACK: u8 = 20;
     /// With the times at which consumers were active.
     pub(super) const STREAM_3: u8 = 21;
+
+    /// Of Redis: with deadlines of fields, as its candidates for 7.4 wrote them.
+    pub(super) const HASH_TIMED_EARLY: u8 = 22;
+    pub(super) const HASH_LISTPACK_TIMED_EARLY: u8 = 23;
+    pub(super) const HASH_TIMED: u8 = 24;
+    pub(super) const HASH_LISTPACK_TIMED: u8 = 25;
+    /// With the numbers of producers.
+    pub(super) const STREAM_4: u8 = 26;
+    /// With entries that were given back.
+    pub(super) const STREAM_5: u8 = 27;
+    /// All fields, then all values.
+    pub(super) const HASH_TEMPLATE_LISTPACK: u8 = 29;
+    pub(super) const HASH_TEMPLATE: u8 = 31;
+    pub(super) const SET_LISTPACK_TIMED: u8 = 34;
+    pub(super) const SET_TIMED: u8 = 35;
+
+    pub(super) const VALKEY_HASH_TIMED: u8 = 22;
+    pub(super) const VALKEY_SET_TIMED: u8 = 24;
+
+    /// Quorate's own, far from the types and the opcodes of Redis.
+    pub(super) const SORTED_SET_TIMED: u8 = 160;
 }
 
 /// Why a payload is refused.
@@ -96,8 +133,17 @@ impl Refused {
     }
 }
 
-/// A value as a payload.
+/// A value as a payload: of a later version if its members have deadlines, for it is better refused than taken without them.
 pub fn dump(value: &Value, version: Version) -> Vec<u8> {
+    let Some(deadlines) = value.deadlines() else { return dump_without_deadlines(value, version) };
+    let mut out = Vec::new();
+    let version = timed::put(&mut out, value, deadlines);
+    put_numbered_footer(&mut out, version);
+    out
+}
+
+/// A value as a payload of exactly this version.
+pub fn dump_without_deadlines(value: &Value, version: Version) -> Vec<u8> {
     let mut out = Vec::new();
     save::put_value(&mut out, value, version);
     put_footer(&mut out, version);
@@ -105,16 +151,20 @@ pub fn dump(value: &Value, version: Version) -> Vec<u8> {
 }
 
 fn put_footer(out: &mut Vec<u8>, version: Version) {
-    out.extend_from_slice(&version.number().to_le_bytes());
+    put_numbered_footer(out, version.number());
+}
+
+fn put_numbered_footer(out: &mut Vec<u8>, version: u16) {
+    out.extend_from_slice(&version.to_le_bytes());
     let crc = CRC.checksum(out);
     out.extend_from_slice(&crc.to_le_bytes());
 }
 
 /// The value of a payload, kept as the rules say.
 pub fn restore(payload: &[u8], rules: &Rules, level: &Behaviour) -> Result<Value, Refused> {
-    let value = check_footer(payload, rules.skips_checksums).ok_or(Refused::Footer)?;
+    let (value, family) = check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)?;
     let mut reader = Reader::new(value, level.limits_unpacking);
-    load::take_value(&mut reader, rules).ok_or_else(|| Refused::by(&reader))
+    load::take_value(&mut reader, rules, family).ok_or_else(|| Refused::by(&reader))
 }
 
 /// Bytes of a value in a payload, without what stands around it.
@@ -125,12 +175,22 @@ pub fn serialized_len(value: &Value) -> usize {
 }
 
 /// What stands before a footer that fits it.
-fn check_footer(payload: &[u8], skips_checksum: bool) -> Option<&[u8]> {
+fn check_footer<'a>(
+    payload: &'a [u8],
+    skips_checksum: bool,
+    level: &Behaviour,
+) -> Option<(&'a [u8], Family)> {
     let begin = payload.len().checked_sub(FOOTER_LEN)?;
     let (body, crc) = payload.split_last_chunk()?;
     let version = u16::from_le_bytes([payload[begin], payload[begin + 1]]);
     let is_sound = || skips_checksum || CRC.checksum(body) == u64::from_le_bytes(*crc);
-    (version <= Version::default().number() && is_sound()).then(|| &payload[..begin])
+    let family = match version {
+        ..REDIS_7_4 => Family::Both,
+        REDIS_7_4..=REDIS_8_12 if level.follows_later_redis => Family::Redis,
+        VALKEY_9..=VALKEY_10 if level.follows_later_redis => Family::Valkey,
+        _ => return None,
+    };
+    is_sound().then(|| (&payload[..begin], family))
 }
 
 #[cfg(test)]

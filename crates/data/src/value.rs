@@ -127,8 +127,11 @@ impl Value {
         match self {
             Self::String(_) => kind::STRING,
             Self::List(_) => kind::LIST,
+            Self::Set(_) if self.deadlines().is_some() => kind::TIMED_SET,
             Self::Set(_) => kind::SET,
+            Self::Hash(_) if self.deadlines().is_some() => kind::TIMED_HASH,
             Self::Hash(_) => kind::HASH,
+            Self::SortedSet(_) if self.deadlines().is_some() => kind::TIMED_SORTED_SET,
             Self::SortedSet(_) => kind::SORTED_SET,
             Self::Stream(_) => kind::STREAM,
             Self::Lock(_) => kind::LOCK,
@@ -138,6 +141,11 @@ impl Value {
 
     /// Its string, or what it is made of.
     pub fn parts(&self) -> Parts<'_> {
+        if self.deadlines().is_some() { Parts::Collection(self) } else { self.parts_of_type() }
+    }
+
+    /// The same without deadlines of members.
+    pub(crate) fn parts_of_type(&self) -> Parts<'_> {
         match self {
             Self::String(string) => Parts::String(string),
             Self::List(list) => Parts::Collection(list),
@@ -166,6 +174,9 @@ impl Value {
 
     /// How many separately allocated pieces must be freed when the value goes, roughly.
     pub fn pieces(&self) -> usize {
+        if matches!(self, Self::String(_)) {
+            return 1;
+        }
         match self.parts() {
             Parts::String(_) => 1,
             Parts::Collection(collection) => collection.pieces(),

@@ -31,6 +31,7 @@ mod leases;
 mod levels;
 mod lists;
 mod locks;
+mod members;
 mod memory;
 mod once;
 #[cfg(feature = "planted")]

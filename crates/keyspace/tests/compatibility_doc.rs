@@ -64,7 +64,7 @@ fn every_command_is_named_and_what_is_named_is_there() {
 #[test]
 fn the_list_is_whole() {
     let table = in_table();
-    let is_newer = |name: &str| table.get(name).is_some_and(|command| command.since > "8");
+    let is_newer = |name: &str| table.get(name).is_some_and(|command| command.since > "7.3");
     let count = |group: Group| {
         let (_, entries) = REDIS_7_2.iter().find(|(other, _)| *other == group).unwrap();
         let of_7_2: Vec<_> = entries.iter().filter(|entry| !is_newer(entry.name)).collect();

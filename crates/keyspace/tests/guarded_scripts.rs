@@ -174,7 +174,7 @@ redis.register_function('reads', function() return n + #t end)";
 #[test]
 fn scripts_may_ask_what_each_node_answers_for_itself() {
     for (code, expected) in [
-        ("return redis.call('INFO', 'server'):match('redis_version:[%d.]+')", "\"redis_version:7.2.0\""),
+        ("return redis.call('INFO', 'server'):match('redis_version:[%d.]+')", "\"redis_version:7.4.0\""),
         ("return redis.call('info', 'keyspace')", "\"# Keyspace\\r\\ndb0:keys=1,expires=0,avg_ttl=0\\r\\n\""),
         ("return redis.call('PUBSUB', 'NUMSUB', 'a', 'b')", "[\"a\", 0, \"b\", 0]"),
         ("return redis.call('PUBSUB', 'CHANNELS')", "[]"),

@@ -162,7 +162,7 @@ fn small_hashes_are_scanned_at_once() {
         HSCAN h 0 COUNT x => -ERR value is not an integer or out of range
         HSCAN h 0 COUNT => -ERR syntax error
         HSCAN h 0 TYPE hash => -ERR syntax error
-        HSCAN h 0 NOVALUES => -ERR syntax error
+        HSCAN h 0 NOVALUES => ["0", ["a", "ab", "b"]]
         HELLO 3
         HSCAN h 0 => ["0", ["a", "1", "ab", "2", "b", "3"]]
         HSCAN none 0 => ["0", []]

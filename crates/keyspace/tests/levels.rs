@@ -90,3 +90,28 @@ fn users_get_rules_only_about_what_all_members_know() {
     assert_eq!(r.run(0, "ACL DRYRUN bob QADD q x"), "+OK");
     assert_eq!(r.run(0, "ACL CAT lock"), r#"["getlease", "lock", "extend", "release"]"#);
 }
+
+#[test]
+fn what_later_versions_of_redis_have_added_begins_with_level_6() {
+    let mut newest = Replica::new(1);
+    newest.run(0, "HSETEX h EX 9 FIELDS 1 a 1");
+    let (_, payload) = newest.keyspace.dump(0, b"h").unwrap();
+    for (level, version) in [(OLDEST, 0x0007_0200), (NEWEST, 0x0007_0400)] {
+        let mut r = Replica::at_level(level, 1);
+        r.exec(&[], &["HSET h a 1", "ZADD z 1 a"]);
+        for line in [
+            "HTTL h FIELDS 1 a",
+            "HSCAN h 0 NOVALUES",
+            "ZSCAN z 0 NOSCORES",
+            "ZUNION 1 z AGGREGATE COUNT",
+            "XREAD STREAMS x +",
+            "XREAD MAXCOUNT 1 STREAMS x 0",
+            "MSETEX 1 k v",
+            "ZMOVE z y MIN",
+        ] {
+            assert_eq!(r.run(0, line).starts_with("-ERR"), level == OLDEST, "{line}");
+        }
+        assert_eq!(r.run_args(0, &[b"RESTORE", b"copy", b"0", &payload]) == "+OK", level == NEWEST);
+        assert_eq!(r.run(0, "EVAL return(redis.REDIS_VERSION_NUM) 0"), version.to_string());
+    }
+}

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_planted::{Bug, plant};
 
-use crate::{holds, shards::world::World};
+use crate::{holds, members, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -15,7 +15,7 @@ enum Test {
     World(u64),
 }
 
-const BUGS: [(Bug, Test); 13] = [
+const BUGS: [(Bug, Test); 16] = [
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -26,6 +26,18 @@ const BUGS: [(Bug, Test); 13] = [
     (Bug::LateHoldCounts, Test::World(100)),
     (Bug::VerdictForgottenEarly, Test::World(50)),
     (Bug::HeldKeyExpires, Test::Rule(holds::what_is_held_stands_still_and_is_looked_at_again)),
+    (
+        Bug::HeldMemberExpires,
+        Test::Rule(members::a_transaction_over_shards_finds_the_members_of_its_own_time),
+    ),
+    (
+        Bug::PartSeesExpiredMembers,
+        Test::Rule(members::a_transaction_over_shards_finds_the_members_of_its_own_time),
+    ),
+    (
+        Bug::ReplacedKeepsMembers,
+        Test::Rule(members::members_are_there_until_their_deadline_and_restarts_leave_no_trace),
+    ),
     (Bug::WatchedNotHeld, Test::Rule(holds::watched_keys_are_held_too)),
     (Bug::HoldsNotInSnapshot, Test::World(20)),
     (Bug::StrayLeavesTraces, Test::World(20)),

@@ -690,3 +690,28 @@ fn any_arguments_do_no_harm() {
     }
     assert!(errors > 700 && others > 100, "{errors} {others}");
 }
+
+#[test]
+fn members_move_with_their_scores() {
+    check(
+        r#"
+        ZADD a 1 m 2 n 3 o 4.5 p inf q => 5
+        ZADD b 9 m => 1
+        SET s x => +OK
+        ZMOVE a s MIN => -WRONGTYPE Operation against a key holding the wrong kind of value
+        ZMOVE none s MIN => nil-array
+        BZMOVE none none MIN 0 => nil-array
+        ZMOVE a a MIN => nil-array
+        ZMOVE a b MIN COUNT 0 => -ERR count should be greater than 0
+        BZMOVE a b BYSCORE 0 1 2 => -ERR syntax error
+        ZMOVEMEMBER a b NX MEMBERS 1 m XX => -ERR syntax error
+        ZMOVEMEMBER a b MEMBERS 2 m => -ERR syntax error
+        ZMOVEMEMBER a b MEMBERS 4 m n n x NX => [["n", "2"]]
+        BZMOVE a b MAX 0 COUNT 2 => [["q", "inf"], ["p", "4.5"]]
+        ZMOVE a b BYSCORE (1 (3 => nil-array
+        ZMOVE a b BYSCORE -inf 3 => [["m", "1"], ["o", "3"]]
+        EXISTS a => 0
+        ZMSCORE b m p q => ["1", "4.5", "inf"]
+        "#,
+    );
+}

@@ -127,7 +127,7 @@ fn reading_several_streams() {
         XREAD BLOCK 1 STREAMS a b $ 1 => [["b", [["2-0", ["f", "v"]]]]]
         XREAD STREAMS a b 0 => -ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.
         XREAD STREAMS a > => -ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.
-        XREAD STREAMS a + => -ERR Invalid stream ID specified as stream command argument
+        XREAD STREAMS a + => [["a", [["1-0", ["f", "v"]]]]]
         XREAD COUNT 1 BLOCK 0 => -ERR syntax error
         XREAD BLOCK -1 STREAMS a 0 => -ERR timeout is negative
         XREAD BLOCK x STREAMS a 0 => -ERR timeout is not an integer or out of range
@@ -403,6 +403,27 @@ fn trimming_regards_groups_if_it_is_asked_to() {
         XADD s DELREF MAXLEN 1 5-0 a 5 => "5-0"
         XPENDING s g => [0, nil, nil, nil-array]
         XDELEX s ACKED DELREF IDS 1 5-0 => -ERR syntax error
+        "#,
+    );
+}
+
+#[test]
+fn a_read_has_bounds_for_all_streams_together() {
+    check(
+        r#"
+        XADD a 1 f v => "1-0"
+        XADD b 2 f v => "2-0"
+        XADD b 3 f v => "3-0"
+        XREAD MAXCOUNT 2 STREAMS a b 0 0 => [["a", [["1-0", ["f", "v"]]]], ["b", [["2-0", ["f", "v"]]]]]
+        XREAD MAXSIZE 1 STREAMS b a 0 0 => [["b", [["2-0", ["f", "v"]]]]]
+        XREAD MAXSIZE 0 STREAMS a 0 => -ERR MAXSIZE must be a positive integer
+        XREAD COUNT 2 MAXCOUNT 1 STREAMS a 0 => -ERR MAXCOUNT must be greater than or equal to COUNT
+        XGROUP CREATE a g 0 => +OK
+        XGROUP CREATE b g 0 => +OK
+        XREADGROUP GROUP g c MAXCOUNT 1 STREAMS b a > > => [["b", [["2-0", ["f", "v"]]]]]
+        XREADGROUP GROUP g c MAXSIZE 50 STREAMS b a > > => [["b", [["3-0", ["f", "v"]]]], ["a", [["1-0", ["f", "v"]]]]]
+        XREADGROUP GROUP g c MAXCOUNT 1 STREAMS b a 0 0 => [["b", [["2-0", ["f", "v"]]]]]
+        XREADGROUP GROUP g d MAXCOUNT 1 CLAIM 0 STREAMS b a > > => [["b", [["2-0", ["f", "v"], 0, 2]]]]
         "#,
     );
 }

@@ -13,7 +13,11 @@ use crate::{
 };
 
 /// What the generator of lines does not know: claims, queues, what was carried out once, and what writes changes down.
-const MORE: [&str; 22] = [
+const MORE: [&str; 26] = [
+    "HSETEX hash:1 PX 30 FIELDS 2 a 1 b 2",
+    "HPERSIST hash:1 FIELDS 1 a",
+    "DEL hash:1",
+    "SADDEX set:1 PX 20 MEMBERS 1 a",
     "LOCK string:1 1000",
     "RELEASE string:1 1700000000000000",
     "GETLEASE string:2 1000",

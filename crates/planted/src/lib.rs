@@ -209,6 +209,12 @@ bugs! {
     VerdictForgottenEarly,
     /// A key expires while a transaction holds it (R29).
     HeldKeyExpires,
+/// A member expires while a transaction holds its key (R29).
+HeldMemberExpires,
+/// A shard does its part on members that had expired at the time of the transaction.
+PartSeesExpiredMembers,
+/// A value that replaces another one is not looked at for the deadlines of its members.
+ReplacedKeepsMembers,
     /// Keys that a transaction watches are looked at and not held (R31).
     WatchedNotHeld,
     /// A state that came from a snapshot has forgotten what is held (R36).

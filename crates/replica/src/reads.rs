@@ -41,6 +41,8 @@ pub(crate) struct Chunk {
     state: State,
     /// It has let the next entry go before it.
     has_given_way: bool,
+    /// They need not be judged by a later time than this, which an earlier answer has brought.
+    pub(crate) latest_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -63,6 +65,7 @@ impl Chunk {
             asked: None,
             state: State::Gathering,
             has_given_way: false,
+            latest_ms: u64::MAX,
         }
     }
 }

@@ -16,10 +16,6 @@ use super::{
     vm::{Held, Limit},
 };
 
-/// The version whose behaviour scripts get.
-const VERSION: &str = "7.2.0";
-const VERSION_NUMBER: i64 = 0x0007_0200;
-
 const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
 
 /// A function that a library has registered.
@@ -52,8 +48,12 @@ pub(super) fn table(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Resul
     {
         redis.set(name, value)?;
     }
-    redis.set("REDIS_VERSION", VERSION)?;
-    redis.set("REDIS_VERSION_NUM", VERSION_NUMBER)?;
+    let version = shared.level.redis_version();
+    redis.set("REDIS_VERSION", version)?;
+    redis.set(
+        "REDIS_VERSION_NUM",
+        version.split('.').flat_map(str::parse::<i64>).fold(0, |all, part| all << 8 | part),
+    )?;
     redis.set("error_reply", function(lua, error_reply)?)?;
     redis.set("status_reply", function(lua, status_reply)?)?;
     let state = shared.clone();

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use crate::access::{Access, Context, Refusal, word_of};
 use crate::channels::Subscriptions;
+use crate::maintenance::Notices;
 use crate::memory::Held;
 use crate::outgoing::Sending;
 use crate::stats::{Monitors, Stats};
@@ -135,6 +136,7 @@ pub struct Connection {
     pub(crate) redirects: Cell<bool>,
     pub(crate) no_evict: Cell<bool>,
     pub(crate) no_touch: Cell<bool>,
+    pub(crate) notices: Cell<Notices>,
     pub(crate) last_command: Cell<&'static str>,
     pub(crate) last_active: Cell<Instant>,
     pub(crate) queued: Cell<Option<usize>>,
@@ -239,6 +241,7 @@ impl Connection {
             redirects: Cell::new(false),
             no_evict: Cell::new(false),
             no_touch: Cell::new(false),
+            notices: Cell::default(),
             last_command: Cell::new("NULL"),
             last_active: Cell::new(now),
             queued: Cell::new(None),

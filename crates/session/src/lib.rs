@@ -20,6 +20,7 @@ mod connection;
 mod dispatch;
 mod founding;
 mod incoming;
+mod maintenance;
 mod memory;
 mod node;
 mod origins;

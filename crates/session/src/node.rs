@@ -23,6 +23,7 @@ use crate::commands::MIGRATIONS_MAX;
 use crate::connection::Connection;
 use crate::dispatch::Signpost;
 use crate::founding::secured_address;
+use crate::maintenance::Maintenance;
 use crate::memory::{Class, ClientMemory, Held};
 use crate::origins::{Courier, Origins};
 use crate::renamed::Renamed;
@@ -62,6 +63,7 @@ pub struct Node {
     pause: Cell<Option<Pause>>,
     /// Nothing is done for clients once a second (DEBUG PAUSE-CRON).
     pub(crate) rests: Cell<bool>,
+    pub(crate) maintenance: Maintenance,
     resumed: Notify,
     /// Told when a client asks the node to stop.
     pub(crate) shutdown: Notify,
@@ -240,6 +242,7 @@ impl Node {
             since: Cell::default(),
             pause: Cell::new(None),
             rests: Cell::new(false),
+            maintenance: Maintenance::default(),
             resumed: Notify::new(),
             shutdown: Notify::new(),
             counters: Counters::default(),

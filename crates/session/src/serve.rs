@@ -24,6 +24,7 @@ use crate::audience::audience;
 use crate::channels::Channels;
 use crate::commands::{announcer, log_in_again, write_snapshot};
 use crate::founding::{found, settle, tell_secured_address};
+use crate::maintenance;
 use crate::memory;
 use crate::node::{Node, Process};
 use crate::origins::{Origins, send_writes};
@@ -111,7 +112,7 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
     let options = Options {
         stage: stage.clone(),
         on_strayed: strayed(0),
-        on_directory: follow(config.clone(), cluster.clone()),
+        on_directory: maintenance::follow(follow(config.clone(), cluster.clone()), driver_of_all.clone()),
         on_users: Rc::new(move |users| follows.follow(users)),
         on_leader: announcer(config.clone(), cluster.clone(), channels.clone()),
         on_lap,
@@ -182,11 +183,11 @@ pub async fn serve(args: ServeArgs, stop: impl Future<Output = ()>) -> io::Resul
         cluster.set_stopping();
         tokio::select! {
             biased;
-            () = cluster.drain(config.shutdown_drain()) => {}
+            () = maintenance::see_off(&node) => {}
             () = &mut stop, if !was_told => {}
         }
         // Whoever is connected, and whoever comes, is served while somebody else takes over.
-        cluster.step_aside().await;
+        maintenance::step_aside(&node).await;
         if shards.all().iter().any(Replica::starts_slowly) {
             tracing::info!("writing a snapshot, so that the next start is quick");
             let _ = quorate_env::timeout(SNAPSHOT_LIMIT, write_snapshot(&node)).await;
@@ -444,6 +445,7 @@ async fn sample(node: Rc<Node>) {
         c.bytes_out_per_second.set(now.bytes_out.saturating_sub(last.bytes_out));
         node.sampler.follow(c.ops_per_second.get());
         last = now;
+        maintenance::look(&node);
         if !node.rests.get() {
             node.look_after_clients();
         }

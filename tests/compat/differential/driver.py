@@ -31,6 +31,7 @@ CONTENTS = {
 
 # Differences between 7.0, which Debian has, and 7.2, whose behaviour is ours.
 EXPECTED_EVERYWHERE = [
+    (lambda w, theirs, ours: w[0].lower() == b"xread" and b"+" in w and b"Invalid stream ID" in theirs.raw, "since 7.4 + is the last entry"),
     (lambda w, theirs, ours: w[:2] == [b"OBJECT", b"ENCODING"] and (theirs.value, ours.value) == (b"quicklist", b"listpack"),
      "since 7.2 a short list is a listpack"),
     (lambda w, theirs, ours: w[:2] == [b"OBJECT", b"ENCODING"] and (theirs.value, ours.value) == (b"hashtable", b"listpack"),
@@ -58,11 +59,11 @@ def connect(port, process, limit=30):
 class Servers:
     """A Redis, and a bare keyspace unless `port` says where a Quorate listens."""
 
-    def __init__(self, port=None):
+    def __init__(self, port=None, program="redis-server"):
         self.dir = tempfile.mkdtemp(prefix="quorate-differential-")
         self.processes = []
         self.redis_port = free_port()
-        redis = shutil.which("redis-server")
+        redis = shutil.which(program)
         assert redis, "redis-server is not installed"
         self.redis_process = self.start([redis, "--port", str(self.redis_port), "--save", "", "--appendonly", "no", "--dir", self.dir])
         self.port, self.process = port, self.redis_process

@@ -221,6 +221,8 @@ getters! {
     write_timeout: Duration = "write-timeout" milliseconds;
     /// How long a node is served from that is told to stop.
     shutdown_drain: Duration = "shutdown-drain" seconds;
+    /// How long clients have to leave that are sent to another node; 0: none is.
+    moving_notice: Duration = "moving-notice" seconds;
     /// Bytes that should stay free on the disk; 0: this node decides.
     disk_free_min: u64 = "disk-free-min" bytes;
     /// Voters.

@@ -260,7 +260,7 @@ fn parse_events(text: &str) -> Result<Events, String> {
     Events::parse(text).ok_or_else(|| {
         let reason = match text.contains('m') {
             true => "Keymiss events (m) are not told: a miss is a read, and reads are not in the log",
-            false => "Invalid event class character. Use 'Ag$lshzxeKEtdn'.",
+            false => "Invalid event class character. Use 'Ag$lshzxeKEtdnSTIV'.",
         };
         reason.to_owned()
     })

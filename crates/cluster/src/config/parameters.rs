@@ -415,6 +415,14 @@ const OWN: &[Parameter] = &[
         doc: "How long a node that is told to stop (SIGTERM, SHUTDOWN) goes on serving everybody while `/health/ready` says that it is not ready, so that load balancers send nobody any more. Then it hands its leadership over and closes its port. A second signal, or SHUTDOWN NOW, ends the wait.",
     },
     Parameter {
+        name: "moving-notice",
+        scope: Scope::Node,
+        kind: seconds(0, 3600),
+        default: "0",
+        changes: Changes::Live,
+        doc: "A node that is drained or told to stop sends clients to another node if they have asked for [notifications](operate/maintenance.md), and a stop waits up to so long for them to leave. 0 sends nobody away: set it only if clients can reach the addresses that nodes announce.",
+    },
+    Parameter {
         name: "disk-free-min",
         scope: Scope::Node,
         kind: bytes(0, i64::MAX),
@@ -840,7 +848,7 @@ const OWN: &[Parameter] = &[
         kind: Kind::KeyspaceEvents,
         default: "",
         changes: Changes::Live,
-        doc: "Which keyspace notifications are published, as letters: on channels of keys (`K`), of events (`E`); commands for all types (`g`), on strings (`$`), lists (`l`), sets (`s`), hashes (`h`), sorted sets (`z`), streams (`t`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). `d` is taken and means nothing; `m` (misses of reads) is refused: reads are not in the log. Without `K` or `E` nothing is published. Each node tells its own subscribers what it applies, all nodes the same.",
+        doc: "Which keyspace notifications are published, as letters: on channels of keys (`K`), of events (`E`); commands for all types (`g`), on strings (`$`), lists (`l`), sets (`s`), hashes (`h`), sorted sets (`z`), streams (`t`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). `d` is taken and means nothing; `m` (misses of reads) is refused: reads are not in the log. `S`, `T`, `I` and `V` are the channels of Redis 8.8 that name fields, too. Without a kind of channel nothing is published. Each node tells its own subscribers what it applies, all nodes the same.",
     },
     Parameter {
         name: "slowlog-log-slower-than",

@@ -25,7 +25,7 @@ pub fn restore_functions<'a>(
     rules: &Rules,
     level: &Behaviour,
 ) -> Result<Vec<Cow<'a, [u8]>>, Refused> {
-    let body = check_footer(payload, rules.skips_checksums).ok_or(Refused::Footer)?;
+    let (body, _) = check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)?;
     let mut reader = Reader::new(body, level.limits_unpacking);
     take_sources(&mut reader).ok_or_else(|| Refused::by(&reader))
 }

@@ -2,7 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{kind, reader::Reader, save, stream, ziplist};
+use super::{
+    Family, kind,
+    reader::Reader,
+    save, stream,
+    timed::{self, Form},
+    ziplist,
+};
 use crate::{
     listpack::{self, Element},
     number::parse_f64,
@@ -19,7 +25,7 @@ use crate::{
 };
 
 /// The value that the bytes begin with. Never an empty one, apart from a stream.
-pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules) -> Option<Value> {
+pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules, family: Family) -> Option<Value> {
     let value = match reader.byte()? {
         kind::STRING => Str::new(&reader.string()?).into(),
         kind::LIST => take_list(reader, rules)?.into(),
@@ -37,13 +43,62 @@ pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules) -> Option<Value
         kind::SORTED_SET_ZIPLIST => sorted_set_of(&ziplist::elements(&reader.container()?)?, rules)?.into(),
         kind::SORTED_SET_LISTPACK => sorted_set_of(&pack(&reader.container()?)?, rules)?.into(),
         version @ (kind::STREAM | kind::STREAM_2 | kind::STREAM_3) => stream::take(reader, version)?.into(),
-        _ => return None,
+        later => take_later(reader, rules, family, later)?,
     };
     Some(value)
 }
 
+/// A type that has come since Redis 7.2.
+fn take_later(reader: &mut Reader<'_>, rules: &Rules, family: Family, kind: u8) -> Option<Value> {
+    use Family::{Redis, Valkey};
+    match (family, kind) {
+        (Redis, kind::HASH_TIMED_EARLY) => timed::take(reader, rules, Hash::default(), Form::InFront),
+        (Redis, kind::HASH_LISTPACK_TIMED_EARLY) => timed::take(reader, rules, Hash::default(), Form::Packed),
+        (Redis, kind::HASH_TIMED) => timed::take(reader, rules, Hash::default(), Form::FromEarliest),
+        (Redis, kind::HASH_LISTPACK_TIMED) => {
+            timed::take(reader, rules, Hash::default(), Form::EarliestAndPacked)
+        }
+        (Redis, kind::SET_TIMED) => timed::take(reader, rules, Set::default(), Form::FromEarliest),
+        (Redis, kind::SET_LISTPACK_TIMED) => {
+            timed::take(reader, rules, Set::default(), Form::EarliestAndPacked)
+        }
+        (Redis, kind::SORTED_SET_TIMED) => {
+            timed::take(reader, rules, SortedSet::default(), Form::FromEarliest)
+        }
+        (Valkey, kind::VALKEY_HASH_TIMED) => timed::take(reader, rules, Hash::default(), Form::Behind),
+        (Valkey, kind::VALKEY_SET_TIMED) => timed::take(reader, rules, Set::default(), Form::Behind),
+
+        (Redis, kind::STREAM_4 | kind::STREAM_5) => stream::take(reader, kind).map(Value::from),
+        (Redis, kind::HASH_TEMPLATE | kind::HASH_TEMPLATE_LISTPACK) => {
+            take_template(reader, rules, kind).map(Value::from)
+        }
+        _ => None,
+    }
+}
+
+/// A hash that shared the names of its fields with others.
+fn take_template(reader: &mut Reader<'_>, rules: &Rules, kind: u8) -> Option<Hash> {
+    let fields = match reader.length()? {
+        0 => texts(&pack(&reader.container()?)?),
+        1 => reader.count().and_then(|count| take_strings(reader, count))?,
+        _ => return None,
+    };
+    let values = match kind {
+        kind::HASH_TEMPLATE => take_strings(reader, fields.len())?,
+        // The number of the template comes first.
+        _ => texts(pack(&reader.container()?)?.get(1..)?),
+    };
+    let mut hash = Hash::new();
+    let all_differ = fields.iter().zip(&values).all(|(field, value)| hash.set(rules, field, value));
+    (all_differ && fields.len() == values.len() && !hash.is_empty()).then_some(hash)
+}
+
+fn take_strings(reader: &mut Reader<'_>, count: usize) -> Option<Vec<Vec<u8>>> {
+    (0..count).map(|_| reader.string().map(|string| string.into_owned())).collect()
+}
+
 /// The elements of a listpack, if it is sound.
-fn pack(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+pub(super) fn pack(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     listpack::validate(bytes)?;
     Some(listpack::elements(bytes).collect())
 }
@@ -106,8 +161,7 @@ fn take_quicklist(reader: &mut Reader<'_>, rules: &Rules, is_2: bool) -> Option<
 
 fn take_set(reader: &mut Reader<'_>, rules: &Rules) -> Option<Set> {
     let count = reader.count()?;
-    let members = (0..count).map(|_| reader.string().map(|member| member.into_owned()));
-    set_of(&members.collect::<Option<Vec<_>>>()?, rules)
+    set_of(&take_strings(reader, count)?, rules)
 }
 
 fn set_of_ints(ints: &[i64], rules: &Rules) -> Option<Set> {

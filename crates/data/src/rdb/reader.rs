@@ -39,6 +39,13 @@ impl<'a> Reader<'a> {
         self.is_too_large
     }
 
+    /// Counts bytes that stand once in the payload and are kept once more, as if they were unpacked.
+    pub(super) fn repeat(&mut self, len: usize) -> Option<()> {
+        self.is_too_large = len > self.room;
+        self.room = self.room.checked_sub(len)?;
+        Some(())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }

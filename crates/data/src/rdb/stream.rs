@@ -1,13 +1,16 @@
 //! Streams and their groups.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{
     Version, kind,
     reader::Reader,
     save::{put_blob, put_length, put_string},
 };
-use crate::types::stream::{Consumer, Group, Node, Pending, Stream, StreamId};
+use crate::types::stream::{Config, Consumer, Group, Node, Numbered, Pending, Stream, StreamId};
 
 /// A number of entries that is not known.
 const UNKNOWN: u64 = u64::MAX;
@@ -84,7 +87,39 @@ pub(super) fn take(reader: &mut Reader<'_>, version: u8) -> Option<Stream> {
     let mut stream = Stream::new();
     stream.set_id(last_id, Some(entries_added), Some(max_deleted_id));
     let stream = stream.with_parts(nodes, Vec::new()).filter(|stream| stream.len() as u64 == len)?;
-    take_groups(reader, version, stream)
+    let mut stream = take_groups(reader, version, stream)?;
+    if version >= kind::STREAM_4 {
+        take_producers(reader, &mut stream)?;
+    }
+    Some(stream)
+}
+
+/// For how long and how many numbers of producers are remembered, and those that are.
+fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream) -> Option<()> {
+    // The bounds of XCFGSET.
+    let number_seconds = reader.length().filter(|seconds| (1..=86_400).contains(seconds))?;
+    let numbers = reader.length().filter(|numbers| (1..=10_000).contains(numbers))?;
+    let config = Config { number_seconds, numbers, ..Config::default() };
+    if config != Config::default() {
+        stream.extra_mut().config = config;
+    }
+    let mut all = Vec::new();
+    for _ in 0..reader.count()? {
+        let producer = reader.string()?;
+        for _ in 0..reader.count()? {
+            reader.repeat(producer.len())?;
+            all.push(Numbered {
+                producer: (*producer).into(),
+                number: reader.string()?.into(),
+                id: take_id(reader)?,
+            });
+        }
+    }
+    // How many were added and how many repeated, ever: not counted here.
+    reader.length().and(reader.length())?;
+    all.sort_by_key(|numbered| numbered.id);
+    all.retain(|numbered| numbered.id <= stream.last_id());
+    all.into_iter().all(|numbered| stream.extra_mut().made.restore(numbered)).then_some(())
 }
 
 fn take_id(reader: &mut Reader<'_>) -> Option<StreamId> {
@@ -132,12 +167,17 @@ fn take_group(reader: &mut Reader<'_>, version: u8, stream: &Stream) -> Option<G
         consumers.push(take_consumer(reader, version, &mut deliveries)?);
     }
     consumers.sort_by(|a, b| a.name().cmp(b.name()));
+    let count = if version >= kind::STREAM_5 { reader.count()? } else { 0 };
+    let given_back: BTreeSet<_> = (0..count).map(|_| take_raw_id(reader)).collect::<Option<_>>()?;
     let mut pending = Vec::with_capacity(deliveries.len());
     for (id, delivery) in deliveries {
-        let owner = delivery.owner?;
-        let place = consumers.binary_search_by(|consumer| consumer.name().cmp(&owner)).ok()?;
+        let place = match (&delivery.owner, given_back.contains(&id)) {
+            (Some(owner), false) => consumers.binary_search_by(|consumer| consumer.name().cmp(owner)).ok()?,
+            (None, true) => 0,
+            _ => return None,
+        };
         pending.push((
-            Pending { id, owner: Some(owner), delivered_ms: delivery.at_ms, deliveries: delivery.times },
+            Pending { id, owner: delivery.owner, delivered_ms: delivery.at_ms, deliveries: delivery.times },
             place,
         ));
     }
@@ -154,7 +194,7 @@ fn take_consumer(
     let seen_ms = reader.u64()?;
     let mut consumer = Consumer::new(&name, seen_ms);
     consumer.active_ms = match version {
-        kind::STREAM_3 => Some(reader.u64()?).filter(|&ms| ms != UNKNOWN),
+        kind::STREAM_3.. => Some(reader.u64()?).filter(|&ms| ms != UNKNOWN),
         _ => Some(seen_ms),
     };
     for _ in 0..reader.count()? {

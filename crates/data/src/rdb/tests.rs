@@ -168,7 +168,7 @@ fn sealed(body: &[u8], version: u16) -> Vec<u8> {
 #[test]
 fn later_versions_and_unknown_kinds_are_refused() {
     assert!(restore(&sealed(b"\x00\x01x", 6), &rules()).is_ok());
-    assert_eq!(restore(&sealed(b"\x00\x01x", 12), &rules()).unwrap_err(), Refused::Footer);
+    assert_eq!(restore(&sealed(b"\x00\x01x", 18), &rules()).unwrap_err(), Refused::Footer);
     for kind in [6, 7, 8, 9, 22, 255] {
         assert_eq!(restore(&sealed(&[kind, 1, b'x'], 11), &rules()).unwrap_err(), Refused::Format);
     }
@@ -314,5 +314,60 @@ proptest! {
     fn random_bytes_are_harmless(body in prop::collection::vec(any::<u8>(), 0..200), kind in 0_u8..23) {
         let body = [vec![kind], body].concat();
         let _ = restore(&sealed(&body, 11), &rules());
+    }
+}
+
+/// Version and body of values with the members `a`, which ends at 5, and `b`, in each form.
+fn with_deadlines() -> Vec<(u16, Vec<u8>)> {
+    let packed = |words: &str| {
+        let (mut pack, mut out) = (crate::listpack::new(0), Vec::new());
+        let mut appender = crate::listpack::Appender::new(&mut pack);
+        words.split(' ').for_each(|word| appender.text(word.as_bytes()));
+        appender.finish();
+        save::put_blob(&mut out, &pack);
+        out
+    };
+    let (five, none) = (&5_u64.to_le_bytes()[..], &[0xff; 8][..]);
+    vec![
+        (12, b"\x16\x02\x05\x01a\x01v\x00\x01b\x01v".to_vec()),
+        (12, [vec![23], packed("a v 5 b v 0")].concat()),
+        (12, [&[24], five, b"\x02\x01\x01a\x01v\x00\x01b\x01v"].concat()),
+        (12, [&[25], five, &packed("a v 5 b v 0")].concat()),
+        (17, [&[34], five, &packed("a 5 b 0")].concat()),
+        (17, [&[35], five, b"\x02\x01\x01a\x00\x01b"].concat()),
+        (17, [&[160], five, b"\x02\x01\x01a", five, b"\x00\x01b", five].concat()),
+        (80, [b"\x16\x02\x01a\x01v", five, b"\x01b\x01v", none].concat()),
+        (82, [b"\x18\x02\x01a", five, b"\x01b", none].concat()),
+    ]
+}
+
+#[test]
+fn the_version_says_what_a_later_type_means() {
+    for (version, body) in with_deadlines() {
+        let value = restore(&sealed(&body, version), &rules()).unwrap();
+        assert_eq!(
+            (value.member_count(), value.deadline_of(b"a"), value.deadline_of(b"b")),
+            (2, Some(5), None)
+        );
+        assert_eq!(contents(&restore(&dump(&value, Version::V10), &rules()).unwrap()), contents(&value));
+        assert_eq!(restore(&sealed(&body, 11), &rules()).unwrap_err(), Refused::Format);
+    }
+    let template = restore(&sealed(b"\x1f\x01\x02\x01a\x01b\x01v\x01w", 15), &rules()).unwrap();
+    assert_eq!(contents(&template).2, [b"a", b"v", b"b", b"w"]);
+}
+
+#[test]
+fn damaged_deadlines_are_refused_or_belong_to_members() {
+    for (version, body) in with_deadlines() {
+        for at in 0..body.len() {
+            assert!(restore(&sealed(&body[..at], version), &rules()).is_err());
+            for byte in [0, 1, b'a', 0x7f, 0x81, 0xff] {
+                let damaged = [&body[..at], &[byte], &body[at + 1..]].concat();
+                if let Ok(mut value) = restore(&sealed(&damaged, version), &rules()) {
+                    value.expire_members(&rules(), i64::MAX as u64);
+                    assert!(value.deadlines().is_none());
+                }
+            }
+        }
     }
 }

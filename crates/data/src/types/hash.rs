@@ -10,7 +10,10 @@ use crate::{
     packed::{self, Packed},
     rules::Rules,
     tree::Range,
-    types::hashed::{Entry, Hashed},
+    types::{
+        deadlines::Deadlines,
+        hashed::{Entry, Hashed},
+    },
     value::Value,
 };
 
@@ -163,6 +166,24 @@ impl Hash {
         match &self.0 {
             Repr::Packed(_) => None,
             Repr::Hashed(hashed) => Some(hashed),
+        }
+    }
+
+    /// Takes the deadlines of these fields away.
+    #[inline]
+    pub fn persist<'a>(&mut self, fields: impl Iterator<Item = &'a [u8]>) {
+        if let Repr::Hashed(hashed) = &mut self.0
+            && !hashed.deadlines.is_empty()
+        {
+            fields.for_each(|field| hashed.deadlines.remove(field));
+        }
+    }
+
+    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> Option<&mut Deadlines> {
+        self.make_hashed(rules);
+        match &mut self.0 {
+            Repr::Packed(_) => None,
+            Repr::Hashed(hashed) => Some(&mut hashed.deadlines),
         }
     }
 

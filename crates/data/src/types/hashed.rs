@@ -9,7 +9,10 @@ mod pair;
 use std::cmp::Ordering;
 
 pub use self::pair::Pair;
-use crate::tree::{Range, Seek, Tree};
+use crate::{
+    tree::{Range, Seek, Tree},
+    types::deadlines::Deadlines,
+};
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +20,7 @@ pub struct Hashed {
     entries: Tree<Entry>,
     /// Allocated by the pairs.
     heap_bytes: usize,
+    pub(crate) deadlines: Deadlines,
 }
 
 /// A key with its value and its hash.
@@ -77,7 +81,7 @@ impl Hashed {
     pub fn new(mut entries: Vec<Entry>) -> Self {
         entries.sort_unstable_by(|a, b| a.compare(b.hash, b.key()));
         let heap_bytes = entries.iter().map(|entry| entry.pair.heap_bytes()).sum();
-        Self { entries: Tree::from_ordered(entries), heap_bytes }
+        Self { entries: Tree::from_ordered(entries), heap_bytes, deadlines: Deadlines::default() }
     }
 
     /// Of entries that must be in order; `None` if they are not, or if a key is there twice.
@@ -95,7 +99,10 @@ impl Hashed {
     pub fn memory_bytes(&self) -> usize {
         /// Leaves have next to no room to spare.
         const ENTRY_BYTES: usize = size_of::<Entry>() * 9 / 8;
-        size_of::<Self>() + self.len() * ENTRY_BYTES + self.heap_bytes
+        size_of::<Self>() - size_of::<Deadlines>()
+            + self.deadlines.memory_bytes()
+            + self.len() * ENTRY_BYTES
+            + self.heap_bytes
     }
 
     /// The entry of a key.
@@ -147,6 +154,7 @@ impl Hashed {
         let sought = Sought { hash, key };
         let found = self.entries.find(&sought).is_some();
         if found {
+            self.deadlines.remove(key);
             self.heap_bytes -= self.entries.remove_at(&sought).pair.heap_bytes();
         }
         found
@@ -155,6 +163,7 @@ impl Hashed {
     /// Removes the entry at a position, if there is one.
     pub fn remove_at(&mut self, position: usize) {
         if let Some(entry) = self.entries.remove(position) {
+            self.deadlines.remove(entry.key());
             self.heap_bytes -= entry.pair.heap_bytes();
         }
     }
@@ -166,7 +175,7 @@ impl Hashed {
 
     /// Frees about `max` entries and tells how many; 0 at the end.
     pub fn release(&mut self, max: usize) -> usize {
-        self.entries.release(max)
+        self.entries.release(max) + self.deadlines.release(max)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The types of values: one file each.
 
+pub mod deadlines;
 pub mod hash;
 pub mod hashed;
 pub mod hyperloglog;

@@ -18,7 +18,10 @@ use crate::{
     packed::{self, Packed},
     rules::Rules,
     tree::Range,
-    types::hashed::{Entry, Hashed},
+    types::{
+        deadlines::Deadlines,
+        hashed::{Entry, Hashed},
+    },
 };
 
 const LAYOUT_INTS: u8 = 0;
@@ -290,7 +293,9 @@ impl Set {
     /// As in Redis, a set that loses most of its members is made anew of those that stay, and may get small again.
     pub fn remove_at(&mut self, rules: &Rules, positions: &[usize]) {
         let stay = self.len() - positions.len();
-        if stay * REBUILD_FACTOR <= positions.len() {
+        if stay * REBUILD_FACTOR <= positions.len()
+            && self.as_hashed().is_none_or(|hashed| hashed.deadlines.is_empty())
+        {
             let mut gone = positions.iter().peekable();
             let rest =
                 self.iter().enumerate().filter(|(i, _)| gone.next_if(|&&position| position == *i).is_none());
@@ -314,6 +319,16 @@ impl Set {
         match &self.0 {
             Kept::Small(_) => None,
             Kept::Hashed(hashed) => Some(hashed),
+        }
+    }
+
+    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> Option<&mut Deadlines> {
+        if self.as_hashed().is_none() {
+            self.make_hashed(rules);
+        }
+        match &mut self.0 {
+            Kept::Small(_) => None,
+            Kept::Hashed(hashed) => Some(&mut hashed.deadlines),
         }
     }
 

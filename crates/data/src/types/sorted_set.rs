@@ -20,6 +20,7 @@ use crate::{
     collection::{Builder, Collection, Fields},
     rules::Rules,
     small_bytes::SmallBytes,
+    types::deadlines::Deadlines,
 };
 
 const LAYOUT_LISTPACK: u8 = 0;
@@ -227,6 +228,18 @@ impl SortedSet {
             Repr::Small(small) => small.remove(ranks),
             Repr::Large(large) => large.remove_range(rules, ranks),
         }
+    }
+
+    #[inline]
+    pub(crate) fn deadlines(&self) -> Option<&Deadlines> {
+        match &self.0 {
+            Repr::Small(_) => None,
+            Repr::Large(large) => Some(&large.deadlines),
+        }
+    }
+
+    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> &mut Deadlines {
+        &mut self.make_large(rules).deadlines
     }
 
     fn make_large(&mut self, rules: &Rules) -> &mut Large {

@@ -8,9 +8,6 @@ use crate::{
     state::notebook::All,
 };
 
-/// The version whose commands there are.
-const REDIS_VERSION: &str = "7.2.0";
-
 /// Whether a script gets an answer.
 pub(super) fn has_answer(command: &Command) -> bool {
     matches!(
@@ -69,7 +66,8 @@ fn info(ctx: &ReadCtx<'_>) -> String {
     let mut out = String::new();
     // Writing to a String cannot fail.
     if asked("server") {
-        let _ = write!(out, "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\r\n");
+        let version = ctx.keyspace.level().redis_version();
+        let _ = write!(out, "# Server\r\nredis_version:{version}\r\nredis_mode:standalone\r\n\r\n");
     }
     if asked("memory") {
         let (limit, policy) = (setting("maxmemory", "0"), setting("maxmemory-policy", "noeviction"));

@@ -7,7 +7,8 @@ use quorate_data::{
     random::Random,
     rules::Rules,
     types::{
-        hash::Hash, list::List, queue::Queue, set::Set, sorted_set::SortedSet, stream::Stream, string::Str,
+        deadlines::Deadlines, hash::Hash, list::List, queue::Queue, set::Set, sorted_set::SortedSet,
+        stream::Stream, string::Str,
     },
     value::Value,
 };
@@ -299,7 +300,15 @@ impl<'a> ReadCtx<'a> {
             return record.filter(|record| !is_past(record.expire_at_ms(), self.now_ms));
         }
         self.note_deadline(record?.expire_at_ms());
+        if let Some(deadlines) = record?.value.deadlines() {
+            self.note_members(deadlines);
+        }
         record
+    }
+
+    #[cold]
+    fn note_members(&self, deadlines: &Deadlines) {
+        self.note_deadline(deadlines.last_by(self.now_ms).filter(|ms| *ms > self.time_ms()).unwrap_or(0));
     }
 }
 
@@ -351,8 +360,7 @@ impl<'a> WriteCtx<'a> {
 
     /// Gives a key a value, whether it exists or not and whatever its type.
     pub fn set(&mut self, key: &[u8], value: impl Into<Value>, expiry: Expiry) {
-        let hash = self.hash(key);
-        self.keyspace.set(self.db, hash, key, value.into(), expiry);
+        self.set_in(self.db, key, value, expiry);
     }
 
     /// Gives a key a string, as SET stores it.
@@ -363,8 +371,20 @@ impl<'a> WriteCtx<'a> {
 
     /// The same as [`Self::set`] in any database.
     pub fn set_in(&mut self, db: usize, key: &[u8], value: impl Into<Value>, expiry: Expiry) {
+        let (hash, value) = (self.hash(key), value.into());
+        if !is_planted(Bug::ReplacedKeepsMembers) {
+            self.keyspace.databases[db].visits.note(hash, &value);
+        }
+        self.keyspace.set(db, hash, key, value, expiry);
+    }
+
+    /// Members of a key have got deadlines.
+    pub(crate) fn note_deadlines(&mut self, key: &[u8]) {
         let hash = self.hash(key);
-        self.keyspace.set(db, hash, key, value.into(), expiry);
+        let database = &mut self.keyspace.databases[self.db];
+        if let Some(record) = database.table.get(hash, key) {
+            database.visits.note(hash, &record.value);
+        }
     }
 
     /// Gives a key another deadline in milliseconds since 1970, or none. False if the key does not exist.
@@ -437,6 +457,19 @@ impl<'a> WriteCtx<'a> {
     /// The same for any database.
     pub(crate) fn notify_in(&mut self, db: usize, class: Events, event: &'static str, key: &[u8]) {
         self.keyspace.gazette.event(class, event, db, key);
+    }
+
+    /// As [`Self::notify`], of these fields or members.
+    #[inline]
+    pub(crate) fn notify_members<'m>(
+        &mut self,
+        class: Events,
+        event: &'static str,
+        key: &[u8],
+        members: impl Iterator<Item = &'m [u8]>,
+    ) {
+        self.notify(class, event, key);
+        self.keyspace.gazette.members(class, event, self.db, key, members);
     }
 
     /// Asks every replica to stand still for that long after this command (`DEBUG SLEEP`).

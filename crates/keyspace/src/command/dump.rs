@@ -96,7 +96,7 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     }
     let ttl = parse_i64(ctx.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let ttl = u64::try_from(ttl).map_err(|_| BAD_TTL)?;
-    let value =
+    let mut value =
         rdb::restore(ctx.arg(3), &ctx.rules(), ctx.keyspace.level()).map_err(|refused| match refused {
             Refused::Footer => BAD_FOOTER,
             Refused::Format => BAD_FORMAT,
@@ -107,7 +107,8 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         ttl if options.at => Some(ttl),
         ttl => Some(now_ms.saturating_add(ttl).min(i64::MAX as u64)),
     };
-    if expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+    value.expire_members(&ctx.rules(), now_ms);
+    if value.is_empty() || expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
         ctx.delete(key);
     } else {
         tell_replaced(ctx, ctx.db(), key);

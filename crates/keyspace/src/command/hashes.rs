@@ -5,8 +5,9 @@ use quorate_data::{
     number::{IncrementError, increment_by_float, parse_i64},
     random::Random,
     rules::Rules,
-    types::{hash::Hash, hashed::Entry, sample::sample},
+    types::{hash::Hash, sample::sample},
 };
+use smallvec::SmallVec;
 
 use super::{
     picks::{Count, Picks},
@@ -49,11 +50,12 @@ fn set_pairs(ctx: &mut WriteCtx<'_>, command: &str) -> Result<usize, CommandErro
     change(ctx, "hset", |rules, hash| {
         hash.prepare_for(rules, fields_and_values);
         let pairs = fields_and_values.as_chunks::<2>().0;
+        hash.persist(pairs.iter().map(|[field, _]| *field));
         pairs.iter().filter(|[field, value]| hash.set(rules, field, value)).count()
     })
 }
 
-/// Changes the hash of the first argument, or a new one if there is none, and tells so.
+/// Changes the hash of the first argument, or a new one if there is none, and tells so of every second argument behind it.
 fn change<R>(
     ctx: &mut WriteCtx<'_>,
     event: &'static str,
@@ -69,7 +71,12 @@ fn change<R>(
             result
         }
     };
-    ctx.notify(Events::HASH, event, key);
+    ctx.notify_members(
+        Events::HASH,
+        event,
+        key,
+        ctx.args[2..].as_chunks::<2>().0.iter().map(|[field, _]| *field),
+    );
     Ok(result)
 }
 
@@ -91,7 +98,7 @@ pub(super) fn hget(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-fn reply_value(value: Option<&[u8]>, reply: &mut Reply<'_>) {
+pub(super) fn reply_value(value: Option<&[u8]>, reply: &mut Reply<'_>) {
     match value {
         Some(value) => reply.bulk(value),
         None => reply.null(),
@@ -145,8 +152,10 @@ pub(super) fn hdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if hash.is_some_and(|hash| fields.iter().any(|field| hash.get(&rules, field).is_some()))
         && let Some(hash) = ctx.modify_hash(key)?
     {
-        removed = fields.iter().filter(|field| hash.remove(&rules, field)).count();
-        ctx.notify(Events::HASH, "hdel", key);
+        let gone: SmallVec<[&[u8]; 8]> =
+            fields.iter().copied().filter(|field| hash.remove(&rules, field)).collect();
+        removed = gone.len();
+        ctx.notify_members(Events::HASH, "hdel", key, gone.into_iter());
         ctx.delete_if_empty(key);
     }
     reply.count(removed);
@@ -276,30 +285,27 @@ fn reply_picks(hash: &Hash, picks: Picks, with_values: bool, random: &mut Random
     }
 }
 
-/// `HSCAN key cursor [MATCH pattern] [COUNT count]`
+/// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 pub(super) fn hscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let cursor = Cursor::parse(ctx.arg(2))?;
     let Some(hash) = ctx.get_hash(ctx.arg(1))? else {
         scan::reply_nothing(reply);
         return Ok(());
     };
-    let options = ScanOptions::of_members(ctx.args.get(3..).unwrap_or_default())?;
-    match hash.as_hashed() {
-        None => {
-            let portion = options.whole(hash.iter(), |(field, _)| options.wants(field))?;
-            portion.reply(reply, 2, |reply, (field, value)| {
-                reply.bulk(field);
-                reply.bulk(value);
-            });
-        }
+    let (options, has_values) = ScanOptions::of_pairs(&ctx.args[3..], b"novalues", ctx.keyspace.level())?;
+    let wanted = |(field, _): &(&[u8], &[u8])| options.wants(field);
+    let portion = match hash.as_hashed() {
+        None => options.whole(hash.iter(), wanted)?,
         Some(hashed) => {
-            let wanted = |entry: &&Entry| options.wants(entry.key());
-            let portion = options.portion(cursor, |hash| hashed.iter_from_hash(hash), wanted)?;
-            portion.reply(reply, 2, |reply, entry| {
-                reply.bulk(entry.key());
-                reply.bulk(entry.value());
-            });
+            let from = |at| hashed.iter_from_hash(at).map(|(at, entry)| (at, (entry.key(), entry.value())));
+            options.portion(cursor, from, wanted)?
         }
-    }
+    };
+    portion.reply(reply, 1 + usize::from(has_values), |reply, (field, value)| {
+        reply.bulk(field);
+        if has_values {
+            reply.bulk(value);
+        }
+    });
     Ok(())
 }

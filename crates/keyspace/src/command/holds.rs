@@ -13,7 +13,7 @@ use crate::{
         context::{ReadCtx, WriteCtx},
         reply::Reply,
         resolve_logged,
-        steps::take_step,
+        steps::{Step, take_step},
     },
     state::{
         holds::{Part, Tid, Verdict},
@@ -85,7 +85,7 @@ pub(super) fn verdict(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     if keyspace.holds.verdicts.contains_key(&tid) {
         reply.simple("DONE");
     } else if is_held || is_planted(Bug::VerdictWithoutHold) {
-        keyspace.carry_out(time_ms, steps);
+        keyspace.carry_out(tid, time_ms, steps);
         keyspace.release_hold(tid);
         let is_confirmed = keyspace.origin(tid.node).is_some_and(|origin| tid.start < origin.start);
         keyspace.holds.decide(tid, Verdict { time_ms, parts, is_confirmed });
@@ -110,7 +110,7 @@ pub(super) fn part(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if steps.is_empty() && time_ms == 0 {
         ctx.keyspace.give_up_hold(tid);
     } else {
-        ctx.keyspace.carry_out(time_ms, steps);
+        ctx.keyspace.carry_out(tid, time_ms, steps);
         ctx.keyspace.release_hold(tid);
     }
     reply.simple("DONE");
@@ -150,7 +150,14 @@ fn judge(mut steps: &[u8]) -> Outcome {
 
 impl Keyspace {
     /// Carries out steps at the transaction's time, within the command at hand. What they may do was judged before the verdict (R28).
-    pub(crate) fn carry_out(&mut self, time_ms: u64, mut steps: &[u8]) {
+    pub(crate) fn carry_out(&mut self, tid: Tid, time_ms: u64, mut steps: &[u8]) {
+        // Keys that move take all their members along, and lose them where they arrive.
+        let stay = |step: Step<'_>| step.args.first() != Some(&&b"\0leave"[..]);
+        if take_step(&mut { steps }).ok().flatten().is_some_and(stay)
+            && !is_planted(Bug::PartSeesExpiredMembers)
+        {
+            self.expire_held_members(tid, time_ms);
+        }
         let (before_ms, caller) = (self.meta.time_ms, self.caller);
         let lacks = (self.memory_short, self.few_replicas);
         (self.meta.time_ms, self.caller) = (time_ms, NODE_USER);

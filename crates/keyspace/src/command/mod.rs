@@ -33,6 +33,7 @@ mod leases;
 mod lists;
 mod locks;
 mod lookup;
+mod members;
 mod migrate;
 pub(crate) mod moving;
 mod object;

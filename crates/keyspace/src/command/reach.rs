@@ -120,7 +120,11 @@ impl Keyspace {
             return !matches!(command.handler, Handler::Connection(_));
         }
         needs_others(command, args)
-            || command.key_positions(args).unwrap_or_default().iter().any(|at| self.holds.has(args[*at]))
+            || command
+                .key_positions(args)
+                .unwrap_or_default()
+                .iter()
+                .any(|at| self.holds.has(args[*at]) || self.has_overdue_members(args[*at]))
             || command.is_write() && self.holds_capture()
     }
 

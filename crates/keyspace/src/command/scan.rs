@@ -9,6 +9,7 @@ use std::cell::Cell;
 use quorate_data::{
     error::CommandError,
     glob::{Glob, TooHard},
+    level::Behaviour,
     number::parse_i64,
 };
 
@@ -95,6 +96,22 @@ impl<'a> ScanOptions<'a> {
     /// The options of a scan of a value's members, which has no others.
     pub(super) fn of_members(args: &[&'a [u8]]) -> Result<Self, CommandError> {
         Self::parse(args, |_, _| false)
+    }
+
+    /// The same where `only_names` may stand among them, and whether it does not.
+    pub(super) fn of_pairs(
+        mut args: &[&'a [u8]],
+        only_names: &[u8],
+        level: &Behaviour,
+    ) -> Result<(Self, bool), CommandError> {
+        let (all, mut others) = (args.len(), Vec::new());
+        while let Some(option) = args.split_off_first() {
+            if !(level.follows_later_redis && option.eq_ignore_ascii_case(only_names)) {
+                others.push(*option);
+                others.extend(args.split_off_first());
+            }
+        }
+        Ok((Self::of_members(&others)?, others.len() == all))
     }
 
     /// Whether the pattern matches.

@@ -13,6 +13,7 @@ use quorate_data::{
 };
 
 use super::{
+    members::moving_deadline,
     picks::{Count, Picks},
     scan::{self, Cursor, ScanOptions},
 };
@@ -87,6 +88,11 @@ pub(super) fn smove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// Moves a member that is in the source; both are sets.
 fn move_member(ctx: &mut WriteCtx<'_>, rules: &Rules) -> Outcome {
     let (source, destination, member) = (ctx.arg(1), ctx.arg(2), ctx.arg(3));
+    if let Some(deadline) = moving_deadline(ctx, member) {
+        ctx.run(&[b"SREM", source, member]);
+        ctx.run(&[b"SADDEX", destination, b"PXAT", deadline.as_bytes(), b"MEMBERS", b"1", member]);
+        return Ok(());
+    }
     if let Some(set) = ctx.modify_set(source)? {
         set.remove(rules, member);
         ctx.notify(Events::SET, "srem", source);

@@ -3,6 +3,7 @@
 mod add;
 mod bounds;
 mod combine;
+mod moving;
 mod pick;
 mod pop;
 mod range;
@@ -10,7 +11,9 @@ mod source;
 
 use quorate_data::{error::CommandError, types::sorted_set::SortedSet};
 
-pub(super) use self::{add::*, bounds::number_as_c, combine::*, pick::*, pop::*, range::*, source::text};
+pub(super) use self::{
+    add::*, bounds::number_as_c, combine::*, moving::*, pick::*, pop::*, range::*, source::text,
+};
 use crate::{
     command::{
         context::{ReadCtx, WriteCtx},

@@ -220,6 +220,32 @@ pub(super) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
+/// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+pub(super) fn msetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    const NUMKEYS: CommandError = CommandError::fixed("ERR invalid numkeys value");
+    const PAIRS: CommandError = CommandError::fixed("ERR wrong number of key-value pairs");
+    let count = parse_i64(ctx.arg(1)).filter(|count| (1..=i32::MAX.into()).contains(count)).ok_or(NUMKEYS)?;
+    let (pairs, options) = ctx.args[2..].split_at_checked(2 * count as usize).ok_or(PAIRS)?;
+    let (pairs, options) = (pairs.as_chunks::<2>().0, SetOptions::parse(options, false)?);
+    if options.get {
+        return Err(CommandError::SYNTAX);
+    }
+    let expiry = options.lifetime.expiry("msetex", ctx.time_ms())?;
+    let refused =
+        pairs.iter().any(|[key, _]| if ctx.exists(key) { options.if_absent } else { options.if_present });
+    for [key, value] in pairs.iter().filter(|_| !refused) {
+        match expiry {
+            Expiry::Clear => ctx.run(&[b"SET", key, value]),
+            Expiry::Keep => ctx.run(&[b"SET", key, value, b"KEEPTTL"]),
+            Expiry::At(ms) => {
+                ctx.run(&[b"SET", key, value, b"PXAT", itoa::Buffer::new().format(ms).as_bytes()])
+            }
+        }
+    }
+    reply.int(i64::from(!refused));
+    Ok(())
+}
+
 /// `SETNX key value`
 pub(super) fn setnx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);

@@ -13,6 +13,7 @@ mod hyperloglog;
 mod internal;
 mod keys;
 mod lists;
+mod members;
 mod observing;
 mod pubsub;
 mod queues;
@@ -71,6 +72,10 @@ static FAMILIES: &[&[Command]] = &[
     acl::ACL,
     debug::DEBUG,
     cluster::CLUSTER,
+    members::OF_HASHES,
+    members::OF_SETS,
+    members::OF_SORTED_SETS,
+    members::WITH_VALUES,
 ];
 
 /// What most commands have in common.

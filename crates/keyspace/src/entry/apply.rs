@@ -172,6 +172,7 @@ impl Keyspace {
             }
         }
         self.reclaim_some(payload.len());
+        self.expire_members();
         self.tend_queues(before, header.seed);
         self.write_notes();
         let mut applied =

@@ -37,7 +37,7 @@ impl Keyspace {
     pub fn conclude(&mut self, tid: Tid, part: Option<(u64, &[u8])>) {
         self.begin_command();
         if let Some((time_ms, steps)) = part {
-            self.carry_out(time_ms, steps);
+            self.carry_out(tid, time_ms, steps);
         }
         self.release_hold(tid);
         self.end_command();
@@ -88,6 +88,7 @@ impl Keyspace {
         self.holds = Holds::default();
         self.forget_settings(SHARDS_PREFIX);
         self.follow_settings();
+        self.expire_members();
         self.set_alarms();
         Ok(self)
     }

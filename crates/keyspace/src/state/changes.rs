@@ -277,6 +277,7 @@ impl Keyspace {
         }
         self.change(Effect::Flush, db, 0);
         self.gazette.notes.database("flushdb", db);
+        self.garbage.extend(std::mem::take(&mut self.databases[db].visits).into_garbage());
         let (table, deadlines) = self.databases[db].take_contents();
         self.garbage.push(Garbage::Deadlines(deadlines));
         let table = Arc::new(table);

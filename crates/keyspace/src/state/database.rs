@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use quorate_data::value::Value;
 
-use crate::state::table::{Place, Record, Table};
+use crate::state::{
+    keyspace::is_past,
+    members::Visits,
+    table::{Place, Record, Table},
+};
 
 /// No key has a deadline.
 pub(crate) const NEVER_MS: u64 = u64::MAX;
@@ -17,6 +21,8 @@ pub(crate) struct Database {
     deadlines: BTreeSet<(u64, u64)>,
     /// The first of them, or [`NEVER_MS`]: looked at for each entry.
     first_deadline_ms: u64,
+    /// For the deadlines of members.
+    pub(crate) visits: Visits,
     pub(crate) traces: Traces,
     /// The keyspace's version when SWAPDB last gave these contents the number that they have.
     pub(crate) swapped_version: u64,
@@ -30,6 +36,7 @@ impl Database {
             table: Table::new(),
             deadlines: BTreeSet::new(),
             first_deadline_ms: NEVER_MS,
+            visits: Visits::default(),
             traces: Traces::default(),
             swapped_version: 0,
             locks: 0,
@@ -41,8 +48,23 @@ impl Database {
         self.first_deadline_ms
     }
 
-    /// The earliest deadline after `time_ms`.
+    /// The earliest time after `time_ms` at which a key may go: by its own deadline, or with its last member.
     pub(crate) fn first_deadline_after(&self, time_ms: u64) -> Option<u64> {
+        self.first_of_keys_after(time_ms).into_iter().chain(self.visits.first_after(time_ms)).min()
+    }
+
+    /// Plans anew when the keys with this hash are looked at, unless they have ceased to exist by `time_ms`.
+    #[cold]
+    pub(crate) fn plan_visit(&mut self, hash: u64, time_ms: u64) {
+        let mut visits = std::mem::take(&mut self.visits);
+        if visits.cancel(hash).is_some() {
+            let live = self.same_hash(hash).filter(|record| !is_past(record.expire_at_ms(), time_ms));
+            live.for_each(|record| visits.note(hash, &record.value));
+        }
+        self.visits = visits;
+    }
+
+    fn first_of_keys_after(&self, time_ms: u64) -> Option<u64> {
         if self.first_deadline_ms > time_ms {
             return (self.first_deadline_ms != NEVER_MS).then_some(self.first_deadline_ms);
         }
@@ -87,6 +109,7 @@ impl Database {
     pub(crate) fn insert(&mut self, hash: u64, record: Record) {
         self.index(record.expire_at_ms(), hash);
         self.locks += usize::from(matches!(record.value, Value::Lock(_)));
+        self.visits.note(hash, &record.value);
         self.table.insert(hash, record);
     }
 
@@ -94,6 +117,9 @@ impl Database {
     pub(crate) fn remove(&mut self, hash: u64, key: &[u8]) -> Option<Record> {
         let record = self.table.remove(hash, key)?;
         self.unindex(record.expire_at_ms(), hash);
+        if !self.visits.is_empty() {
+            self.plan_visit(hash, 0);
+        }
         self.locks -= usize::from(matches!(record.value, Value::Lock(_)));
         Some(record)
     }
@@ -139,6 +165,7 @@ impl Database {
     pub(crate) fn take_contents(&mut self) -> (Table, BTreeSet<(u64, u64)>) {
         self.all_may_go();
         (self.first_deadline_ms, self.locks) = (NEVER_MS, 0);
+        self.visits = Visits::default();
         (std::mem::take(&mut self.table), std::mem::take(&mut self.deadlines))
     }
 

@@ -117,6 +117,7 @@ impl Keyspace {
         let Some(hold) = self.holds.let_go(tid, self.time_ms()) else { return false };
         self.change(Effect::Release, 0, tid.n);
         self.for_held(&hold.part, Database::show_deadline);
+        self.expire_members();
         if !self.waiters.is_empty() {
             for key in &hold.part.keys {
                 (0..self.databases()).for_each(|db| self.waiters.signal(db, key, false));

@@ -450,6 +450,9 @@ impl Keyspace {
             .then(|| self.meta.leases.first_end(|key| self.holds.has(key)))
             .flatten();
         let first_ms = first_ms.min(self.alarms.first().unwrap_or(NEVER_MS));
+        let visits =
+            self.databases.iter().filter_map(|database| database.visits.first_after(self.meta.time_ms));
+        let first_ms = visits.fold(first_ms, u64::min);
         Some(first_ms.min(lease_ms.unwrap_or(NEVER_MS))).filter(|first_ms| *first_ms != NEVER_MS)
     }
 

@@ -5,6 +5,7 @@
 //! | `keyspace` | the state as a whole |
 //! | `changes`, `garbage` | how keys change; freeing what has gone, in slices |
 //! | `database`, `table`, `key` | a database with its deadlines, and when keys came and went; the hash table; the name of a key |
+//! | `members` | fields and members that expire |
 //! | `settings` | what the replicated settings say |
 //! | `users` | who may do what |
 //! | `captures` | changes of keys that are written into streams and queues |
@@ -44,6 +45,7 @@ pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod leases;
 pub(crate) mod listeners;
+pub(crate) mod members;
 pub(crate) mod news;
 pub(crate) mod notebook;
 pub(crate) mod sessions;

@@ -12,7 +12,7 @@ use crate::state::captures::Notes;
 bitflags! {
     /// Which keyspace notifications there are: the classes of `notify-keyspace-events`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Events: u16 {
+    pub struct Events: u32 {
         /// `K`: they are published on a channel named after the key.
         const KEYSPACE = 1;
         /// `E`: they are published on a channel named after the event.
@@ -39,6 +39,16 @@ bitflags! {
         const NEW = 1 << 11;
         /// `d`: types of modules. There are none.
         const MODULE = 1 << 12;
+        /// `S`: with the fields or members, on a channel named after the key.
+        const SUBKEYSPACE = 1 << 13;
+        /// `T`: the same, named after the event.
+        const SUBKEYEVENT = 1 << 14;
+        /// `I`: on a channel for each of them.
+        const SUBKEYSPACEITEM = 1 << 15;
+        /// `V`: on a channel named after event and key.
+        const SUBKEYSPACEEVENT = 1 << 16;
+        /// These four.
+        const SUBKEYS = 0b1111 << 13;
         /// `A`: all but `n` and `m`.
         const ALL = Self::GENERIC.bits() | Self::STRING.bits() | Self::LIST.bits() | Self::SET.bits()
             | Self::HASH.bits() | Self::SORTED_SET.bits() | Self::EXPIRED.bits() | Self::EVICTED.bits()
@@ -47,7 +57,7 @@ bitflags! {
 }
 
 /// The letters of the classes, in the order in which CONFIG GET shows them.
-const LETTERS: [(char, Events); 13] = [
+const LETTERS: [(char, Events); 17] = [
     ('g', Events::GENERIC),
     ('$', Events::STRING),
     ('l', Events::LIST),
@@ -61,6 +71,10 @@ const LETTERS: [(char, Events); 13] = [
     ('n', Events::NEW),
     ('K', Events::KEYSPACE),
     ('E', Events::KEYEVENT),
+    ('S', Events::SUBKEYSPACE),
+    ('T', Events::SUBKEYEVENT),
+    ('I', Events::SUBKEYSPACEITEM),
+    ('V', Events::SUBKEYSPACEEVENT),
 ];
 
 impl Events {
@@ -91,8 +105,8 @@ impl Events {
     /// Whether anything is published at all: a class, on a kind of channel.
     #[must_use]
     pub fn any(self) -> bool {
-        self.intersects(Self::KEYSPACE | Self::KEYEVENT)
-            && self.intersects(!(Self::KEYSPACE | Self::KEYEVENT))
+        let channels = Self::KEYSPACE | Self::KEYEVENT | Self::SUBKEYS;
+        self.intersects(channels) && self.intersects(!channels)
     }
 }
 
@@ -237,6 +251,49 @@ impl Gazette {
             if !on.is_empty() && self.has_room(key.len()) {
                 self.news.push(News::Event { db, event, key: key.into(), on });
             }
+        }
+    }
+
+    /// Tells which fields or members an event is about.
+    #[inline]
+    pub(crate) fn members<'a>(
+        &mut self,
+        class: Events,
+        event: &str,
+        db: usize,
+        key: &[u8],
+        members: impl Iterator<Item = &'a [u8]>,
+    ) {
+        if self.interest.messages && self.events.intersects(Events::SUBKEYS) && self.events.contains(class) {
+            self.tell_members(event.as_bytes(), db, key, &members.collect::<Vec<_>>());
+        }
+    }
+
+    #[cold]
+    fn tell_members(&mut self, event: &[u8], db: usize, key: &[u8], members: &[&[u8]]) {
+        let counted = |name: &[u8]| [format!("{}:", name.len()).as_bytes(), name].concat();
+        let channel = |kind: &str, rest: &[&[u8]]| {
+            [format!("__subkey{kind}@{db}__:").into_bytes(), rest.concat()].concat()
+        };
+        let list = members.iter().map(|member| counted(member)).collect::<Vec<_>>().join(&b',');
+        if self.events.contains(Events::SUBKEYSPACE) {
+            self.message(&channel("space", &[key]), &[event, b"|", &list].concat(), false);
+        }
+        if self.events.contains(Events::SUBKEYEVENT) {
+            self.message(&channel("event", &[event]), &[&counted(key)[..], b"|", &list].concat(), false);
+        }
+        if self.events.contains(Events::SUBKEYSPACEITEM) && !key.contains(&b'\n') {
+            let dropped = self.dropped;
+            for member in members {
+                // A long key is not copied for each member once there is no room.
+                match self.dropped == dropped {
+                    true => self.message(&channel("spaceitem", &[key, b"\n", member]), event, false),
+                    false => self.dropped += 1,
+                }
+            }
+        }
+        if self.events.contains(Events::SUBKEYSPACEEVENT) {
+            self.message(&channel("spaceevent", &[event, b"|", key]), &list, false);
         }
     }
 

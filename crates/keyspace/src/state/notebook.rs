@@ -36,6 +36,8 @@ pub(crate) struct Notebook {
     looks: Mutex<Looks>,
     /// The commands under way: a script, and what it has called.
     pub(crate) begun: Vec<Begun>,
+    /// What the command under way has said that it consists of: lines with their shards.
+    pub(crate) lines: Vec<(usize, Vec<Vec<u8>>)>,
     /// By shard, the command lines that it is to carry out.
     pub(crate) steps: BTreeMap<usize, Vec<u8>>,
 }

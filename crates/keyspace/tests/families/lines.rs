@@ -162,6 +162,12 @@ impl Lines {
                 let chosen = &argument.arguments[self.below(argument.arguments.len())];
                 self.argument(group, chosen, line);
             }
+            "block" if ["FIELDS", "MEMBERS"].contains(&argument.token) => {
+                let (at, each) = (line.args.len(), &argument.arguments[1]);
+                self.argument(group, each, line);
+                let count = (line.args.len() - at) / each.arguments.len().max(1);
+                line.args.insert(at, count.to_string().into_bytes());
+            }
             "block" => argument.arguments.iter().for_each(|part| self.argument(group, part, line)),
             "key" => line.args.push(self.key(group)),
             _ if argument.name == "numkeys" => {

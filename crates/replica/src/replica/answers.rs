@@ -106,6 +106,7 @@ impl Inner {
         let mut room = READ_BYTES_PER_TURN;
 
         while let Some((mut chunk, now_ms)) = self.reads.take_ready(self.keyspace.index()) {
+            let now_ms = now_ms.min(chunk.latest_ms);
             (self.options.on_lap)(Lap::Begin(None));
             match self.execute(&mut chunk, now_ms, &mut room) {
                 Executed::All => {
@@ -125,6 +126,10 @@ impl Inner {
                     // A key may have expired that the log does not know to be expired yet: its time first (R2).
                     self.outbox.tick();
                     let applied = self.keyspace.index();
+                    if self.keyspace.has_expiring_members() {
+                        // With each new time another member of the same key may be due, for ever.
+                        chunk.latest_ms = now_ms;
+                    }
                     self.reads.put_back(chunk, applied);
                     return false;
                 }

@@ -45,6 +45,7 @@ impl Seen {
                 && !k.holds_key(key)
                 && (k.version() == version || k.owns(key) && !k.watch_broken(db, key, version, existed))
                 && k.exists_at(db, key, now_ms) == existed
+                && !k.loses_members_by(db, key, now_ms)
         })
     }
 }

@@ -14,9 +14,6 @@ use crate::connection::{Connection, ReplyMode};
 use crate::dispatch::{LOADING, State};
 use crate::node::Node;
 
-/// The version of Redis whose behaviour clients may expect.
-pub(crate) const REDIS_VERSION: &str = "7.2.0";
-
 const WRONG_PASSWORD: CommandError =
     CommandError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
 const NO_PASSWORD: CommandError = CommandError::fixed(
@@ -156,7 +153,7 @@ fn greet(cx: &Cx<'_>, reply: &mut Reply<'_>) {
     reply.bulk(b"server");
     reply.bulk(b"redis");
     reply.bulk(b"version");
-    reply.bulk(REDIS_VERSION.as_bytes());
+    reply.bulk(cx.redis_version().as_bytes());
     reply.bulk(b"proto");
     reply.int(version);
     reply.bulk(b"id");
@@ -185,6 +182,7 @@ pub(crate) fn reset(state: &State) {
     c.redirects.set(state.node.config.redirect());
     c.no_evict.set(false);
     c.no_touch.set(false);
+    c.notices.take();
     c.name.borrow_mut().clear();
     c.log_out(state.node.lets_anyone_in());
     c.reply(&mut |reply| reply.simple("RESET"));

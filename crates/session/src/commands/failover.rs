@@ -7,6 +7,7 @@ use quorate_replica::{Admin, NodeId, Outcome};
 
 use super::{Answer, text};
 use crate::connection::Connection;
+use crate::maintenance;
 use crate::node::Node;
 
 const IMPORT: CommandError = CommandError::fixed(
@@ -116,7 +117,7 @@ pub(super) async fn cluster_failover(node: Rc<Node>, connection: Rc<Connection>,
 }
 
 async fn hand_over(node: &Rc<Node>, connection: &Rc<Connection>, to: Option<NodeId>) {
-    let outcome = node.cluster.admin(Admin::Transfer(to)).await;
+    let outcome = maintenance::admin(node, Admin::Transfer(to)).await;
     connection.reply(&mut |reply| match &outcome {
         Outcome::Done(_) => reply.ok(),
         Outcome::Failed(why) | Outcome::Refused(why) => reply.error(&CommandError::new(format!("ERR {why}"))),

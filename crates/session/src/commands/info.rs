@@ -8,7 +8,6 @@ use quorate_env::Part;
 use quorate_keyspace::{Keyspace, Reply};
 use quorate_replica::Replica;
 
-use super::auth::REDIS_VERSION;
 use super::memory::{Usage, percent};
 use super::{Answer, Cx, info_stats, text};
 use crate::channels::Kind;
@@ -74,7 +73,7 @@ macro_rules! lines {
 fn server(cx: &Cx<'_>, out: &mut String) {
     let uptime = cx.node.started.elapsed().as_secs();
     lines!(out,
-        "redis_version": REDIS_VERSION,
+        "redis_version": cx.redis_version(),
         "redis_git_sha1": "00000000",
         "redis_git_dirty": 0,
         "redis_build_id": "0",

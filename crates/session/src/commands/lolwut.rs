@@ -5,14 +5,13 @@ use std::f64::consts::TAU;
 use quorate_keyspace::{CommandError, Reply};
 
 use super::Answer;
-use super::auth::REDIS_VERSION;
 
 /// How many nodes a picture may have.
 const NODES_MAX: usize = 25;
 const NODES: usize = 5;
 
 /// `LOLWUT [VERSION version] [nodes]`: a ring of nodes, the majority of which is filled.
-pub(super) fn lolwut(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn lolwut(redis_version: &str, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     let number = |arg: &[u8]| quorate_resp::parse_integer(arg).ok_or(CommandError::NOT_AN_INTEGER);
     let rest = match &args[1..] {
         [option, version, rest @ ..] if option.eq_ignore_ascii_case(b"version") => {
@@ -27,7 +26,7 @@ pub(super) fn lolwut(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
         None => NODES,
     };
     let version = env!("CARGO_PKG_VERSION");
-    let text = format!("{}\nQuorate ver. {version} (Redis ver. {REDIS_VERSION})\n", picture(nodes));
+    let text = format!("{}\nQuorate ver. {version} (Redis ver. {redis_version})\n", picture(nodes));
     reply.verbatim(*b"txt", text.as_bytes());
     Ok(())
 }

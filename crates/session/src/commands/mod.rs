@@ -33,7 +33,7 @@ use std::rc::Rc;
 
 use quorate_cluster::Census;
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply};
+use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply, level};
 use quorate_replica::{Local, View};
 
 use crate::connection::Connection;
@@ -66,6 +66,12 @@ pub(crate) struct Cx<'a> {
 }
 
 impl Cx<'_> {
+    /// The version of Redis whose behaviour clients may expect.
+    fn redis_version(&self) -> &'static str {
+        level::behaviour(self.node.cluster.consensus().level().clamp(level::OLDEST, level::NEWEST))
+            .redis_version()
+    }
+
     /// The cluster, with the addresses that this client can use.
     fn view(&self) -> View {
         self.node.view_for(self.connection)

@@ -9,6 +9,7 @@ use quorate_replica::{Admin, NodeId, Outcome};
 use super::drain::{drain, resume};
 use super::{Answer, Cx, count, text};
 use crate::connection::Connection;
+use crate::maintenance;
 use crate::node::Node;
 use crate::outages::Downtime;
 
@@ -194,9 +195,9 @@ pub(super) async fn admin(node: Rc<Node>, connection: Rc<Connection>, args: Vec<
     let outcome = match parse(&args) {
         Err(error) => Err(error),
         Ok(Request::List) => return list(&node, &connection).await,
-        Ok(Request::Drain(id)) => drain(&node, id).await,
+        Ok(Request::Drain(id)) => maintenance::announced(&node, drain(&node, id)).await,
         Ok(Request::Resume(id)) => resume(&node, id).await,
-        Ok(Request::Admin(request)) => match node.cluster.admin(request).await {
+        Ok(Request::Admin(request)) => match maintenance::admin(&node, request).await {
             Outcome::Done(text) => Ok(text),
             Outcome::Failed(why) => Err(CommandError::new(format!("ERR {why}"))),
             other => Err(CommandError::new(format!("ERR {other:?}"))),

@@ -7,6 +7,7 @@ use crate::{
     rules::Rules,
     small_bytes::SmallBytes,
     tree::{Seek, Tree},
+    types::deadlines::Deadlines,
 };
 
 /// Both trees have the same members; clones of a member share its bytes.
@@ -18,6 +19,7 @@ pub(super) struct Large {
     by_member: Tree<Hashed>,
     /// Allocated by the members.
     heap_bytes: usize,
+    pub(super) deadlines: Deadlines,
 }
 
 #[derive(Clone, Debug)]
@@ -95,7 +97,7 @@ impl Large {
         }
         let heap_bytes = all.iter().map(|scored| scored.member.heap_bytes()).sum();
         let (by_rank, by_member) = (Tree::from_ordered(all), Tree::from_ordered(members));
-        Some(Self { by_rank, by_member, heap_bytes })
+        Some(Self { by_rank, by_member, heap_bytes, deadlines: Deadlines::default() })
     }
 
     pub(super) fn by_rank(&self) -> &Tree<Scored> {
@@ -109,7 +111,10 @@ impl Large {
     pub(super) fn memory_bytes(&self) -> usize {
         /// In both trees, whose leaves have next to no room to spare.
         const MEMBER_BYTES: usize = (size_of::<Scored>() + size_of::<Hashed>()) * 9 / 8;
-        size_of::<Self>() + self.len() * MEMBER_BYTES + self.heap_bytes
+        size_of::<Self>() - size_of::<Deadlines>()
+            + self.deadlines.memory_bytes()
+            + self.len() * MEMBER_BYTES
+            + self.heap_bytes
     }
 
     pub(super) fn score(&self, rules: &Rules, member: &[u8]) -> Option<f64> {
@@ -178,7 +183,7 @@ impl Large {
 
     pub(super) fn release(&mut self, max: usize) -> usize {
         match self.by_member.release(max) {
-            0 => self.by_rank.release(max),
+            0 => self.by_rank.release(max) + self.deadlines.release(max),
             released => released,
         }
     }
@@ -187,6 +192,7 @@ impl Large {
         let removed = self.by_member.remove_at(&Sought::new(rules, member));
         assert_eq!(removed.member.as_bytes(), member, "both trees have the same members");
         self.heap_bytes -= removed.member.heap_bytes();
+        self.deadlines.remove(member);
     }
 
     /// How many stand before this place.

@@ -105,7 +105,7 @@ impl Made {
     }
 
     /// Takes in what [`Self::from`] gave. False if it is not behind the others, or there twice.
-    pub(super) fn restore(&mut self, made: Numbered) -> bool {
+    pub(crate) fn restore(&mut self, made: Numbered) -> bool {
         let last = self.all.len().checked_sub(1).and_then(|last| self.all.get(last));
         let fits =
             last.is_none_or(|last| last.id < made.id) && self.find(&made.producer, &made.number).is_none();

@@ -6,7 +6,7 @@ use super::{Entry, REDIS_7_2, State, entries};
 use crate::command::{Group, table};
 
 /// What stands in front of the tables.
-const INTRODUCTION: &str = include_str!("introduction.md");
+const INTRODUCTION: &str = concat!(include_str!("introduction.md"), include_str!("newer.md"));
 
 /// docs/COMPATIBILITY.md as it should be.
 #[must_use]

@@ -145,6 +145,7 @@ pub(super) static CONNECTION: &[Entry] = &[
         "Connections of this node. Ids are unique in the cluster. What Quorate does not have is 0, as `fd`. `rbs` and `rbp` are the \
          answers that wait. A buffer that held a large command is given back at once, all of them after two silent seconds.",
     ),
+    with_note("client|maint_notifications", "See [maintenance](operate/maintenance.md)."),
     complete("client|no-evict"),
     with_note("client|no-touch", "Of reads outside of transactions. What writes is a use on every node."),
     with_note("client|pause", "Clients of this node. Keys expire meanwhile: other nodes have clients, too."),

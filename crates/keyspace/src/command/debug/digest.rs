@@ -33,19 +33,25 @@ impl Digest {
     /// Takes a value in, and whether it has a deadline.
     pub(super) fn value(&mut self, record: &Record) {
         self.mix(&type_number(&record.value).to_be_bytes());
+        let is_timed = |member: &[u8]| record.value.deadline_of(member).is_some();
         match &record.value {
             Value::String(string) => self.mix(string.bytes(&mut [0; I64_TEXT_BYTES_MAX])),
             Value::Lock(lock) => self.mix(lock.as_string().bytes(&mut [0; I64_TEXT_BYTES_MAX])),
             Value::List(list) => list.iter_from(0).for_each(|element| self.mix(element)),
-            Value::Set(set) => set.fields_from(0).for_each(|member| self.toggle(&member)),
+            Value::Set(set) => set.fields_from(0).for_each(|member| match is_timed(&member) {
+                true => self.pair(&member, b"", true),
+                false => self.toggle(&member),
+            }),
             Value::Hash(hash) => {
                 let mut fields = hash.fields_from(0);
                 while let (Some(field), Some(value)) = (fields.next(), fields.next()) {
-                    self.pair(&field, &value);
+                    self.pair(&field, &value, is_timed(&field));
                 }
             }
             Value::SortedSet(set) => {
-                set.iter().for_each(|(member, score)| self.pair(member, format_f64_17g(score).as_bytes()));
+                set.iter().for_each(|(member, score)| {
+                    self.pair(member, format_f64_17g(score).as_bytes(), is_timed(member))
+                });
             }
             Value::Stream(stream) => self.stream(stream),
             Value::Queue(queue) => queue.fields_from(0).for_each(|field| self.mix(&field)),
@@ -66,10 +72,13 @@ impl Digest {
     }
 
     /// Two things that belong together, in no order with other such pairs.
-    fn pair(&mut self, first: &[u8], second: &[u8]) {
+    fn pair(&mut self, first: &[u8], second: &[u8], has_deadline: bool) {
         let mut digest = Self::default();
         digest.mix(first);
         digest.mix(second);
+        if has_deadline {
+            digest.toggle(b"!!hexpire!!");
+        }
         self.toggle(&digest.0);
     }
 

@@ -4,7 +4,7 @@ use quorate_data::{types::list::End, value::Value};
 
 use super::Done;
 use crate::{
-    command::KeyPositions,
+    command::{self, Handler, KeyPositions, context::WriteCtx, reply::Reply},
     state::{keyspace::Keyspace, news::News},
 };
 
@@ -19,6 +19,29 @@ enum Beside {
     Others,
 }
 
+impl WriteCtx<'_> {
+    /// Does a part of the command at hand by a line that writes one key and cannot fail. Such a command does everything so: if its keys
+    /// are in several shards, these lines are its steps.
+    pub(in crate::command) fn run(&mut self, line: &[&[u8]]) {
+        let Some(Handler::Write(handler)) = command::lookup(line[0]).map(|command| &command.handler) else {
+            unreachable!("a part is a write")
+        };
+        let db = self.db();
+        handler(&mut WriteCtx::new(self.keyspace, db, line, 0), &mut Reply::discard())
+            .expect("types and arguments are judged");
+        self.note_line(line[1], line);
+    }
+
+    /// The same for a part that is done already.
+    pub(in crate::command) fn note_line(&mut self, key: &[u8], line: &[&[u8]]) {
+        if let Some(notebook) = &mut self.keyspace.notebook {
+            notebook
+                .lines
+                .push((notebook.division.shard_of(key), line.iter().map(|word| word.to_vec()).collect()));
+        }
+    }
+}
+
 impl Keyspace {
     /// Puts down a command in several shards by lines of its own kind. False: there is no such way.
     pub(super) fn put_lines(&mut self, done: &Done<'_>) -> bool {
@@ -26,7 +49,14 @@ impl Keyspace {
             Some(word) if word.eq_ignore_ascii_case(b"left") => End::Front,
             _ => End::Back,
         };
+        let own =
+            self.notebook.as_mut().map(|notebook| std::mem::take(&mut notebook.lines)).unwrap_or_default();
         match done.command.name {
+            _ if !own.is_empty() => {
+                for (shard, line) in &own {
+                    self.put_line(*shard, done, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                }
+            }
             "lmove" | "blmove" => self.put_move(done, end(3), end(4)),
             "rpoplpush" | "brpoplpush" => self.put_move(done, End::Back, End::Front),
             "smove" => {

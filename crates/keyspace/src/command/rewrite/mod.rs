@@ -71,7 +71,7 @@ impl Keyspace {
     #[cold]
     fn note_begin(&mut self) {
         // Everything is told here, whatever the settings say.
-        self.gazette.events = Events::all();
+        self.gazette.events = Events::all() - Events::SUBKEYS;
 
         self.gazette.take_on_bench();
         let begun = Begun {
@@ -82,6 +82,7 @@ impl Keyspace {
         };
         if let Some(notebook) = &mut self.notebook {
             notebook.take_shards();
+            notebook.lines.clear();
             notebook.begun.push(begun);
         }
     }

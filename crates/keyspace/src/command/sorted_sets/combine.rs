@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use quorate_data::{
     error::CommandError,
+    level::Behaviour,
     number::{parse_f64, parse_i64},
     rules::Rules,
     types::sorted_set::{Scored, compare},
@@ -30,12 +31,19 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights.
+    Count,
 }
 
 impl Aggregate {
+    /// What a score counts as.
+    fn weigh(self, weight: f64, score: f64) -> f64 {
+        if matches!(self, Self::Count) { weight } else { weight * score }
+    }
+
     fn apply(self, so_far: f64, score: f64) -> f64 {
         match self {
-            Self::Sum => zero_if_nan(so_far + score),
+            Self::Sum | Self::Count => zero_if_nan(so_far + score),
             Self::Min if score < so_far => score,
             Self::Max if score > so_far => score,
             Self::Min | Self::Max => so_far,
@@ -81,6 +89,7 @@ impl<'a> Combination<'a> {
         kind: Kind,
         args: &[&[u8]],
         get: impl Fn(&[u8]) -> Option<&'a Value>,
+        level: &Behaviour,
     ) -> Result<Self, CommandError> {
         let count = args.first().and_then(|count| parse_i64(count)).ok_or(CommandError::NOT_AN_INTEGER)?;
         if count < 1 {
@@ -93,7 +102,7 @@ impl<'a> Combination<'a> {
         let inputs = keys.iter().map(input).collect::<Result<Vec<_>, CommandError>>()?;
         let mut combination =
             Self { operation, inputs, aggregate: Aggregate::Sum, with_scores: false, limit: 0 };
-        combination.parse_options(kind, options)?;
+        combination.parse_options(kind, options, level)?;
         if operation != Operation::Difference {
             // As Redis does; the order shows where sums are rounded.
             combination.inputs.sort_by_key(|input| input.source.len());
@@ -101,7 +110,7 @@ impl<'a> Combination<'a> {
         Ok(combination)
     }
 
-    fn parse_options(&mut self, kind: Kind, mut options: &[&[u8]]) -> Outcome {
+    fn parse_options(&mut self, kind: Kind, mut options: &[&[u8]], level: &Behaviour) -> Outcome {
         const NOT_A_WEIGHT: CommandError = CommandError::fixed("ERR weight value is not a float");
         const NEGATIVE_LIMIT: CommandError = CommandError::fixed("ERR LIMIT can't be negative");
         let has_weights = self.operation != Operation::Difference && kind != Kind::Count;
@@ -121,6 +130,7 @@ impl<'a> Combination<'a> {
                     b"sum" => Aggregate::Sum,
                     b"min" => Aggregate::Min,
                     b"max" => Aggregate::Max,
+                    b"count" if level.follows_later_redis => Aggregate::Count,
                     _ => return Err(CommandError::SYNTAX),
                 };
                 rest
@@ -153,7 +163,11 @@ impl<'a> Combination<'a> {
     fn union(&self) -> Vec<Member<'a>> {
         let mut all: Vec<Member<'_>> = Vec::with_capacity(self.inputs.iter().map(|i| i.source.len()).sum());
         for Input { source, weight } in &self.inputs {
-            all.extend(source.iter().map(|(member, score)| (member, zero_if_nan(weight * score))));
+            all.extend(
+                source
+                    .iter()
+                    .map(|(member, score)| (member, zero_if_nan(self.aggregate.weigh(*weight, score)))),
+            );
         }
         // Those of one member stay in the order of the sets, which is that of the sum.
         all.sort_by(|a, b| a.0.cmp(&b.0));
@@ -170,9 +184,10 @@ impl<'a> Combination<'a> {
     fn intersection<'s>(&'s self, rules: &'s Rules) -> impl Iterator<Item = Member<'a>> + 's {
         let (first, others) = self.inputs.split_first().expect("at least one key");
         first.source.iter().filter_map(move |(member, score)| {
-            let mut score = zero_if_nan(first.weight * score);
+            let mut score = zero_if_nan(self.aggregate.weigh(first.weight, score));
             for other in others {
-                score = self.aggregate.apply(score, other.weight * other.source.score(rules, &member)?);
+                let theirs = self.aggregate.weigh(other.weight, other.source.score(rules, &member)?);
+                score = self.aggregate.apply(score, theirs);
             }
             Some((member, score))
         })
@@ -193,7 +208,8 @@ fn reply_combination(
     operation: Operation,
 ) -> Outcome {
     let get = |key: &[u8]| ctx.get(key);
-    let combination = Combination::parse(command, operation, Kind::Reply, &ctx.args[1..], get)?;
+    let combination =
+        Combination::parse(command, operation, Kind::Reply, &ctx.args[1..], get, ctx.keyspace.level())?;
     let mut members = combination.members(&ctx.rules());
     members.sort_unstable_by(|a, b| compare((a.1, &a.0), (b.1, &b.0)));
     reply_pairs(reply, members.iter().map(|(member, score)| (&**member, *score)), combination.with_scores);
@@ -207,19 +223,20 @@ fn store_combination(
     operation: Operation,
 ) -> Outcome {
     let get = |key: &[u8]| ctx.get(key);
-    let combination = Combination::parse(command, operation, Kind::Store, &ctx.args[2..], get)?;
+    let combination =
+        Combination::parse(command, operation, Kind::Store, &ctx.args[2..], get, ctx.keyspace.level())?;
     let members = combination.members(&ctx.rules());
     let all = members.iter().map(|(member, score)| Scored::from((&**member, *score))).collect();
     store(ctx, reply, command, ctx.arg(1), all);
     Ok(())
 }
 
-/// `ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`
+/// `ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`
 pub(in crate::command) fn zunion(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_combination(ctx, reply, "zunion", Operation::Union)
 }
 
-/// `ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`
+/// `ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`
 pub(in crate::command) fn zinter(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_combination(ctx, reply, "zinter", Operation::Intersection)
 }
@@ -229,12 +246,12 @@ pub(in crate::command) fn zdiff(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Out
     reply_combination(ctx, reply, "zdiff", Operation::Difference)
 }
 
-/// `ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX]`
+/// `ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]`
 pub(in crate::command) fn zunionstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     store_combination(ctx, reply, "zunionstore", Operation::Union)
 }
 
-/// `ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX]`
+/// `ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]`
 pub(in crate::command) fn zinterstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     store_combination(ctx, reply, "zinterstore", Operation::Intersection)
 }
@@ -247,7 +264,14 @@ pub(in crate::command) fn zdiffstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'
 /// `ZINTERCARD numkeys key [key ...] [LIMIT limit]`
 pub(in crate::command) fn zintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (args, get) = (&ctx.args[1..], |key: &[u8]| ctx.get(key));
-    let combination = Combination::parse("zintercard", Operation::Intersection, Kind::Count, args, get)?;
+    let combination = Combination::parse(
+        "zintercard",
+        Operation::Intersection,
+        Kind::Count,
+        args,
+        get,
+        ctx.keyspace.level(),
+    )?;
     let limit = if combination.limit == 0 { usize::MAX } else { combination.limit };
     reply.count(combination.intersection(&ctx.rules()).take(limit).count());
     Ok(())

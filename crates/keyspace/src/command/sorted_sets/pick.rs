@@ -85,27 +85,27 @@ fn member_at(set: &SortedSet, rank: usize) -> (&[u8], f64) {
     set.get(rank).expect("a rank below the length")
 }
 
-/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]`
 pub(in crate::command) fn zscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let cursor = Cursor::parse(ctx.arg(2))?;
     let Some(set) = ctx.get_sorted_set(ctx.arg(1))? else {
         scan::reply_nothing(reply);
         return Ok(());
     };
-    let options = ScanOptions::of_members(&ctx.args[3..])?;
+    let (options, has_scores) = ScanOptions::of_pairs(&ctx.args[3..], b"noscores", ctx.keyspace.level())?;
     let wanted = |pair: &(&[u8], f64)| options.wants(pair.0);
-    if set.is_packed() {
-        options.whole(set.iter(), wanted)?.reply(reply, 2, |reply, (member, score)| {
-            reply.bulk(member);
-            reply.bulk(format_f64(score).as_bytes());
-        });
-    } else {
-        let from = |hash| set.iter_from_hash(hash);
-        options.portion(cursor, from, wanted)?.reply(reply, 2, |reply, (member, score)| {
-            reply.bulk(member);
+    let portion = match set.is_packed() {
+        true => options.whole(set.iter(), wanted)?,
+        false => options.portion(cursor, |hash| set.iter_from_hash(hash), wanted)?,
+    };
+    portion.reply(reply, 1 + usize::from(has_scores), |reply, (member, score)| {
+        reply.bulk(member);
+        match (has_scores, set.is_packed()) {
+            (false, _) => {}
+            (true, true) => reply.bulk(format_f64(score).as_bytes()),
             // Redis goes through `long double` here, which does not look for the shortest text.
-            reply.bulk(format_f64_17g(score).as_bytes());
-        });
-    }
+            (true, false) => reply.bulk(format_f64_17g(score).as_bytes()),
+        }
+    });
     Ok(())
 }

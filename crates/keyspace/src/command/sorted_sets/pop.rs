@@ -136,7 +136,7 @@ pub(in crate::command) fn reply_popped(
 }
 
 /// A number of at least `min`; `error` if it is something else.
-fn parse_count(text: &[u8], min: usize, error: CommandError) -> Result<usize, CommandError> {
+pub(super) fn parse_count(text: &[u8], min: usize, error: CommandError) -> Result<usize, CommandError> {
     let count = parse_i64(text).and_then(|count| usize::try_from(count).ok());
     count.filter(|&count| count >= min).ok_or(error)
 }

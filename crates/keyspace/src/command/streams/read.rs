@@ -64,10 +64,46 @@ pub(in crate::command) struct ReadArgs<'a> {
     pub(in crate::command) from: SmallVec<[From; 2]>,
     /// At most so many entries of each.
     count: usize,
+    room: Room,
     /// How long to wait if there is nothing; 0 is for ever.
     pub(in crate::command) block_ms: Option<u64>,
     /// In whose name.
     pub(in crate::command) group: Option<GroupArgs<'a>>,
+}
+
+/// What MAXCOUNT and MAXSIZE leave for all streams together.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Room {
+    entries: Option<usize>,
+    bytes: Option<usize>,
+}
+
+impl Room {
+    fn is_used_up(self) -> bool {
+        self.entries == Some(0) || self.bytes == Some(0)
+    }
+
+    /// Counts an entry, unless no room is left: the last one may be too large. Its size follows from the entry and not from the protocol,
+    /// which only one replica knows.
+    fn take(&mut self, entry: Option<&Entry<'_>>) -> bool {
+        /// Id and heads of arrays; lengths and line ends.
+        const ENTRY_BYTES: usize = 30;
+        const PAIR_BYTES: usize = 12;
+        if self.is_used_up() {
+            return false;
+        }
+        let size = |entry: &Entry<'_>| {
+            entry.pairs().map(|(field, value)| PAIR_BYTES + field.len() + value.len()).sum()
+        };
+        self.entries = self.entries.map(|left| left - 1);
+        self.bytes = self.bytes.map(|left| left.saturating_sub(ENTRY_BYTES + entry.map_or(0, size)));
+        true
+    }
+}
+
+fn bound(text: &[u8], option: &str) -> Result<usize, CommandError> {
+    let bound = usize::try_from(integer(text)?).ok().filter(|bound| *bound > 0);
+    bound.ok_or_else(|| CommandError::new(format!("ERR {option} must be a positive integer")))
 }
 
 /// From where on a stream is read.
@@ -94,6 +130,7 @@ pub(in crate::command) struct GroupArgs<'a> {
 #[derive(Default)]
 struct Options<'a> {
     count: Option<usize>,
+    room: Room,
     block_ms: Option<u64>,
     group: Option<(&'a [u8], &'a [u8])>,
     no_ack: bool,
@@ -136,6 +173,12 @@ impl<'a> Options<'a> {
                 }
                 options.claim_ms = Some(idle_time(args[i + 1])?);
                 i += 2;
+            } else if is("maxcount") && more > 0 && level.follows_later_redis {
+                options.room.entries = Some(bound(args[i + 1], "MAXCOUNT")?);
+                i += 2;
+            } else if is("maxsize") && more > 0 && level.follows_later_redis {
+                options.room.bytes = Some(bound(args[i + 1], "MAXSIZE")?);
+                i += 2;
             } else if is("streams") && more > 0 {
                 options.streams = Some(i + 1);
             } else if is("group") && more >= 2 {
@@ -153,6 +196,9 @@ impl<'a> Options<'a> {
             } else {
                 return Err(CommandError::SYNTAX);
             }
+        }
+        if options.room.entries.is_some_and(|all| Some(all) < options.count) {
+            return Err(CommandError::fixed("ERR MAXCOUNT must be greater than or equal to COUNT"));
         }
         Ok(options)
     }
@@ -214,7 +260,14 @@ impl<'a> ReadArgs<'a> {
         let (keys, ids) = behind.split_at(behind.len() / 2);
         let from = keys.iter().zip(ids).map(|(key, id)| parse_from(key, id, group, streams));
         let from = from.collect::<Result<_, _>>()?;
-        Ok(Self { keys, from, count: options.count.unwrap_or(usize::MAX), block_ms: options.block_ms, group })
+        Ok(Self {
+            keys,
+            from,
+            count: options.count.unwrap_or(usize::MAX),
+            room: options.room,
+            block_ms: options.block_ms,
+            group,
+        })
     }
 
     /// Whether the command would be answered now.
@@ -267,6 +320,12 @@ fn parse_from(
     match id {
         b"$" if group.is_some() => Err(LAST_IN_GROUP),
         b"$" => Ok(From::Behind(stream.map_or(StreamId::MIN, Stream::last_id))),
+        b"+" if group.is_none() && streams.level().follows_later_redis => {
+            let before_last = |stream: &Stream| {
+                stream.last_entry().and_then(|last| last.id.previous()).unwrap_or(stream.last_id())
+            };
+            Ok(From::Behind(stream.map_or(StreamId::MIN, before_last)))
+        }
         b">" if group.is_none() => Err(NEW_WITHOUT_GROUP),
         b">" => Ok(From::New),
         _ => match exact_id(id)? {
@@ -304,14 +363,16 @@ pub(in crate::command) fn read(streams: &impl Streams, args: &ReadArgs<'_>, repl
         return;
     }
     let open = reply.open();
-    let mut served = 0;
+    let (mut served, mut room) = (0, args.room);
     for (key, &from) in args.keys.iter().zip(&args.from) {
         if let (From::Behind(id), Ok(Some(stream))) = (from, streams.stream(key))
             && args.has_something(stream, from, streams.now_ms())
+            && !room.is_used_up()
         {
             served += 1;
             reply.name(key);
-            reply_entries(reply, stream.entries(behind(id), StreamId::MAX), args.count);
+            let entries = stream.entries(behind(id), StreamId::MAX).take(args.count);
+            reply_entries(reply, entries.take_while(|entry| room.take(Some(entry))), usize::MAX);
         }
     }
     reply.close_named(open, served);
@@ -329,29 +390,44 @@ pub(in crate::command) fn read_in_group(
     reply: &mut Reply<'_>,
 ) -> Outcome {
     let Some(group) = args.group else { return Err(CommandError::SYNTAX) };
-    let now_ms = ctx.time_ms();
+    let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
     let open = reply.open();
-    let mut served = 0;
-    for (key, &from) in args.keys.iter().zip(&args.from) {
-        let Some(stream) = ctx.get_stream(key)? else { continue };
+    let (mut served, mut room) = (0, args.room);
+    for (n, (key, &from)) in args.keys.iter().zip(&args.from).enumerate() {
+        let Some(stream) = ctx.get_stream(key)?.filter(|_| !room.is_used_up()) else { continue };
+        if room != Room::default() && ctx.keyspace.notebook.is_some() {
+            shares.push((n, room));
+        }
         let mut given = Given::default();
         if args.has_something(stream, from, now_ms) {
             served += 1;
             reply.name(key);
             given = match from {
-                From::New => give_new(stream, group, args.count, now_ms, reply),
-                From::Behind(id) => give_history(stream, group, id, args.count, reply),
+                From::New => give_new(stream, group, args.count, &mut room, now_ms, reply),
+                From::Behind(id) => give_history(stream, group, id, args.count, &mut room, reply),
             };
         }
         if ctx.modify_groups(key).is_some_and(|stream| given.note(stream, group, now_ms)) {
             tell_consumer(ctx, key);
         }
     }
+    shares.into_iter().for_each(|(n, room)| note_share(ctx, args, n, room));
     match served {
         0 => reply.null_array(),
         _ => reply.close_named(open, served),
     }
     Ok(())
+}
+
+/// The shard of stream `n` does not know what the others have given: its line says how much room they have left.
+fn note_share(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, n: usize, room: Room) {
+    let (front, ids) = ctx.args.split_at(ctx.args.len() - args.keys.len());
+    let options = &front[..front.len() - args.keys.len() - 1];
+    let count = room.entries.map_or(args.count, |left| left.min(args.count));
+    let [count, bytes] =
+        [count, room.bytes.unwrap_or(usize::MAX)].map(|n| i64::try_from(n).unwrap_or(i64::MAX).to_string());
+    let own = [b"COUNT", count.as_bytes(), b"MAXSIZE", bytes.as_bytes(), b"STREAMS", args.keys[n], ids[n]];
+    ctx.note_line(args.keys[n], &[options, &own].concat());
 }
 
 /// What a consumer was given.
@@ -396,7 +472,14 @@ impl Given {
 }
 
 /// Writes what others have had for too long, if that is wanted, and what the group has not been given yet.
-fn give_new(stream: &Stream, args: GroupArgs<'_>, count: usize, now_ms: u64, reply: &mut Reply<'_>) -> Given {
+fn give_new(
+    stream: &Stream,
+    args: GroupArgs<'_>,
+    count: usize,
+    room: &mut Room,
+    now_ms: u64,
+    reply: &mut Reply<'_>,
+) -> Given {
     let mut given = Given::default();
     let Some(group) = stream.group(args.group) else { return given };
     given.entries_read = group.entries_read();
@@ -405,6 +488,9 @@ fn give_new(stream: &Stream, args: GroupArgs<'_>, count: usize, now_ms: u64, rep
     if let Some(idle_ms) = args.claim_ms {
         for (delivered_ms, id) in stream.idle_entries(group, idle_ms, now_ms).take(count) {
             let (Some(entry), Some(pending)) = (stream.entry(id), group.pending(id)) else { continue };
+            if !room.take(Some(&entry)) {
+                break;
+            }
             // What was given back was idle from then on.
             let idle_ms = if delivered_ms == 0 { 0 } else { now_ms - delivered_ms };
             reply_delivered(reply, &entry, idle_ms, pending.deliveries);
@@ -412,7 +498,11 @@ fn give_new(stream: &Stream, args: GroupArgs<'_>, count: usize, now_ms: u64, rep
         }
     }
     let left = count - given.claimed.len();
-    for entry in stream.entries(behind(group.last_id()), StreamId::MAX).take(left) {
+    for entry in stream
+        .entries(behind(group.last_id()), StreamId::MAX)
+        .take(left)
+        .take_while(|entry| room.take(Some(entry)))
+    {
         match claims {
             true => reply_delivered(reply, &entry, 0, 0),
             false => reply_entry(reply, &entry),
@@ -439,6 +529,7 @@ fn give_history(
     args: GroupArgs<'_>,
     from: StreamId,
     count: usize,
+    room: &mut Room,
     reply: &mut Reply<'_>,
 ) -> Given {
     let mut given = Given::default();
@@ -446,8 +537,12 @@ fn give_history(
     let open = reply.open();
     let mut found = 0;
     for &id in consumer.iter().flat_map(|consumer| consumer.pending_from(behind(from))).take(count) {
+        let entry = stream.entry(id);
+        if !room.take(entry.as_ref()) {
+            break;
+        }
         found += 1;
-        match stream.entry(id) {
+        match entry {
             Some(entry) => {
                 reply_entry(reply, &entry);
                 given.again.push(id);

@@ -169,6 +169,23 @@ pub(super) static CONNECTION: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "client|maint_notifications",
+                level: 6,
+                arity: -3,
+                flags: flags!(NOSCRIPT LOADING STALE),
+                categories: categories!(CONNECTION),
+                since: "8.0.0",
+                summary: "Has the connection told before a planned failover, and before its node stops.",
+                group: Group::Connection,
+                arguments: &[
+                    one_of("enabled", &[token("on", "ON"), token("off", "OFF")]),
+                    arg("type", "string").behind("MOVING-ENDPOINT-TYPE").optional(),
+                ],
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
                 name: "client|no-evict",
                 arity: 3,
                 flags: flags!(ADMIN NOSCRIPT LOADING STALE),

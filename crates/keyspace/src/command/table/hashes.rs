@@ -176,6 +176,7 @@ pub(super) static HASHES: &[Command] = &[
             arg("cursor", "integer"),
             arg("pattern", "pattern").behind("MATCH").optional(),
             arg("count", "integer").behind("COUNT").optional(),
+            token("novalues", "NOVALUES").optional(),
         ],
         handler: Handler::Read(hashes::hscan),
         ..BASE

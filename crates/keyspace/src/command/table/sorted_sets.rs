@@ -1,6 +1,10 @@
 //! Sorted sets.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
+use super::{
+    BASE, arg, block, categories, flags, key, key_flags,
+    members::{EXISTENCE, MEMBERS},
+    one_of, range, token,
+};
 use crate::command::{
     Argument, Begin, Command, Find, Group, Handler, KeyFlags, KeySpec, sorted_sets, waiting,
 };
@@ -12,17 +16,46 @@ const SORT_BY: Argument =
 const LIMIT: Argument =
     block("limit", &[arg("offset", "integer"), arg("count", "integer")]).behind("LIMIT").optional();
 const WEIGHTS: Argument = arg("weight", "integer").behind("WEIGHTS").optional().multiple();
-const AGGREGATE: Argument =
-    one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX")])
-        .behind("AGGREGATE")
-        .optional();
+const AGGREGATE: Argument = one_of(
+    "aggregate",
+    &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")],
+)
+.behind("AGGREGATE")
+.optional();
 
 /// Keys behind their number, which is at a position.
 const fn numkeys(position: usize, flags: KeyFlags) -> KeySpec {
     KeySpec { flags, begin: Begin::Index(position), find: Find::KeyNum { number: 0, first: 1, step: 1 } }
 }
 
+/// What the commands have in common that move members.
+const MOVE: Command = Command {
+    level: 6,
+    flags: flags!(WRITE DENYOOM),
+    keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))],
+    categories: categories!(SORTEDSET),
+    since: "8.12.0",
+    complexity: "O(log(N)) for each member that moves",
+    group: Group::SortedSet,
+    ..BASE
+};
+
 pub(super) static SORTED_SETS: &[Command] = &[
+    Command {
+        name: "bzmove",
+        arity: -5,
+        flags: flags!(WRITE DENYOOM BLOCKING),
+        summary: "Takes members from an end of a sorted set into another; waits for one if there is none.",
+        arguments: &[
+            key("source", 0),
+            key("destination", 1),
+            one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
+            arg("timeout", "double"),
+            arg("count", "integer").behind("COUNT").optional(),
+        ],
+        handler: Handler::Write(sorted_sets::bzmove),
+        ..MOVE
+    },
     Command {
         name: "bzmpop",
         arity: -5,
@@ -226,6 +259,34 @@ pub(super) static SORTED_SETS: &[Command] = &[
         arguments: &[key("key", 0), arg("min", "string"), arg("max", "string")],
         handler: Handler::Read(sorted_sets::zlexcount),
         ..BASE
+    },
+    Command {
+        name: "zmove",
+        arity: -4,
+        summary: "Takes members from an end of a sorted set, or by their scores, into another.",
+        arguments: &[
+            key("source", 0),
+            key("destination", 1),
+            one_of(
+                "selection",
+                &[
+                    token("min", "MIN"),
+                    token("max", "MAX"),
+                    block("score-range", &[arg("min", "double"), arg("max", "double")]).behind("BYSCORE"),
+                ],
+            ),
+            arg("count", "integer").behind("COUNT").optional(),
+        ],
+        handler: Handler::Write(sorted_sets::zmove),
+        ..MOVE
+    },
+    Command {
+        name: "zmovemember",
+        arity: -6,
+        summary: "Takes members by name from a sorted set into another.",
+        arguments: &[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS],
+        handler: Handler::Write(sorted_sets::zmovemember),
+        ..MOVE
     },
     Command {
         name: "zmpop",
@@ -521,6 +582,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
             arg("cursor", "integer"),
             arg("pattern", "pattern").behind("MATCH").optional(),
             arg("count", "integer").behind("COUNT").optional(),
+            token("noscores", "NOSCORES").optional(),
         ],
         handler: Handler::Read(sorted_sets::zscan),
         ..BASE

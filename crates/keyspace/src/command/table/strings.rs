@@ -1,6 +1,10 @@
 //! Strings and their bits.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
+use super::{
+    BASE, Begin, Find, KeySpec, arg, block, categories, flags, key, key_flags,
+    members::{EXISTENCE, TIME_OR_KEEP},
+    one_of, range, token,
+};
 use crate::command::{Command, Group, Handler, leases, strings};
 
 pub(super) static STRINGS: &[Command] = &[
@@ -342,6 +346,31 @@ pub(super) static STRINGS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         arguments: &[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()],
         handler: Handler::Write(strings::mset),
+        ..BASE
+    },
+    Command {
+        name: "msetex",
+        level: 6,
+        arity: -4,
+        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
+        keys: &[KeySpec {
+            flags: key_flags!(OW UPDATE),
+            begin: Begin::Index(1),
+            find: Find::KeyNum { number: 0, first: 1, step: 2 },
+        }],
+        categories: categories!(STRING),
+        since: "8.4.0",
+        complexity: "O(N) in the number of keys",
+        summary: "Gives several keys string values that expire together.",
+        group: Group::String,
+        tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
+        arguments: &[
+            arg("numkeys", "integer"),
+            block("data", &[key("key", 0), arg("value", "string")]).multiple(),
+            EXISTENCE,
+            TIME_OR_KEEP,
+        ],
+        handler: Handler::Write(strings::msetex),
         ..BASE
     },
     Command {

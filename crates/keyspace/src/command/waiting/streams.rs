@@ -92,7 +92,7 @@ fn wait(line: &[&[u8]], args: &ReadArgs<'_>, kind: WaitsFor, timeout_ms: u64) ->
     let keys = ids - args.keys.len()..ids;
     let mut line: Vec<Vec<u8>> = line.iter().map(|arg| arg.to_vec()).collect();
     for (id, from) in line[ids..].iter_mut().zip(&args.from) {
-        if let (b"$", From::Behind(last)) = (&id[..], from) {
+        if let (b"$" | b"+", From::Behind(last)) = (&id[..], from) {
             *id = last.to_string().into_bytes();
         }
     }

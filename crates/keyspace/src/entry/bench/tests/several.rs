@@ -25,7 +25,10 @@ const LINES: &str = "
     PUBLISH news n|KEYS *|DBSIZE|RANDOMKEY|SCAN 0 COUNT 3|EVAL return_redis.call('info','keyspace') 0
     EXISTS string:a string:b set:c|MGET string:a string:b|TOUCH any:a any:b|PEXPIRE any:a 90
     ACL SETUSER someone on +@all ~*|ACL DELUSER someone|SCRIPT FLUSH|SCRIPT LOAD return_n|EVAL return_n 0
-    PFADD hll:a n|SADD set:a n|SADD set:b n|RPUSH list:a n|RPUSH list:b n|ZADD zset:a n n|ZADD zset:b n n|SET string:a n";
+    MSETEX 2 string:a n string:b n PX 300|MSETEX 2 string:a n string:b n XX KEEPTTL|HSETEX hash:a PX 400 FIELDS 1 n n
+SADDEX set:a PX 900 MEMBERS 3 n 1 2|ZPEXPIRE zset:a 900 MEMBERS 3 n 1 2|ZMOVE zset:a zset:b MAX COUNT 2|BZMOVE zset:a zset:b MIN 0
+ZMOVEMEMBER zset:a zset:b NX MEMBERS 2 n 1|XREADGROUP GROUP g1 c1 MAXCOUNT 2 STREAMS stream:a stream:b > >
+PFADD hll:a n|SADD set:a n|SADD set:b n|RPUSH list:a n|RPUSH list:b n|ZADD zset:a n n|ZADD zset:b n n|SET string:a n";
 
 /// Scripts that find out from values what else they need.
 const SCRIPTS: [&str; 4] = [
