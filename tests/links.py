@@ -42,8 +42,8 @@ def broken(document: Path) -> list[str]:
 def main() -> None:
     """Exits with 1 if a link leads nowhere."""
     listed = subprocess.run(["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md"], cwd=ROOT, check=True, capture_output=True, text=True)
-    # An introduction is a part of another document, whose links are looked at.
-    names = [name for name in listed.stdout.splitlines() if not name.endswith("introduction.md")]
+    # These are parts of another document, whose links are looked at.
+    names = [name for name in listed.stdout.splitlines() if not name.endswith(("introduction.md", "newer.md"))]
     documents = [ROOT / name for name in names if (ROOT / name).exists()]
     wrong = [text for document in documents for text in broken(document)]
     print("\n".join(wrong) or f"the links of {len(documents)} documents lead somewhere")

@@ -26,7 +26,7 @@ async function ioredis() {
   const seen = new Set();
   for await (const keys of c.scanStream({ match: TAG + "m*", count: 100 })) keys.forEach((k) => seen.add(k));
   assert.equal(seen.size, 2000);
-  assert.match(await c.info(), /redis_version:7\.2/);
+  assert.match(await c.info(), /redis_version:7\.4/);
   assert.equal((await c.call("COMMAND", "COUNT")) > 80, true);
   assert.match(await c.client("LIST"), / cmd=client\|list /);
   await assert.rejects(c.call("NOSUCH"), /unknown command/);
@@ -70,7 +70,7 @@ async function nodeRedis() {
   const seen = new Set();
   for await (const keys of c.scanIterator({ MATCH: TAG + "m*", COUNT: 100 })) [keys].flat().forEach((k) => seen.add(k));
   assert.equal(seen.size, 2000);
-  assert.match(await c.info(), /redis_version:7\.2/);
+  assert.match(await c.info(), /redis_version:7\.4/);
   assert.equal((await c.configGet("port")).port, port);
   assert.equal((await c.clientInfo()).resp ?? Number(protocol), Number(protocol));
   assert.ok((await c.commandCount()) > 80);

@@ -131,6 +131,7 @@ pub(super) static CONNECTION: &[Command] = &[
                                 arg("ip:port", "string").behind("ADDR").optional(),
                                 arg("ip:port", "string").behind("LADDR").optional(),
                                 arg("yes/no", "string").behind("SKIPME").optional(),
+                                arg("maxage", "integer").behind("MAXAGE").optional(),
                             ],
                         )
                         .multiple(),
