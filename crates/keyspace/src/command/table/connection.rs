@@ -131,6 +131,7 @@ pub(super) static CONNECTION: &[Command] = &[
                                 arg("ip:port", "string").behind("ADDR").optional(),
                                 arg("ip:port", "string").behind("LADDR").optional(),
                                 arg("yes/no", "string").behind("SKIPME").optional(),
+                                arg("maxage", "integer").behind("MAXAGE").optional(),
                             ],
                         )
                         .multiple(),
@@ -163,6 +164,23 @@ pub(super) static CONNECTION: &[Command] = &[
                     .behind("TYPE")
                     .optional(),
                     block("id", &[arg("client-id", "integer").multiple()]).behind("ID").optional(),
+                ],
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
+                name: "client|maint_notifications",
+                level: 6,
+                arity: -3,
+                flags: flags!(NOSCRIPT LOADING STALE),
+                categories: categories!(CONNECTION),
+                since: "8.0.0",
+                summary: "Has the connection told before a planned failover, and before its node stops.",
+                group: Group::Connection,
+                arguments: &[
+                    one_of("enabled", &[token("on", "ON"), token("off", "OFF")]),
+                    arg("type", "string").behind("MOVING-ENDPOINT-TYPE").optional(),
                 ],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,

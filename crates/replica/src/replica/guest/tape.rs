@@ -283,7 +283,7 @@ impl Written {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Item {
     Message(Box<[u8]>, Box<[u8]>, bool),
-    Event(usize, String, Box<[u8]>, u16),
+    Event(usize, String, Box<[u8]>, u32),
     Changed(usize, Box<[u8]>, Option<usize>, u64),
     AnyChanged,
 }
