@@ -14,16 +14,16 @@ SECONDS ?= 10
 COVERAGE ?= target/coverage
 
 # Those that are looked at: all new ones. Tests need no types.
-PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/golden/make.py tests/links.py \
+PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/golden/make.py tests/links.py \
 	tests/compat/test_newer.py tests/test_maintenance.py tests/test_members.py tests/store.py tests/test_backup.py tests/test_backup_store.py tests/test_configuration.py tests/test_cores.py tests/test_dashboard.py tests/test_day_two.py tests/test_distance.py tests/test_folders.py tests/test_health.py tests/test_helm.py tests/test_once.py tests/test_origins.py clients/python/quorate.py examples/*.py tests/test_examples.py tests/test_queues.py \
 	tests/test_other_versions.py tests/test_packages.py tests/test_released_folders.py tests/test_sentinel.py tests/test_shards.py tests/test_balancers.py tests/test_moving.py tests/test_placement.py tests/test_tls.py tests/test_traces.py \
-	tests/upgrade/test_rolling_upgrade.py tests/variety.py
+	tests/upgrade/test_rolling_upgrade.py tests/test_transfer.py tests/transfer.py tests/variety.py
 
 # The newest released version, and its program, which is built if it is not given.
 RELEASED := 9da9938
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo test build lint docs unit e2e sharded small upgrade golden bench tools sim storms fuzz coverage
+.PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim storms fuzz coverage
 
 demo: build ## the tour: a cluster, a killed leader, nothing lost
 	$(BINARY) demo
@@ -37,7 +37,7 @@ test: ## everything
 lint: tools ## format, clippy, Python, documentation and its links
 	./tests/links.py
 	.venv/bin/ruff check --quiet $(PYTHON_SOURCES)
-	.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent tests/links.py clients/python/quorate.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py examples/*.py
+	.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent tests/links.py clients/python/quorate.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py examples/*.py
 	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs crates/server/src/dashboard tests/dashboard/*.mjs clients/javascript examples bench/jobs.mjs
 	tests/dashboard/node_modules/.bin/tsc -p tests/dashboard
 	cargo fmt --all --check && cargo fmt --check --manifest-path fuzz/Cargo.toml
@@ -82,6 +82,9 @@ sharded: ## the same with four shards in every cluster
 small: build tools ## as root: what clients may do, to nodes with 1 GB of memory each
 	QUORATE_BINARY=$(abspath tests/limited) .venv/bin/pytest -q -n 2 tests/test_hostile_clients.py tests/test_client_memory.py \
 		tests/test_queue_memory.py tests/test_scripts.py
+
+transfer: build tools ## a live move from Redis and Valkey under 5,000 writes a second, and their replicas under the same
+	QUORATE_BINARY=$(abspath $(BINARY)) QUORATE_LONG=1 .venv/bin/pytest -q -rP tests/test_transfer.py -k "live_move or replicas_of"
 
 upgrade: build tools $(QUORATE_RELEASED) ## the released program and this one in one cluster, and in turn on one folder
 	QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/pytest -q tests/upgrade

@@ -7,6 +7,7 @@
 //!
 //! Payloads come from clients: nothing in one is trusted, and nothing is allocated that its length does not justify.
 
+pub mod file;
 mod functions;
 mod load;
 mod lzf;

@@ -21,6 +21,7 @@
 //! | [`command`] | the table of all commands, their handlers, what they see and where they answer, and who may use them |
 //! | `entry` | what an entry of the log carries ([`batch`]), and how it is applied |
 //! | `restore` | the state out of a snapshot |
+//! | [`mirror`] | keys and their changes for a replica of Redis. The others call it only to have something noted |
 //!
 //! Values are in `quorate-data`, Lua is in `quorate-script`.
 //!
@@ -50,6 +51,7 @@
 extern crate self as quorate_keyspace;
 
 pub mod command;
+pub mod mirror;
 
 mod entry;
 mod restore;

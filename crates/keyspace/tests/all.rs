@@ -33,6 +33,7 @@ mod lists;
 mod locks;
 mod members;
 mod memory;
+mod mirror;
 mod once;
 #[cfg(feature = "planted")]
 mod planted;

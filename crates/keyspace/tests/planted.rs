@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_planted::{Bug, plant};
 
-use crate::{holds, members, shards::world::World};
+use crate::{holds, members, mirror, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -15,7 +15,7 @@ enum Test {
     World(u64),
 }
 
-const BUGS: [(Bug, Test); 16] = [
+const BUGS: [(Bug, Test); 18] = [
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -41,6 +41,8 @@ const BUGS: [(Bug, Test); 16] = [
     (Bug::WatchedNotHeld, Test::Rule(holds::watched_keys_are_held_too)),
     (Bug::HoldsNotInSnapshot, Test::World(20)),
     (Bug::StrayLeavesTraces, Test::World(20)),
+    (Bug::MirrorKeepsExpired, Test::Rule(mirror::a_key_that_has_expired_goes_before_it_is_made_anew)),
+    (Bug::MirrorPartBeforeHold, Test::Rule(mirror::a_transaction_over_shards_is_told_whole_and_in_its_place)),
 ];
 
 /// What a run sees that must not be.

@@ -221,6 +221,10 @@ ReplacedKeepsMembers,
     HoldsNotInSnapshot,
     /// What a script has done before it looked up a key of another shard stays (R37).
     StrayLeavesTraces,
+    /// A replica of Redis is not told that a key had expired before a command made it anew.
+    MirrorKeepsExpired,
+    /// A replica of Redis gets the part of a transaction before what its shard did earlier to the same keys.
+    MirrorPartBeforeHold,
     /// A READONLY connection reads what a transaction holds, though that may have happened, and been answered to it (R41).
     HeldReadHere,
     /// A read that stands behind a write is answered though a transaction holds what it needs, which may have happened.

@@ -25,6 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_env::{Budget, Charge, Instant, Part, clock, wall_ms};
 use quorate_keyspace::acl::{Acl, NODE_USER};
 use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::mirror::Mirroring;
 use quorate_keyspace::{DATABASES_DEFAULT, DueCall, Keyspace, Release, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 use quorate_resp::Protocol;
@@ -619,6 +620,11 @@ impl Replica {
     pub async fn look<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
         let (stage, shared) = (self.shared.inner.borrow().options.stage.clone(), self.shared.clone());
         on_stage(&*stage, move || f(&shared.inner.borrow().keyspace)).await
+    }
+
+    /// What replicas of Redis need of the state. Not from within apply.
+    pub fn mirroring<R>(&self, f: impl FnOnce(&mut Mirroring<'_>) -> R) -> R {
+        f(&mut self.shared.inner.borrow_mut().keyspace.mirroring())
     }
 
     /// Looks at who waits for a full digest, and goes on with it.

@@ -141,7 +141,7 @@ impl NodeArgs {
         let Self { listen, bus, .. } = self;
         if let Some(file) = OF_REDIS.iter().map(|name| self.data_dir.join(name)).find(|file| file.exists()) {
             notes.push(format!(
-                "{} is data of Redis, which is not read: this database has what was written to it. MIGRATE in that Redis \
+                "{} is data of Redis, which is not read: this database has what was written to it. `quorate import` \
                  brings keys here",
                 file.display()
             ));

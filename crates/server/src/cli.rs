@@ -11,6 +11,7 @@ use quorate_replica::undo::Point;
 use crate::args::Role;
 use crate::tls::tool::TlsOptions;
 use crate::torture::{FaultKind, NetworkKind, Target};
+use crate::transfer::options::{Compare, Export, Import};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -184,6 +185,12 @@ pub(crate) enum Command {
     Backup(Backup),
     /// Look at backups, begin a new cluster with one, or bring keys back.
     Restore(Restore),
+    /// Bring in a file of Redis or Valkey, or follow a living one until its clients switch.
+    Import(Import),
+    /// Write all keys, as of one moment, into a file that Redis and Valkey load.
+    Export(Export),
+    /// Name the keys in which two servers differ. Exits with 1 if there are any.
+    Compare(Compare),
     /// Look at the data folder of a stopped node, or go on with it alone when a majority is gone for good.
     Recover(Recover),
 }

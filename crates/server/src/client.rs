@@ -102,6 +102,21 @@ impl Client {
         (0..count).map(|_| self.receive()).collect()
     }
 
+    /// The same for `count` commands that are encoded already, in some pieces.
+    pub(crate) fn exchange(&mut self, pieces: &[&[u8]], count: usize) -> io::Result<Vec<Value>> {
+        pieces.iter().try_for_each(|piece| self.stream.write_all(piece))?;
+        (0..count).map(|_| self.receive()).collect()
+    }
+
+    /// The connection, for what is no reply. A read waits for `limit` at most.
+    pub(crate) fn into_stream(self, limit: Duration) -> io::Result<ToolStream> {
+        match &self.stream {
+            ToolStream::Plain(socket) => socket.set_read_timeout(Some(limit))?,
+            ToolStream::Tls(stream) => stream.sock.set_read_timeout(Some(limit))?,
+        }
+        Ok(self.stream)
+    }
+
     fn send(&mut self) -> io::Result<()> {
         let sent = self.stream.write_all(&self.out);
         self.out.clear();

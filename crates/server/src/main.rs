@@ -3,7 +3,7 @@
 //! [`cli`] reads the command line. `quorate server` goes on in [`args`] (everything that can be refused before the
 //! node starts) and [`node`] (the node itself). The tools talk to running nodes as any client does, through
 //! [`client`] and [`admin`]: [`status`], and [`dev`], [`demo`] and [`torture`], which run a [`local_cluster`] of processes. [`recover`] works on the
-//! folder of a stopped node, [`backup`] and [`restore`] with files that leave a node.
+//! folder of a stopped node, [`backup`] and [`restore`] with files that leave a node, [`transfer`] with Redis and Valkey.
 
 mod admin;
 mod allocator;
@@ -40,6 +40,7 @@ mod status;
 mod tls;
 mod torture;
 mod traces;
+mod transfer;
 mod upgrade;
 
 use std::io::Write;
@@ -67,6 +68,9 @@ fn main() -> ExitCode {
         Command::Recover(command) => recover::run(&command),
         Command::Backup(command) => backup::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Restore(command) => restore::run(&command),
+        Command::Import(command) => transfer::import(&command),
+        Command::Export(command) => transfer::export(&command),
+        Command::Compare(command) => transfer::compare(&command),
         Command::Check(command) => check::run(&command),
         Command::Completions(command) => {
             manual::complete(&command);

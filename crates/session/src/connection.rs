@@ -21,6 +21,7 @@ use crate::access::{Access, Context, Refusal, word_of};
 use crate::channels::Subscriptions;
 use crate::maintenance::Notices;
 use crate::memory::Held;
+use crate::mirrors::Wishes;
 use crate::outgoing::Sending;
 use crate::stats::{Monitors, Stats};
 use crate::tracking::{Tracked, Tracking};
@@ -164,6 +165,8 @@ pub struct Connection {
     pub(crate) failed: Cell<bool>,
     /// MONITOR.
     pub(crate) monitors: Cell<bool>,
+    /// As a replica of Redis.
+    pub(crate) wishes: Cell<Wishes>,
     /// Client-side caching.
     pub(crate) tracked: RefCell<Option<Rc<Tracked>>>,
     /// Where the keys that it reads are registered.
@@ -260,6 +263,7 @@ impl Connection {
             errors: Cell::new(0),
             failed: Cell::new(false),
             monitors: Cell::new(false),
+            wishes: Cell::default(),
             tracked: RefCell::default(),
             tracking,
             begun: Cell::new(0),

@@ -22,6 +22,7 @@ mod founding;
 mod incoming;
 mod maintenance;
 mod memory;
+mod mirrors;
 mod node;
 mod origins;
 mod outages;

@@ -25,6 +25,7 @@ use crate::dispatch::Signpost;
 use crate::founding::secured_address;
 use crate::maintenance::Maintenance;
 use crate::memory::{Class, ClientMemory, Held};
+use crate::mirrors::Mirrors;
 use crate::origins::{Courier, Origins};
 use crate::renamed::Renamed;
 use crate::sampler::Sampler;
@@ -83,6 +84,7 @@ pub struct Node {
     pub(crate) network: Arc<dyn Network>,
     /// Whoever holds a permit may have one.
     pub(crate) migrations: Semaphore,
+    pub(crate) mirrors: Mirrors,
     /// Keys that come from elsewhere, if there are any.
     pub(crate) origins: Option<Rc<Origins>>,
 }
@@ -254,6 +256,7 @@ impl Node {
             client_memory,
             network,
             migrations: Semaphore::new(MIGRATIONS_MAX),
+            mirrors: Mirrors::default(),
             origins,
         })
     }

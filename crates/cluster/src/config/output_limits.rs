@@ -21,7 +21,7 @@ pub struct OutputLimit {
 pub struct OutputLimits {
     /// Clients that send commands.
     pub normal: OutputLimit,
-    /// Replicas in Redis. Quorate's nodes talk over the bus, so it is kept and shown, and limits nothing.
+    /// Replicas of Redis that follow a node. Only the hard limit counts.
     pub replica: OutputLimit,
     /// Clients that have subscribed.
     pub pubsub: OutputLimit,

@@ -249,7 +249,7 @@ const OWN: &[Parameter] = &[
         kind: Kind::OutputLimits,
         default: "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
         changes: Changes::Live,
-        doc: "How many bytes of replies may wait for a client that does not read them, per class of clients (`normal`, `pubsub`; `replica` is accepted and limits nothing, because nodes have their own bus): disconnected at once above HARD, or above SOFT for SECONDS; 0 is no limit. Classes that are not named keep their limits.",
+        doc: "How many bytes of replies may wait for a client that does not read them, per class of clients (`normal`, `pubsub`; of `replica` only HARD counts, for replicas of Redis that follow a node): disconnected at once above HARD, or above SOFT for SECONDS; 0 is no limit. Classes that are not named keep their limits.",
     },
     Parameter {
         name: "proto-max-bulk-len",

@@ -78,13 +78,17 @@ pub fn entries() -> impl Iterator<Item = &'static Entry> {
 }
 
 /// What only sessions know, scripts miss. They may look at this text, and so it is the same for ever.
-static MISSING_IN_SCRIPTS: Entry =
-    absent("sentinel", "failover is built in: no other software watches the nodes");
+static MISSING_IN_SCRIPTS: [Entry; 4] = [
+    absent("sentinel", "failover is built in: no other software watches the nodes"),
+    absent("psync", server::REPLICATION),
+    absent("replconf", server::REPLICATION),
+    absent("sync", server::REPLICATION),
+];
 
 /// Those that are not there, by name.
 static MISSING: LazyLock<BTreeMap<&'static str, &'static Entry>> = LazyLock::new(|| {
     let missing = entries().filter(|entry| entry.state == State::Absent);
-    missing.chain([&MISSING_IN_SCRIPTS]).map(|entry| (entry.name, entry)).collect()
+    missing.chain(&MISSING_IN_SCRIPTS).map(|entry| (entry.name, entry)).collect()
 });
 
 /// The error for a command of Redis that is not there: `container` and `word` are in any letters. `None` if Redis has no

@@ -290,7 +290,7 @@ impl Keyspace {
         self.begin_command();
         let mut ctx = WriteCtx::new(self, db, args, seed);
         ctx.allow_waiting(may_wait);
-        let result = handler(&mut ctx, reply);
+        let result = ctx.call(handler, reply);
         let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
         let looked_up = std::mem::take(&mut ctx.looked_up);
         self.count(&looked_up, reply);

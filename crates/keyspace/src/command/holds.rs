@@ -85,7 +85,9 @@ pub(super) fn verdict(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     if keyspace.holds.verdicts.contains_key(&tid) {
         reply.simple("DONE");
     } else if is_held || is_planted(Bug::VerdictWithoutHold) {
-        keyspace.carry_out(tid, time_ms, steps);
+        let others = pairs.iter().filter(|[_, steps]| !steps.is_empty());
+        let others = others.filter_map(|[shard, _]| usize::try_from(parse_i64(shard)?).ok());
+        keyspace.carry_out_jointly(tid, Some(others.collect()), time_ms, steps);
         keyspace.release_hold(tid);
         let is_confirmed = keyspace.origin(tid.node).is_some_and(|origin| tid.start < origin.start);
         keyspace.holds.decide(tid, Verdict { time_ms, parts, is_confirmed });
@@ -110,7 +112,7 @@ pub(super) fn part(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if steps.is_empty() && time_ms == 0 {
         ctx.keyspace.give_up_hold(tid);
     } else {
-        ctx.keyspace.carry_out(tid, time_ms, steps);
+        ctx.keyspace.carry_out_jointly(tid, None, time_ms, steps);
         ctx.keyspace.release_hold(tid);
     }
     reply.simple("DONE");
@@ -182,7 +184,7 @@ impl Keyspace {
             // An error has changed nothing, here as at the bench.
             let _ = match command.handler {
                 Handler::Write(handler) | Handler::Aside(handler) => {
-                    handler(&mut WriteCtx::new(self, step.db, &step.args, step.seed), reply)
+                    WriteCtx::new(self, step.db, &step.args, step.seed).call(handler, reply)
                 }
                 Handler::Read(handler) | Handler::ReadOrWait { read: handler, .. } => {
                     handler(&ReadCtx::new(self, step.db, &step.args, time_ms, step.seed), reply)

@@ -380,7 +380,7 @@ impl<'a> Calls<'a> {
         let result = match command.handler {
             Handler::Write(handler) | Handler::Aside(handler) => {
                 let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
-                let result = handler(&mut ctx, reply);
+                let result = ctx.call(handler, reply);
                 self.sleep_ms += ctx.sleep_ms();
                 result
             }

@@ -24,6 +24,7 @@ use crate::{
     state::{
         keyspace::{Expiry, is_past},
         news::Events,
+        table::GROUP,
     },
 };
 
@@ -436,8 +437,13 @@ fn key_value_pairs<'a>(args: &'a [&'a [u8]], command: &str) -> Result<&'a [[&'a 
 }
 
 fn store_pairs(ctx: &mut WriteCtx<'_>, pairs: &[[&[u8]; 2]]) {
-    for [key, value] in pairs {
-        store(ctx, key, value, Expiry::Clear);
+    for group in pairs.chunks(GROUP) {
+        if group.len() == GROUP {
+            ctx.keyspace.warm(group.iter().map(|[key, _]| (ctx.db(), *key)));
+        }
+        for [key, value] in group {
+            store(ctx, key, value, Expiry::Clear);
+        }
     }
 }
 

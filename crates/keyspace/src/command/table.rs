@@ -17,6 +17,7 @@ mod members;
 mod observing;
 mod pubsub;
 mod queues;
+mod replication;
 mod scripting;
 mod sentinel;
 mod server;
@@ -47,7 +48,7 @@ pub fn internal() -> impl Iterator<Item = &'static Command> {
 
 /// The commands that sessions answer and nobody else knows: they are not in the table that COMMAND, scripts and the log see.
 pub fn of_sessions() -> impl Iterator<Item = &'static Command> {
-    sentinel::SENTINEL.iter()
+    sentinel::SENTINEL.iter().chain(replication::REPLICATION)
 }
 
 static FAMILIES: &[&[Command]] = &[

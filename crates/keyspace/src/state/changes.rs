@@ -269,6 +269,9 @@ impl Keyspace {
 
     /// Removes all keys of a database.
     pub(crate) fn flush(&mut self, db: usize) {
+        if let Some(journal) = self.journal() {
+            journal.put(db, &[b"FLUSHDB"], true);
+        }
         // Whoever caches is told of an empty one, too, as by Redis.
         self.gazette.any_changed();
         self.meta.leases.end_all(db);
@@ -293,6 +296,9 @@ impl Keyspace {
     pub(crate) fn swap(&mut self, a: usize, b: usize) {
         if a == b {
             return;
+        }
+        if let Some(journal) = self.journal() {
+            journal.put(0, &[b"SWAPDB", a.to_string().as_bytes(), b.to_string().as_bytes()], true);
         }
         let version = self.change(Effect::Swap, a, b as u64);
         [a, b].iter().for_each(|db| self.meta.leases.end_all(*db));

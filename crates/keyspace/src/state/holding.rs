@@ -7,6 +7,7 @@ use crate::state::{
     changes::Effect,
     database::Database,
     holds::{Part, Tid},
+    journal::Event,
     keyspace::Keyspace,
 };
 
@@ -85,6 +86,9 @@ impl Keyspace {
             return false;
         }
         self.change(Effect::Hold, 0, tid.n);
+        if let Some(journal) = self.journal() {
+            journal.event(Event::Held(tid));
+        }
         // Whoever is in the middle of an entry has to look at holds from now on.
         self.waiters.look_again();
         let hide =

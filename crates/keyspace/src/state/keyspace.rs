@@ -18,6 +18,7 @@ use crate::state::{
     garbage::Garbage,
     holds::Holds,
     inventory::Inventory,
+    journal::Journal,
     leases::Leases,
     listeners::Listeners,
     news::{Events, Gazette, Interest, News},
@@ -186,31 +187,34 @@ pub struct DatabaseStats {
     pub expires: usize,
 }
 
-/// Up to two walks over the contents at once: each keeps what changes before it gets there. So does whoever may put things back.
+/// The walks over the contents: each keeps what changes before it gets there. So does whoever may put things back.
 #[derive(Debug, Default)]
 pub(crate) struct Walks {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
     pub(crate) undo: Option<Box<Undo>>,
+    pub(crate) journal: Option<Box<Journal>>,
 }
 
 impl Walks {
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut Walk> {
         let snapshot = self.snapshot.as_mut().map(|snapshot| &mut snapshot.contents.walk);
         let digest = self.digest.as_mut().map(|digest| &mut digest.contents.walk);
-        snapshot.into_iter().chain(digest)
+        let copies = self.journal.iter_mut().flat_map(|journal| journal.walks.values_mut());
+        snapshot.into_iter().chain(digest).chain(copies)
     }
 
     /// What only they still hold, about, in bytes.
     pub(crate) fn held_bytes(&self) -> usize {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.walk.held_bytes());
         let digest = self.digest.as_ref().map(|digest| digest.contents.walk.held_bytes());
-        snapshot.max(digest).unwrap_or(0)
+        let copies = self.journal.iter().flat_map(|journal| journal.walks.values().map(Walk::held_bytes));
+        snapshot.max(digest).max(copies.max()).unwrap_or(0)
     }
 
     /// Whether nobody needs old values.
     pub(super) fn is_idle(&self) -> bool {
-        self.snapshot.is_none() && self.digest.is_none() && self.undo.is_none()
+        self.snapshot.is_none() && self.digest.is_none() && self.undo.is_none() && self.journal.is_none()
     }
 
     #[inline]
@@ -226,6 +230,9 @@ impl Walks {
         }
         if let Some(undo) = &mut self.undo {
             undo.keep(db, hash, record);
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.keep(db, record, goes);
         }
     }
 
@@ -679,6 +686,13 @@ impl Keyspace {
     pub(crate) fn set_library(&mut self, name: &str, library: Option<Library>) {
         let what = if library.is_some() { 3 } else { 4 };
         self.keep_library(name);
+        // All shards have the same.
+        let is_told = self.shard() == 0 && (library.is_some() || self.scripts.libraries.contains_key(name));
+        match (self.journal().filter(|_| is_told), &library) {
+            (Some(journal), Some(new)) => journal.line(0, &[b"FUNCTION", b"LOAD", b"REPLACE", &new.code]),
+            (Some(journal), None) => journal.line(0, &[b"FUNCTION", b"DELETE", name.as_bytes()]),
+            (None, _) => {}
+        }
         match library {
             Some(library) => {
                 self.scripts.libraries.insert(name.to_owned(), library);

@@ -16,6 +16,7 @@
 //! | `undo` | putting back what an element of an entry has changed |
 //! | `waiters`, `listeners` | commands that wait for a key; who hears messages |
 //! | `news` | what a node hears of changes |
+//! | `journal` | what it notes for replicas of Redis |
 //! | `notebook` | what a bench notes: which keys commands look up, and what they do in which shard |
 //! | `access`, `evict` | when and how often keys were used; which go when memory is short |
 //! | `counters`, `estimates` | what a node counts of its own work, and has counted already; not part of the state |
@@ -41,6 +42,7 @@ pub(crate) mod holding;
 pub(crate) mod holds;
 pub(crate) mod hollow;
 pub(crate) mod inventory;
+pub(crate) mod journal;
 pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod leases;

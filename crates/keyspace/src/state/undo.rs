@@ -79,6 +79,9 @@ impl Keyspace {
         assert!(self.walks.undo.is_none(), "one element at a time");
         // What is still to be written down is not of this element.
         self.write_notes();
+        if let Some(journal) = self.journal() {
+            journal.begin_undo();
+        }
         self.scripts.begin_undo();
         self.meta.leases.begin_undo();
         self.meta.sessions.begin_undo();
@@ -147,6 +150,9 @@ impl Keyspace {
         (self.meta.version, self.meta.last_token) = (undo.version, undo.last_token);
         (self.effects, self.changed) = (undo.effects, false);
         self.walks.back_to(undo.walks);
+        if let Some(journal) = &mut self.walks.journal {
+            journal.undo();
+        }
         self.waiters.back_to(undo.work);
         self.alarms.take_changed();
         undo.alarms.iter().for_each(|(db, key)| self.alarms.changed(*db, key));
@@ -183,6 +189,9 @@ impl Keyspace {
             let last = self.databases[db].traces.last(hash);
             undo.changes.push(Before::Trace { db, hash, version: last });
             undo.changes.extend(came.map(|key| Before::Missing { db, hash, key: Key::new(key) }));
+        }
+        if let (Some(journal), Some(key)) = (&mut self.walks.journal, came) {
+            journal.came(db, key);
         }
         // Nobody watches on a bench.
         if self.notebook.is_none() {

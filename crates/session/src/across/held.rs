@@ -113,6 +113,13 @@ impl Held {
         self.node.shards.opened()[home].with_keyspace(|k| k.is_held_by(self.tid)).then_some(()).ok_or(AGAIN)
     }
 
+    /// Whether it holds all that it was given, in the replicas of this node as they are now.
+    pub(super) fn holds_here(&self) -> bool {
+        self.shards
+            .iter()
+            .all(|shard| self.node.shards.opened()[*shard].with_keyspace(|k| k.is_held_by(self.tid)))
+    }
+
     /// The latest time of what it holds.
     pub(super) fn time_ms(&self) -> u64 {
         let time = |shard: &usize| self.node.shards.opened()[*shard].with_keyspace(Keyspace::time_ms);

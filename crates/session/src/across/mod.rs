@@ -13,6 +13,7 @@
 //! | [`sleepers`] | commands that wait for keys of several shards |
 //! | [`reading`] | reads, which hold nothing and write nothing if they find nobody at work |
 //! | [`everywhere`] | what every shard answers for itself: DBSIZE, KEYS, SCAN, RANDOMKEY |
+//! | [`moment`] | a look at all shards at one moment |
 //! | [`tend`] | transactions whose node is gone, and commands of jobs |
 //! | [`layout`], [`moving`], [`balance`] | which shard has which keys; new shards, and keys that move; moves that nobody has asked for |
 
@@ -20,6 +21,7 @@ mod balance;
 mod everywhere;
 mod held;
 mod layout;
+mod moment;
 mod moving;
 mod reading;
 mod sleepers;
@@ -39,6 +41,7 @@ use tokio::task::spawn_local;
 
 pub(crate) use balance::Measure;
 pub(crate) use layout::Layout;
+pub(crate) use moment::at_one_moment;
 pub(crate) use reading::watch;
 
 use crate::connection::Connection;

@@ -403,6 +403,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         "quorate_shards": cx.node.shards.all().len(),
         "quorate_slots_to_move": cx.node.slots_to_move(),
     );
+    cx.node.mirrors.info(out);
     for shard in if cx.node.shards.are_several() { cx.node.shards_seen() } else { Vec::new() } {
         let crate::ShardSeen { number, leader, keys, bytes, ops_per_second, .. } = shard;
         let (leader, slots) = (leader.unwrap_or(0), shard.slots.into_iter().flatten().count());

@@ -12,7 +12,7 @@ use super::{
     latency_report, lolwut, memory, migrate, monitor, pubsub, quorate, save, sentinel, slots, slowlog,
     tracking,
 };
-use crate::{channels::Kind, connection::Connection, node::Node};
+use crate::{channels::Kind, connection::Connection, mirrors::attach, node::Node};
 
 /// Beyond so many names, a command that looks at each takes its time.
 const NAMES_MANY: usize = 1024;
@@ -228,6 +228,9 @@ static RECORDS: &[Record] = &[
         cx.connection.readonly.set(false);
         ok(reply)
     }),
+    in_time("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
+    in_time("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
+    now("replconf", |cx, args, reply| attach::replconf(cx.node, cx.connection, args, reply)),
     now("replicaof", |_, args, reply| failover::replicaof(args, reply)),
     now("role", |cx, _, reply| info::role(cx, reply)),
     in_time("save", |t| Box::pin(save::save(t.node, t.connection))),

@@ -8,7 +8,8 @@ const OWN_QUEUES: &str = "Of Quorate: see [work queues](patterns.md#work-queues)
 const OF_ALL: &str = "Subscribers of all nodes. Its node hears of those elsewhere a moment later.";
 const MODULES: &str = "there are no modules: no JSON, search, time series or Bloom filters";
 const SLOTS: &str = "slots move with QUORATE SLOTS MOVE and QUORATE REBALANCE, and nodes join with `--join`";
-const REPLICATION: &str = "replication is the log that all nodes share, not a stream from a primary";
+pub(super) const REPLICATION: &str =
+    "replication is the log that all nodes share, not a stream from a primary";
 
 pub(super) static GENERIC: &[Entry] = &[
     complete("copy"),
@@ -294,8 +295,11 @@ pub(super) static SERVER: &[Entry] = &[
         "Clients of this node. Of an argument of more than 1 MiB the beginning is shown. A connection in MONITOR takes no \
          commands on data.",
     ),
-    absent("psync", REPLICATION),
-    absent("replconf", REPLICATION),
+    with_note(
+        "psync",
+        "Always begins with a full copy: see [leaving](operate/redis.md#leave-without-downtime). COMMAND does not list it.",
+    ),
+    with_note("replconf", "What replicas and redis-cli say before and after PSYNC."),
     with_note("replicaof", "NO ONE; anything else is refused with the way to go."),
     with_note("restore-asking", "As RESTORE."),
     with_note("role", "The leader is the master; others are its slaves. Offsets are indexes of the log."),
@@ -312,7 +316,7 @@ pub(super) static SERVER: &[Entry] = &[
     complete("slowlog|len"),
     complete("slowlog|reset"),
     complete("swapdb"),
-    absent("sync", REPLICATION),
+    with_note("sync", "As PSYNC."),
     with_note("time", "The clock of the node. Within a transaction or a script it is the log's time."),
 ];
 

@@ -1,0 +1,132 @@
+//! Commands that make of a stream what it has become. Ids, trimming and deliveries depend on time and on how nodes are filled, so
+//! no line about a stream is passed on as it came.
+
+use std::collections::BTreeSet;
+
+use quorate_data::types::stream::{Group, Pending, Stream, StreamId};
+
+use super::lines::About;
+
+/// `name` and `args` are of the command that did it, and say where to look. False: there are no such commands.
+pub(super) fn difference(
+    about: &mut About<'_>,
+    name: &str,
+    args: &[&[u8]],
+    old: &Stream,
+    new: &Stream,
+) -> bool {
+    let mut added = 0;
+    let mut last_id = old.last_id();
+    for entry in old.last_id().next().into_iter().flat_map(|first| new.entries(first, StreamId::MAX)) {
+        let (id, texts) = (entry.id.to_string(), entry.pairs().flat_map(<[_; 2]>::from).collect::<Vec<_>>());
+        let words = [id.as_bytes()].into_iter().chain(texts.iter().map(|text| &**text));
+        about.line("XADD", &words.collect::<Vec<_>>());
+        (added, last_id) = (added + 1, entry.id);
+    }
+    for group in old.groups().filter(|group| new.group(group.name()).is_none()) {
+        about.line("XGROUP DESTROY", &[group.name()]);
+    }
+    let has = |id| old.contains(id) || new.contains(id);
+    if !new.groups().all(|group| of_group(about, name, args, old.group(group.name()), group, &has)) {
+        return false;
+    }
+    let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
+    if gone > 0 && !removed(about, args, old, new, gone) {
+        return false;
+    }
+    let counts = (new.last_id(), new.entries_added(), new.max_deleted_id());
+    if counts != (last_id, old.entries_added().wrapping_add(added as u64), old.max_deleted_id()) {
+        let [last, count, deleted] = [counts.0.to_string(), counts.1.to_string(), counts.2.to_string()];
+        let words = [&last, "ENTRIESADDED", &count, "MAXDELETEDID", &deleted];
+        about.line("XSETID", &words.map(str::as_bytes));
+    }
+    true
+}
+
+fn named_ids(args: &[&[u8]]) -> BTreeSet<StreamId> {
+    args.iter().filter_map(|arg| StreamId::parse(arg, 0)).collect()
+}
+
+/// So many entries are gone: the first ones, or those that the command names.
+fn removed(about: &mut About<'_>, args: &[&[u8]], old: &Stream, new: &Stream, gone: usize) -> bool {
+    let last_trimmed = old.entries(StreamId::MIN, StreamId::MAX).nth(gone - 1).map(|entry| entry.id);
+    if last_trimmed.is_some_and(|id| new.entries(StreamId::MIN, id).next().is_none()) {
+        about.line("XTRIM", &[b"MAXLEN", new.len().to_string().as_bytes()]);
+        return true;
+    }
+    let mut ids = named_ids(args);
+    ids.retain(|id| old.contains(*id) && !new.contains(*id));
+    ids.iter().for_each(|id| about.line("XDEL", &[id.to_string().as_bytes()]));
+    ids.len() == gone
+}
+
+fn of_group(
+    about: &mut About<'_>,
+    name: &str,
+    args: &[&[u8]],
+    old: Option<&Group>,
+    new: &Group,
+    has_entry: &dyn Fn(StreamId) -> bool,
+) -> bool {
+    let place = |group: &Group| (group.last_id(), group.entries_read());
+    if old.map(place) != Some(place(new)) {
+        let (last, read) = (new.last_id().to_string(), new.entries_read().unwrap_or(-1).to_string());
+        let verb = if old.is_some() { "XGROUP SETID" } else { "XGROUP CREATE" };
+        about.line(verb, &[new.name(), last.as_bytes(), b"ENTRIESREAD", read.as_bytes()]);
+    }
+    let Some(old) = old else { return new.pending_len() == 0 && new.consumers().len() == 0 };
+    for id in changed_deliveries(name, args, old, new) {
+        let Some(pending) = new.pending(id) else {
+            about.line("XACK", &[new.name(), id.to_string().as_bytes()]);
+            continue;
+        };
+        // XCLAIM would drop it.
+        if !has_entry(id) {
+            return false;
+        }
+        let [id, time, count] =
+            [id.to_string(), pending.delivered_ms.to_string(), pending.deliveries.to_string()];
+        let rest = ["0", &id, "TIME", &time, "RETRYCOUNT", &count, "FORCE", "JUSTID"].map(str::as_bytes);
+        about.line(
+            "XCLAIM",
+            &[&[new.name(), pending.owner.as_deref().unwrap_or_default()], &rest[..]].concat(),
+        );
+    }
+    if old.consumers().len() != new.consumers().len() {
+        for (verb, with, without) in [("XGROUP CREATECONSUMER", new, old), ("XGROUP DELCONSUMER", old, new)] {
+            let only = with.consumers().filter(|consumer| without.consumer(consumer.name()).is_none());
+            only.for_each(|consumer| about.line(verb, &[new.name(), consumer.name()]));
+        }
+    }
+    true
+}
+
+/// The entries that are pending in another way than before. The usual commands cost no look at all of them.
+fn changed_deliveries(name: &str, args: &[&[u8]], old: &Group, new: &Group) -> BTreeSet<StreamId> {
+    let facts = |pending: &Pending| (pending.owner.clone(), pending.delivered_ms, pending.deliveries);
+    let differs = |id: &StreamId| old.pending(*id).map(facts) != new.pending(*id).map(facts);
+    let likely = match name {
+        "xack" | "xackdel" | "xdelex" | "xclaim" | "xnack" => Some(named_ids(args)),
+        _ if name == "xadd" || !args.contains(&new.name()) => Some(BTreeSet::new()),
+        "xreadgroup" if reads_only_news(args) => {
+            Some(new.pending_from(old.last_id()).map(|p| p.id).collect())
+        }
+        _ => None,
+    };
+    if let Some(mut ids) = likely {
+        ids.retain(differs);
+        let others =
+            |group: &Group| group.pending_len() - ids.iter().filter_map(|id| group.pending(*id)).count();
+        if others(old) == others(new) {
+            return ids;
+        }
+    }
+    let all = old.pending_from(StreamId::MIN).chain(new.pending_from(StreamId::MIN));
+    all.map(|pending| pending.id).filter(differs).collect()
+}
+
+fn reads_only_news(args: &[&[u8]]) -> bool {
+    let place = |word: &[u8]| args.iter().position(|arg| arg.eq_ignore_ascii_case(word));
+    let Some(streams) = place(b"streams").map(|at| &args[at + 1..]) else { return false };
+    place(b"claim").is_none() && streams[streams.len() / 2..].iter().all(|id| *id == b">")
+}

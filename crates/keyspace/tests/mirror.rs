@@ -1,0 +1,209 @@
+//! What a replica of Redis is told makes the same keys. Here it is a keyspace whose clock stands still: a replica lets nothing expire.
+
+use std::collections::BTreeSet;
+
+use quorate_keyspace::{
+    Host, Keyspace, Reply, Tid,
+    batch::{BatchBuilder, Header, SEMANTICS},
+    mirror::{File, Gap, Merge},
+    put_step,
+};
+use quorate_resp::{Decoder, Limits, Protocol};
+
+use crate::families::lines::{Line, Lines};
+
+const START_MS: u64 = 1_700_000_000_000;
+
+struct Replies(Vec<u8>);
+
+impl Host for Replies {
+    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        run(&mut Reply::new(&mut self.0, Protocol::Resp2));
+    }
+}
+
+fn apply(keyspace: &mut Keyspace, time_ms: u64, db: usize, line: &[impl AsRef<[u8]>]) -> String {
+    let (mut batch, mut replies, index) = (BatchBuilder::new(), Replies(Vec::new()), keyspace.index() + 1);
+    batch.command(db, &line.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+    let first =
+        Header { semantics: SEMANTICS, term: 1, origin_node: 1, origin_start: 1, ..Header::default() };
+    keyspace.apply(
+        index,
+        1,
+        &batch.finish(&Header { time_ms, seed: index, origin_seq: index, ..first }),
+        &mut replies,
+    );
+    replies.0.escape_ascii().to_string()
+}
+
+fn run(keyspace: &mut Keyspace, time_ms: u64, lines: &str) {
+    for line in lines.split("; ") {
+        let reply = apply(keyspace, time_ms, 0, &line.split(' ').collect::<Vec<_>>());
+        assert!(!reply.starts_with('-'), "{line}: {reply}");
+    }
+}
+
+fn mirrored() -> Keyspace {
+    let mut keyspace = Keyspace::new(16);
+    keyspace.mirroring().begin_copy(0);
+    keyspace
+}
+
+fn told(merge: &mut Merge, shards: &mut [Keyspace]) -> Vec<Line> {
+    let changes = shards.iter_mut().map(|shard| shard.mirroring().changes().unwrap()).collect();
+    let mut decoder = Decoder::new(Limits::default());
+    decoder.feed(&merge.advance(changes).unwrap());
+    let lines =
+        std::iter::from_fn(|| Some(decoder.next().unwrap()?.iter().map(<[u8]>::to_vec).collect::<Line>()));
+    lines.filter(|line| !matches!(&line[0][..], b"MULTI" | b"EXEC")).collect()
+}
+
+fn text(lines: &[Line]) -> String {
+    let lines = lines.iter().filter(|line| line[0] != b"SELECT");
+    lines.map(|line| line.join(&b' ').escape_ascii().to_string()).collect::<Vec<_>>().join("; ")
+}
+
+/// All that Redis could hold of it at a time.
+fn contents(keyspace: &Keyspace, time_ms: u64) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for db in 0..keyspace.databases() {
+        let read = |words: &[&[u8]]| {
+            let mut out = Vec::new();
+            keyspace.read(db, words, keyspace.time_ms(), 0, &mut Reply::new(&mut out, Protocol::Resp2));
+            out.escape_ascii().to_string()
+        };
+        keyspace.for_each_key(db, &mut |key| {
+            if keyspace.exists_at(db, key, time_ms) && keyspace.dump(db, key).is_some() {
+                let (digest, deadline) =
+                    (read(&[b"DEBUG", b"DIGEST-VALUE", key]), read(&[b"PEXPIRETIME", key]));
+                assert!(digest.starts_with('*'), "{digest}");
+                let groups = read(&[b"XINFO", b"GROUPS", key]);
+                // An entry that was given back belongs to a further consumer there.
+                let words: Vec<_> = groups.split("\\r\\n").collect();
+                let groups: Vec<_> = words
+                    .windows(2)
+                    .filter(|pair| !["consumers", "lag"].contains(&pair[0]))
+                    .map(|pair| pair[1])
+                    .collect();
+                all.insert(format!("{db} {} {digest} {deadline} {groups:?}", key.escape_ascii()));
+            }
+        });
+    }
+    all
+}
+
+#[test]
+fn random_commands_of_every_family_are_mirrored() {
+    for seed in 0..2 {
+        let (mut lines, mut time_ms, mut merge) = (Lines::new(seed), START_MS, Merge::new(1));
+        let (mut shards, mut unseen, mut mirror, mut db) =
+            ([mirrored()], Keyspace::new(16), Keyspace::new(16), 0);
+        for _ in 0..150 {
+            let some: Vec<_> =
+                (0..10).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl")).collect();
+            for line in &some {
+                time_ms += lines.below(30) as u64;
+                assert_eq!(apply(&mut shards[0], time_ms, 0, line), apply(&mut unseen, time_ms, 0, line));
+            }
+            let told = told(&mut merge, &mut shards);
+            let story = || format!("seed {seed}: {}\ntold: {}", text(&some), text(&told));
+            for line in &told {
+                if line[0] == b"SELECT" {
+                    db = str::from_utf8(&line[1]).unwrap().parse().unwrap();
+                }
+                let reply = apply(&mut mirror, 0, db, line);
+                assert!(!reply.starts_with('-'), "{reply}, {}", story());
+            }
+            let (here, there) = (contents(&shards[0], time_ms), contents(&mirror, time_ms));
+            assert!(
+                here == there,
+                "{:?}, {}",
+                here.symmetric_difference(&there).collect::<Vec<_>>(),
+                story()
+            );
+            assert_eq!(shards[0].script_counts().2, mirror.script_counts().2);
+        }
+        assert_eq!(shards[0].content_digest(), unseen.content_digest(), "a mirror leaves no trace");
+    }
+}
+
+#[test]
+fn a_small_change_of_a_value_is_told_as_that() {
+    let (mut shards, mut merge) = ([mirrored()], Merge::new(1));
+    run(
+        &mut shards[0],
+        1,
+        "RPUSH l a b c d; SADD s 1 2; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 a b; XGROUP CREATE x g $",
+    );
+    told(&mut merge, &mut shards);
+    for (line, expected) in [
+        ("PING", "HDEL h g"),
+        ("BLMPOP 0 2 left l RIGHT COUNT 2", "RPOP l 2"),
+        ("EXPIRE l 1", "PEXPIREAT l 1010"),
+        ("HINCRBYFLOAT h f 0.5", "HSET h f 1.5"),
+        ("SPOP s", "SREM s "),
+        ("XADD x MAXLEN 1 * c d", "XADD x 10-0 c d; XTRIM x MAXLEN 1"),
+        (
+            "XREADGROUP GROUP g me STREAMS x >",
+            "XGROUP SETID x g 10-0 ENTRIESREAD 2; XCLAIM x g me 0 10-0 TIME 10",
+        ),
+        ("XACKDEL x g IDS 1 10-0", "XACK x g 10-0; XTRIM x MAXLEN 0; XSETID"),
+    ] {
+        run(&mut shards[0], 10, line);
+        let told = text(&told(&mut merge, &mut shards));
+        assert!(told.starts_with(expected) && !told.contains("RESTORE"), "{line}: {told}");
+    }
+}
+
+#[test]
+pub(crate) fn a_key_that_has_expired_goes_before_it_is_made_anew() {
+    let mut shards = [mirrored()];
+    run(&mut shards[0], 1, "DEBUG SET-ACTIVE-EXPIRE 0; SET n 7 PX 5");
+    run(&mut shards[0], 9, "INCR n");
+    assert_eq!(text(&told(&mut Merge::new(1), &mut shards)), "SET n 7 PXAT 6; DEL n; INCR n");
+}
+
+#[test]
+pub(crate) fn a_transaction_over_shards_is_told_whole_and_in_its_place() {
+    let (mut shards, mut merge) = ([mirrored(), mirrored()], Merge::new(2));
+    let tid = Tid { node: 1, start: 1, n: 1 }.to_bytes();
+    let [home, other] = [b"a", b"b"].map(|key| {
+        let mut steps = Vec::new();
+        put_step(&mut steps, 0, 0, 0, &[b"FLUSHDB"]);
+        put_step(&mut steps, 0, 0, 0, &[b"INCR", key]);
+        steps
+    });
+    let hold: [&[u8]; 5] = [b"\0hold", &tid, b"0", b"1", b"0"];
+    apply(&mut shards[0], 1, 0, &hold);
+    apply(&mut shards[0], 1, 0, &[&b"\0verdict"[..], &tid, b"1", &home, b"1", &other]);
+    run(&mut shards[0], 1, "SET later 1");
+    assert_eq!(text(&told(&mut merge, &mut shards)), "");
+    run(&mut shards[1], 1, "SET b 5");
+    apply(&mut shards[1], 1, 0, &hold);
+    apply(&mut shards[1], 1, 0, &[&b"\0part"[..], &tid, b"1", &other]);
+    assert_eq!(text(&told(&mut merge, &mut shards)), "SET b 5; FLUSHDB; INCR b; INCR a; SET later 1");
+}
+
+#[test]
+fn scripts_hear_of_the_commands_of_replicas_what_they_always_did() {
+    for name in ["psync", "replconf", "sync"] {
+        let reply = apply(&mut Keyspace::new(1), 1, 0, &["EVAL", "return redis.pcall(ARGV[1])", "0", name]);
+        assert!(reply.contains("not allowed from script"), "{reply}");
+    }
+}
+
+#[test]
+fn a_copy_is_of_the_moment_at_which_it_began() {
+    let file = |meanwhile| {
+        let mut keyspace = Keyspace::new(16);
+        run(&mut keyspace, 1, "RPUSH list old");
+        assert_eq!(keyspace.mirroring().changes().unwrap_err(), Gap::Replaced, "nothing is noted yet");
+        keyspace.mirroring().begin_copy(1);
+        run(&mut keyspace, 1, meanwhile);
+        File::new(&keyspace).write(keyspace.mirroring().slice(1).unwrap())
+    };
+    assert!(file("PING").windows(3).any(|bytes| bytes == b"old"));
+    for meanwhile in ["LSET list 0 new; SET more 1", "DEL list", "SWAPDB 0 1; FLUSHALL"] {
+        assert_eq!(file(meanwhile), file("PING"), "{meanwhile}");
+    }
+}

@@ -1,0 +1,150 @@
+//! The command lines.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::place::Login;
+use crate::tls::tool::TlsOptions;
+
+const IMPORT_EXAMPLES: &str = "\
+Examples:
+  quorate import dump.rdb --into 10.0.0.1:6379
+      A file. If that is interrupted, the same line goes on.
+
+  quorate import redis://old:6379 --into 10.0.0.1:6379
+  quorate import redis://old:6379 --into 10.0.0.1:6379 --cut-over
+      Copy and follow a living server, or the cluster that it belongs to. Later stop its writers, and run the second line.
+
+URLs:
+  redis://[USER:PASSWORD@]HOST[:PORT]
+  rediss://HOST:PORT?cacert=FILE[&cert=FILE&key=FILE]
+  redis+sentinel://HOST:PORT[,HOST:PORT...]/NAME[?sentinel-password=PASSWORD]";
+
+/// Bring in a file of Redis or Valkey, or follow a living one until its clients switch.
+#[derive(Debug, Args)]
+#[command(after_help = IMPORT_EXAMPLES)]
+pub(crate) struct Import {
+    /// An RDB file, or the URL of a server
+    #[arg(required_unless_present = "finish")]
+    pub(super) source: Option<String>,
+
+    /// Any node of the cluster
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(super) into: String,
+
+    /// End when nobody writes to the source any more, all has arrived, and both are equal
+    #[arg(long)]
+    pub(super) cut_over: bool,
+
+    /// End an import without its source: what has arrived stays
+    #[arg(long, conflicts_with_all = ["source", "cut_over", "anew"])]
+    pub(super) finish: bool,
+
+    /// Begin an unfinished import again, also from another source. A living one takes the place of all keys
+    #[arg(long)]
+    pub(super) anew: bool,
+
+    /// Bring a file into a cluster that has keys. Those of the same names are replaced
+    #[arg(long)]
+    pub(super) merge: bool,
+
+    /// Bring libraries of functions along
+    #[arg(long)]
+    pub(super) functions: bool,
+
+    /// Bring the users of a living source along
+    #[arg(long)]
+    pub(super) users: bool,
+
+    /// Leave out what has no meaning here, such as values of modules
+    #[arg(long)]
+    pub(super) skip_unsupported: bool,
+
+    /// Verify about so many keys at the end, not all
+    #[arg(long, value_name = "N")]
+    pub(super) samples: Option<u64>,
+
+    /// Password of the source, unless its URL has one
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_SOURCE_PASSWORD", hide_env_values = true)]
+    pub(super) source_password: Option<String>,
+
+    #[command(flatten)]
+    pub(super) login: LoginOptions,
+}
+
+/// Write all keys, as of one moment, into a file that Redis and Valkey load.
+#[derive(Debug, Args)]
+pub(crate) struct Export {
+    /// The file to make
+    pub(super) file: PathBuf,
+
+    /// Any node of the cluster
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "from")]
+    pub(super) addr: Option<String>,
+
+    /// In its place: a backup, a folder of backups, s3://BUCKET/PREFIX, or a copy of a data folder
+    #[arg(long, value_name = "BACKUP", conflicts_with = "addr")]
+    pub(super) from: Option<String>,
+
+    /// File with the secret key, if the backup is encrypted
+    #[arg(long, value_name = "FILE", requires = "from")]
+    pub(super) identity: Option<PathBuf>,
+
+    /// Leave out what Redis 7.2 does not have: locks, work queues, deadlines of members
+    #[arg(long)]
+    pub(super) skip_unsupported: bool,
+
+    #[command(flatten)]
+    pub(super) login: LoginOptions,
+}
+
+/// Name the keys in which two servers differ. Exits with 1 if there are any.
+#[derive(Debug, Args)]
+pub(crate) struct Compare {
+    /// Quorate, Redis or Valkey: HOST:PORT, or a URL as for `quorate import`
+    pub(super) a: String,
+
+    /// The other one
+    pub(super) b: String,
+
+    /// Look at about so many keys of each, drawn at random, not at all
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) samples: Option<u64>,
+
+    /// Keys a second at most; 0 is no limit
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    pub(super) rate: u64,
+
+    /// Pass over keys of types that only one kind of server has
+    #[arg(long)]
+    pub(super) skip_unsupported: bool,
+
+    /// Password of A, unless its URL has one
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_PASSWORD_A", hide_env_values = true)]
+    pub(super) password_a: Option<String>,
+
+    /// The same of B
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_PASSWORD_B", hide_env_values = true)]
+    pub(super) password_b: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct LoginOptions {
+    /// User of the cluster
+    #[arg(long, value_name = "USER")]
+    pub(super) user: Option<String>,
+
+    /// Password, if the cluster has one
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+
+    #[command(flatten)]
+    tls: TlsOptions,
+}
+
+impl LoginOptions {
+    pub(super) fn resolve(&self) -> anyhow::Result<Login> {
+        Ok(Login { user: self.user.clone(), password: self.password.clone(), tls: self.tls.config()? })
+    }
+}

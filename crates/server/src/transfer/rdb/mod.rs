@@ -1,0 +1,236 @@
+//! A file of Redis or Valkey, from a disk or a socket, one key at a time. Nothing in it is trusted.
+
+mod input;
+mod shapes;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use anyhow::{Context, bail, ensure};
+use quorate_data::listpack;
+use quorate_data::rdb::file::{hash_of_zipmap, opcode, payload};
+
+use self::input::{Input, Text};
+use self::shapes::Shape;
+
+/// Types and opcodes that need more than to be passed over.
+const STRING: u8 = 0;
+const HASH: u8 = 4;
+pub(super) const MODULE: u8 = 7;
+const ZIPMAP: u8 = 9;
+pub(super) const ARRAY: u8 = 28;
+const PACKED_OF_TEMPLATE: u8 = 30;
+const OF_TEMPLATE: u8 = 32;
+const TEMPLATE: u8 = 242;
+const KEY_META: u8 = 243;
+
+/// The last version that Redis and Valkey share, and the last type of it.
+const SHARED: (u16, u8) = (11, 21);
+const FIRST_OF_VALKEY: u16 = 80;
+const TEMPLATES_BYTES_MAX: usize = 256 << 20;
+
+/// A key of a file.
+pub(super) struct Key<'a> {
+    pub(super) db: u64,
+    pub(super) name: Cow<'a, [u8]>,
+    /// 0: it has none.
+    pub(super) deadline_ms: u64,
+    /// Where it begins.
+    pub(super) offset: u64,
+    kind: u8,
+    version: u16,
+    value: Cow<'a, [u8]>,
+    /// Its value, if that is a string and not packed.
+    pub(super) string: Option<Cow<'a, [u8]>>,
+}
+
+impl Key<'_> {
+    /// For RESTORE.
+    pub(super) fn payload(&self) -> Vec<u8> {
+        payload(self.kind, &self.value, if self.kind <= SHARED.1 { SHARED.0 } else { self.version })
+    }
+}
+
+/// What a file holds.
+pub(super) enum Item<'a> {
+    Key(Key<'a>),
+    Function(Vec<u8>),
+    /// A name and a text.
+    Aux(Vec<u8>, Vec<u8>),
+    /// What Quorate does not have, for people, and its key.
+    Unsupported(String, Option<Vec<u8>>),
+}
+
+/// The end of a file that is whole.
+pub(super) struct End {
+    pub(super) len: u64,
+    pub(super) checksum: u64,
+    /// What was read beyond it.
+    pub(super) rest: Vec<u8>,
+}
+
+/// Calls `each` with all that a file holds. `len` is its length, if that is known.
+pub(super) fn read(
+    source: impl Read,
+    len: Option<u64>,
+    mut each: impl FnMut(Item<'_>) -> anyhow::Result<()>,
+) -> anyhow::Result<End> {
+    let mut input = Input::new(source, len);
+    let version = version(&mut input).context("at offset 0")?;
+    let mut reader =
+        Reader { input, version, db: 0, deadline_ms: 0, templates: BTreeMap::new(), templates_bytes: 0 };
+    loop {
+        reader.input.begin_item();
+        let offset = reader.input.offset();
+        let place = || format!("at offset {offset}");
+        match reader.input.byte().with_context(place)? {
+            opcode::END => return reader.end().with_context(place),
+            kind => reader.item(kind, offset).with_context(place)?.map_or(Ok(()), &mut each)?,
+        }
+    }
+}
+
+fn version(input: &mut Input<impl Read>) -> anyhow::Result<u16> {
+    let head: [u8; 9] = input.array()?;
+    let number = |magic: &[u8]| str::from_utf8(head.strip_prefix(magic)?).ok()?.parse::<u16>().ok();
+    match (number(b"REDIS"), number(b"VALKEY")) {
+        (Some(version @ 1..FIRST_OF_VALKEY), _) | (_, Some(version @ FIRST_OF_VALKEY..)) => Ok(version),
+        _ => bail!(
+            "it is no RDB file, or one that is compressed as a whole: it begins with \"{}\"",
+            head.escape_ascii()
+        ),
+    }
+}
+
+struct Reader<R> {
+    input: Input<R>,
+    version: u16,
+    db: u64,
+    deadline_ms: u64,
+    /// Names of fields that hashes share: how many, and as they stand in the file behind that count.
+    templates: BTreeMap<u64, (u64, Vec<u8>)>,
+    templates_bytes: usize,
+}
+
+impl<R: Read> Reader<R> {
+    fn is_valkey(&self) -> bool {
+        self.version >= FIRST_OF_VALKEY
+    }
+
+    fn item(&mut self, kind: u8, offset: u64) -> anyhow::Result<Option<Item<'_>>> {
+        let (is_valkey, input) = (self.is_valkey(), &mut self.input);
+        match kind {
+            opcode::SELECT => self.db = input.length()?,
+            opcode::DEADLINE_MS => {
+                self.deadline_ms = i64::from_le_bytes(input.array()?).max(1).cast_unsigned()
+            }
+            opcode::DEADLINE_S => {
+                self.deadline_ms = (u64::from(u32::from_le_bytes(input.array()?)) * 1000).max(1)
+            }
+            opcode::FREQUENCY => input.pass(&[Shape::Bytes(1)])?,
+            opcode::IDLE => input.pass(&[Shape::Lengths(1)])?,
+            opcode::SIZES => input.pass(&[Shape::Lengths(2)])?,
+            opcode::SLOT_INFO => input.pass(&[Shape::Lengths(3)])?,
+            opcode::AUX => return Ok(Some(Item::Aux(input.string()?, input.string()?))),
+            opcode::FUNCTION => return Ok(Some(Item::Function(input.string()?))),
+            opcode::MODULE_AUX => {
+                return Ok(Some(Item::Unsupported(
+                    format!("data of the module {}", input.pass_module()?),
+                    None,
+                )));
+            }
+            KEY_META if is_valkey => {
+                bail!("it was written while slots moved to that server: make it again afterwards")
+            }
+            KEY_META => {
+                (0..input.length()?).try_for_each(|_| input.take(4).and_then(|_| input.pass_tagged()))?;
+                return Ok(Some(Item::Unsupported("what modules note beside keys".to_owned(), None)));
+            }
+            TEMPLATE if !is_valkey => self.template()?,
+            _ => return self.key(kind, offset).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn key(&mut self, mut kind: u8, offset: u64) -> anyhow::Result<Item<'_>> {
+        let (name, deadline_ms) = (self.input.text()?, std::mem::take(&mut self.deadline_ms));
+        let (begin, mut string, mut made) = (self.input.at, None, None);
+        match (kind, self.is_valkey()) {
+            (STRING, _) => string = Some(self.input.text()?).filter(|text| !matches!(text, Text::Packed(..))),
+            (MODULE, _) | (ARRAY, false) => {
+                let name = self.input.bytes(&name)?.into_owned();
+                let what = match kind {
+                    MODULE => format!("values of the module {}", self.input.pass_module()?),
+                    _ => self.input.pass_array().map(|()| "arrays".to_owned())?,
+                };
+                return Ok(Item::Unsupported(what, Some(name)));
+            }
+            (ZIPMAP, _) => {
+                (kind, made) =
+                    (HASH, Some(hash_of_zipmap(&self.input.string()?).context("a hash is damaged")?));
+            }
+            // The type before each is the same with the names in it.
+            (PACKED_OF_TEMPLATE | OF_TEMPLATE, false) => {
+                (made, kind) = (Some(self.with_template(kind)?), kind - 1)
+            }
+            (_, is_valkey) => match shapes::of(kind, is_valkey) {
+                Some(shapes) => self.input.pass(shapes)?,
+                None => bail!(
+                    "it is damaged, or type {kind} of version {} is too new to be read or skipped",
+                    self.version
+                ),
+            },
+        }
+        let input = &self.input;
+        Ok(Item::Key(Key {
+            db: self.db,
+            name: input.bytes(&name)?,
+            deadline_ms,
+            offset,
+            kind,
+            version: self.version,
+            value: made.map_or_else(|| input.get(begin..input.at).into(), Cow::Owned),
+            string: string.map(|text| input.bytes(&text)).transpose()?,
+        }))
+    }
+
+    fn template(&mut self) -> anyhow::Result<()> {
+        let input = &mut self.input;
+        let (id, begin, count) = (input.length()?, input.at, input.length()?);
+        (0..count).try_for_each(|_| input.pass(&[Shape::Text]))?;
+        self.templates_bytes += 64 + input.at - begin;
+        ensure!(self.templates_bytes <= TEMPLATES_BYTES_MAX, "its templates of hashes take more than 256 MB");
+        self.templates.insert(id, (count, input.get(begin..input.at).to_vec()));
+        Ok(())
+    }
+
+    fn with_template(&mut self, kind: u8) -> anyhow::Result<Vec<u8>> {
+        const NAMES_ONE_BY_ONE: u8 = 1;
+        let input = &mut self.input;
+        let (id, begin) = if kind == OF_TEMPLATE {
+            (Some(input.length()?), input.at)
+        } else {
+            let (begin, pack) = (input.at, input.string()?);
+            let id = listpack::validate(&pack).and_then(|_| listpack::elements(&pack).next()?.int());
+            (id.map(i64::cast_unsigned), begin)
+        };
+        let (count, names) =
+            id.and_then(|id| self.templates.get(&id)).context("a hash lacks its template")?;
+        if kind == OF_TEMPLATE {
+            (0..*count).try_for_each(|_| input.pass(&[Shape::Text]))?;
+        }
+        Ok([&[NAMES_ONE_BY_ONE], &names[..], input.get(begin..input.at)].concat())
+    }
+
+    fn end(&mut self) -> anyhow::Result<End> {
+        let checksum = self.input.checksum();
+        // With `rdbchecksum no` it is 0.
+        let said = if self.version >= 5 { u64::from_le_bytes(self.input.array()?) } else { 0 };
+        ensure!(
+            said == 0 || said == checksum,
+            "it is damaged: the checksum is not that of the bytes before it"
+        );
+        Ok(End { len: self.input.offset(), checksum, rest: self.input.rest().to_vec() })
+    }
+}

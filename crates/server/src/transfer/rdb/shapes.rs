@@ -1,0 +1,107 @@
+//! Where a value ends. A file does not say how long one is; what it means is the business of RESTORE.
+
+use std::io::Read;
+
+use anyhow::bail;
+
+use self::Shape::{Bytes, Each, Lengths, Score, Text};
+use super::input::Input;
+
+/// A piece of a value.
+pub(super) enum Shape {
+    Bytes(u64),
+    Lengths(u8),
+    Text,
+    /// As text behind one byte.
+    Score,
+    /// A count, and so often these.
+    Each(&'static [Shape]),
+}
+
+const TIME: Shape = Bytes(8);
+const NODES: Shape = Each(&[Text, Text]);
+const IDS: Shape = Each(&[Bytes(16)]);
+const PENDING: Shape = Each(&[Bytes(16), TIME, Lengths(1)]);
+const OLD_CONSUMERS: Shape = Each(&[Text, TIME, IDS]);
+const CONSUMERS: Shape = Each(&[Text, TIME, TIME, IDS]);
+const GROUPS: Shape = Each(&[Text, Lengths(3), PENDING, CONSUMERS]);
+const GROUPS_WITH_GIVEN_BACK: Shape = Each(&[Text, Lengths(3), PENDING, CONSUMERS, IDS]);
+const PRODUCERS: Shape = Each(&[Text, Each(&[Text, Lengths(2)])]);
+
+/// Of a type that RESTORE takes as it stands. From 22 on the two families mean different things.
+pub(super) fn of(kind: u8, is_valkey: bool) -> Option<&'static [Shape]> {
+    Some(match (kind, is_valkey) {
+        // Ziplists, sets of integers, listpacks.
+        (10..=13 | 16 | 17 | 20, _) | (23, false) => &[Text],
+        // Lists and sets.
+        (1 | 2 | 14, _) => &[Each(&[Text])],
+        (18, _) => &[Each(&[Lengths(1), Text])],
+        // Sorted sets and hashes.
+        (3, _) => &[Each(&[Text, Score])],
+        (5, _) => &[Each(&[Text, Bytes(8)])],
+        (4, _) => &[Each(&[Text, Text])],
+        // Streams.
+        (15, _) => &[NODES, Lengths(3), Each(&[Text, Lengths(2), PENDING, OLD_CONSUMERS])],
+        (19, _) => &[NODES, Lengths(8), Each(&[Text, Lengths(3), PENDING, OLD_CONSUMERS])],
+        (21, _) => &[NODES, Lengths(8), GROUPS],
+        (26, false) => &[NODES, Lengths(8), GROUPS, Lengths(2), PRODUCERS, Lengths(2)],
+        (27, false) => &[NODES, Lengths(8), GROUPS_WITH_GIVEN_BACK, Lengths(2), PRODUCERS, Lengths(2)],
+        // Hashes and sets with deadlines.
+        (22, false) => &[Each(&[Lengths(1), Text, Text])],
+        (24, false) => &[TIME, Each(&[Lengths(1), Text, Text])],
+        (25 | 34, false) => &[TIME, Text],
+        (35, false) => &[TIME, Each(&[Lengths(1), Text])],
+        (22, true) => &[Each(&[Text, Text, TIME])],
+        (24, true) => &[Each(&[Text, TIME])],
+        _ => return None,
+    })
+}
+
+impl<R: Read> Input<R> {
+    pub(super) fn pass(&mut self, shapes: &[Shape]) -> anyhow::Result<()> {
+        for shape in shapes {
+            match shape {
+                Bytes(len) => _ = self.take(*len)?,
+                Lengths(count) => (0..*count).try_for_each(|_| self.length().map(drop))?,
+                Text => _ = self.text()?,
+                Score => _ = self.byte().and_then(|len| self.take(if len < 253 { len.into() } else { 0 }))?,
+                Each(shapes) => (0..self.length()?).try_for_each(|_| self.pass(shapes))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes what a module has written, and tells the name of its type.
+    pub(super) fn pass_module(&mut self) -> anyhow::Result<String> {
+        let id = self.length()?;
+        self.pass_tagged()?;
+        let letters: Vec<char> = ('A'..='Z').chain('a'..='z').chain('0'..='9').chain(['-', '_']).collect();
+        Ok((0..9).map(|n| letters[(id >> (58 - 6 * n)) as usize % 64]).collect())
+    }
+
+    /// Each piece of a module says what it is. None is kept.
+    pub(super) fn pass_tagged(&mut self) -> anyhow::Result<()> {
+        loop {
+            self.begin_item();
+            match self.length()? {
+                0 => return Ok(()),
+                1 | 2 => self.pass(&[Lengths(1)])?,
+                3 => self.pass(&[Bytes(4)])?,
+                4 => self.pass(&[Bytes(8)])?,
+                5 => self.pass(&[Text])?,
+                tag => bail!("it is damaged: modules write nothing of kind {tag}"),
+            }
+        }
+    }
+
+    /// An array of Redis 8.8: its length, perhaps a cursor, and for each element its place and whether it is a number.
+    pub(super) fn pass_array(&mut self) -> anyhow::Result<()> {
+        let (count, has_cursor) = (self.length()?, self.length()? != 0);
+        self.pass(&[Lengths(has_cursor.into())])?;
+        (0..count).try_for_each(|_| {
+            self.begin_item();
+            let (_place, tag) = (self.length()?, self.length()?);
+            self.pass(&[if matches!(tag, 1 | 2) { Bytes(8) } else { Text }])
+        })
+    }
+}
