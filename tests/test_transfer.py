@@ -297,8 +297,9 @@ def test_replicas_of_redis_and_valkey_follow_a_node(beside, cluster, long):
         assert contents(replica, kind in WITH_FIELD_DEADLINES) == contents(node, kind in WITH_FIELD_DEADLINES)
         assert replica.call("FUNCTION", "LIST") == []
     variety.send(node, 5, 1, 1000 if long else 40)
-    arrives(node, replicas["redis"])
-    quorate("compare", addr(node), addr(replicas["redis"]))
+    for kind in WITH_FIELD_DEADLINES:
+        arrives(node, replicas[kind])
+        quorate("compare", addr(node), addr(replicas[kind]))
     eventually(lambda: node.call("INFO", "replication").count(b",behind=0\r") == 3, "all confirm all")
     assert node.log().count("a replica of Redis gets a copy") == 3
     for replica in replicas.values():

@@ -133,7 +133,7 @@ fn a_small_change_of_a_value_is_told_as_that() {
     run(
         &mut shards[0],
         1,
-        "RPUSH l a b c d; SADD s 1 2; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 a b; XGROUP CREATE x g $",
+        "RPUSH l a b c d; SADD s 1 2; ZADD z 1 a 2 b 3 c; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 a b; XGROUP CREATE x g $",
     );
     told(&mut merge, &mut shards);
     for (line, expected) in [
@@ -141,6 +141,8 @@ fn a_small_change_of_a_value_is_told_as_that() {
         ("BLMPOP 0 2 left l RIGHT COUNT 2", "RPOP l 2"),
         ("EXPIRE l 1", "PEXPIREAT l 1010"),
         ("HINCRBYFLOAT h f 0.5", "HSET h f 1.5"),
+        ("ZADD z 0x10 d", "ZADD z 16 d"),
+        ("ZREMRANGEBYSCORE z 0x2 3", "ZREMRANGEBYRANK z 1 2"),
         ("SPOP s", "SREM s "),
         ("XADD x MAXLEN 1 * c d", "XADD x 10-0 c d; XTRIM x MAXLEN 1"),
         (

@@ -9,7 +9,7 @@ use quorate_data::{
     random::Random,
     rdb::{self, Version},
     rules::Rules,
-    types::{sample::sample, stream::Stream},
+    types::{sample::sample, sorted_set::SortedSet, stream::Stream},
     value::Value,
 };
 use quorate_planted::{Bug, is_planted};
@@ -33,6 +33,8 @@ enum Way {
     Without(&'static str),
     /// It takes elements from an end.
     Pop,
+    /// It takes neighbours out of a sorted set.
+    Ranks,
     /// It takes members by chance.
     Pick,
     /// It changes only members that it names.
@@ -50,8 +52,7 @@ impl Way {
             "append" | "setrange" | "setbit" | "bitfield" | "incr" | "incrby" | "decr" | "decrby"
             | "pfadd" | "lpush" | "rpush" | "lpushx" | "rpushx" | "lpop" | "rpop" | "linsert" | "lset"
             | "lrem" | "ltrim" | "lmove" | "rpoplpush" | "hset" | "hmset" | "hsetnx" | "hdel" | "hincrby"
-            | "sadd" | "srem" | "smove" | "zadd" | "zincrby" | "zrem" | "zpopmin" | "zpopmax"
-            | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" | "geoadd" | "rename"
+            | "sadd" | "srem" | "smove" | "zrem" | "zpopmin" | "zpopmax" | "zremrangebyrank" | "rename"
             | "renamenx" | "move" => Self::Same,
             "blmove" => Self::Without("LMOVE"),
             "brpoplpush" => Self::Without("RPOPLPUSH"),
@@ -59,6 +60,9 @@ impl Way {
                 Self::Pop
             }
             "spop" => Self::Pick,
+            // Not all servers read the same spellings of a float.
+            "zadd" | "zincrby" | "geoadd" => Self::Members,
+            "zremrangebyscore" | "zremrangebylex" => Self::Ranks,
             "hincrbyfloat" | "hsetex" | "hgetex" | "hgetdel" | "saddex" => Self::Members,
             "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => Self::Deadline,
             // HEXPIRE and its kind.
@@ -93,7 +97,7 @@ impl WriteCtx<'_> {
         let name = named(self.args).map_or("", |command| command.name);
         let way = if matches!(self.arg(0), b"\0leave" | b"\0arrive") { Way::Silent } else { Way::of(name) };
         if let Some(journal) = self.keyspace.journal() {
-            journal.keeps_values = matches!(way, Way::Pop | Way::Pick | Way::Members);
+            journal.keeps_values = matches!(way, Way::Pop | Way::Pick | Way::Ranks | Way::Members);
         }
         let mut cause = Cause { name, way, db: self.db(), args: self.args, random: self.random() };
         let result = handler(self, reply);
@@ -197,6 +201,11 @@ impl About<'_> {
             (Way::Pop, Some(Value::SortedSet(old)), Value::SortedSet(new)) => {
                 self.pop(if takes_first(cause) { "ZPOPMIN" } else { "ZPOPMAX" }, old.len() - new.len());
             }
+            (Way::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new)) if new.len() < old.len() => {
+                let first = first_difference(old, new);
+                let last = first + old.len() - new.len() - 1;
+                self.line("ZREMRANGEBYRANK", &[first.to_string().as_bytes(), last.to_string().as_bytes()]);
+            }
             (Way::Pick, Some(Value::Set(old)), Value::Set(new)) => {
                 for member in old.at(&sample(&mut cause.random, old.len(), old.len() - new.len())) {
                     let mut scratch = [0; I64_TEXT_BYTES_MAX];
@@ -235,6 +244,20 @@ impl About<'_> {
     fn pop(&mut self, name: &str, count: usize) {
         self.line(name, &[count.to_string().as_bytes()]);
     }
+}
+
+/// The rank from which on neighbours were taken.
+fn first_difference(old: &SortedSet, new: &SortedSet) -> usize {
+    let (mut low, mut high) = (0, new.len());
+    while low < high {
+        let rank = low.midpoint(high);
+        if old.range(rank..rank + 1, false).eq(new.range(rank..rank + 1, false)) {
+            low = rank + 1;
+        } else {
+            high = rank;
+        }
+    }
+    low
 }
 
 /// Whether a command of [`Way::Pop`] takes from the front.
