@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import subprocess
 import urllib.request
 
@@ -123,6 +124,10 @@ def test_a_library_does_through_a_proxy_what_it_does_at_a_node(make_cluster, sta
         node.call("CLIENT", "KILL", "ID", c.call("CLIENT", "ID"))
         with pytest.raises(ConnectionError):
             c.receive()
+    with proxy.open_socket() as sock:
+        sock.sendall(b"WAIT 0 0\r\nPING\r\n")
+        sock.shutdown(socket.SHUT_WR)
+        assert sock.makefile("rb").read() == b":0\r\n+PONG\r\n"
     with proxy.open_socket() as sock:
         sock.sendall(b"PING\r\n*1\r\nnonsense\r\n")
         assert sock.makefile("rb").read().startswith(b"+PONG\r\n-ERR Protocol error")

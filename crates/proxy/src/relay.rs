@@ -233,6 +233,10 @@ impl Relay {
             if run.open.is_empty() {
                 return Ok(is_taken);
             }
+            // The node has to hear of that, behind all else that has come.
+            if run.open[0].0 == Kind::Wait && self.client.wire.has_ended {
+                return self.bind(Run::default()).await.and(Err(End));
+            }
             self.lose_home().await?;
             if !run.kinds().all(Kind::is_harmless) && !is_planted(Bug::ProxyRepeatsWrites) {
                 return self.fail(run, UNKNOWN);
@@ -375,21 +379,21 @@ async fn until_lost(proxy: &Proxy, id: u64, silence: Duration) {
     }
 }
 
-/// The next reply of a node; `None`: the node is lost. `waits`: the command is to take nothing for a client that is gone.
+/// The next reply of a node; `None`: the node is lost, or the client has ended while its command `waits`.
 async fn next_reply(
     proxy: &Proxy,
     client: &mut Client,
     link: &mut Link,
     silence: Duration,
-    mut waits: bool,
+    waits: bool,
 ) -> Result<Option<Bytes>, End> {
     let mut is_lost = std::pin::pin!(until_lost(proxy, link.node, silence));
     loop {
         if let Some(reply) = link.take_reply()? {
             return Ok(Some(reply));
         }
-        if client.wire.has_ended && std::mem::take(&mut waits) {
-            link.wire.end().await?;
+        if waits && client.wire.has_ended {
+            return Ok(None);
         }
         tokio::select! {
             biased;

@@ -26,6 +26,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_env::{Budget, Charge, Instant, Part, clock, wall_ms};
 use quorate_keyspace::acl::{Acl, NODE_USER};
 use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::mirror::Mirroring;
 use quorate_keyspace::{DATABASES_DEFAULT, DueCall, Keyspace, Release, Reply, WaiterId};
 use quorate_planted::{Bug, is_planted};
 use quorate_resp::Protocol;
@@ -635,6 +636,11 @@ impl Replica {
     async fn on_stage<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
         let stage = self.shared.inner.borrow().options.stage.clone();
         on_stage(&*stage, f).await
+    }
+
+    /// What replicas of Redis need of the state. Not from within apply.
+    pub fn mirroring<R>(&self, f: impl FnOnce(&mut Mirroring<'_>) -> R) -> R {
+        f(&mut self.shared.inner.borrow_mut().keyspace.mirroring())
     }
 
     /// Looks at who waits for a full digest, and goes on with it.

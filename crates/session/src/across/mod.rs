@@ -14,6 +14,7 @@
 //! | [`reading`] | reads, which hold nothing and write nothing if they find nobody at work |
 //! | [`everywhere`] | what every shard answers for itself: DBSIZE, KEYS, SCAN, RANDOMKEY |
 //! | [`placing`], [`excerpts`] | which nodes hold which shards; keys of those that this one lacks |
+//! | [`moment`] | a look at all shards at one moment |
 //! | [`tend`] | transactions whose node is gone, and commands of jobs |
 //! | [`layout`], [`moving`], [`balance`] | which shard has which keys; new shards, and keys that move; moves that nobody has asked for |
 
@@ -22,6 +23,7 @@ mod everywhere;
 mod excerpts;
 mod held;
 mod layout;
+mod moment;
 mod moving;
 mod placing;
 mod reading;
@@ -42,6 +44,7 @@ use tokio::task::spawn_local;
 
 pub(crate) use balance::Measure;
 pub(crate) use layout::Layout;
+pub(crate) use moment::at_one_moment;
 pub(crate) use reading::{barrier, watch};
 
 use crate::connection::Connection;
