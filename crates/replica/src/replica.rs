@@ -735,6 +735,12 @@ impl Replica {
         self.shared.inner.borrow().last_snapshot_ms
     }
 
+    /// How large the last one is.
+    #[must_use]
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.shared.inner.borrow().growth.last_snapshot_bytes
+    }
+
     /// How many writes have changed something since this node's last snapshot.
     #[must_use]
     pub fn changes_since_snapshot(&self) -> u64 {

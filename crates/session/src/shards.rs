@@ -263,6 +263,8 @@ impl Shards {
 
     /// Has a shard that is rarely written to give up the log that it keeps for all others, once that is more than `most` bytes (R48).
     pub(crate) fn look_at_log(&self, most: u64) {
+        // Large shards keep as much anyway, and their snapshots cost more than they would free.
+        let most = most.max(2 * self.sum(Replica::snapshot_bytes));
         let stats = self.opened()[0].consensus().log().stats();
         let holder = stats.held_by.and_then(|shard| self.opened().get(shard.0 as usize));
         if let Some(holder) = holder.filter(|_| self.are_several() && stats.bytes_on_disk > most) {

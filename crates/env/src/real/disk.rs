@@ -299,7 +299,7 @@ impl Handles {
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.close(path);
-        match rustix::fs::unlink(path) {
+        match super::shredder::remove(path) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(errno) => Err(named("remove", path, errno)),
         }

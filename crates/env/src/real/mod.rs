@@ -5,6 +5,7 @@ mod local;
 mod loops;
 mod net;
 mod random;
+mod shredder;
 
 use std::io;
 use std::sync::Arc;
