@@ -72,9 +72,9 @@ coverage: ## lines of log, replica and cluster that the tests in Rust and 60 sto
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile $(COVERAGE)/all.profdata \
 		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
 
-# Most of them wait most of the time: two at once.
+# Most of them wait most of the time: three at once.
 e2e: build tools ## real processes, real clients
-	. .venv/bin/activate && pytest -q -n 2 --dist loadgroup --no-loadscope-reorder --durations=25 tests
+	. .venv/bin/activate && pytest -q -n 3 --dist loadgroup --no-loadscope-reorder --durations=25 tests
 
 sharded: ## the same with four shards in every cluster
 	QUORATE_SHARDS=4 $(MAKE) e2e

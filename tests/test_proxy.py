@@ -145,6 +145,8 @@ def test_clients_get_nothing_of_the_address_or_the_password_of_the_proxy(make_cl
         refused = [("READONLY",), ("GET", "a"), ("QUORATE", "POSITION")]
         replies = c.pipeline([*refused, ("AUTH", "secret"), ("SET", "a", "x" * 100_000), ("RESET",), *refused])
         assert [getattr(reply, "code", reply) for reply in replies] == [*["NOAUTH"] * 3, "OK", "OK", "RESET", *["NOAUTH"] * 3]
+        with pytest.raises(ErrorReply, match="first command"):
+            c.call("QUORATE", "VIA", "LOCAL")
 
 
 def test_both_sides_encrypt_and_clients_are_not_who_the_proxy_is(make_cluster, start_proxy, tmp_path):

@@ -61,8 +61,8 @@ impl Kind {
             | "client|no-evict" | "client|no-touch" => Self::Habit,
             "readonly" | "readwrite" => Self::ReadOnly(command.name == "readonly"),
             "quorate|redirect" | "client|maint_notifications" => Self::Redirect,
-            "monitor" | "client|reply" | "client|tracking" | "quorate|backup" | "quorate|via" | "sync"
-            | "psync" | "replconf" | "quit" | "shutdown" => Self::Binds,
+            "monitor" | "client|reply" | "client|tracking" | "quorate|backup" | "sync" | "psync"
+            | "replconf" | "quit" | "shutdown" => Self::Binds,
             name if name.ends_with("subscribe") => Self::Binds,
             _ if command.flags.contains(Flags::READONLY) => Self::Look,
             _ => Self::Write,

@@ -116,6 +116,8 @@ pub(crate) struct Shard {
     pub(crate) slots: String,
     /// Who leads it, if anybody does.
     pub(crate) leader: Option<u64>,
+    /// The nodes that keep its log.
+    pub(crate) nodes: Vec<u64>,
     /// How many keys there are.
     pub(crate) keys: u64,
     /// What they take with their values, about.
@@ -131,6 +133,13 @@ pub(crate) fn shards(client: &mut Client) -> Vec<Shard> {
             shard: fields.number("shard").unwrap_or(0),
             slots: fields.text("slots"),
             leader: fields.number("leader").filter(|id| *id != 0),
+            nodes: fields
+                .get("nodes")
+                .and_then(Value::as_array)
+                .unwrap_or_default()
+                .iter()
+                .filter_map(number)
+                .collect(),
             keys: fields.number("keys").unwrap_or(0),
             bytes: fields.number("bytes").unwrap_or(0),
         }

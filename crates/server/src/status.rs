@@ -186,12 +186,14 @@ fn table(report: &Report) -> String {
 }
 
 fn show_shard(shard: &Shard) -> String {
-    let Shard { shard: number, slots, leader, keys, bytes } = shard;
+    let Shard { shard: number, slots, leader, nodes, keys, bytes } = shard;
     match leader {
         Some(leader) => {
-            format!("shard {number}: node {leader} leads, slots {slots}, {keys} keys, {bytes} bytes")
+            format!(
+                "shard {number}: node {leader} leads, slots {slots}, {keys} keys, {bytes} bytes, on nodes {nodes:?}"
+            )
         }
-        None => format!("shard {number}: no leader, slots {slots}: writes to them wait"),
+        None => format!("shard {number}: no leader, slots {slots}, on nodes {nodes:?}: writes to them wait"),
     }
 }
 

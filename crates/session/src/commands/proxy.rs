@@ -29,6 +29,10 @@ fn check_serving(node: &Node) -> Answer {
 /// address or certificate would give it. The reply: the cluster, the node, its start, and whether the client is logged in.
 pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     let (node, c) = (&cx.node, &cx.connection);
+    // Later it would keep what it listens to, under a user that it has not proven to be.
+    if c.commands.get() > 0 {
+        return Err(CommandError::fixed("ERR QUORATE VIA is the first command of a connection"));
+    }
     match &*text(args[2]).to_ascii_lowercase() {
         "local" => {}
         "remote" => c.is_remote.set(true),
