@@ -10,10 +10,8 @@ use rustix::fs::{Mode, OFlags, fstat, fstatvfs, ftruncate};
 
 use crate::clock::Instant;
 
-/// So much is freed at once. Then the disk is left to others for as long as that took.
+/// So much is freed at once. Then the disk is left to others for twice as long as that took.
 const STEP_BYTES: u64 = 8 << 20;
-/// Smaller files, such as segments of the log, go in one step: whoever is copying one gets it whole.
-const CUT_BYTES_MIN: u64 = 100 << 20;
 /// More files than this do not wait for it.
 const FILES_MAX: usize = 32;
 /// With less room on its disk a file goes at once.
@@ -45,16 +43,11 @@ fn next_length(file: &OwnedFd) -> Option<u64> {
 
 #[allow(clippy::disallowed_methods, reason = "on a thread of its own")]
 fn shred(file: OwnedFd) {
-    let is_large = next_length(&file) >= Some(CUT_BYTES_MIN);
-    while is_large
-        && let (began, Some(length)) = (Instant::now(), next_length(&file))
+    while let (began, Some(length)) = (Instant::now(), next_length(&file))
         && ftruncate(&file, length).is_ok()
     {
-        thread::sleep(began.elapsed());
+        thread::sleep(2 * began.elapsed());
     }
-    let began = Instant::now();
-    drop(file);
-    thread::sleep(began.elapsed());
 }
 
 #[cfg(test)]
@@ -67,10 +60,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [name, other] = ["a", "b"].map(|name| folder.path().join(name));
         let file = std::fs::File::create(&name).unwrap();
-        file.set_len(2 * CUT_BYTES_MIN).unwrap();
+        file.set_len(3 * STEP_BYTES).unwrap();
         std::fs::hard_link(&name, &other).unwrap();
         remove(&name).unwrap();
         shred(file.into());
-        assert!(!name.exists() && other.metadata().unwrap().len() == 2 * CUT_BYTES_MIN);
+        assert!(!name.exists() && other.metadata().unwrap().len() == 3 * STEP_BYTES);
     }
 }
