@@ -39,7 +39,7 @@ pub(super) trait Machines {
     fn move_keys(&mut self, _id: u64, _pick: u64) -> anyhow::Result<String> {
         anyhow::bail!("there are no shards")
     }
-    /// Whether it takes writes, and votes: before that, another damaged one could be one too many.
+    /// Whether it takes writes, and votes or is not needed for that: before that, another damaged one could be one too many.
     fn works(&self, id: u64) -> bool;
     /// Asks the others to remove it from their cluster; true when it is no member any more.
     fn remove(&mut self, id: u64) -> bool;
@@ -97,12 +97,19 @@ impl Machines for LocalCluster {
 
     fn works(&self, id: u64) -> bool {
         let number = self.nodes().iter().find(|node| node.id == id).map_or(id, |node| node.number);
-        let members = || {
+        let works = || -> anyhow::Result<bool> {
             let mut client = self.connect(id, SHORT_TIME)?;
             client.expect(&["SET", "torture:works", &id.to_string()])?;
-            admin::members(&mut client)
+            let told = client.expect(&["CONFIG", "GET", "replication-factor"])?;
+            let wanted: usize =
+                told.as_array().and_then(|pair| pair.last()?.as_str()).unwrap_or_default().parse()?;
+            let voters: Vec<_> =
+                admin::members(&mut client)?.iter().filter(|m| m.is_voter()).map(|m| m.id).collect();
+            let have_copies =
+                admin::shards(&mut client).iter().all(|shard| shard.nodes.len() >= voters.len());
+            Ok(have_copies && (voters.contains(&number) || voters.len() >= wanted))
         };
-        members().is_ok_and(|members| members.iter().any(|m| m.id == number && m.is_voter()))
+        works().unwrap_or(false)
     }
 
     fn remove(&mut self, id: u64) -> bool {
