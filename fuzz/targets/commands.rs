@@ -194,7 +194,11 @@ impl Replicas {
         let reply = value(&replies[0], &|| replies[0].escape_ascii().to_string());
         // Nothing came between, but time: what was watched may have expired.
         let len = reply.as_array().map(<[Value]>::len);
-        assert!(len == Some(steps.len()) || watched.is_some() && reply.is_null(), "{reply:?}");
+        // A token that is not valid, or a number of ONCE, refuses all of it.
+        let has_once = steps.iter().any(|(_, args)| args[0].eq_ignore_ascii_case(b"once"));
+        let is_refused =
+            reply.as_error().is_some_and(|text| has_once || text.contains("because of: NOCLAIM"));
+        assert!(len == Some(steps.len()) || is_refused || watched.is_some() && reply.is_null(), "{reply:?}");
     }
 
     /// A replica that begins with a snapshot is the same as one that was there all along.
