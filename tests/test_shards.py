@@ -276,3 +276,19 @@ def test_pipelines_that_need_order_only_by_slot_get_their_replies_in_order(shard
         assert connection.pipeline(writes) == [reply for n in range(1, 40) for _ in KEYS for reply in (n, b"%d" % n, b"%d" % n)]
         assert connection.pipeline([("APPEND", key, key) for key in KEYS] + [("EXISTS", *KEYS)]) == [10] * 8 + [8]
         assert connection.pipeline([("GET", key) for key in KEYS]) == [f"39{key}".encode() for key in KEYS]
+
+
+def test_a_watch_holds_while_others_keep_holding_all_shards(make_cluster):
+    nodes = make_cluster(["shards=2", "write-timeout=60000"]).start(3).nodes
+    with nodes[2].connect(timeout=60) as c, contextlib.ExitStack() as stack:
+        others = [stack.enter_context(node.connect(timeout=60)) for node in nodes * 2]
+        c.call("SET", "watched", 1)
+        for other in others:
+            other.call("SELECT", 1)
+        for _ in range(15):
+            for other in others * 4:
+                other.send("FLUSHDB")
+            others[0].receive()
+            assert c.pipeline([("WATCH", "watched"), ("MULTI",), ("PING",), ("EXEC",)])[-1] == ["PONG"]
+            for other in (others * 4)[1:]:
+                other.receive()

@@ -130,17 +130,37 @@ pub(crate) async fn watch(node: &Node, db: usize, keys: &[Vec<u8>]) -> BTreeMap<
     let is_current = barrier(node, by_shard.keys().copied()).await.is_ok();
     let each = by_shard.into_iter().map(async |(shard, keys)| {
         let shard = &node.shards.opened()[shard];
-        // What has happened and is not done yet is no change for who comes now.
-        if is_current {
-            let _late = until_released(node, shard, Some(keys.clone())).await;
-        }
-        let is_known = is_current || !shard.is_guest();
-        let tokens =
-            if is_known { shard.watch_tokens(db, keys.clone(), node.now_ms()).await.ok() } else { None };
+        let tokens = match is_current {
+            true => settled_tokens(node, shard, db, &keys).await.ok(),
+            false if shard.is_guest() => None,
+            false => shard.watch_tokens(db, keys.clone(), node.now_ms()).await.ok(),
+        };
         let tokens = tokens.into_iter().flatten().chain(std::iter::repeat((0, true)));
         keys.into_iter().zip(tokens.map(|(version, existed)| Token { version, existed }))
     });
     join_all(each).await.into_iter().flatten().collect()
+}
+
+/// What has happened and is not done yet is no change for who comes now. While the next transaction holds the whole shard, there are no
+/// versions: with none, EXEC would fail though nothing has changed.
+async fn settled_tokens(
+    node: &Node,
+    shard: &Replica,
+    db: usize,
+    keys: &[Vec<u8>],
+) -> Result<Vec<(u64, bool)>, CommandError> {
+    let since = Instant::now();
+    loop {
+        let _late = until_released(node, shard, Some(keys.to_vec())).await;
+        let tokens = shard.watch_tokens(db, keys.to_vec(), node.now_ms()).await?;
+        let is_held = |(key, (version, _)): (&Vec<u8>, &(u64, bool))| {
+            *version == 0 && shard.with_keyspace(|k| k.owns(key))
+        };
+        if !keys.iter().zip(&tokens).any(is_held) || since.elapsed() > node.config.write_timeout() / 2 {
+            return Ok(tokens);
+        }
+        clock::sleep(LOOK).await;
+    }
 }
 
 /// Waits until the transactions have let go that hold one of these keys now, or anything.
