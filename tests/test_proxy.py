@@ -79,6 +79,17 @@ def test_a_connection_outlives_its_nodes_with_all_that_it_has_set(make_cluster, 
     eventually(lambda: [health(proxy, what) for what in ("live", "ready", "leader")] == [200, 503, 503], "balancers hear of it")
 
 
+def test_every_home_is_a_master(make_cluster, start_proxy):
+    cluster = make_cluster(["shards=2"]).start(3)
+    proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
+    with proxy.connect() as a, proxy.connect() as b, proxy.connect() as c:
+        assert len({home(cluster, each.call("CLIENT", "ID")) for each in (a, b, c)}) > 1
+        for each in (a, b, c):
+            assert each.call("ROLE")[0] == b"master"
+            assert b"master" in each.call("HELLO", 2)
+            assert b"role:master" in each.call("INFO", "replication")
+
+
 def test_reads_go_to_the_followers_that_are_fit_or_else_to_the_leader(make_cluster, start_proxy):
     cluster = make_cluster(["shards=1"])
     for zone, role in [("a", "data"), ("b", "reader"), ("c", "reader")]:

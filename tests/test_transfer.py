@@ -139,7 +139,7 @@ def test_an_import_goes_on_where_it_was(node, tmp_path):
 
 @pytest.mark.parametrize("kind", ["redis", "valkey"])
 def test_a_live_move_outlives_source_leader_and_importer(beside, cluster, long, figures, kind):
-    source, leader = beside.redis(kind, "repl-diskless-sync " + ("yes" if kind == "redis" else "no")), cluster.leader()
+    source, leader = beside.redis(kind, "repl-diskless-sync-delay 3" if kind == "redis" else "repl-diskless-sync no"), cluster.leader()
     other, seconds = cluster.others(leader)[0], 5 if long else 0.3
     fill(source, 2, True)
     send(source, [["ACL", "SETUSER", "app", "on", ">secret", "~a*", "+get", "(~b* +set)"], "CONFIG REWRITE"])

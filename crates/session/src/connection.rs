@@ -135,6 +135,8 @@ pub struct Connection {
     pub(crate) readonly: Cell<bool>,
     /// A proxy says that its client is on another machine.
     pub(crate) is_remote: Cell<bool>,
+    /// Whether it comes through a proxy.
+    pub(crate) is_proxied: Cell<bool>,
     /// QUORATE REDIRECT.
     pub(crate) redirects: Cell<bool>,
     pub(crate) no_evict: Cell<bool>,
@@ -244,6 +246,7 @@ impl Connection {
             early_login: RefCell::default(),
             readonly: Cell::new(false),
             is_remote: Cell::new(false),
+            is_proxied: Cell::new(false),
             redirects: Cell::new(false),
             no_evict: Cell::new(false),
             no_touch: Cell::new(false),

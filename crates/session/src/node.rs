@@ -618,9 +618,11 @@ impl Node {
         self.replica.leads()
     }
 
-    /// Whether this node calls itself master, by what consensus says: from anywhere.
-    pub(crate) fn is_called_master(&self) -> bool {
-        self.config.announce_role() == AnnounceRole::Master || self.cluster.view().is_leader
+    /// Whether this node calls itself master, by what consensus says: from anywhere. The client of a proxy has no other address to look for one.
+    pub(crate) fn is_called_master(&self, by: &Connection) -> bool {
+        by.is_proxied.get()
+            || self.config.announce_role() == AnnounceRole::Master
+            || self.cluster.view().is_leader
     }
 
     /// Whether clients of Sentinel know this cluster by this name.

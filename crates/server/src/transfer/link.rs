@@ -29,7 +29,8 @@ pub(super) struct Link<'a> {
     stream: ToolStream,
     /// Whether to give up.
     ends: &'a dyn Fn() -> bool,
-    /// What the primary is told each second.
+    only_copy: bool,
+    /// What the primary is told each second. Nothing before the copy, which begins after `repl-diskless-sync-delay` of silence.
     sign: Vec<u8>,
     signed: Instant,
 }
@@ -49,8 +50,13 @@ impl<'a> Link<'a> {
         } else {
             ["REPLCONF", "version", "9.2.0"]
         })?;
-        let sign = if only_copy { Vec::new() } else { b"\n".to_vec() };
-        Ok(Self { stream: client.into_stream(LOOK)?, ends, sign, signed: Instant::now() })
+        Ok(Self {
+            stream: client.into_stream(LOOK)?,
+            ends,
+            only_copy,
+            sign: Vec::new(),
+            signed: Instant::now(),
+        })
     }
 
     /// Asks for what follows an offset of a history, or for everything.
@@ -79,6 +85,9 @@ impl<'a> Link<'a> {
         each: impl FnMut(Item<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<End> {
         let line = self.line()?;
+        if !self.only_copy {
+            self.sign = b"\n".to_vec();
+        }
         let Some(mark) = line.strip_prefix("$EOF:") else {
             let len = line.strip_prefix('$').and_then(|len| len.parse().ok());
             let len = len.with_context(|| format!("in the place of a copy comes: {line}"))?;

@@ -45,6 +45,7 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
     }
     c.log_out(node.lets_anyone_in());
     c.redirects.set(false);
+    c.is_proxied.set(true);
     reply.array(4);
     reply.simple(&node.cluster_number());
     reply.int(node.cluster.node_id() as i64);
