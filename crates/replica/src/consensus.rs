@@ -389,8 +389,10 @@ impl Consensus {
         let (events, receiver) = Events::new(env.memory.clone());
         let machine = Machine::new(events.clone(), snapshots.clone(), snapshot.as_ref().map(|s| s.0.clone()));
         let position = log.clone();
+        // A snapshot is acknowledged before the log has been moved behind it.
+        let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
         identity.set_position(move || {
-            let last = position.state(shard).last.map_or(0, |(index, _)| index);
+            let last = position.state(shard).last.map_or(0, |(index, _)| index).max(covered);
             let vote = position.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
             (last, vote.map_or(0, |vote| vote.leader_id.term))
         });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_resp::Value;
 use quorate_sim::history::{self, Action, Op};
-use quorate_sim::{Settings, SimCluster};
+use quorate_sim::{DiskProfile, Settings, SimCluster};
 
 use crate::storm::{LEASES, Plan, REGISTERS, Report, log_if_asked};
 
@@ -314,6 +314,43 @@ fn a_node_that_was_away_catches_up_by_a_snapshot() {
     // And it goes on from there, also after a further start.
     c.restart(away);
     assert!(c.wait_until_equal_digests(10 * SECOND), "{}", c.describe());
+}
+
+/// Its log may still end where it did before the snapshot.
+#[test]
+fn a_node_that_dies_right_behind_a_snapshot_is_no_older_copy() {
+    log_if_asked();
+    for seed in seeds(4) {
+        let small = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
+        let mut c = SimCluster::with(seed, 3, small.with("shards", "2"));
+        c.run_for(3 * SECOND);
+        let leader = c.numbers().find(|n| c.shards(*n)[1].0.is_leader).unwrap();
+        let away = c.numbers().find(|n| *n != leader && Some(*n) != c.leader()).unwrap();
+        let (id, machine, mut client) = (c.member_id(away).unwrap(), c.machine(away), c.connect(leader));
+        c.crash(away);
+        for i in 0..300 {
+            c.call(&mut client, &[b"SET", format!("key{i}").as_bytes(), &vec![b'x'; 30_000]], SECOND)
+                .unwrap();
+        }
+        c.run_for(3 * SECOND);
+        let has_it = |c: &SimCluster| {
+            let view = &c.shards(leader)[1].0;
+            view.matched[&id] >= view.purged
+        };
+        assert!(!has_it(&c));
+        c.world()
+            .disk(machine)
+            .set_profile(DiskProfile { sync: 10 * MS..=20 * MS, ..DiskProfile::default() });
+        c.start(away);
+        assert!(c.run_until(has_it, 10 * SECOND), "{}", c.describe());
+        c.power_loss(away);
+        c.start(away);
+        let is_back = |c: &SimCluster| c.view(away).is_some() && c.not_ready(away).is_none();
+        assert!(c.run_until(is_back, 10 * SECOND), "{}", c.describe());
+        let info = c.call(&mut client, &[b"INFO", b"replication"], SECOND).unwrap();
+        assert_eq!(info.as_str().unwrap().lines().find(|line| line.contains("comes back with less")), None);
+        assert!(c.run_until(|c| c.trusts_its_log(away), 10 * SECOND), "{}", c.describe());
+    }
 }
 
 /// A node whose snapshots are gone cannot know what they held, and says so.

@@ -350,7 +350,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())
     };
-    if cx.node.is_called_master(&cx.connection) {
+    if cx.node.is_called_master(cx.connection) {
         let connected = others.iter().filter(|seen| seen.is_up()).count();
         lines!(out, "role": "master", "connected_slaves": connected);
         for (n, seen) in others.iter().enumerate() {
@@ -449,7 +449,7 @@ pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())
     };
-    if cx.node.is_called_master(&cx.connection) {
+    if cx.node.is_called_master(cx.connection) {
         let (me, census) = (cx.node.cluster.node_id(), cx.census());
         let others: Vec<_> = census
             .members

@@ -231,6 +231,8 @@ pub(crate) fn last_reads(key: &str) -> Vec<Line> {
 /// The reads of a transaction without it, if it is one.
 fn last_of(mut lines: Vec<Line>) -> Vec<Line> {
     lines.retain(|line| !matches!(&line[0][..], b"MULTI" | b"EXEC"));
+    // It counts as a write, which is refused while memory is short.
+    lines.iter_mut().filter(|line| line[0] == b"BITFIELD").for_each(|line| line[0].extend(b"_RO"));
     lines
 }
 
