@@ -66,7 +66,7 @@ pub(super) fn bring_back(ledger: &mut Ledger) -> anyhow::Result<()> {
             }
             let replies = line.insist(|client| questions.send(client))?;
             for (key, [deadline, encoding]) in keys.iter().zip(replies[1..].as_chunks().0) {
-                if matches!(encoding.as_str(), Some("hashtable" | "skiplist" | "listpackex"))
+                if matches!(encoding.as_str(), Some("hashtable" | "skiplist"))
                     && let Some(value) = line.call(db, &[b"DUMP", key])?.as_bytes().and_then(with_deadlines)
                 {
                     let [name, word] = quorate_keyspace::mirror::words_of_deadline(&value).map(str::as_bytes);
