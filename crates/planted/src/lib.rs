@@ -173,6 +173,8 @@ bugs! {
     MessageBeforeWrite,
     /// Clients whose invalidations go to another connection are not told when any key may have changed (R18).
     RedirectForgetsAll,
+/// Who reads a key that has expired hears of that only when it is reclaimed (R18).
+ExpiryToldLate,
     /// Nobody is told that all keys of a database have gone, or were exchanged (R18).
     WipeNotTold,
     /// A key that a script has read does not count as cached (R18).

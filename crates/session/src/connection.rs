@@ -531,6 +531,10 @@ impl Meter for Connection {
         }
     }
 
+    fn expired(&self, key: &[u8]) {
+        self.tracking.tell_of_expiry(self.id, key);
+    }
+
     fn denied(&self, denial: &Denial<'_>, place: Place) {
         self.refused(word_of(denial.reason), place.into(), denial.user, denial.object);
     }

@@ -208,6 +208,19 @@ impl Tracking {
         }
     }
 
+    /// A client is shown that a key has expired before the log has removed it: if it may have a copy, it does not wait for that.
+    pub(crate) fn tell_of_expiry(&self, id: u64, key: &[u8]) {
+        let Some(c) = self.connections.borrow().get(&id).and_then(Weak::upgrade) else { return };
+        let Some(tracked) = c.tracked.borrow().clone() else { return };
+        let may_have_copy = match tracked.options.bcast {
+            true => tracked.options.prefixes.iter().any(|prefix| key.starts_with(prefix)),
+            false => self.keys.borrow().get(key).is_some_and(|clients| clients.contains_key(&id)),
+        };
+        if may_have_copy && !is_planted(Bug::ExpiryToldLate) {
+            self.tell(&c, &tracked, Some(&[key]));
+        }
+    }
+
     /// From now on no more keys than this are kept.
     pub(crate) fn limit_keys(&self, max: usize) {
         self.keys_max.set(max);

@@ -7,11 +7,11 @@ use crate::{
     command::{
         self, Categories, Command, Flags, Handler,
         context::{LookedUp, ReadCtx, WriteCtx},
-        meter::Place,
+        meter::{Meter, Place},
         reply::Reply,
         rights::Denied,
     },
-    state::{keyspace::Keyspace, users::DEFAULT_USER, waiters::Wait},
+    state::{database::Database, keyspace::Keyspace, users::DEFAULT_USER, waiters::Wait},
 };
 
 /// What became of a read.
@@ -131,7 +131,7 @@ impl Keyspace {
                 let begun = reply.begin();
                 let outcome = self.call_read(handler, (user, db), args, now_ms, seed, true, reply);
                 if outcome == ReadOutcome::Done {
-                    self.note_read(command, args, reply);
+                    self.note_read(db, command, args, reply);
                     reply.end(begun, command, args, Place::Client, 0);
                 }
                 outcome
@@ -231,7 +231,7 @@ impl Keyspace {
             return Executed::default();
         }
         self.end_leases_for(command, db, args);
-        self.note_read(command, args, reply);
+        self.note_read(db, command, args, reply);
         let begun = reply.begin();
         let mut executed = Executed::default();
         match command.handler {
@@ -256,7 +256,7 @@ impl Keyspace {
     }
 
     /// Tells whoever gets the reply that it holds what a command reads.
-    pub(crate) fn note_read(&self, command: &'static Command, args: &[&[u8]], reply: &Reply<'_>) {
+    pub(crate) fn note_read(&self, db: usize, command: &'static Command, args: &[&[u8]], reply: &Reply<'_>) {
         // A script reads by its calls.
         let is_script = || command.categories.contains(Categories::SCRIPTING);
         if let Some(meter) = reply.meter()
@@ -265,7 +265,20 @@ impl Keyspace {
         {
             // A bench does not count the changes of the shards: whatever changes from now on is told.
             let at = if self.notebook.is_some() { 0 } else { self.gazette.changes() };
+            if self.interest().keys {
+                self.note_expired(db, command, args, meter);
+            }
             meter.reads(command, args, at);
+        }
+    }
+
+    /// Keys are reclaimed some at a time, and none while they are held. Who sees one gone is told before that.
+    #[cold]
+    fn note_expired(&self, db: usize, command: &Command, args: &[&[u8]], meter: &dyn Meter) {
+        let is_behind = |database: &Database| database.first_deadline_ms() <= self.time_ms();
+        if !self.settings.reclaims_lazily && self.databases.get(db).is_some_and(is_behind) {
+            let keys = command.key_positions(args).unwrap_or_default().into_iter().map(|at| args[at]);
+            keys.filter(|key| self.is_overdue(db, key, self.time_ms())).for_each(|key| meter.expired(key));
         }
     }
 

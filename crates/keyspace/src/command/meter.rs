@@ -21,6 +21,11 @@ pub trait Meter {
         let _ = (command, args, at);
     }
 
+    /// The reply shows what has expired in a key, while the news of that is still to come.
+    fn expired(&self, key: &[u8]) {
+        let _ = key;
+    }
+
     /// A command was refused, because who has sent it may not do that.
     fn denied(&self, denial: &Denial<'_>, place: Place) {
         let _ = (denial, place);

@@ -297,7 +297,7 @@ impl<'a> Calls<'a> {
                     meter.called(self.db, command, args);
                 }
                 if !is_planted(Bug::ScriptNotTracked) {
-                    self.keyspace.note_read(command, args, &reply);
+                    self.keyspace.note_read(self.db, command, args, &reply);
                 }
                 let (begun, slept) = (reply.begin(), self.sleep_ms);
                 self.carry_out(command, args, &mut reply);

@@ -512,6 +512,15 @@ impl Keyspace {
         record.is_some_and(|record| !is_past(record.expire_at_ms(), now_ms.max(self.meta.time_ms)))
     }
 
+    /// Whether a key, or a member of it, is past its deadline at `now_ms` and still stored.
+    #[must_use]
+    pub fn is_overdue(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
+        let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
+        record.is_some_and(|record| {
+            is_past(record.expire_at_ms(), now_ms) || self.loses_members_by(db, key, now_ms)
+        })
+    }
+
     /// Whether the cluster had too few voters for writes at the last entry.
     #[must_use]
     pub fn lacks_replicas(&self) -> bool {

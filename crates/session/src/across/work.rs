@@ -85,10 +85,17 @@ impl Work {
         let elements: Vec<_> = first.into_iter().chain(self.elements()).collect();
         bench.begin(node.shards.division(), &elements);
         let mut touched = BTreeSet::from([given.base]);
+        let is_tracked = node.channels.interest().get().keys;
         for key in &given.keys {
             let shard = node.shards.of(key);
             touched.insert(shard);
-            given.excerpts.with(node, shard, |k| bench.load(k, key));
+            given.excerpts.with(node, shard, |k| {
+                bench.load(k, key);
+                // The shard removes it only when it has let go, behind the reply.
+                if is_tracked && (0..k.databases()).any(|db| k.is_overdue(db, key, given.time_ms)) {
+                    node.tracking.tell_of_expiry(self.client.id(), key);
+                }
+            });
         }
         if given.all.is_some() {
             bench.hold_all();

@@ -11,6 +11,7 @@ use quorate_sim::{
     Subscription, Wipe, key_changes,
 };
 
+use super::across::{ask, key_in, lab};
 use super::lab::{Lab, MS, SECOND};
 
 const KEY: &str = "t:k";
@@ -113,6 +114,47 @@ fn a_copy_expires(seed: u64) -> Vec<Violation> {
     room.get(client);
     room.run(600 * MS);
     room.get(client);
+    room.judge()
+}
+
+/// The same behind more keys than an entry reclaims.
+fn a_copy_expires_among_many(seed: u64) -> Vec<Violation> {
+    const AHEAD: &[u8] = b"local at = redis.call('PEXPIRETIME', 't:k') - 1 for n = 1, 5000 do redis.call('SET', n, 1, 'PXAT', at) end";
+    read_while_it_expires(Room::new(seed, Settings::default()), KEY, |lab| {
+        let line = lab.connect(1);
+        ask(lab, line, "SELECT 9");
+        assert_eq!(lab.tell(line, &[b"EVAL", AHEAD, b"0"]), Some(Value::Null));
+    })
+}
+
+/// The same while a read over two shards holds it. The other shard, which node 3 leads, is ahead in time.
+fn a_copy_expires_while_it_is_held(seed: u64) -> Vec<Violation> {
+    let room = Room { lab: lab(seed, Settings::default()), listeners: Vec::new(), violations: Vec::new() };
+    read_while_it_expires(room, &key_in(0, KEY), |lab| {
+        let machine = lab.c.machine(3);
+        lab.c.world().step_wall(machine, 100);
+    })
+}
+
+fn read_while_it_expires(mut room: Room, key: &str, prepare: fn(&mut Lab)) -> Vec<Violation> {
+    let node = 3;
+    let client = room.enter(node, Caching::Default);
+    // The invalidation may come right behind the answer.
+    room.listeners = room.listeners.into_iter().map(|listener| listener.among_shards(true)).collect();
+    room.listeners[client].write(key, Some(600));
+    room.run(100 * MS);
+    prepare(&mut room.lab);
+    for (from, to) in [(1, 2), (1, 3), (3, 2)] {
+        room.lab.delay(from, to, 10 * MS);
+    }
+    for round in 0..800 {
+        match (room.listeners[client].is_idle(), round % 2) {
+            (false, _) => {}
+            (true, 0) => room.listeners[client].get(key),
+            (true, _) => room.listeners[client].publish(CHANNEL, false, room.lab.c.now()),
+        }
+        room.run(MS);
+    }
     room.judge()
 }
 
@@ -551,6 +593,8 @@ fn what_is_evicted_is_read_elsewhere(seed: u64) -> Vec<Violation> {
 /// The bugs of what clients hear unasked.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ExpiryNotTold, a_copy_expires, 2),
+    (Bug::ExpiryToldLate, a_copy_expires_among_many, 2),
+    (Bug::ExpiryToldLate, a_copy_expires_while_it_is_held, 3),
     (Bug::TrackedAtArrival, a_key_changes_while_it_is_read, 3),
     (Bug::InvalidationOvertakesReply, a_key_is_read_and_changed_on_another_core, 1),
     (Bug::CachesOutliveSnapshot, a_snapshot_takes_the_place_of_changes, 3),

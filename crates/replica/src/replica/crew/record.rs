@@ -256,6 +256,11 @@ impl Meter for Recorder {
         }
     }
 
+    fn expired(&self, key: &[u8]) {
+        let key = key.to_vec();
+        self.put(Event::Meter(Box::new(move |meter| meter.expired(&key))), 0);
+    }
+
     fn denied(&self, denial: &Denial<'_>, place: Place) {
         let (user, reason, object) = (denial.user.to_vec(), denial.reason, denial.object.to_vec());
         let call =

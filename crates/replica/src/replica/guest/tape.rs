@@ -62,6 +62,7 @@ enum Note {
     Denied(Vec<u8>, Reason, Vec<u8>, Place),
     Rejected(String, Place, String),
     End { line: Vec<Vec<u8>>, place: Place, error: Option<Vec<u8>>, took_ns: u64 },
+    Expired(Vec<u8>),
 }
 
 /// Records for guests, and leaves the rest to the host of this node.
@@ -183,6 +184,10 @@ impl Meter for Notes {
         self.put(Place::Script, || Note::Reads(args.iter().map(|arg| arg.to_vec()).collect(), at));
     }
 
+    fn expired(&self, key: &[u8]) {
+        self.put(Place::Script, || Note::Expired(key.to_vec()));
+    }
+
     fn denied(&self, denial: &Denial<'_>, place: Place) {
         self.put(place, || Note::Denied(denial.user.to_vec(), denial.reason, denial.object.to_vec(), place));
     }
@@ -253,6 +258,7 @@ impl Written {
         for note in &self.notes {
             match note {
                 Note::Reads(line, at) => with_line(line, &|command, args| meter.reads(command, args, *at)),
+                Note::Expired(key) => meter.expired(key),
                 Note::Denied(user, reason, object, place) => {
                     meter.denied(&Denial { user, reason: *reason, object }, *place)
                 }
