@@ -12,13 +12,14 @@ async function work(c, who) {
   let again = 0;
   let n;
   for (n of rounds(25)) {
-    for (;;) {
+    for (const end = Date.now() + 60_000; ; ) {
       try {
         assert.equal(await c.set(`${who}:${n}`, String(n)), "OK");
         assert.equal(await c.get(`${who}:${n}`), String(n));
         break;
       } catch (error) {
         if (error instanceof assert.AssertionError) throw error;
+        assert.ok(Date.now() < end, `${who} does not come back: ${error}`);
         again++;
         await pause(20);
       }
@@ -33,10 +34,14 @@ async function until(condition, what) {
 
 run(async () => {
   const io = new Redis({ sentinels: addresses, name: "mymaster", role: "master", failoverDetector: true });
+  // It is asking for the leader nearly all the time while there is none, so also when `+switch-master` comes.
+  const eager = io.duplicate({ retryStrategy: () => 1 });
+  // Then the detector ends the client: docs/CLIENTS.md.
+  for (const client of [io, eager]) client.on("end", () => client.connect().catch(() => {}));
   const replica = new Redis({ sentinels: addresses, name: "mymaster", role: "slave" });
   const sentinel = createSentinel({ name: "mymaster", sentinelRootNodes: addresses, replicaPoolSize: 1 });
   // Told of each connection that breaks and of each node that does not answer.
-  for (const client of [io, replica, sentinel]) client.on("error", () => {});
+  for (const client of [io, eager, replica, sentinel]) client.on("error", () => {});
   await sentinel.connect();
   assert.equal(sentinel.getMasterNode().port, nodes[0]);
   await io.ping();
@@ -44,7 +49,8 @@ run(async () => {
   await replica.ping();
   assert.ok(survivors.includes(replica.stream.remotePort));
 
-  const results = await together(() => work(io, "ioredis"), () => work(replica, "replica"), () => work(sentinel, "node-redis"));
+  const clients = { ioredis: io, eager, replica, "node-redis": sentinel };
+  const results = await together(...Object.entries(clients).map(([who, client]) => () => work(client, who)));
   for (const { who, count } of results)
     for (let n = 0; n < count; n++) assert.equal(await io.get(`${who}:${n}`), String(n), "an acknowledged SET was lost");
   await until(() => survivors.includes(sentinel.getMasterNode()?.port), "node-redis finds the new leader");
