@@ -23,7 +23,7 @@ PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.
 RELEASED := 9da9938
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim storms fuzz coverage
+.PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim storms fuzzers fuzz coverage
 
 demo: build ## the tour: a cluster, a killed leader, nothing lost
 	$(BINARY) demo
@@ -32,7 +32,7 @@ build:
 	cargo build --release --locked -p quorate
 
 test: ## everything
-	@MAKE=$(MAKE) ./tests/phases tools lint unit storms fuzz e2e
+	@MAKE=$(MAKE) ./tests/phases tools +fuzzers unit +lint storms build e2e -- fuzz
 
 lint: tools ## format, clippy, Python, documentation and its links
 	./tests/links.py
@@ -58,6 +58,9 @@ sim: ## SEEDS=N storms of the simulator on all cores, from FIRST on
 storms: tools ## a hundred of them, in a few minutes; and whether a command needs more instructions than it did
 	$(MAKE) sim SEEDS=100 FIRST=0
 	./bench/instructions --check
+
+fuzzers:
+	./fuzz/run build
 
 fuzz: tools ## SECONDS=N of each target of the fuzzer, guided by coverage; see fuzz/run
 	./fuzz/run $(SECONDS)
