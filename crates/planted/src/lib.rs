@@ -231,6 +231,8 @@ ReplacedKeepsMembers,
     HeldReadHere,
     /// A read that stands behind a write is answered though a transaction holds what it needs, which may have happened.
     ReadPassesHold,
+/// An answer of a session waits with another client's command that has met a hold (R40).
+AsideWithStranger,
     /// What an entry changed on another core is told before its replies, which may have the old values (R42).
     InvalidationOvertakesReply,
     /// A message of a transaction is told by further shards than its home (R43).

@@ -42,8 +42,8 @@ pub(crate) enum Item {
     Write(Rc<dyn Client>, Vec<Local>),
     /// A read: executed by the origin at this place, never part of the entry.
     Read(Rc<dyn Client>),
-    /// Something that only the connection needs, in order.
-    Local(AtPlace),
+    /// Something that only the connection with this number needs, in order.
+    Local(u64, AtPlace),
     /// A command of the entry that waits for a key: its client is among those of [`crate::waiting`].
     Waits,
 }
@@ -160,8 +160,6 @@ pub(crate) struct Batch {
     /// The reads' command lines, in the order of the items.
     pub(crate) reads: Vec<u8>,
     pub(crate) items: VecDeque<Item>,
-    /// The clients of the items that are [`Item::Local`].
-    owners: Vec<u64>,
     /// It drives transactions over several shards (R35).
     synced: bool,
     since: Instant,
@@ -183,7 +181,6 @@ impl Batch {
             entry: BatchBuilder::with_buffer(Vec::with_capacity(capacity)),
             reads: Vec::new(),
             items: VecDeque::new(),
-            owners: Vec::new(),
             synced: false,
             since: Instant::now(),
             charged: 0,
@@ -379,8 +376,7 @@ impl Outbox {
         for old in self.in_flight.drain(..).chain(self.closed.drain(..)) {
             self.bytes -= old.charged;
             let payload = old.wire.unwrap_or_else(|| old.entry.finish_alone().into());
-            let (mut elements, mut reads, mut owners) =
-                (batch::elements(&payload), &old.reads[..], old.owners.into_iter());
+            let (mut elements, mut reads) = (batch::elements(&payload), &old.reads[..]);
             for item in old.items {
                 match item {
                     Item::Write(client, locals) => {
@@ -391,7 +387,7 @@ impl Outbox {
                         runs.read(client, db, &args);
                         reads = rest;
                     }
-                    Item::Local(f) => runs.local(owners.next().unwrap_or(0), f),
+                    Item::Local(client, f) => runs.local(client, f),
                     Item::Waits => unreachable!("nothing of it was applied"),
                 }
             }
@@ -439,7 +435,7 @@ impl Outbox {
                 }
                 Again::Local(f) => {
                     self.charge(0);
-                    self.gathering.items.push_back(Item::Local(f));
+                    self.gathering.items.push_back(Item::Local(client.id(), f));
                 }
             }
         }
@@ -530,9 +526,8 @@ impl Outbox {
     /// Adds something to be done at this place.
     pub(crate) fn local(&mut self, client: u64, f: AtPlace) {
         self.begin();
-        self.gathering.owners.push(client);
         self.charge(0);
-        self.gathering.items.push_back(Item::Local(f));
+        self.gathering.items.push_back(Item::Local(client, f));
     }
 
     /// Asks for an entry that carries the time.

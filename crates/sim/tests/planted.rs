@@ -112,7 +112,7 @@ fn bugs_of_transactions_over_shards_are_caught() {
         Bug::WaitsWhileHolding => Promise::Heals,
         Bug::OldDivisionCounts | Bug::NewKeyLeftBehind => Promise::NoLostAck,
         Bug::HeldReadHere => Promise::SessionReads,
-        Bug::RunsBehindStopped => Promise::ProgramOrder,
+        Bug::RunsBehindStopped | Bug::AsideWithStranger => Promise::ProgramOrder,
         Bug::ToldByEachShard => Promise::Messages,
         _ => Promise::Linearizable,
     });

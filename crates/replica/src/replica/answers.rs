@@ -235,7 +235,7 @@ impl Inner {
                 Item::Read(client) => {
                     client.answer(index, &mut |reply| reply.error(&Failure::NoQuorum.error()));
                 }
-                Item::Local(f) => f(&self.keyspace, index),
+                Item::Local(_, f) => f(&self.keyspace, index),
                 Item::Waits => unreachable!("nothing of it was applied"),
             }
         }

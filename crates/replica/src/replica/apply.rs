@@ -1,6 +1,6 @@
 //! Applies entries, and answers the clients of this node that wait for them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -74,8 +74,8 @@ pub(super) struct Origin<'a> {
     traces: Option<Vec<TraceParent>>,
     /// What did not run of this node's clients.
     pub(super) aside: Vec<Run>,
-    /// The last command did not: what its connection has sent behind it stands aside, too.
-    is_aside: bool,
+    /// Where each client stands in it: what it has sent behind that stands aside, too.
+    places: BTreeMap<u64, usize>,
     pub(super) releases: u64,
 }
 
@@ -102,14 +102,13 @@ impl<'a> Origin<'a> {
             names_authors: false,
             traces: None,
             aside: Vec::new(),
-            is_aside: false,
+            places: BTreeMap::new(),
             releases: 0,
         }
     }
 
     /// The command at hand did not run.
     fn set_aside(&mut self, element: &Element<'_>, strays: bool) {
-        self.is_aside = true;
         let item = self.batch.as_mut().and_then(|batch| batch.items.front_mut());
         let Some(Item::Write(client, locals)) = item.map(|item| std::mem::replace(item, Item::Waits)) else {
             return;
@@ -118,6 +117,9 @@ impl<'a> Origin<'a> {
         let is_new =
             !self.aside.last().is_some_and(|run| element.follows() && Rc::ptr_eq(&run.client, &client));
         if is_new {
+            if client.id() != 0 {
+                self.places.insert(client.id(), self.aside.len());
+            }
             self.aside.push(Run::new(client, self.releases, strays));
         }
         let run = self.aside.last_mut().expect("just made");
@@ -127,20 +129,24 @@ impl<'a> Origin<'a> {
     /// Executes what stands before the next write.
     fn run_until_write(&mut self, keyspace: &Keyspace) {
         let Some(batch) = &mut self.batch else { return };
+        let place_of = |client: u64| match is_planted(Bug::AsideWithStranger) {
+            false => self.places.get(&client).copied(),
+            true => self.places.values().copied().max(),
+        };
         while let Some(item) = batch.items.pop_front() {
             match item {
                 Item::Write(..) | Item::Waits => return batch.items.push_front(item),
-                Item::Local(f) if self.is_aside => {
-                    self.aside.last_mut().expect("it stands there").items.push(Again::Local(f))
+                Item::Local(client, f) if let Some(place) = place_of(client) => {
+                    self.aside[place].items.push(Again::Local(f))
                 }
-                Item::Read(_) if self.is_aside => {
+                Item::Read(client) if let Some(place) = place_of(client.id()) => {
                     let lines = &batch.reads[self.reads_done..];
                     let (_, _, rest) = line::take(lines);
                     let line = &lines[..lines.len() - rest.len()];
                     self.reads_done += line.len();
-                    self.aside.last_mut().expect("it stands there").items.push(Again::Read(line.to_vec()));
+                    self.aside[place].items.push(Again::Read(line.to_vec()));
                 }
-                Item::Local(f) => f(keyspace, self.index),
+                Item::Local(_, f) => f(keyspace, self.index),
                 Item::Read(client) => {
                     self.reads += 1;
                     let seed = Random::for_command(self.header.seed, u64::MAX, self.reads);
@@ -193,7 +199,7 @@ impl Host for Origin<'_> {
             }
         }
         self.run_until_write(keyspace);
-        (self.is_aside, self.releases) = (false, keyspace.releases());
+        self.releases = keyspace.releases();
         if self.names_authors {
             let author = self.front().map_or(0, |(client, _)| client.id());
             self.authors.push(author);
@@ -291,7 +297,7 @@ impl Inner {
                     Item::Write(client, _) | Item::Read(client) => {
                         client.answer(entry.index, &mut |reply| reply.ok())
                     }
-                    Item::Local(f) => f(&self.keyspace, entry.index),
+                    Item::Local(_, f) => f(&self.keyspace, entry.index),
                     Item::Waits => unreachable!("nothing of it was applied"),
                 }
             }

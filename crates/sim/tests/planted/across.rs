@@ -1,5 +1,7 @@
 //! Bugs of transactions over several shards that only a cluster shows. Shard 1 is led by node 2, shard 2 by node 3.
 
+use std::collections::VecDeque;
+
 use quorate_keyspace::{SLOTS, slot};
 use quorate_planted::Bug;
 use quorate_resp::Value;
@@ -12,6 +14,7 @@ use super::lab::{Lab, MS, SECOND};
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::HeldReadHere, read_behind_the_verdict, 1),
     (Bug::RunsBehindStopped, pipeline_meets_hold, 1),
+    (Bug::AsideWithStranger, mixed_pipelines, 2),
     (Bug::HoldTakenForGranted, node_stands_still_while_it_holds, 1),
     (Bug::ReadPassesHold, read_in_a_pipeline_behind_the_verdict, 1),
     (Bug::ToldByEachShard, transaction_publishes, 1),
@@ -78,6 +81,75 @@ fn read_in_a_pipeline_behind_the_verdict(seed: u64) -> Vec<Violation> {
         violations.push(Violation { promise: Promise::Linearizable, what });
     }
     violations
+}
+
+/// Clients send whatever comes to their minds, on few keys, and do not wait. Each reply must fit the command at its place.
+fn mixed_pipelines(seed: u64) -> Vec<Violation> {
+    // Commands, and their replies: @ is any key, # the number of the line.
+    const LINES: &[&[(&str, &str)]] = &[
+        &[("ECHO #", "#")],
+        &[("ECHO #", "#"), ("GET @", "v")],
+        &[("GET @", "v")],
+        &[("SET @ v", "OK")],
+        &[("MSET @ v @ v", "OK")],
+        &[("MGET @ @", "v,v")],
+        &[("EVAL redis.call('set',ARGV[1],'v')return(ARGV[2]) 1 @ @ #", "#")],
+        &[("WATCH @", "OK"), ("GET @", "v"), ("UNWATCH", "OK")],
+        &[
+            ("MULTI", "OK"),
+            ("SET @ v", "QUEUED"),
+            ("ECHO #", "QUEUED"),
+            ("GET @", "QUEUED"),
+            ("EXEC", "OK,#,v"),
+        ],
+    ];
+    let settings = Settings::default().with("pipeline-order", ["all", "slot"][seed as usize % 2]);
+    let mut lab = lab(seed, settings.with("cores", ["1", "2"][seed as usize / 2 % 2]));
+    let keys = [key_in(1, "a"), key_in(1, "b"), key_in(1, "c"), key_in(1, "d"), key_in(2, "e")];
+    let mut clients = [1, 1, 1, 1, 1, 1, 1, 2].map(|node| (lab.connect(node), VecDeque::new()));
+    keys.iter().for_each(|key| _ = ask(&mut lab, clients[0].0, &format!("SET {key} v")));
+    for step in 0..6000 {
+        for (line, expected) in &mut clients {
+            while step < 400 && expected.len() < 6 && lab.c.world().rng().bool() {
+                let number = format!("{line}.{step}.{}", expected.len());
+                for (command, reply) in LINES[lab.c.world().rng().usize(..LINES.len())] {
+                    let word = |word| match word {
+                        "@" => &keys[lab.c.world().rng().usize(..keys.len())],
+                        "#" => &number,
+                        _ => word,
+                    };
+                    let words = command.split(' ').map(word).collect::<Vec<&str>>().join(" ");
+                    say(&mut lab, *line, &words);
+                    expected.push_back((words, reply.replace('#', &number)));
+                }
+            }
+            for reply in lab.values(*line) {
+                let (command, wanted) = expected.pop_front().expect("it has asked");
+                let parts = reply.as_array().unwrap_or(std::slice::from_ref(&reply));
+                if !parts.iter().map(Value::as_str).eq(wanted.split(',').map(Some)) {
+                    return unless(
+                        &lab,
+                        false,
+                        Promise::ProgramOrder,
+                        format!("{command} is answered with {reply:?}"),
+                    );
+                }
+            }
+        }
+        if step >= 400 && clients.iter().all(|(_, expected)| expected.is_empty()) {
+            return lab.c.violations().to_vec();
+        }
+        lab.run_for(MS);
+    }
+    unless(&lab, false, Promise::Heals, format!("unanswered: {clients:?}"))
+}
+
+#[test]
+fn replies_keep_the_order_of_their_commands() {
+    for seed in 0..4 {
+        let violations = mixed_pipelines(seed);
+        assert!(violations.is_empty(), "seed {seed}: {violations:?}");
+    }
 }
 
 /// A transaction over several shards publishes a message.

@@ -279,6 +279,13 @@ impl Bank {
             }
             if job.way == Watch && job.round == 1 {
                 let balances: Vec<i64> = last.as_array().unwrap_or_default().iter().map(balance).collect();
+                assert_eq!(
+                    balances.len(),
+                    2,
+                    "node {} answers WATCH and MGET with {:?}, {last:?}",
+                    teller.node,
+                    job.replies
+                );
                 job.transfer.seen = Some((balances[0], balances[1]));
             }
             teller.job = Some(job);
