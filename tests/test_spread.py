@@ -1,12 +1,13 @@
 """Nodes that hold only some shards."""
 
 import collections
+import contextlib
 
 import pytest
 import redis
 from cluster import Cluster, eventually
 from load import Load
-from resp_client import as_map
+from resp_client import ErrorReply, as_map
 from test_backup import backup, quorate
 
 SETTINGS = ["shards=5", "shard-placement=spread", "write-timeout=30000"]
@@ -101,3 +102,22 @@ def test_shards_follow_the_machines_from_three_to_six_and_back_without_a_failed_
     assert not load.errors()
     load.assert_kept(node)
     cluster.assert_digests_equal()
+
+
+def test_a_voter_that_dies_before_it_has_all_shards_again_can_be_removed(make_cluster):
+    cluster = make_cluster(SETTINGS).start(4)
+    node, dead = cluster.nodes[:2]
+    wait_holding(node, dict.fromkeys([1, 2, 3, 4], 3))
+    node.call("MSET", *range(100))
+    dead.kill()
+    node.call("CONFIG", "SET", "shard-placement", "everywhere", timeout=60)
+    eventually(lambda: all(1 in nodes for nodes in holders(node)), "shards come back", timeout=90)
+
+    def is_removed():
+        with contextlib.suppress(ErrorReply):
+            node.call("QUORATE", "NODE", "REMOVE", dead.number, timeout=60)
+        return dead.number not in node.members()
+
+    eventually(is_removed, "it is no member", timeout=60)
+    wait_holding(node, dict.fromkeys([1, 3, 4], 4))
+    assert node.call("DBSIZE") == 50

@@ -79,6 +79,18 @@ impl Inner {
         join_all(self.following().into_iter().map(has)).await.into_iter().all(|has| has)
     }
 
+    /// Those of `voters` that can vote in a shard now. Where nodes may lack a copy, one that is gone cannot show that it has one. The first
+    /// shard must not wait for that, or the node could be neither replaced nor removed.
+    fn attainable(&self, shard: &Consensus, mut voters: Vec<NodeId>) -> Vec<NodeId> {
+        let wishes = self.wishes();
+        if wishes.places.is_some() && wishes.voters_of(shard).is_none() {
+            let (members, view) = (self.candidates(&self.consensus().view()), shard.view());
+            let is_gone = |id| members.iter().any(|member| member.id == id && member.silent.is_some());
+            voters.retain(|id| view.voters.contains(id) || view.is_witness(*id) || !is_gone(*id));
+        }
+        voters
+    }
+
     /// Waits, on the leader of the first shard, until all others have its voters and are led by one of them. The error names one that has not.
     pub(crate) async fn until_shards_follow(&self) -> Result<(), String> {
         let end = Instant::now() + FOLLOW_TIME;
@@ -107,7 +119,7 @@ impl Inner {
         }
         let (voters, open) = (first.view().voters, self.following());
         let lags = |shard: &Consensus| {
-            shard.voters_other_than(&voters).is_some()
+            shard.voters_other_than(&self.attainable(shard, voters.clone())).is_some()
                 || shard.view().leader.is_none_or(|id| !voters.contains(&id))
         };
         if let Some(at) = open.iter().position(lags) {
@@ -219,15 +231,16 @@ async fn change(cluster: &Cluster, shard: &Consensus) -> Option<Result<(), Strin
             None => return Some(shard.add_learner(*id, member.clone()).await),
         }
     }
-    if view.voters != wanted.voters {
+    let voters = cluster.inner.attainable(shard, wanted.voters.clone());
+    if view.voters != voters {
         let is_there = |id: &&NodeId| has_caught_up(&view, **id) && shard.has_heard(**id, crate::SILENCE_MAX);
-        if wanted.voters.iter().filter(is_there).count() * 2 <= wanted.voters.len() {
+        if voters.iter().filter(is_there).count() * 2 <= wanted.voters.len() {
             return None;
         }
-        for new in wanted.voters.iter().filter(|id| !view.voters.contains(id)) {
+        for new in voters.iter().filter(|id| !view.voters.contains(id)) {
             cluster.has_copy(shard, *new).await?.then_some(())?;
         }
-        return Some(shard.set_voters(wanted.voters).await);
+        return Some(shard.set_voters(voters).await);
     }
     let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;
     // Replies are kept for it only since it has lost its vote: earlier ones it must have.
