@@ -162,6 +162,12 @@ fn seeds_that_found_bugs() {
     }
 }
 
+/// A command that waits for keys of two shards is woken, and finds them held for longer than it wants to wait.
+#[test]
+fn a_time_out_holds_while_keys_are_held() {
+    crate::storm::run(Plan::drawn(5474));
+}
+
 #[test]
 fn no_promise_is_broken_odd() {
     storms(6, |seed| Plan::drawn(2 * seed + 1));

@@ -165,7 +165,12 @@ impl Sleeper {
             () = clock::sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {}
             () = self.bell.rings.notified() => {}
         }
-        self.until.filter(|until| Instant::now() >= *until).map(|_| Release::Timeout)
+        self.is_over().then_some(Release::Timeout)
+    }
+
+    /// Whether its time is up.
+    pub(super) fn is_over(&self) -> bool {
+        self.until.is_some_and(|until| Instant::now() >= until)
     }
 }
 

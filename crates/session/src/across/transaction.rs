@@ -23,7 +23,7 @@ const PAUSE_US: (u64, u64) = (200, 5_000);
 /// Carries it out and answers its client.
 pub(super) async fn run(mut work: Rc<Work>) {
     let mut sleeper = None;
-    while let Some(waits) = persist(&work).await {
+    while let Some(waits) = persist(&work, sleeper.as_ref()).await {
         let db;
         (db, work) = work.waiting_as(&waits.line);
         let sleeper =
@@ -43,7 +43,7 @@ pub(super) async fn run(mut work: Rc<Work>) {
 }
 
 /// Tries until it is answered, or has to wait for a key.
-async fn persist(work: &Rc<Work>) -> Option<Waits> {
+async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
     let (node, began, mut keys) = (&work.node, Instant::now(), work.keys());
     let captures: Vec<_> = node
         .replica
@@ -64,6 +64,10 @@ async fn persist(work: &Rc<Work>) -> Option<Waits> {
                 work.one_by_one().await;
             }
             Err(Stop::Failed(error)) => work.fail(&error),
+            // It has found nothing once, which answers it when its time is up.
+            Err(Stop::Again(_)) if sleeper.is_some_and(Sleeper::is_over) => {
+                work.answer(&mut |reply| reply.null_array())
+            }
             Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
                 work.fail(&failure.error())
             }
