@@ -233,6 +233,10 @@ ReplacedKeepsMembers,
     ReadPassesHold,
 /// An answer of a session waits with another client's command that has met a hold (R40).
 AsideWithStranger,
+/// The only voter sends a learner entries that a loss of power may take from itself (R8).
+LearnerAheadOfOnlyVoter,
+/// Unsure voters wait for a leader whose hand-over they have refused (R8).
+UnsureWaitForResigned,
     /// What an entry changed on another core is told before its replies, which may have the old values (R42).
     InvalidationOvertakesReply,
     /// A message of a transaction is told by further shards than its home (R43).

@@ -411,6 +411,7 @@ impl Consensus {
             is_silent: is_silent.clone(),
         };
         let storage = Storage::new(log.clone(), shard);
+        let alone = storage.alone.clone();
         // A voter that restarts has forgotten its promise to the leader (R3).
         let silence = timing.election.1.mul_f64(1.0 + timing.drift);
         let forgets_promise = is_planted(Bug::VoteAfterRestart);
@@ -441,7 +442,6 @@ impl Consensus {
             heard_ns: Arc::default(),
         };
         let probe = Arc::new(Mutex::new(Probe { pace: timing.pace(), ..Probe::default() }));
-        let alone = Arc::new(AtomicBool::new(false));
         let this = Self {
             raft: raft.clone(),
             env: env.clone(),
@@ -872,6 +872,9 @@ impl Consensus {
 
     /// Hands leadership to `to` and waits until somebody else leads, for two seconds, or longer where answers take long.
     pub async fn transfer(&self, to: NodeId) -> Result<(), String> {
+        if let View { is_leader: true, term, .. } = self.own_view() {
+            self.trust.resign(term);
+        }
         self.raft.trigger().transfer_leader(to).await.map_err(|e| e.to_string())?;
         let end = Instant::now() + self.leadership.tempo.stretch(Duration::from_secs(2));
         while Instant::now() < end {

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
@@ -35,11 +37,13 @@ pub(crate) enum Kind {
 pub(crate) struct Storage {
     log: Log,
     shard: ShardId,
+    /// Whether this node is the only voter.
+    pub(crate) alone: Arc<AtomicBool>,
 }
 
 impl Storage {
     pub(crate) fn new(log: Log, shard: ShardId) -> Self {
-        Self { log, shard }
+        Self { log, shard, alone: Arc::default() }
     }
 
     /// What is not in memory is read in steps: heartbeats go out between them (R20).
@@ -210,7 +214,12 @@ impl RaftLogReader<TypeConfig> for Storage {
         if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) {
             return Ok(Vec::new());
         }
-        self.read(start, end, APPEND_BYTES_MAX).await
+        let entries = self.read(start, end, APPEND_BYTES_MAX).await?;
+        // After a loss of power the longest log must win, and that of a learner cannot.
+        if self.alone.load(Ordering::Relaxed) && !is_planted(Bug::LearnerAheadOfOnlyVoter) {
+            durable(|done| self.log.sync(done)).await?;
+        }
+        Ok(entries)
     }
 }
 

@@ -48,7 +48,8 @@
 //! the next one, and going from one to the next leads to the last. An only voter is a majority by itself: if its disk
 //! loses even what was fsynced, nobody else who was asked could tell. So if there is one voter, all members must answer:
 //! who becomes a voter was a member before. What is left is that several disks lose what they had confirmed, and with
-//! it the same change of membership.
+//! it the same change of membership. An only voter sends nothing before it is durable (`storage.rs`), so no learner has the
+//! longest log.
 //!
 //! # Lost votes
 //!
@@ -66,12 +67,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
 use quorate_env::{Instant, clock};
+use quorate_planted::{Bug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use crate::bus::{Request, Response};
@@ -221,6 +223,8 @@ pub(crate) struct Trust {
     /// Whether no vote was lost, or what it may have promised is covered again.
     vote_known: AtomicBool,
     floor: Mutex<Option<Floor>>,
+    /// The last term in which it has begun to hand leadership over.
+    resigned: AtomicU64,
 }
 
 impl Trust {
@@ -231,6 +235,7 @@ impl Trust {
             sure: AtomicBool::new(doubts.is_sure()),
             vote_known: AtomicBool::new(!doubts.vote),
             floor: Mutex::default(),
+            resigned: AtomicU64::new(0),
         }
     }
 
@@ -250,6 +255,13 @@ impl Trust {
 
     pub(crate) fn is_sure(&self) -> bool {
         self.sure.load(Ordering::Relaxed)
+    }
+
+    /// A leader that hands over commits nothing more in its term, even if nobody takes over: unsure voters must not wait for it.
+    pub(crate) fn resign(&self, term: u64) {
+        if !is_planted(Bug::UnsureWaitForResigned) {
+            self.resigned.store(term, Ordering::Relaxed);
+        }
     }
 
     /// Whether it may take part at all: acknowledge, vote, be led.
@@ -279,13 +291,14 @@ impl Trust {
 }
 
 /// What a node says of itself. `None`: its consensus has stopped.
-pub(crate) async fn standing(raft: &Raft, run: (u64, u64), doubts: Doubts) -> Option<Standing> {
+pub(crate) async fn standing(raft: &Raft, run: (u64, u64), trust: &Trust) -> Option<Standing> {
+    let (doubts, resigned) = (trust.doubts(), trust.resigned.load(Ordering::Relaxed));
     let look = move |s: &openraft::RaftState<TypeConfig>| {
         let membership = s.membership_state.effective().membership();
         Standing {
             run,
             doubts,
-            leads: s.server_state == ServerState::Leader,
+            leads: s.server_state == ServerState::Leader && s.vote_ref().leader_id.term != resigned,
             term: s.vote_ref().leader_id.term,
             last: s.log_ids.last().copied(),
             voters: membership.get_joint_config().clone(),
@@ -362,7 +375,7 @@ impl Consensus {
     /// What all voters say. The error names those that did not answer.
     async fn ask_all(&self, trust: &Trust) -> Result<Round, Vec<NodeId>> {
         let me = self.identity.node_id();
-        let own = standing(&self.raft, self.identity.run(), trust.doubts()).await.ok_or_else(|| vec![me])?;
+        let own = standing(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
         let mut round = Round::from([(me, own)]);
         loop {
             let missing: Vec<_> = required(&round).into_iter().filter(|id| !round.contains_key(id)).collect();

@@ -382,7 +382,7 @@ impl Server {
             Request::For(_) => failed(&"a request is for one shard"),
             Request::Sync => self.sync().await.map_or_else(|e| failed(&e), Response::Synced),
             Request::Standing => {
-                let own = standing(&self.raft, self.identity.run(), self.trust.doubts());
+                let own = standing(&self.raft, self.identity.run(), &self.trust);
                 own.await.map_or_else(|| failed(&"the node is stopping"), Response::Standing)
             }
         }

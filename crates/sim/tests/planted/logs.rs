@@ -66,5 +66,39 @@ pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
 }
 
 /// The bug that each scenario is for.
-pub(crate) const SCENARIOS: &[super::Scenario] =
-    &[(Bug::LogKeptForEver, slow_follower, 1), (Bug::SnapshotBeforeLog, cut_entries_return, 8)];
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
+    (Bug::UnsureWaitForResigned, hand_over_among_the_unsure, 3),
+    (Bug::LogKeptForEver, slow_follower, 1),
+    (Bug::SnapshotBeforeLog, cut_entries_return, 8),
+];
+
+/// The only voter loses its last second, beside a learner that loses nothing.
+fn only_voter_loses_power(seed: u64) -> Vec<Violation> {
+    let mut lab =
+        Lab::new(seed, 2, Settings { learners: 1, ..Settings::default() }.with("appendfsync", "everysec"));
+    let line = lab.connect(1);
+    (0..50).for_each(|_| _ = lab.tell(line, &[b"INCR", b"n"]));
+    lab.c.power_loss(1);
+    lab.c.start(1);
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[1, 2], "k")
+}
+
+/// All lose power. Who is elected hands over before anybody is sure of its log.
+fn hand_over_among_the_unsure(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("appendfsync", "everysec"));
+    lab.run_for(2 * SECOND);
+    let term = lab.c.view(1).expect("it runs").term;
+    (1..=3).for_each(|n| lab.c.power_loss(n));
+    (1..=3).for_each(|n| lab.c.start(n));
+    let elected = |c: &quorate_sim::SimCluster| {
+        (1..=3).find(|n| c.view(*n).is_some_and(|view| view.is_leader && view.term > term))
+    };
+    assert!(lab.run_until(|c| elected(c).is_some(), 10 * SECOND));
+    let leader = elected(&lab.c).expect("just seen");
+    let line = lab.connect(leader);
+    lab.ask_to_hand_over(line, leader % 3 + 1);
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[1, 2, 3], "k")
+}
