@@ -38,7 +38,7 @@ use crate::secret::Secret;
 use crate::snapshot::SnapshotStore;
 use crate::storage::{decode, decode_first, encode};
 use crate::tempo;
-use crate::types::{NodeId, Raft, Snapshot, TypeConfig, log_id};
+use crate::types::{LogId, NodeId, Raft, Snapshot, TypeConfig, Vote, log_id};
 use crate::unsure::{Trust, standing};
 use crate::wire5;
 
@@ -548,10 +548,31 @@ impl Server {
         }
         verifier.finish()?;
         let snapshot = Snapshot { meta: header.meta, snapshot: file.finish().await? };
+        self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());
         writer.push(&[&wire5::encode(&answer)]);
         writer.flush().await
+    }
+
+    /// A snapshot that contradicts the log has openraft cut that back to the commit index, which it asserts to cover the last membership but
+    /// one. After a start it may not, since the index is not stored.
+    async fn commit_membership(&self, vote: Vote, snapshot: Option<LogId>) {
+        let now = self.raft.metrics().borrow_watched().clone();
+        let committed = *now.committed_membership_config.log_id();
+        if now.local_committed < committed
+            && committed <= snapshot
+            && now.last_log_index >= snapshot.map(|id| id.index)
+        {
+            let request = AppendEntriesRequest {
+                vote,
+                prev_log_id: committed,
+                entries: Vec::new(),
+                leader_commit: committed,
+            };
+            // What fails here fails the snapshot, too.
+            let _ = self.raft.append_entries(request).await;
+        }
     }
 }
 

@@ -397,6 +397,10 @@ impl Storm {
             banks.iter_mut().for_each(|bank| bank.judge(&mut self.cluster));
             pipelines.judge();
         }
+        if self.plan.faults.contains(&FaultKind::DiskFull) {
+            // Some of the last reads count as writes, and a node that was suspended has yet to hear that there is room again.
+            self.cluster.run_for(SECOND / 2);
+        }
         let keys = self.workers.keys();
         let values = self.read_everything(&keys);
         verdict::judge(self.workers.ops(), &values, self.cluster.now(), self.faults.lost_second());
