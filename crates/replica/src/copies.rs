@@ -117,7 +117,9 @@ impl Consensus {
             {
                 return Err(io::Error::other(NOT_LEADING));
             }
-            if now.local_committed.is_none_or(|last| last.index <= has.committed) {
+            // Right after a start the commit index may be behind the membership that the snapshot would name.
+            let is_behind = now.local_committed < *members[1].log_id();
+            if is_behind || now.local_committed.is_none_or(|last| last.index <= has.committed) {
                 self.raise(self.level()).await;
             } else if has.is_hollow && now.snapshot.is_none_or(|last| last.index <= has.committed) {
                 if self.room().is_some_and(|room| room.is_short) {

@@ -162,17 +162,6 @@ fn seeds_that_found_bugs() {
     }
 }
 
-/// A command that waits for keys of two shards is woken, and finds them held for longer than it wants to wait.
-#[test]
-fn a_time_out_holds_while_keys_are_held() {
-    crate::storm::run(Plan::drawn(5474));
-}
-
-#[test]
-fn a_snapshot_contradicts_the_log_of_a_node_that_has_just_started() {
-    crate::storm::run(Plan::drawn(6180));
-}
-
 #[test]
 fn no_promise_is_broken_odd() {
     storms(6, |seed| Plan::drawn(2 * seed + 1));

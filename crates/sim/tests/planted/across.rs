@@ -152,6 +152,22 @@ fn replies_keep_the_order_of_their_commands() {
     }
 }
 
+#[test]
+fn a_time_out_holds_while_keys_are_held() {
+    let mut lab = lab(0, Settings::default());
+    let (from, to, other) = (key_in(0, "a"), key_in(1, "b"), key_in(0, "c"));
+    let (waiter, pusher, driver) = (lab.connect(1), lab.connect(1), lab.connect(3));
+    say(&mut lab, waiter, &format!("BLMOVE {from} {to} LEFT LEFT 0.15"));
+    lab.run_for(50 * MS);
+    // It never hears that it has its holds.
+    (1..=2).for_each(|node| lab.block(node, 3));
+    say(&mut lab, driver, &format!("DEL {to} {other}"));
+    lab.run_for(20 * MS);
+    ask(&mut lab, pusher, &format!("RPUSH {from} x"));
+    lab.run_for(150 * MS);
+    assert!(matches!(&lab.values(waiter)[..], [reply] if reply.is_null()));
+}
+
 /// A transaction over several shards publishes a message.
 fn transaction_publishes(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
