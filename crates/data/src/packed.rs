@@ -4,7 +4,10 @@
 //! pointers, and there is next to no overhead. They stay in the order in which they were put in, which is part of the
 //! state, as a snapshot keeps it (R11).
 
-use std::{fmt, ops::Range};
+use std::{
+    fmt,
+    ops::{Deref, Range},
+};
 
 use smallvec::SmallVec;
 
@@ -17,6 +20,25 @@ impl Packed {
     /// No strings.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// These strings, with one allocation.
+    pub fn of<T: Deref<Target = [u8]>>(strings: &[T]) -> Self {
+        if strings.is_empty() {
+            return Self::default();
+        }
+        let (head, head_len) = encode_len(strings.len());
+        let len: usize = strings.iter().map(|string| encode_len(string.len()).1 + string.len()).sum();
+        let mut bytes = Vec::with_capacity(head_len + len);
+        bytes.extend_from_slice(&head[..head_len]);
+        for string in strings {
+            match encode_len(string.len()) {
+                ([short, ..], 1) => bytes.push(short),
+                (long, _) => bytes.extend_from_slice(&long),
+            }
+            bytes.extend_from_slice(string);
+        }
+        Self(bytes.into_boxed_slice())
     }
 
     /// Those that [`Self::into_bytes`] gave.
@@ -319,6 +341,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(packed.len(), model.len());
+            prop_assert_eq!(&packed, &Packed::of(&model));
             prop_assert!(packed.iter().eq(model.iter().map(Vec::as_slice)));
             prop_assert!(packed.iter().rev().eq(model.iter().rev().map(Vec::as_slice)));
             for (i, string) in model.iter().enumerate() {

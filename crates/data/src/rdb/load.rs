@@ -1,6 +1,8 @@
 //! Values from bytes.
 
-use std::collections::BTreeSet;
+use std::ops::Deref;
+
+use smallvec::SmallVec;
 
 use super::{
     Family, kind,
@@ -10,7 +12,7 @@ use super::{
     ziplist,
 };
 use crate::{
-    listpack::{self, Element},
+    listpack::{self, Element, Text},
     number::parse_f64,
     rules::Rules,
     small_bytes::SmallBytes,
@@ -34,7 +36,7 @@ pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules, family: Family)
         kind::LIST_QUICKLIST_2 => take_quicklist(reader, rules, true)?.into(),
         kind::SET => take_set(reader, rules)?.into(),
         kind::SET_INTSET => set_of_ints(&ziplist::ints(&reader.container()?)?, rules)?.into(),
-        kind::SET_LISTPACK => set_of(&texts(&pack(&reader.container()?)?), rules)?.into(),
+        kind::SET_LISTPACK => set_of_elements(&pack(&reader.container()?)?, rules)?.into(),
         kind::HASH => take_hash(reader, rules)?.into(),
         kind::HASH_ZIPLIST => hash_of(&ziplist::elements(&reader.container()?)?, rules)?.into(),
         kind::HASH_LISTPACK => hash_of(&pack(&reader.container()?)?, rules)?.into(),
@@ -99,8 +101,15 @@ fn take_strings(reader: &mut Reader<'_>, count: usize) -> Option<Vec<Vec<u8>>> {
 
 /// The elements of a listpack, if it is sound.
 pub(super) fn pack(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
-    listpack::validate(bytes)?;
-    Some(listpack::elements(bytes).collect())
+    let mut elements = Vec::with_capacity(listpack::validate(bytes)?);
+    elements.extend(listpack::elements(bytes));
+    Some(elements)
+}
+
+/// The texts of elements that are few enough to be looked at twice.
+fn few_texts<'a>(elements: &[Element<'a>]) -> Option<SmallVec<[Text<'a>; 16]>> {
+    const FEW: usize = 1024;
+    (elements.len() <= FEW).then(|| elements.iter().map(|element| element.text()).collect())
 }
 
 fn texts(elements: &[Element<'_>]) -> Vec<Vec<u8>> {
@@ -128,7 +137,10 @@ fn list_of_ziplist(bytes: &[u8], rules: &Rules) -> Option<List> {
 }
 
 fn push_all(list: &mut List, elements: &[Element<'_>]) {
-    elements.iter().for_each(|element| list.push_back(&element.text()));
+    match few_texts(elements) {
+        Some(texts) => list.extend(&texts),
+        None => elements.iter().for_each(|element| list.push_back(&element.text())),
+    }
 }
 
 /// Several nodes: ziplists, or since version 2 listpacks and long elements. Only what is one listpack may become one again.
@@ -169,7 +181,14 @@ fn set_of_ints(ints: &[i64], rules: &Rules) -> Option<Set> {
     set_of(&members, rules)
 }
 
-fn set_of(members: &[Vec<u8>], rules: &Rules) -> Option<Set> {
+fn set_of_elements(elements: &[Element<'_>], rules: &Rules) -> Option<Set> {
+    match few_texts(elements) {
+        Some(members) => Set::packed_of(rules, &members).or_else(|| set_of(&members, rules)),
+        None => set_of(&texts(elements), rules),
+    }
+}
+
+fn set_of(members: &[impl Deref<Target = [u8]>], rules: &Rules) -> Option<Set> {
     let mut set = Set::for_members(rules, members.first()?, members.len());
     members.iter().all(|member| set.add(rules, member)).then_some(set)
 }
@@ -186,10 +205,11 @@ fn take_hash(reader: &mut Reader<'_>, rules: &Rules) -> Option<Hash> {
 }
 
 fn hash_of(elements: &[Element<'_>], rules: &Rules) -> Option<Hash> {
-    let mut hash = Hash::new();
-    let (pairs, rest) = elements.as_chunks::<2>();
-    let all_differ = pairs.iter().all(|[field, value]| hash.set(rules, &field.text(), &value.text()));
-    (all_differ && rest.is_empty() && !pairs.is_empty()).then_some(hash)
+    let (pairs @ [_, ..], []) = elements.as_chunks::<2>() else { return None };
+    few_texts(elements).and_then(|texts| Hash::small_of(rules, &texts)).or_else(|| {
+        let mut hash = Hash::new();
+        pairs.iter().all(|[field, value]| hash.set(rules, &field.text(), &value.text())).then_some(hash)
+    })
 }
 
 fn take_sorted_set<'a>(
@@ -207,16 +227,22 @@ fn take_sorted_set<'a>(
 
 fn sorted_set_of(elements: &[Element<'_>], rules: &Rules) -> Option<SortedSet> {
     let (pairs, rest) = elements.as_chunks::<2>();
-    let scored = pairs.iter().map(|[member, score]| {
-        let score = parse_f64(&score.text()).filter(|score| !score.is_nan())?;
-        Some(Scored { member: SmallBytes::new(&member.text()), score })
-    });
-    let all = scored.collect::<Option<Vec<_>>>()?;
+    let mut all = Vec::with_capacity(pairs.len());
+    for [member, score] in pairs {
+        let score = match score.int().map(i32::try_from) {
+            Some(Ok(exact)) => exact.into(),
+            _ => parse_f64(&score.text()).filter(|score| !score.is_nan())?,
+        };
+        all.push(Scored { member: SmallBytes::new(&member.text()), score });
+    }
     if rest.is_empty() { finish_sorted_set(all, rules) } else { None }
 }
 
 fn finish_sorted_set(all: Vec<Scored>, rules: &Rules) -> Option<SortedSet> {
-    let mut members = BTreeSet::new();
-    let all_differ = all.iter().all(|scored| members.insert(scored.member.as_bytes()));
+    let all_differ = {
+        let mut members: SmallVec<[_; 16]> = all.iter().map(|scored| scored.member.as_bytes()).collect();
+        members.sort_unstable();
+        members.is_sorted_by(|a, b| a < b)
+    };
     (all_differ && !all.is_empty()).then(|| SortedSet::of(rules, all))
 }

@@ -310,6 +310,35 @@ proptest! {
         }
     }
 
+    /// Small values are made at once of a listpack, and element by element of the plain forms.
+    #[test]
+    fn a_listpack_gives_what_its_elements_give_one_by_one(
+        texts in prop::collection::vec("[a-f]{0,2}|-?[0-9]|[a-f]{3}|x{128,300}", 0..12),
+        entries in 0_usize..8,
+        bytes in prop_oneof![0_usize..4, 250_usize..400],
+    ) {
+        let mut rules = rules();
+        (rules.hash_entries_max, rules.hash_value_max) = (entries, bytes);
+        (rules.set_entries_max, rules.set_value_max) = (entries, bytes);
+        let mut pack = crate::listpack::new(0);
+        let mut appender = crate::listpack::Appender::new(&mut pack);
+        texts.iter().for_each(|text| appender.text(text.as_bytes()));
+        appender.finish();
+        let forms: [(&[u8], u8, usize); 3] = [
+            (&[kind::HASH_LISTPACK], kind::HASH, 2),
+            (&[kind::SET_LISTPACK], kind::SET, 1),
+            (&[kind::LIST_QUICKLIST_2, 1, save::PACKED], kind::LIST, 1),
+        ];
+        for (head, plain, step) in forms {
+            let (mut packed, mut plain) = (head.to_vec(), vec![plain]);
+            save::put_blob(&mut packed, &pack);
+            save::put_length(&mut plain, texts.len().div_ceil(step) as u64);
+            texts.iter().for_each(|text| save::put_blob(&mut plain, text.as_bytes()));
+            let made = |body: &[u8]| restore(&sealed(body, 11), &rules).map(|value| contents(&value));
+            prop_assert_eq!(made(&packed), made(&plain));
+        }
+    }
+
     #[test]
     fn random_bytes_are_harmless(body in prop::collection::vec(any::<u8>(), 0..200), kind in 0_u8..23) {
         let body = [vec![kind], body].concat();

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use crate::{
     collection::{Builder, Collection, Fields},
+    listpack::Text,
     packed::{self, Packed},
     rules::Rules,
     tree::Range,
@@ -45,6 +46,14 @@ impl Hash {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// What [`Self::set`] makes of these fields and values in turn, at once. `None` unless that is a small hash and all fields differ.
+    pub(crate) fn small_of(rules: &Rules, strings: &[Text<'_>]) -> Option<Self> {
+        let fits = strings.len() / 2 <= rules.hash_entries_max
+            && strings.iter().all(|string| string.len() <= rules.hash_value_max);
+        let packed = fits.then(|| Packed::of(strings)).filter(|packed| packed.all_differ(2))?;
+        Some(Self(Repr::Packed(packed)))
     }
 
     /// Number of fields.

@@ -15,7 +15,7 @@ use long::Long;
 pub use range::Range;
 use range::Repr as RangeRepr;
 
-use crate::{number::parse_i64, packed::Packed};
+use crate::{listpack::Text, number::parse_i64, packed::Packed};
 
 /// Most elements of a short list: what finding one may have to walk over.
 const SHORT_ELEMENTS_MAX: usize = 64;
@@ -116,6 +116,15 @@ impl List {
             (Some(packed), End::Front) => packed.insert(0, &[element]),
             (Some(packed), End::Back) => packed.push(element),
             (None, _) => self.long_mut().push(end, element),
+        }
+    }
+
+    /// Adds elements behind the last: at once, where they make a short list.
+    pub(crate) fn extend(&mut self, elements: &[Text<'_>]) {
+        let short = (self.is_empty() && elements.len() <= SHORT_ELEMENTS_MAX).then(|| Packed::of(elements));
+        match (&mut self.0, short.filter(|packed| packed.memory_bytes() <= SHORT_BYTES_MAX)) {
+            (Repr::Short(empty), Some(packed)) => *empty = packed,
+            _ => elements.iter().for_each(|element| self.push_back(element)),
         }
     }
 

@@ -14,6 +14,7 @@ pub use self::algebra::{difference, intersection, union};
 use self::ints::Ints;
 use crate::{
     collection::{Builder, Collection, Fields},
+    listpack::Text,
     number::{I64_TEXT_BYTES_MAX, parse_i64},
     packed::{self, Packed},
     rules::Rules,
@@ -135,6 +136,15 @@ impl Set {
         } else {
             Repr::Hashed(Box::default()).into()
         }
+    }
+
+    /// What [`Self::for_members`] and [`Self::add`] make of these, at once. `None` unless that is packed from the first one on, and all differ.
+    pub(crate) fn packed_of(rules: &Rules, members: &[Text<'_>]) -> Option<Self> {
+        let fits = parse_i64(members.first()?).is_none()
+            && members.len() <= rules.set_entries_max
+            && members.iter().all(|member| member.len() <= rules.set_value_max);
+        let is_sound = |packed: &Packed| packed.memory_bytes() <= PACKED_BYTES_MAX && packed.all_differ(1);
+        Some(Repr::Packed(fits.then(|| Packed::of(members)).filter(is_sound)?).into())
     }
 
     fn packed() -> Self {

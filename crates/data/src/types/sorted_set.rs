@@ -85,9 +85,7 @@ impl SortedSet {
         all.sort_unstable_by(|a, b| a.order(b.score, b.member.as_bytes()));
         let fits = |scored: &Scored| scored.member.as_bytes().len() <= rules.zset_value_max;
         if all.len() <= rules.zset_entries_max && all.iter().all(fits) {
-            let mut small = Small::default();
-            all.iter().for_each(|scored| small.push(scored.member.as_bytes(), scored.score));
-            return Self(Repr::Small(small));
+            return Self(Repr::Small(Small::of(&all)));
         }
         Self(Repr::Large(Box::new(Large::from_ordered(rules, all))))
     }

@@ -439,7 +439,7 @@ fn key_value_pairs<'a>(args: &'a [&'a [u8]], command: &str) -> Result<&'a [[&'a 
 fn store_pairs(ctx: &mut WriteCtx<'_>, pairs: &[[&[u8]; 2]]) {
     for group in pairs.chunks(GROUP) {
         if group.len() == GROUP {
-            ctx.keyspace.warm(group.iter().map(|[key, _]| (ctx.db(), *key)));
+            ctx.keyspace.warm_for_new(group.iter().map(|[key, _]| (ctx.db(), *key)));
         }
         for [key, value] in group {
             store(ctx, key, value, Expiry::Clear);

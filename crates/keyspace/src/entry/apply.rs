@@ -527,6 +527,11 @@ impl Keyspace {
             reply.array(steps.len());
         });
         for (i, step) in steps.iter().enumerate() {
+            if i.is_multiple_of(GROUP)
+                && let Some(group) = steps.get(i..i + GROUP)
+            {
+                self.warm_steps(group);
+            }
             match step {
                 Step::Command { db, args } => {
                     let seed = Random::for_command(seed, replies.n as u64, 1 + i as u64);

@@ -10,7 +10,7 @@ use std::hint::black_box;
 use smallvec::SmallVec;
 
 use crate::{
-    entry::batch::Element,
+    entry::batch::{Element, Step},
     state::{
         keyspace::Keyspace,
         table::{self, GROUP},
@@ -23,17 +23,45 @@ pub type KeyName<'a> = (usize, &'a [u8]);
 impl Keyspace {
     /// Brings what these keys hold closer to the processor. Keys that do not exist, or databases, are passed over.
     pub fn warm<'a>(&self, keys: impl Iterator<Item = KeyName<'a>>) {
-        // Often it is the same key again and again.
-        let mut last = None;
-        let known = keys.filter(|key| key.0 < self.databases() && last.replace(*key) != Some(*key));
         let places: SmallVec<[_; GROUP]> =
-            known.map(|(db, key)| (&self.databases[db].table, self.hash(key))).collect();
+            self.worth_warming(keys).map(|(db, key)| (&self.databases[db].table, self.hash(key))).collect();
         if places.len() > 1 {
-            black_box(table::touch(&places));
+            black_box(table::touch(&places, |_| ()));
         }
     }
 
-    /// The same for the first keys of commands: where there is none, this is in vain.
+    /// The same for keys of which many may be about to be made: for one that does not exist, the room that it will take.
+    pub(crate) fn warm_for_new<'a>(&self, keys: impl Iterator<Item = KeyName<'a>>) {
+        let hashes: SmallVec<[_; GROUP]> =
+            self.worth_warming(keys).map(|(db, key)| (&self.databases[db], self.hash(key))).collect();
+        let places: SmallVec<[_; GROUP]> = hashes.iter().map(|(db, hash)| (&db.table, *hash)).collect();
+        let mut new: SmallVec<[_; GROUP]> = SmallVec::new();
+        black_box(table::touch(&places, |n| new.push(hashes[n])));
+        black_box(
+            new.iter().fold(0, |sum, (db, hash)| sum ^ db.table.touch_room(*hash) ^ db.traces.last(*hash)),
+        );
+    }
+
+    fn worth_warming<'a>(
+        &self,
+        keys: impl Iterator<Item = KeyName<'a>>,
+    ) -> impl Iterator<Item = KeyName<'a>> {
+        // Often it is the same key again and again.
+        let mut last = None;
+        keys.filter(move |key| key.0 < self.databases() && last.replace(*key) != Some(*key))
+    }
+
+    /// The first keys of the next steps of a long transaction.
+    pub(crate) fn warm_steps(&self, steps: &[Step<'_>]) {
+        if self.notebook.is_none() {
+            self.warm_for_new(steps.iter().filter_map(|step| match step {
+                Step::Command { db, args } => args.get(first_key(args)).map(|key| (*db, *key)),
+                Step::Local(_) => None,
+            }));
+        }
+    }
+
+    /// The first keys of commands: where there is none, this is in vain.
     pub(crate) fn warm_elements(&self, elements: &[Element<'_>]) {
         if self.notebook.is_some() {
             // What is no key must not be looked up there.

@@ -191,6 +191,14 @@ impl Table {
         moved
     }
 
+    /// Reads what [`Self::insert`] will change, as [`touch`] does: the last page, and a word of each cache line of the entries that make way.
+    pub(crate) fn touch_room(&self, hash: u64) -> u64 {
+        const ENTRIES_IN_LINE: usize = 8;
+        let segment = self.segment(self.segment_id(hash));
+        let behind = segment.entries[segment.guess(hash)..].iter().step_by(ENTRIES_IN_LINE);
+        behind.fold(segment.records.len() as u64, |sum, entry| sum ^ entry)
+    }
+
     /// Takes out the record of `key`, whose hash is `hash`.
     pub(crate) fn remove(&mut self, hash: u64, key: &[u8]) -> Option<Record> {
         let id = self.segment_id(hash);
@@ -342,8 +350,8 @@ impl Table {
 pub(crate) const GROUP: usize = 16;
 
 /// Reads what leads to the values of these hashes, step by step for all of them: see [`crate::entry::warm`]. The result is
-/// there so that the reads are not left out.
-pub(crate) fn touch(places: &[(&Table, u64)]) -> u64 {
+/// there so that the reads are not left out. `missing` is called with the number of each place that has no record.
+pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) -> u64 {
     let mut sum = 0;
     let segments: SmallVec<[(&Segment, u64); GROUP]> =
         places.iter().map(|(table, hash)| (table.segment(table.segment_id(*hash)), *hash)).collect();
@@ -351,12 +359,14 @@ pub(crate) fn touch(places: &[(&Table, u64)]) -> u64 {
         sum ^= segment.entries.get(segment.guess(*hash)).copied().unwrap_or_default();
     }
     let mut slots: SmallVec<[(&Records, u16); GROUP]> = SmallVec::new();
-    for (segment, hash) in &segments {
+    for (n, (segment, hash)) in segments.iter().enumerate() {
         let i = segment.lower_bound(*hash);
         if segment.has_hash(i, *hash) {
             let slot = slot_of(segment.entries[i]);
             sum ^= segment.records.page_len(slot) as u64;
             slots.push((&segment.records, slot));
+        } else {
+            missing(n);
         }
     }
     for (records, slot) in &slots {

@@ -2,8 +2,10 @@
 
 use std::{cmp::Ordering, ops::Range};
 
+use smallvec::SmallVec;
+
 use super::{
-    compare,
+    Scored, compare,
     score::{self, ScoreBytes},
 };
 use crate::packed::{self, Packed};
@@ -12,6 +14,14 @@ use crate::packed::{self, Packed};
 pub(super) struct Small(Packed);
 
 impl Small {
+    /// Of these, which are in order.
+    pub(super) fn of(all: &[Scored]) -> Self {
+        let scores: SmallVec<[_; 16]> = all.iter().map(|scored| packed_score(scored.score)).collect();
+        let pairs =
+            all.iter().zip(&scores).flat_map(|(scored, score)| [scored.member.as_bytes(), score.as_bytes()]);
+        Self(Packed::of(&pairs.collect::<SmallVec<[_; 32]>>()))
+    }
+
     pub(super) fn len(&self) -> usize {
         self.0.len() / 2
     }
@@ -43,13 +53,7 @@ impl Small {
         None
     }
 
-    /// Adds a member behind all others.
-    pub(super) fn push(&mut self, member: &[u8], score: f64) {
-        self.0.push(member);
-        self.0.push(packed_score(score).as_bytes());
-    }
-
-    /// The same; false if it is too long for any that was packed by us.
+    /// Adds a member behind all others; false if it is too long for any that was packed by us.
     pub(super) fn push_checked(&mut self, member: &[u8], score: f64) -> bool {
         self.0.push_checked(member) && self.0.push_checked(packed_score(score).as_bytes())
     }
