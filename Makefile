@@ -23,7 +23,7 @@ PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.
 RELEASED := 9da9938
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim storms fuzzers fuzz coverage
+.PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim soak storms fuzzers fuzz coverage
 
 demo: build ## the tour: a cluster, a killed leader, nothing lost
 	$(BINARY) demo
@@ -54,6 +54,9 @@ unit: tools ## every test in Rust, the simulator's seeds among them
 
 sim: ## SEEDS=N storms of the simulator on all cores, from FIRST on
 	cargo run --profile sim --locked -p quorate-sim --example storms -- $(SEEDS) $(FIRST)
+
+soak: ## the same by a program that takes longer to build, for thousands (llvm of rustc's version)
+	LLVM=$(LLVM) ./tests/soak $(SEEDS) $(FIRST)
 
 storms: tools ## a hundred of them, in a few minutes; and whether a command needs more instructions than it did
 	$(MAKE) sim SEEDS=100 FIRST=0

@@ -25,6 +25,9 @@ use std::time::{Duration, Instant};
 
 use storm::Plan;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How often progress is told.
 const PROGRESS: Duration = Duration::from_secs(10);
 

@@ -90,12 +90,12 @@ class Servers:
 
 
 def build_keyspace():
-    """The example `serve`: QUORATE_KEYSPACE if set, else built."""
+    """The example `serve`: QUORATE_KEYSPACE if set, else built as bench/instructions has built its libraries."""
     if "QUORATE_KEYSPACE" in os.environ:
         return os.environ["QUORATE_KEYSPACE"]
-    subprocess.run(["cargo", "build", "-q", "-p", "quorate-keyspace", "--example", "serve"], cwd=ROOT, check=True)
+    subprocess.run(["cargo", "build", "-q", "--profile", "sim", "-p", "quorate-keyspace", "--example", "serve"], cwd=ROOT, check=True)
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-    return str(target / "debug" / "examples" / "serve")
+    return str(target / "sim" / "examples" / "serve")
 
 
 def family(name):
