@@ -214,6 +214,39 @@ def test_a_transaction_whose_fate_is_unknown_happens_once(beside, node):
         listener.shutdown(socket.SHUT_RDWR)
 
 
+def test_the_cut_over_brings_what_the_stream_does_not_tell(beside, node, tmp_path):
+    source = beside.redis("redis")
+    users = ["ACL SETUSER gone on nopass +@all", "ACL SETUSER app on nopass ~* +@all -hotkeys -@array -del"]
+    send(source, [*users, ["FUNCTION", "LOAD", LIBRARY], ["SADD", "jobs", *range(3000)]])
+    node.call("CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
+    assert "noeviction" in quorate(*live(source, node), ends_with=1)
+    node.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
+    beside.quorate(*live(source, node), "--users").wait_says("following")
+    send(source, ["ACL DELUSER gone", *["XADD orders IDMP shop 17 * n 1", "XADD orders IDMPAUTO shop * n 2"] * 2])
+    arrives(source, node)
+    assert "is not finished" in quorate("export", tmp_path / "early.rdb", "--addr", addr(node), ends_with=1)
+    last = beside.quorate(*live(source, node), "--users", "--functions", "--cut-over")
+    last.wait_says("The cut-over comes")
+    # In the stream these look like members that expire. Behind a stall of this process the cut-over may come, so no more follow then.
+    began = before = time.monotonic()
+    with source.connect() as worker:
+        while (now := time.monotonic()) < min(before + 0.5, began + 4):
+            worker.call("SPOP", "jobs")
+            before = now
+            time.sleep(0.1)
+    assert last.process.wait(120) == 0
+    assert contents(node) == contents(source) and node.call("XLEN", "orders") == 2
+    assert node.call("FCALL", "answer", 0) == 42
+    assert node.call("ACL", "USERS") == [b"app", b"default"] and b"no permissions" in node.call("ACL", "DRYRUN", "app", "DEL", "k")
+
+
+def test_a_library_of_valkey_comes_along(beside, node):
+    source = beside.redis("valkey")
+    source.call("FUNCTION", "LOAD", "#!lua name=lib\nserver.register_function('ping', function() return server.call('PING') end)")
+    quorate("import", source.save(), "--into", addr(node), "--functions")
+    assert node.call("FCALL", "ping", 0) == node.call("EVAL", "return server.call('PING')", 0) == "PONG"
+
+
 def test_only_the_source_lets_keys_expire(beside, node):
     source = beside.redis("valkey")
     importer = beside.quorate(*live(source, node))

@@ -109,6 +109,9 @@ def test_events_and_their_fields_are_those_of_redis(servers):
         run.both("HSET", "{h}end", "f", 1)
         theirs, ours = (heard(listener, [b"__subkeyspaceevent@0__:hset|{h}end", b"1:f"]) for listener in listeners)
         assert ours == theirs, [name, *rest]
+    run.both("SET", "counter", 1, "EX", 9000)
+    for _ in range(2):
+        run.both("INCREX", "counter", "PERSIST")
     run.both("HSETEX", "brief", "PX", 50, "FIELDS", 1, "a", 1)
     theirs, ours = (heard(listener, [b"__keyevent@0__:del", b"brief"]) for listener in listeners)
     assert ours == theirs

@@ -145,6 +145,8 @@ end
 local register = native.redis.register_function
 native.redis.register_function = nil
 builtins.redis = locked(native.redis)
+-- Valkey's name for it.
+builtins.server = builtins.redis
 
 -- What a library finds while it is being loaded.
 local missing = { __index = function(_, name)
@@ -157,7 +159,7 @@ for name, value in pairs(native.redis) do
     loading[name] = value
   end
 end
-local load_globals = setmetatable({ redis = setmetatable(loading, missing) }, missing)
+local load_globals = setmetatable({ redis = setmetatable(loading, missing), server = loading }, missing)
 guard("lock", loading)
 
 -- The methods of strings are those of the library that scripts see.

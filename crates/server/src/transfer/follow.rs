@@ -21,6 +21,8 @@ use super::translate::translate;
 
 /// What has arrived, up to so much, is one transaction here.
 const READ_BYTES: usize = 512 << 10;
+/// So often the pause doubles while copies fail: to 19 seconds.
+const DOUBLINGS_MAX: u32 = 6;
 
 pub(super) const SLOTS_MOVE: &str = "slots move between the primaries of the source, whose streams have no order among each other. When that is over, begin again with --anew";
 
@@ -30,7 +32,7 @@ pub(super) struct Shared<'a> {
     pub(super) source: Place,
     pub(super) ledger: Mutex<Ledger>,
     pub(super) left_out: LeftOut,
-    /// Commands so far that are not what expiry causes, and copies.
+    /// Commands so far that cannot be what expiry causes, and copies.
     pub(super) writes: AtomicU64,
     pub(super) ends: AtomicBool,
 }
@@ -62,10 +64,10 @@ struct Pending {
 impl Follower<'_> {
     /// Until it is told to end, or cannot go on.
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut said = String::new();
+        let (mut said, mut vain_copies) = (String::new(), 0);
         loop {
             let addr = locked(&self.addr).clone();
-            let Err(error) = self.attach(&addr);
+            let Err(error) = self.attach(&addr, &mut vain_copies);
             let has_followed = locked(&self.reached).take().is_some();
             if !error.is::<io::Error>() {
                 return Err(error.context(format!("following {addr}")));
@@ -78,11 +80,14 @@ impl Follower<'_> {
                 say(&text);
             }
             said = text;
-            sleep(3 * PAUSE);
+            // Each copy costs the source a fork.
+            let pauses = 3 << vain_copies.min(DOUBLINGS_MAX);
+            (0..pauses).take_while(|_| !self.shared.ends.load(SeqCst)).for_each(|_| sleep(PAUSE));
         }
     }
 
-    fn attach(&self, addr: &str) -> anyhow::Result<std::convert::Infallible> {
+    /// `vain_copies` counts the copies that have begun since the last whole one.
+    fn attach(&self, addr: &str, vain_copies: &mut u32) -> anyhow::Result<std::convert::Infallible> {
         let ends = || self.shared.ends.load(SeqCst) || *locked(&self.addr) != addr;
         let mut link = Link::open(addr, &self.shared.source.login, false, &ends)?;
         let known = locked(&self.shared.ledger).state.positions.get(&self.slots.name()).cloned().flatten();
@@ -93,7 +98,12 @@ impl Follower<'_> {
                 say(format!("{addr}: going on at offset {}", known.offset));
                 Position { id: id.unwrap_or(known.id), ..known }
             }
-            Start::Copy(id, offset) => Position { id, offset, db: self.copy(addr, &mut link, &mut decoder)? },
+            Start::Copy(id, offset) => {
+                *vain_copies += 1;
+                let db = self.copy(addr, &mut link, &mut decoder)?;
+                *vain_copies = 0;
+                Position { id, offset, db }
+            }
         };
         let (whole, open) = (Commands::in_db(end.db), Commands::default());
         let mut pending =
@@ -217,9 +227,10 @@ impl Follower<'_> {
                 };
                 let may_be_no_write = matches!(command.name, "del" | "unlink" | "hdel" | "srem" | "pfcount");
                 writes.fetch_add((!may_be_no_write).into(), SeqCst);
-                pending
-                    .open
-                    .push(&translate(command.name, args).iter().map(|word| &**word).collect::<Vec<_>>());
+                let words = translate(command.name, args);
+                if !words.is_empty() {
+                    pending.open.push(&words.iter().map(|word| &**word).collect::<Vec<_>>());
+                }
             }
         }
         ensure!(

@@ -3,7 +3,7 @@
 //! That transaction watches the key. So whoever does not know what became of one reads the key and knows, and a copy of it that
 //! comes late does nothing. A further importer takes over by writing its own name there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use anyhow::{Context, bail, ensure};
@@ -38,6 +38,9 @@ pub(super) struct State {
     pub(super) offset: u64,
     /// Of primaries, by their slots. `None`: its copy is not whole.
     pub(super) positions: BTreeMap<String, Option<Position>>,
+    /// The names of the users that were brought.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) users: BTreeSet<String>,
     /// The source is followed no more.
     pub(super) is_finishing: bool,
 }
@@ -82,8 +85,8 @@ impl Ledger {
         }
         let mut ledger = Self::take_over(line)?;
         if anew || ledger.state.source != source {
-            ledger.state =
-                State { source: source.to_owned(), is_live, step: ledger.state.step, ..State::default() };
+            let State { step, users, .. } = ledger.state;
+            ledger.state = State { source: source.to_owned(), is_live, step, users, ..State::default() };
             ledger.save()?;
         }
         Ok(ledger)

@@ -5,15 +5,17 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use quorate_resp::Value;
 
 use super::comparison::{self, Side};
 use super::follow::{Follower, SLOTS_MOVE, Shared};
 use super::ledger::{self, Ledger, TakenOver};
 use super::line::Line;
+use super::loader::load_function;
 use super::meter::{locked, say};
 use super::options::Import;
-use super::place::{ASK_TIME, Place, info};
+use super::place::{ASK_TIME, Place, fields, info};
 use super::{deadlines, users};
 
 const LOOK: Duration = Duration::from_millis(250);
@@ -30,12 +32,13 @@ pub(super) fn run(command: &Import, url: &str, mut target: Line) -> anyhow::Resu
         !first.is_quorate(),
         "the source is Quorate: join nodes to it, or use `quorate backup` and `restore`"
     );
+    check_eviction(&mut target)?;
     let mut ledger = Ledger::begin(target.another(), &source.name, true, command.anew, false)?;
     if ledger.state.is_finishing {
         return finish(&mut ledger);
     }
     if command.users {
-        users::bring(&mut first, &mut target)?;
+        users::bring(&mut first, &mut ledger)?;
     }
     let mut known = std::mem::take(&mut ledger.state.positions);
     for name in primaries.iter().map(|primary| primary.slots.name()) {
@@ -55,7 +58,7 @@ pub(super) fn run(command: &Import, url: &str, mut target: Line) -> anyhow::Resu
         addr: Mutex::new(primary.addr),
         reached: Mutex::default(),
     });
-    match (Watch { shared, followers: &followers.collect::<Vec<_>>(), target, run }).run() {
+    match (Watch { shared, followers: &followers.collect::<Vec<_>>(), target, run, changes: 0 }).run() {
         Err(error) if error.is::<TakenOver>() => say(TakenOver),
         outcome => {
             outcome?;
@@ -64,6 +67,18 @@ pub(super) fn run(command: &Import, url: &str, mut target: Line) -> anyhow::Resu
         }
     }
     Ok(())
+}
+
+/// Without the ledger nobody would bring the deadlines back.
+fn check_eviction(target: &mut Line) -> anyhow::Result<()> {
+    let memory = fields(&target.call(0, &[b"INFO", b"memory"])?);
+    let is_limited = memory.get("maxmemory").is_some_and(|bytes| bytes != "0");
+    match memory.get("maxmemory_policy").filter(|policy| is_limited && policy.starts_with("allkeys")) {
+        Some(policy) => bail!(
+            "nothing was written: with {policy} the cluster may evict the key that says how far the import has come. Until the cut-over, CONFIG SET maxmemory-policy noeviction"
+        ),
+        None => Ok(()),
+    }
 }
 
 /// `--finish`
@@ -99,6 +114,8 @@ struct Watch<'a> {
     followers: &'a [Follower<'a>],
     target: Line,
     run: String,
+    /// What the primaries count as changes. That has the removals of clients in it, and not those of expiry, which look alike in the stream.
+    changes: u64,
 }
 
 impl Watch<'_> {
@@ -117,11 +134,11 @@ impl Watch<'_> {
     }
 
     fn watch(&mut self) -> anyhow::Result<()> {
-        let (mut writes, mut quiet_since) = (0, Instant::now());
+        let (mut activity, mut quiet_since) = ((0, 0), Instant::now());
         let (mut told, mut told_at) = (None, Instant::now());
         loop {
-            let (lag, now) = (self.lag()?, self.shared.writes.load(SeqCst));
-            if std::mem::replace(&mut writes, now) != now {
+            let (lag, now @ (writes, _)) = (self.lag()?, self.activity());
+            if std::mem::replace(&mut activity, now) != now {
                 quiet_since = Instant::now();
             }
             if let Some(lag) = lag
@@ -133,11 +150,16 @@ impl Watch<'_> {
             if self.shared.command.cut_over
                 && lag == Some(0)
                 && quiet_since.elapsed() >= QUIET
-                && self.verify(writes)?
+                && self.verify(activity)?
             {
                 return Ok(());
             }
         }
+    }
+
+    /// Stays the same while nobody writes.
+    fn activity(&self) -> (u64, u64) {
+        (self.shared.writes.load(SeqCst), self.changes)
     }
 
     /// Asks where the primaries are, and tells how many bytes of that have not arrived a moment later. `None`: not all are followed.
@@ -150,12 +172,20 @@ impl Watch<'_> {
         for (primary, follower) in primaries.iter().zip(self.followers) {
             ensure!(primary.slots == follower.slots, SLOTS_MOVE);
             locked(&follower.addr).clone_from(&primary.addr);
-            let fields = source
-                .login
-                .connect(&primary.addr, ASK_TIME)
-                .and_then(|mut client| info(&mut client, "replication"));
+            let fields = source.login.connect(&primary.addr, ASK_TIME).and_then(|mut client| {
+                let mut fields = info(&mut client, "replication")?;
+                // For a replica, what has expired at its primary is a change.
+                if fields.get("role").is_some_and(|role| role == "master") {
+                    fields.extend(info(&mut client, "persistence")?);
+                }
+                Ok(fields)
+            });
             goals.push(fields.unwrap_or_default());
         }
+        self.changes = goals
+            .iter()
+            .filter_map(|goal| goal.get("rdb_changes_since_last_save")?.parse::<u64>().ok())
+            .sum();
         sleep(LOOK);
         let lags = self.followers.iter().enumerate().map(|(n, follower)| {
             let (goal, reached) = (goals.get(n)?, locked(&follower.reached).clone()?);
@@ -172,14 +202,14 @@ impl Watch<'_> {
         Ok(lags.sum())
     }
 
-    /// False: there were more than these writes meanwhile.
-    fn verify(&mut self, writes: u64) -> anyhow::Result<bool> {
-        let Shared { command, source, .. } = self.shared;
+    /// False: there was more than this activity meanwhile.
+    fn verify(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
+        let Shared { command, source, ledger, .. } = self.shared;
         say("all has arrived: comparing the source (A) with the cluster (B)");
         let sides = [Side::of(source)?, Side::one(self.target.another())];
         let differences = comparison::run(sides, command.samples, 0, command.skip_unsupported)?;
-        while self.lag()? != Some(0) && self.shared.writes.load(SeqCst) == writes {}
-        if self.shared.writes.load(SeqCst) != writes {
+        while self.lag()? != Some(0) && self.activity() == activity {}
+        if self.activity() != activity {
             say("somebody still writes to the source: the cut-over waits");
             return Ok(false);
         }
@@ -187,10 +217,35 @@ impl Watch<'_> {
             differences == 0,
             "no cut-over: {differences} keys differ. --anew copies everything again, --finish accepts them"
         );
+        let addr = locked(&self.followers[0].addr).clone();
+        let mut first = Line::open(&addr, &source.login)?;
+        self.bring_functions(&mut first)?;
         if command.users {
-            let addr = locked(&self.followers[0].addr).clone();
-            users::bring(&mut Line::open(&addr, &source.login)?, &mut self.target)?;
+            users::bring(&mut first, &mut locked(ledger))?;
         }
         Ok(true)
+    }
+
+    /// The copy may have been taken by a run without `--functions`.
+    fn bring_functions(&mut self, source: &mut Line) -> anyhow::Result<()> {
+        let reply = source.insist(|client| Ok(client.call(&["FUNCTION", "LIST", "WITHCODE"])?))?;
+        // Before Redis 7 there are none.
+        if let Some(text) =
+            reply.as_error().filter(|text| self.shared.command.functions && !text.starts_with("ERR"))
+        {
+            bail!("the source does not list its functions: {text}");
+        }
+        let fields = reply.as_array().unwrap_or_default().iter().filter_map(Value::as_array);
+        let pairs = fields.flat_map(|library| library.as_chunks().0);
+        for code in pairs
+            .filter(|[name, _]| name.as_str() == Some("library_code"))
+            .filter_map(|[_, code]| code.as_bytes())
+        {
+            match self.shared.command.functions {
+                true => load_function(&mut self.target, code)?,
+                false => self.shared.left_out.functions(),
+            }
+        }
+        Ok(())
     }
 }

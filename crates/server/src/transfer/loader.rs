@@ -20,7 +20,7 @@ use super::rdb::Key;
 use crate::admin;
 use crate::client::Client;
 
-const AT_ONCE: usize = 4;
+const AT_ONCE: usize = 8;
 const BATCH_BYTES: usize = 256 << 10;
 /// What all batches that are being gathered may take.
 const GATHERED_BYTES_MAX: usize = 32 << 20;

@@ -10,6 +10,7 @@ use quorate_keyspace::mirror::{File, LEFT_OUT};
 use quorate_replica::undo::{self, Moment};
 use tempfile::NamedTempFile;
 
+use super::ledger::KEY;
 use super::link::Link;
 use super::meter::{Meter, say};
 use super::options::Export;
@@ -25,7 +26,13 @@ pub(crate) fn export(command: &Export) -> anyhow::Result<ExitCode> {
     let (mut meter, mut lacks) = (Meter::new("exporting", 0), Vec::new());
     let look = |item: Item<'_>| {
         match item {
-            Item::Key(_) => meter.add(1),
+            Item::Key(key) => {
+                ensure!(
+                    *key.name != *KEY,
+                    "an import into this cluster is not finished: keys may be missing, and deadlines put off"
+                );
+                meter.add(1);
+            }
             Item::Aux(name, text) if name == LEFT_OUT.as_bytes() => {
                 lacks.push(text.escape_ascii().to_string())
             }

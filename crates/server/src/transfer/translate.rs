@@ -12,7 +12,7 @@ use super::deadlines::{postponed, postponed_in};
 
 type Words<'a> = Vec<Cow<'a, [u8]>>;
 
-/// `name` is in small letters, and the command has as many arguments as it needs.
+/// `name` is in small letters, and the command has as many arguments as it needs. No words: it has changed nothing.
 pub(super) fn translate<'a>(name: &str, args: &[&'a [u8]]) -> Words<'a> {
     let mut words: Words<'a> = args.iter().copied().map(Cow::Borrowed).collect();
     let time = |unit: &str| deadline(unit.as_bytes(), args[2]).unwrap_or(args[2].into());
@@ -84,7 +84,8 @@ fn put_off_option(words: &mut Words<'_>, mut at: usize) {
     }
 }
 
-/// A primary makes trimming exact and leaves LIMIT in, and names the id beside the number of a producer.
+/// A primary makes trimming exact and leaves LIMIT in, and names the id beside the number of a producer. It names none for a repetition,
+/// which has added nothing.
 fn drop_options_of_primaries(words: &mut Words<'_>) {
     let mut at = 2;
     while let Some(option) = words.get(at) {
@@ -95,6 +96,7 @@ fn drop_options_of_primaries(words: &mut Words<'_>) {
             }
             b"limit" | b"idmpauto" => (0, 2),
             b"idmp" => (0, 3),
+            b"*" => return words.clear(),
             _ => return,
         };
         words.drain(at..words.len().min(at + dropped));

@@ -173,8 +173,12 @@ fn store(ctx: &mut WriteCtx<'_>, value: Str, expiry: Expiry, event: &'static str
         ctx.remove(key);
         return ctx.notify(Events::EXPIRED, "expired", key);
     }
+    let persists = matches!(expiry, Expiry::Clear) && ctx.expire_at(key).flatten().is_some();
     ctx.set(key, value, expiry);
     ctx.notify(Events::STRING, event, key);
+    if persists {
+        ctx.notify(Events::GENERIC, "persist", key);
+    }
     if matches!(expiry, Expiry::At(_)) {
         ctx.notify(Events::GENERIC, "expire", key);
     }
