@@ -71,6 +71,31 @@ def test_a_slow_move_tells_how_far_it_is_and_can_be_cancelled(node):
     assert b"cancelled" in as_map(ask(node, "REBALANCE STATUS"))["history"][-2]
 
 
+def test_a_number_of_shards_that_was_cancelled_can_be_asked_for_again(node):
+    fill(node, "k", 3000)
+    node.call("CONFIG", "SET", "move-rate", "4kb")
+    ask(node, "SHARDS 2")
+    eventually(lambda: as_map(ask(node, "REBALANCE STATUS"))["seconds-left"], "it moves")
+    ask(node, "REBALANCE CANCEL")
+    settle(node)
+    assert len(keys(node)) == 3
+    node.call("CONFIG", "SET", "move-rate", "32mb")
+    ask(node, "SHARDS 2")
+    eventually(lambda: len(keys(node)) == 2, "the third shard has given all")
+
+
+def test_a_few_large_values_among_many_small_ones_count(node):
+    fill(node, "k", 30_000, size=1)
+    tags = [tag for tag in range(100) if ask(node, f"SLOTS OF {tag}") == 1][:12]
+    for tag in tags:
+        node.call("SET", tag, "v" * 2_000_000)
+    eventually(lambda: 24e6 < as_map(ask(node, "SHARDS")[1])["bytes"] < 28e6, "the shard tells its bytes")
+    ask(node, "REBALANCE BY BYTES")
+    settle(node)
+    shards = [ask(node, f"SLOTS OF {tag}") for tag in tags]
+    assert all(3 <= shards.count(shard) <= 5 for shard in range(3)), shards
+
+
 def test_one_slot_moves_in_pieces_and_goes_on_after_a_restart(node):
     fill(node, "{b}", 2000)
     node.call("CONFIG", "SET", "move-rate", "4kb")

@@ -79,6 +79,19 @@ def test_a_connection_outlives_its_nodes_with_all_that_it_has_set(make_cluster, 
     eventually(lambda: [health(proxy, what) for what in ("live", "ready", "leader")] == [200, 503, 503], "balancers hear of it")
 
 
+def test_who_waits_at_a_node_that_stops_waits_on_elsewhere(make_cluster, start_proxy):
+    cluster = make_cluster(["write-timeout=30000"]).start(3)
+    proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
+    with proxy.connect(timeout=60) as c:
+        first = home(cluster, c.call("CLIENT", "ID"))
+        c.send("BLPOP", "jobs", 0)
+        eventually(lambda: b"blocked_clients:1" in first.call("INFO", "clients"), "it waits")
+        first.call("QUORATE", "NODE", "DRAIN", first.number, timeout=60)
+        first.terminate()
+        cluster.others(first)[0].call("RPUSH", "jobs", "one", timeout=60)
+        assert c.receive() == [b"jobs", b"one"]
+
+
 def test_every_home_is_a_master(make_cluster, start_proxy):
     cluster = make_cluster(["shards=2"]).start(3)
     proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)

@@ -152,7 +152,7 @@ impl Cluster {
         let view = self.view();
         let is_led_elsewhere = |shard: &Consensus| shard.view().leader.is_some_and(|leader| leader != id);
         self.groups().iter().all(is_led_elsewhere)
-            && self.is_relieved_of_copies(id)
+            && self.copy_in_the_way(id).is_none()
             && !view.joint
             && (!view.voters.contains(&id) || self.inner.next_swap(&view).is_none())
     }

@@ -20,6 +20,8 @@ pub struct Wishes {
     pub leader_zone: String,
     /// `replace-after`; zero: never.
     pub replace_after: Duration,
+    /// `shards`. Those beyond give up their keys, and count for nobody's share.
+    pub shards: usize,
     /// `None`: all nodes have always held all shards.
     pub places: Option<Places>,
 }
@@ -126,6 +128,7 @@ pub(crate) mod tests {
         Wishes {
             drained: drained.iter().copied().collect(),
             replace_after: Duration::from_secs(9),
+            shards: 13,
             ..Wishes::default()
         }
     }

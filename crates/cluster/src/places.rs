@@ -118,7 +118,8 @@ impl Places {
             ..m.clone()
         };
         let mut members: Vec<_> = survey.members.iter().map(of_shard).collect();
-        members.sort_by_key(|m| self.load(m.id));
+        let in_use = Self(self.0.iter().take(wishes.shards.saturating_sub(1)).cloned().collect());
+        members.sort_by_key(|m| in_use.load(m.id));
         let company = |of: &Candidate, among: &[NodeId]| {
             members.iter().filter(|m| among.contains(&m.id) && m.zone == of.zone).count()
         };
@@ -159,11 +160,11 @@ impl Places {
         let mut pairs = members
             .iter()
             .rev()
-            .filter(|m| is_calm && m.votes && m.role == Role::Data)
+            .filter(|m| is_calm && at < in_use.0.len() && m.votes && m.role == Role::Data)
             .flat_map(|from| members.iter().filter(is_spare).map(move |to| (from, to)));
         let (from, to) = pairs.find(|(from, to)| {
             let rest = without(from.id);
-            self.load(from.id) >= self.load(to.id) + 2 && company(to, &rest) <= company(from, &rest)
+            in_use.load(from.id) >= in_use.load(to.id) + 2 && company(to, &rest) <= company(from, &rest)
         })?;
         Some((4, swapped(from.id, to.id), "a node holds more than its share"))
     }
@@ -260,6 +261,19 @@ mod tests {
         );
         assert_eq!(Places::parse(even.setting(7).as_bytes(), 8), None);
         assert_eq!(Places::parse(even.setting(7).as_bytes(), 7), Some(even));
+    }
+
+    #[test]
+    fn shards_that_are_given_up_count_for_no_share() {
+        let mut places = Places([vec![vec![1, 2, 3]; 4], vec![vec![4, 5, 6]; 4]].concat());
+        let wishes = Wishes { shards: 5, ..wishes(&[]) };
+        for _ in 0..20 {
+            let (members, actual) = (members("-v -v -v - - -"), places.0.iter().cloned().map(Some).collect());
+            let survey = Survey { members, actual, copies: 3, leaving: None, sizes: Sizes::default() };
+            places = places.next(&wishes, &survey).map_or(places, |(next, _)| next);
+        }
+        assert_eq!(places.0.split_off(4), vec![vec![4, 5, 6]; 4]);
+        assert_eq!(loads(&places), [2; 6]);
     }
 
     #[test]

@@ -66,7 +66,9 @@ impl Inner {
             first.voters.clone_from(voters);
             choices.push(wishes.leaders(&first));
         }
-        homes(&choices)[shard.shard().0 as usize]
+        let number = shard.shard().0 as usize;
+        choices.truncate(wishes.shards.max(number + 1));
+        homes(&choices)[number]
     }
 
     fn survey(&self) -> Survey {
@@ -146,17 +148,25 @@ impl Cluster {
         Some((next.setting(self.consensus().identity().cluster()), why))
     }
 
-    /// Whether a drained member has no copy that another one could take, and none that a majority needs.
-    pub(crate) fn is_relieved_of_copies(&self, id: NodeId) -> bool {
+    /// What keeps a drained member from stopping: a copy that another one could take, or that a majority needs.
+    #[must_use]
+    pub fn copy_in_the_way(&self, id: NodeId) -> Option<String> {
         let (wishes, survey, census) = (self.inner.wishes(), self.inner.survey(), self.census());
-        let Some(places) = &wishes.places else { return true };
+        let places = wishes.places.as_ref()?;
         let stays = |voter: &&NodeId| !census.is_gone(**voter) && !wishes.drained.contains(voter);
-        places.0.iter().zip(&survey.actual).enumerate().all(|(at, (planned, actual))| {
-            let Some(actual) = actual else { return false };
-            !planned.contains(&id) && !actual.contains(&id)
-                || planned == actual
-                    && places.step(at, &wishes, &survey).is_none()
-                    && actual.iter().filter(stays).count() * 2 > actual.len()
+        places.0.iter().zip(&survey.actual).enumerate().find_map(|(at, (planned, actual))| {
+            let why = match actual {
+                None => "has no leader",
+                Some(actual) if !planned.contains(&id) && !actual.contains(&id) => return None,
+                Some(actual) if planned != actual || places.step(at, &wishes, &survey).is_some() => {
+                    "is being copied, or waits for its turn"
+                }
+                Some(actual) if actual.iter().filter(stays).count() * 2 > actual.len() => return None,
+                Some(_) => {
+                    "needs its copy: no other node that answers has room for it, on disk and under maxmemory"
+                }
+            };
+            Some(format!("shard {} {why}", at + 1))
         })
     }
 

@@ -27,6 +27,9 @@ const UNKNOWN: &str = "UNKNOWN the command may have been applied: the proxy has 
 const NOT_APPLIED: &str =
     "CLUSTERDOWN NOQUORUM the command was not applied: the proxy has no node for it. It is safe to retry";
 
+/// What a node that stops answers to a command that waits: nothing of it has happened.
+const GIVEN_UP: &[u8] = b"-UNBLOCKED force unblock";
+
 /// The client's connection ends.
 struct End;
 
@@ -210,7 +213,7 @@ impl Relay {
     /// Has the home answer what is open. Whether the last reply was no error.
     async fn send_home(&mut self, run: &mut Run) -> Result<bool, End> {
         let mut is_taken = false;
-        for _ in 0..TRIES {
+        'tries: for _ in 0..TRIES {
             if run.open.is_empty() || !self.find_home().await? {
                 break;
             }
@@ -225,6 +228,12 @@ impl Relay {
                 && let Some(reply) =
                     next_reply(&self.proxy, &mut self.client, link, PATIENCE, kind == Kind::Wait).await?
             {
+                if kind == Kind::Wait && reply.starts_with(GIVEN_UP) && !self.habits.in_transaction() {
+                    self.home = None;
+                    // Until the proxy has heard that the node is not ready.
+                    clock::sleep(2 * LOOK).await;
+                    continue 'tries;
+                }
                 is_taken = !reply.starts_with(b"-");
                 self.habits.follow(kind, is_taken);
                 self.client.wire.out.extend_from_slice(&reply);

@@ -50,6 +50,8 @@ pub(crate) struct NodeView {
     pub(crate) version: String,
     /// Why it is not ready for clients, if it is not.
     pub(crate) not_ready: Option<String>,
+    /// It answers linearizable reads of the first shard, whatever else keeps it from being ready.
+    pub(crate) reads_first_shard: bool,
     /// Everything acknowledged before is in a backup, in milliseconds since 1970. Only the node that sees to it says so.
     pub(crate) backups_complete_ms: Option<u64>,
     /// How long the cluster answered nobody.
@@ -164,6 +166,7 @@ pub(crate) fn node_view(client: &mut Client) -> io::Result<NodeView> {
         version: fields.text("version"),
         // Older nodes do not say.
         not_ready: fields.number("ready").filter(|ready| *ready == 0).map(|_| fields.text("not-ready")),
+        reads_first_shard: fields.number("reads-first-shard") == Some(1),
         backups_complete_ms: fields.number("backups-complete-ms"),
         downtime: rows.iter().filter_map(downtime).collect(),
         warnings: warnings.iter().filter_map(Value::as_str).map(str::to_owned).collect(),

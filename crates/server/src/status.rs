@@ -101,7 +101,9 @@ fn ask_all(
 fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
     let latest = views.iter().flatten().filter(|view| view.leader.is_some()).max_by_key(|view| view.term);
     let leader = latest.and_then(|view| view.leader);
-    let leads = |view: &io::Result<NodeView>| view.as_ref().is_ok_and(|view| view.not_ready.is_none());
+    let leads = |view: &io::Result<NodeView>| {
+        view.as_ref().is_ok_and(|view| view.not_ready.is_none() || view.reads_first_shard)
+    };
     let is_up = |id| members.iter().zip(&views).any(|(member, view)| member.id == id && leads(view));
     // A leader that does not answer leads nobody: its followers have just not noticed yet. Nor does one that nobody answers.
     let leader = leader.filter(|id| is_up(*id));

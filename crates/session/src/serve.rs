@@ -322,6 +322,7 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
                 .collect(),
             leader_zone: config.leader_zone().to_string(),
             replace_after: config.replace_after(),
+            shards: config.shards(),
             places: directory
                 .get(PLACES_SETTING)
                 .and_then(|plan| Places::parse(plan, cluster.consensus().identity().cluster())),

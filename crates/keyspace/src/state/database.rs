@@ -211,8 +211,10 @@ impl Database {
 /// none is ever forgotten.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traces {
-    /// Empty, or [`TRACES`] versions. A snapshot shares them.
-    versions: Arc<Vec<u64>>,
+    /// Empty, or [`TRACES`] versions.
+    own: Vec<u64>,
+    /// In their place while others may have them, too. Asking an `Arc` whether it is shared would make each new key wait for its memory.
+    shared: Option<Arc<Vec<u64>>>,
 }
 
 /// The place of a hash: by its high bits, for the low ones are always the same.
@@ -237,7 +239,7 @@ impl Traces {
 
     /// A version not lower than that at which any key with this hash last came or went.
     pub(crate) fn last(&self, hash: u64) -> u64 {
-        self.versions.get(place(hash)).copied().unwrap_or(0)
+        self.versions().get(place(hash)).copied().unwrap_or(0)
     }
 
     /// Notes that any key may have come or gone at `version`.
@@ -247,13 +249,21 @@ impl Traces {
 
     /// Gives both what either knows.
     fn unite(&mut self, other: &mut Self) {
-        if self.versions.is_empty() && other.versions.is_empty() {
+        if self.versions().is_empty() && other.versions().is_empty() {
             return;
         }
         for (last, others) in self.versions_mut().iter_mut().zip(other.versions_mut().iter()) {
             *last = (*last).max(*others);
         }
-        other.versions = Arc::clone(&self.versions);
+        self.share();
+        other.clone_from(self);
+    }
+
+    /// Until the next change, a clone costs a pointer.
+    pub(crate) fn share(&mut self) {
+        if !self.own.is_empty() {
+            self.shared = Some(Arc::new(std::mem::take(&mut self.own)));
+        }
     }
 
     /// Sets a place. False if there is no such place.
@@ -264,14 +274,14 @@ impl Traces {
     }
 
     fn versions_mut(&mut self) -> &mut Vec<u64> {
-        if self.versions.is_empty() {
-            self.versions = Arc::new(vec![0; TRACES]);
+        if self.own.is_empty() {
+            self.own = self.shared.take().map_or_else(|| vec![0; TRACES], Arc::unwrap_or_clone);
         }
-        Arc::make_mut(&mut self.versions)
+        &mut self.own
     }
 
     /// All places; empty if there never was a key.
     pub(crate) fn versions(&self) -> &[u64] {
-        &self.versions
+        self.shared.as_deref().unwrap_or(&self.own)
     }
 }

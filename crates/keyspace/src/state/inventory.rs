@@ -12,10 +12,8 @@ use crate::state::{
     division::{
         Division,
         moves::{Leg, Rank},
-        plan::Weights,
     },
     keyspace::Keyspace,
-    slot::slot,
     table::Record,
 };
 
@@ -81,14 +79,9 @@ impl Keyspace {
         else {
             return false;
         };
-        let all: usize = self.databases.iter().map(|database| database.table.len()).sum();
-        let last = from.saturating_add(u64::MAX / (all / keys + 1) as u64);
-        for database in self.databases.iter().filter(|database| !database.table.is_empty()) {
-            for (hash, record) in database.table.iter_from(from).take_while(|(hash, _)| *hash <= last) {
-                found.note(hash, record.key.as_bytes());
-            }
-        }
-        found.next = last.checked_add(1);
+        let (records, next) = self.slice_from(from, keys);
+        records.for_each(|(hash, record)| found.note(hash, record.key.as_bytes()));
+        found.next = next;
         found.next.is_some()
     }
 
@@ -117,18 +110,5 @@ impl Keyspace {
             }
         }
         Some(end)
-    }
-
-    /// Adds what the keys take with their values, in bytes, judged by about so many of them.
-    pub fn weigh(&self, division: &Division, samples: usize, weights: &mut Weights) {
-        let every = self.databases.iter().map(|database| database.table.len()).sum::<usize>() / samples + 1;
-        for database in &self.databases {
-            for (_, record) in
-                database.table.iter_from(0).take_while(|(hash, _)| *hash <= u64::MAX / every as u64)
-            {
-                let key = record.key.as_bytes();
-                weights.add(slot(key), division.ruled(key), (record.memory_bytes() * every) as u64);
-            }
-        }
     }
 }

@@ -25,6 +25,7 @@ use crate::state::{
     notebook::Notebook,
     sessions::Sessions,
     settings::Settings,
+    sizes::Sizes,
     snapshot::Snapshot,
     table::Record,
     undo::Undo,
@@ -62,6 +63,7 @@ pub struct Keyspace {
     pub(crate) division: Option<Arc<Division>>,
     /// Of this node; not part of the state.
     pub(crate) inventory: Inventory,
+    pub(crate) sizes: Sizes,
     /// Commands that waited for keys which have moved, each alone in a payload; not part of the state.
     pub(crate) displaced: Vec<(WaiterId, Vec<u8>)>,
     /// Jobs whose commands this shard cannot carry out alone; not part of the state.
@@ -271,6 +273,7 @@ impl Keyspace {
             holds: Holds::default(),
             division: None,
             inventory: Inventory::default(),
+            sizes: Sizes::default(),
             displaced: Vec::new(),
             due_calls: DueCalls::default(),
             walks: Walks::default(),
@@ -557,21 +560,6 @@ impl Keyspace {
     /// Whether the key of `record` has ceased to exist.
     pub(crate) fn is_expired(&self, record: &Record) -> bool {
         is_past(record.expire_at_ms(), self.meta.time_ms)
-    }
-
-    /// What all keys take with their values, about, in bytes: from some of them.
-    #[must_use]
-    pub fn about_bytes(&self) -> u64 {
-        const SAMPLES: u64 = 128;
-        let of_database = |database: &Database| {
-            let places = (0..SAMPLES).map(|n| n * (u64::MAX / SAMPLES));
-            let records = places.filter_map(|hash| database.table.iter_from(hash).next());
-            let (count, bytes) = records.fold((0, 0), |(count, bytes), (_, record)| {
-                (count + 1, bytes + record.memory_bytes() as u64)
-            });
-            (database.table.len() as u64 * bytes).checked_div(count).unwrap_or(0)
-        };
-        self.databases.iter().filter(|database| !database.table.is_empty()).map(of_database).sum()
     }
 
     /// Number of keys in all databases that exist at the log's time.

@@ -25,6 +25,7 @@
 //! | `digest` | a hash over the whole state in slices |
 //! | `hollow` | the state of a witness |
 //! | `slot`, `division`, `inventory` | hash slots of keys; which shard has which; the keys of those that are about to move |
+//! | `sizes` | what keys take of memory |
 
 pub(crate) mod access;
 pub(crate) mod alarms;
@@ -52,6 +53,7 @@ pub(crate) mod news;
 pub(crate) mod notebook;
 pub(crate) mod sessions;
 pub(crate) mod settings;
+pub(crate) mod sizes;
 pub(crate) mod slot;
 pub(crate) mod snapshot;
 pub(crate) mod table;

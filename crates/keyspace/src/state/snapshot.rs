@@ -174,6 +174,7 @@ impl Keyspace {
     /// Begins a snapshot of the state as it is now. One that is under way is abandoned.
     pub fn snapshot_begin(&mut self) {
         self.snapshot_abort();
+        self.databases.iter_mut().for_each(|database| database.traces.share());
         self.walks.snapshot = Some(Box::new(Snapshot::new(self)));
     }
 

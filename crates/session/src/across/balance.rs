@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_cluster::HEAT_SECONDS;
-use quorate_env::Instant;
+use quorate_env::{Instant, clock};
 use quorate_keyspace::{CommandError, Division, Plan, Weights};
 
 use super::layout::Layout;
@@ -14,6 +14,10 @@ use crate::node::Node;
 const LOOK: Duration = Duration::from_secs(HEAT_SECONDS);
 /// The bytes of a shard are judged by so many keys.
 const SAMPLES: usize = 4096;
+/// So many keys are counted at a time, with such pauses: a million in five seconds.
+const COUNTED_KEYS: usize = 1000;
+const BETWEEN_SLICES: Duration = Duration::from_millis(5);
+const BETWEEN_COUNTS: Duration = Duration::from_secs(1);
 /// With fewer commands a second, or fewer bytes, it does not matter where they are.
 const LOAD_MIN: u64 = 1000;
 const BYTES_MIN: u64 = 256 << 20;
@@ -82,6 +86,20 @@ fn blend<'a>(measured: impl IntoIterator<Item = &'a Weights>) -> Weights {
 /// What the heaviest shard has, and its number.
 fn heaviest(weights: &Weights, division: &Division) -> (u64, usize) {
     weights.by_shard(division).into_iter().zip(0..).max().expect("there is a shard")
+}
+
+/// Counts the bytes of the shards that this node holds, again and again, if there are several.
+pub(super) async fn keep_counting(node: Rc<Node>) {
+    loop {
+        let began = Instant::now();
+        for number in (0..node.shards.all().len()).filter(|_| node.shards.are_several()) {
+            while node.shards.opened()[number].with_keyspace(|k| k.count_bytes_slice(COUNTED_KEYS)) {
+                clock::sleep(BETWEEN_SLICES).await;
+            }
+            tokio::task::yield_now().await;
+        }
+        clock::sleep(BETWEEN_COUNTS.max(began.elapsed() * 3)).await;
+    }
 }
 
 /// Looks at the shards while nothing moves.

@@ -75,6 +75,7 @@ impl Across {
 pub(crate) fn begin(node: &Rc<Node>) {
     spawn_local(tend::tend(node.clone()));
     spawn_local(moving::keep_moving(node.clone()));
+    spawn_local(balance::keep_counting(node.clone()));
     spawn_local(placing::keep_placing(node.clone()));
     spawn_local(sleepers::wake(node.clone()));
     let node = node.clone();

@@ -47,7 +47,10 @@ pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandErro
         }
     };
     timeout(PATIENCE, relieved).await.map_err(|_| {
-        CommandError::new(format!("TRYAGAIN node {id} is drained, but the others have not taken over yet"))
+        let why = cluster.copy_in_the_way(id).map(|why| format!(": {why}")).unwrap_or_default();
+        CommandError::new(format!(
+            "TRYAGAIN node {id} is drained, but the others have not taken over yet{why}"
+        ))
     })?;
     let vote =
         if cluster.view().voters.contains(&id) { "no learner can take its vote" } else { "it has no vote" };

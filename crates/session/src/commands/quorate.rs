@@ -21,7 +21,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(n as i64);
     };
     let (not_ready, warnings) = (cx.node.cluster.not_ready(), cx.node.cluster.warnings());
-    reply.map(17);
+    reply.map(18);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);
     reply.bulk(b"leader");
@@ -57,6 +57,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(down_ms as i64);
     }
     number(reply, "slots-to-move", cx.node.slots_to_move() as u64);
+    number(reply, "reads-first-shard", cx.node.cluster.answers_reads().into());
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
@@ -101,9 +102,14 @@ pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answ
 pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let line: [&[u8]; 4] = [b"CONFIG", b"SET", b"shards", &args[2]];
     let command = resolve(&line).expect("it is in the table");
-    match node.access.judge(connection.user.get(), command, &line) {
+    let is_repeated = node.shards.are_several() && args[2] == node.config.shards().to_string().as_bytes();
+    let outcome = match node.access.judge(connection.user.get(), command, &line) {
+        Ok(()) if is_repeated => super::slots::plan_again(&node).await,
+        judged => judged.map_err(|denied| denied.error(command)),
+    };
+    match outcome {
         Ok(()) => super::config::set(node, connection, line.map(<[u8]>::to_vec).into()).await,
-        Err(denied) => connection.reply(&mut |reply| reply.error(&denied.error(command))),
+        Err(error) => connection.reply(&mut |reply| reply.error(&error)),
     }
 }
 

@@ -133,7 +133,25 @@ async fn order(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
 fn cancel(layout: &mut Layout) -> Result<String, CommandError> {
     let count = std::mem::take(&mut layout.plan.moves).len();
     let rest = layout.division.under_way().map(|of| format!("; {of} is under way, and goes on to its end"));
-    Ok(format!("{count} moves are cancelled{}", rest.unwrap_or_default()))
+    Ok(format!(
+        "{count} moves are cancelled{}. QUORATE REBALANCE plans equal shares again",
+        rest.unwrap_or_default()
+    ))
+}
+
+/// The number of shards is asked for that was asked for before. If its moves were cancelled before just these shards had slots, they are
+/// planned again.
+pub(super) async fn plan_again(node: &Rc<Node>) -> Result<(), CommandError> {
+    fn is_left_halfway(Layout { division, plan }: &Layout) -> bool {
+        let slots = plan.outcome(division).0.slots();
+        plan.moves.is_empty()
+            && slots.iter().enumerate().any(|(shard, slots)| slots.is_empty() == (shard < plan.shards))
+    }
+    let layout = Layout::current(node).await?;
+    if layout.plan.shards == node.config.shards() && is_left_halfway(&layout) {
+        rebalance(node, &[], false).await.map(drop)?;
+    }
+    Ok(())
 }
 
 async fn rebalance(node: &Rc<Node>, by: &[&str], only_plans: bool) -> Outcome {
