@@ -135,9 +135,15 @@ def test_the_password_of_the_default_user_is_known_as_a_hash_only(cluster):
             assert connection.call("AUTH", DEFAULT_PASSWORD) == "OK"
         with node.connect() as bob:
             eventually(lambda c=bob: told(c, "AUTH", "bob", PASSWORD) == "OK", "this node knows bob, too")
+
+    def files(node):
+        try:
+            return {path: path.read_bytes() for path in node.folder.rglob("*") if path.is_file()}
+        except FileNotFoundError:  # a snapshot has got its name meanwhile
+            return None
+
     for node in cluster.nodes:
-        for file in [path for path in node.folder.rglob("*") if path.is_file()]:
-            text = file.read_bytes()
+        for file, text in eventually(lambda node=node: files(node), "its files are read").items():
             for secret in (PASSWORD, DEFAULT_PASSWORD):
                 assert secret.encode() not in text, f"{secret} is in {file}"
     with cluster.nodes[0].connect() as admin:

@@ -1,7 +1,7 @@
 //! Many storms, on all cores: `make sim SEEDS=1000`, or
 //! `cargo run -p quorate-sim --example storms -- SEEDS [FIRST]`.
 //!
-//! Each core has a process of its own, which takes every so-many-th seed. A storm that breaks a promise tells its story on
+//! Each core has a process of its own, which takes every so-many-th seed, and is soon replaced. A storm that breaks a promise tells its story on
 //! standard error; the summary names the command that replays it. Ends with code 1 if there was any. With QUORATE_SIM_HISTORY it
 //! tells of every storm what its clients saw. With QUORATE_SIM_SPREAD all storms have nodes that hold only some shards.
 
@@ -30,6 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// How often progress is told.
 const PROGRESS: Duration = Duration::from_secs(10);
+/// A process runs so many seeds. Each storm leaves some megabytes behind.
+const SEEDS_OF_PROCESS: u64 = 20;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -131,17 +133,19 @@ fn run_all(first: u64, end: u64) -> ExitCode {
     let me = std::env::current_exe().expect("this program");
     let cores = thread::available_parallelism().map_or(1, usize::from) as u64;
     let (tx, rx) = mpsc::channel();
-    let (mut children, since) = (Vec::new(), Instant::now());
-    for core in 0..cores.min(end - first) {
-        let range = [first + core, end, cores].map(|n| n.to_string());
-        let child = Command::new(&me).arg("child").args(range).stdout(Stdio::piped()).spawn();
-        let mut child = child.expect("a process for each core");
-        let lines = BufReader::new(child.stdout.take().expect("piped"));
-        children.push(child);
-        let tx = tx.clone();
+    let since = Instant::now();
+    for core in 0..cores {
+        let (me, tx, share) = (me.clone(), tx.clone(), cores * SEEDS_OF_PROCESS);
         thread::spawn(move || {
-            for line in lines.lines().map_while(Result::ok) {
-                let _nobody_listens = tx.send(line);
+            for from in (first + core..end).step_by(usize::try_from(share).expect("few cores")) {
+                let range = [from, end.min(from + share), cores].map(|n| n.to_string());
+                let child = Command::new(&me).arg("child").args(range).stdout(Stdio::piped()).spawn();
+                let mut child = child.expect("a process for each core");
+                for line in BufReader::new(child.stdout.take().expect("piped")).lines().map_while(Result::ok)
+                {
+                    let _nobody_listens = tx.send(line);
+                }
+                let _code = child.wait();
             }
         });
     }
@@ -156,9 +160,6 @@ fn run_all(first: u64, end: u64) -> ExitCode {
                 let _unwritten = std::io::stdout().flush();
             }
         }
-    }
-    for child in &mut children {
-        let _code = child.wait();
     }
     sum.tell(end - first, since);
     for seed in &sum.failed {

@@ -220,6 +220,11 @@ impl Faults {
         self.lost_second
     }
 
+    /// Whether a wall clock is wrong, which nobody mends.
+    pub(crate) fn has_wrong_clock(&self) -> bool {
+        self.wrong_clock.is_some_and(|(_, ahead)| ahead != 0)
+    }
+
     /// Whether a client is to leave in the middle. Told once.
     pub(crate) fn wants_disconnect(&mut self) -> bool {
         std::mem::take(&mut self.wants_disconnect)

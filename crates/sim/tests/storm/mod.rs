@@ -48,6 +48,8 @@ const REPLACING_MAX: Duration = Duration::from_secs(40);
 /// Under `everysec`, what was acknowledged within this time before all machines lose power may be lost: a second between two
 /// fsyncs, and what they take on slow disks.
 const WINDOW: Duration = Duration::from_millis(1200);
+/// Within this time after everything is mended a leader has heard of all clocks: members ask each other twice a second.
+const CLOCKS_HEARD: Duration = Duration::from_secs(1);
 /// How long what a disk is doing may take.
 const DISK_MAX: Duration = Duration::from_millis(200);
 /// The data folder of each node, on its own disk.
@@ -335,6 +337,9 @@ impl Storm {
             });
         }
         let recovery = self.cluster.now() - begin;
+        while self.faults.has_wrong_clock() && self.cluster.now() < begin + CLOCKS_HEARD {
+            self.step(false);
+        }
         let answered = self.cluster.now() + self.write_timeout + 2 * SECOND;
         while self.are_clients_waiting() && self.cluster.now() < answered {
             self.step(false);
