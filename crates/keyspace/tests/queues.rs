@@ -1,7 +1,9 @@
 //! Work queues: each job is done by somebody, and one at a time.
 
-use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::{NoHost, Outcome};
 
+use crate::replica::{Replica, START_MS, TERM, restore};
 use crate::transcript::{Server, check};
 use crate::waiting::{Pair, seen};
 
@@ -241,4 +243,27 @@ fn steps_of_sagas_have_names_of_their_own() {
         QADD food x ID o7/second => "o7/second"
         "#,
     );
+}
+
+#[test]
+fn a_further_leader_takes_no_grace_away_so_that_a_restored_replica_ends_a_job_when_others_do() {
+    fn apply(replica: &mut Replica, term: u64, after_ms: u64, line: &[&[u8]]) {
+        let mut batch = BatchBuilder::new();
+        batch.command(0, line);
+        let payload = batch.finish(&Header { term, time_ms: START_MS + after_ms, ..replica.header() });
+        let index = replica.keyspace.index() + 1;
+        assert_eq!(replica.keyspace.apply(index, term, &payload, &mut NoHost).outcome, Outcome::Applied);
+    }
+    let mut first = Replica::new(1);
+    assert_eq!(first.run(0, "QADD q brief WITHIN 300"), "\"1\"");
+    apply(&mut first, TERM + 1, 1000, &[b"QADD", b"q", b"other"]);
+    apply(&mut first, TERM + 2, 1010, &[b"SET", b"k", b"v"]);
+    let mut second = Replica { keyspace: restore(&first.snapshot()), ..Replica::new(1) };
+    for after_ms in [1100, 2100] {
+        let digests = [&mut first, &mut second].map(|replica| {
+            apply(replica, TERM + 2, after_ms, &[b"SET", b"k", b"v"]);
+            replica.keyspace.content_digest()
+        });
+        assert_eq!(digests[0], digests[1], "after {after_ms} ms");
+    }
 }

@@ -313,12 +313,15 @@ impl Keyspace {
             if is_planted(Bug::LeasesOfLeader) {
                 self.meta.leases = Default::default();
             }
-            self.meta.grace_ms = self.meta.time_ms
+            let grace_ms = self.meta.time_ms
                 + if before_ms == 0 || is_planted(Bug::OutageTakesJobs) {
                     0
                 } else {
                     stood_still_ms.min(LONGEST_GRACE_MS)
                 };
+            // A further leader takes none of it away. Alarms count on that: one that was set by a longer grace would be late, but not
+            // on a replica that sets it anew from a snapshot (R11).
+            self.meta.grace_ms = self.meta.grace_ms.max(grace_ms);
         }
     }
 
