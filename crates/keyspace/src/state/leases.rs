@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MOST: usize = 100_000;
 
 /// A key of a database.
-type Place = (usize, Box<[u8]>);
+pub(crate) type Place = (usize, Box<[u8]>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lease {
@@ -25,6 +25,8 @@ pub(crate) struct Leases {
     by_end: BTreeSet<(u64, Place)>,
     /// While things can be put back: what there was at places that changed.
     before: Option<Vec<(Place, Option<Lease>)>>,
+    /// The same since the first [`Leases::mark`], which only a bench sets.
+    trail: Option<Vec<(Place, Option<Lease>)>>,
 }
 
 impl Leases {
@@ -48,9 +50,7 @@ impl Leases {
     pub(crate) fn put(&mut self, db: usize, key: &[u8], lease: Lease) {
         self.end(db, key);
         let place = (db, Box::from(key));
-        if let Some(before) = &mut self.before {
-            before.push((place.clone(), None));
-        }
+        self.note(&place, None);
         self.by_end.insert((lease.until_ms, place.clone()));
         self.by_place.insert(place, lease);
     }
@@ -62,10 +62,27 @@ impl Leases {
         }
         let place = (db, Box::from(key));
         let ended = self.by_place.remove(&place);
-        if let Some(before) = &mut self.before {
-            before.push((place.clone(), ended));
-        }
+        self.note(&place, ended);
         ended.is_some_and(|lease| self.by_end.remove(&(lease.until_ms, place)))
+    }
+
+    fn note(&mut self, place: &Place, was: Option<Lease>) {
+        self.before.iter_mut().chain(&mut self.trail).for_each(|notes| notes.push((place.clone(), was)));
+    }
+
+    /// From here on [`Leases::changed_since`] tells what has changed.
+    pub(crate) fn mark(&mut self) -> usize {
+        self.trail.get_or_insert_default().len()
+    }
+
+    /// The places that have another lease than at the mark, or none any more; in order.
+    pub(crate) fn changed_since(&self, mark: usize) -> Vec<Place> {
+        let mut was = BTreeMap::new();
+        for (place, lease) in self.trail.as_deref().and_then(|trail| trail.get(mark..)).unwrap_or_default() {
+            was.entry(place).or_insert(lease.as_ref());
+        }
+        was.retain(|place, lease| self.by_place.get(*place) != *lease);
+        was.into_keys().cloned().collect()
     }
 
     /// What changes from now on can be put back.
@@ -84,7 +101,9 @@ impl Leases {
     }
 
     pub(crate) fn end_all(&mut self, db: usize) {
-        self.by_place.retain(|(other, _), _| *other != db);
+        for (place, lease) in self.by_place.extract_if(.., |(other, _), _| *other == db) {
+            self.trail.iter_mut().for_each(|trail| trail.push((place.clone(), Some(lease))));
+        }
         self.by_end.retain(|(_, (other, _))| *other != db);
     }
 
@@ -129,5 +148,22 @@ mod tests {
         leases.end_all(0);
         assert!(leases.end(1, b"a") && !leases.end(1, b"a"));
         assert_eq!(leases, Leases::default());
+    }
+
+    #[test]
+    fn what_has_changed_since_a_mark_is_told() {
+        let (mut leases, lease) = (Leases::default(), Lease { token: 1, until_ms: 10 });
+        [(0, b"a"), (0, b"b"), (0, b"c"), (1, b"d")]
+            .iter()
+            .for_each(|(db, key)| leases.put(*db, *key, lease));
+        let first = leases.mark();
+        leases.end(0, b"b");
+        leases.put(0, b"a", lease);
+        let second = leases.mark();
+        leases.put(0, b"e", lease);
+        leases.end(0, b"f");
+        leases.end_all(1);
+        let keys = |mark| leases.changed_since(mark).iter().map(|(_, key)| key[0]).collect::<Vec<_>>();
+        assert_eq!((keys(first), keys(second)), (b"bed".to_vec(), b"ed".to_vec()));
     }
 }

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::state::{captures::Capture, division::Division, leases::Leases};
+use crate::state::{captures::Capture, division::Division};
 
 /// What is to happen to all keys of all shards before a command can run that depends on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,8 @@ pub(crate) struct Begun {
     pub(crate) effects: u64,
     pub(crate) token: u64,
     pub(crate) scripts: usize,
-    pub(crate) leases: Leases,
+    /// A mark of the leases.
+    pub(crate) leases: usize,
 }
 
 impl Notebook {

@@ -123,7 +123,9 @@ fn only<'a>(
     beside: Beside,
     is_meant: impl Fn(usize) -> bool,
 ) -> Vec<&'a [u8]> {
-    let key_of = |at: usize| positions.iter().position(|position| *position == at);
+    let mut numbers = vec![None; args.len()];
+    positions.iter().enumerate().for_each(|(number, at)| numbers[*at] = Some(number));
+    let key_of = |at: usize| numbers.get(at).copied().flatten();
     let number = |at: usize| match beside {
         Beside::Nothing => key_of(at),
         Beside::Value => key_of(at).or_else(|| key_of(at.wrapping_sub(1))),

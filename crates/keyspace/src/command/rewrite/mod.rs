@@ -23,6 +23,7 @@ use crate::{
     state::{
         captures::Capture,
         keyspace::Keyspace,
+        leases::Place,
         news::{Events, News},
         notebook::{All, Begun},
         sessions,
@@ -78,7 +79,7 @@ impl Keyspace {
             effects: self.effects,
             token: self.meta.last_token,
             scripts: self.scripts.sources_len(),
-            leases: self.meta.leases.clone(),
+            leases: self.meta.leases.mark(),
         };
         if let Some(notebook) = &mut self.notebook {
             notebook.take_shards();
@@ -128,8 +129,9 @@ impl Keyspace {
         // Other shards may have scripts that the first one has dropped.
         let is_elsewhere = matches!(command.name, "debug|populate" | "\0capture")
             || command.name == "script|flush" && args.len() == 2;
-        if has_acted || is_elsewhere || self.meta.leases != begun.leases {
-            self.put_steps(&done, &touched, &begun, has_acted);
+        let leases = self.meta.leases.changed_since(begun.leases);
+        if has_acted || is_elsewhere || !leases.is_empty() {
+            self.put_steps(&done, &touched, &leases, has_acted);
         }
     }
 
@@ -139,7 +141,7 @@ impl Keyspace {
         }
     }
 
-    fn put_steps(&mut self, done: &Done<'_>, touched: &BTreeSet<usize>, begun: &Begun, has_acted: bool) {
+    fn put_steps(&mut self, done: &Done<'_>, touched: &BTreeSet<usize>, leases: &[Place], has_acted: bool) {
         let all = 0..self.notebook.as_ref().map_or(0, |notebook| notebook.division.count());
         match touched.len() {
             0 if is_planted(Bug::CommonInOneShard) => self.put_line(HOME, done, done.args),
@@ -160,7 +162,7 @@ impl Keyspace {
                 if has_acted && !self.put_lines(done) {
                     self.put_values(done);
                 }
-                self.put_ends_of_leases(done, begun);
+                self.put_ends_of_leases(done, leases);
             }
         }
     }
@@ -225,8 +227,8 @@ impl Keyspace {
     }
 
     /// Ends the leases of keys that a command has named and not changed: by lines that name them, too, and change nothing.
-    fn put_ends_of_leases(&mut self, done: &Done<'_>, begun: &Begun) {
-        for ((db, key), _) in begun.leases.iter() {
+    fn put_ends_of_leases(&mut self, done: &Done<'_>, changed: &[Place]) {
+        for (db, key) in changed {
             if self.meta.leases.get(*db, key).is_none() {
                 let exists = self.live(*db, self.hash(key), key).is_some();
                 let line: &[&[u8]] = if exists { &[b"SETNX", key, b""] } else { &[b"DEL", key] };
