@@ -141,6 +141,15 @@ def test_a_drain_says_which_copy_finds_no_room(make_cluster):
         node.call("QUORATE", "NODE", "DRAIN", 2, timeout=60)
 
 
+def test_a_transaction_that_takes_long_keeps_what_it_holds_in_shards_of_others(make_cluster):
+    cluster = make_cluster([*SETTINGS[1:], "shards=3", "replication-factor=1"]).start(2)
+    node = cluster.nodes[0]
+    wait_holding(node, {1: 1, 2: 1})
+    script = "for i = 1, 2e8 do end for _, key in ipairs(KEYS) do redis.call('INCR', key) end"
+    node.call("EVAL", script, 2, *tags(node), timeout=90)
+    assert node.call("MGET", *tags(node)) == [b"1", b"1"]
+
+
 def test_status_names_the_leader_of_the_first_shard_while_another_one_has_none(make_cluster):
     cluster = make_cluster([*SETTINGS[1:], "shards=3", "replication-factor=1"]).start(2)
     node = cluster.nodes[0]

@@ -101,6 +101,13 @@ impl Consensus {
         }
     }
 
+    /// Asks a guest whether it is there. While a command takes long it greets nobody, but its consensus answers (R20).
+    pub async fn call_guest(&self, id: NodeId) {
+        if self.holding_of(id).await.is_some() {
+            self.copies.note_guest(id);
+        }
+    }
+
     /// The entry with which the members last changed.
     #[must_use]
     pub fn members_since(&self) -> u64 {

@@ -10,6 +10,7 @@ use quorate_env::clock;
 use quorate_keyspace::Tid;
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::BatchBuilder;
+use quorate_replica::Replica;
 use tokio::task::spawn_local;
 
 use super::held::{part, settled, void};
@@ -52,6 +53,11 @@ pub(super) async fn tend(node: Rc<Node>) {
             if replica.with_keyspace(|k| k.has_due_calls()) {
                 begin(&busy, (Tid::default(), shard), call(node.clone(), shard));
             }
+            for id in quiet_guests(replica) {
+                let replica = replica.clone();
+                let asking = async move { replica.consensus().call_guest(id).await };
+                begin(&busy, (Tid { node: id, ..Tid::default() }, shard), asking);
+            }
             let before_ms = node.now_ms().saturating_sub(YOUNG.as_millis() as u64);
             // While the clock is behind the log, it tells no age.
             let ahead_ms = node.now_ms() + YOUNG.as_millis() as u64;
@@ -72,6 +78,15 @@ pub(super) async fn tend(node: Rc<Node>) {
             }
         }
     }
+}
+
+/// The guests that hold something in a shard, and will soon count as gone. A long transaction would never get through.
+fn quiet_guests(shard: &Replica) -> BTreeSet<u64> {
+    let holders = shard.with_keyspace(|k| k.overdue_holds(u64::MAX));
+    let mut nodes: BTreeSet<u64> = holders.iter().map(|(tid, _)| tid.node).collect();
+    let group = shard.consensus();
+    nodes.retain(|id| !group.has_heard(*id, SILENCE / 2) && !group.view().members.contains_key(id));
+    nodes
 }
 
 /// Whether the node of a transaction still looks after it, as far as this one can know. If it does after all, no harm is done.
