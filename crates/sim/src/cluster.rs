@@ -529,6 +529,14 @@ impl SimCluster {
         lines
     }
 
+    /// For how much longer a shard keeps released keys for somebody they were refused to (R33).
+    pub fn kept_for(&self) -> Duration {
+        let kept = |replica: &Replica| replica.with_keyspace(|k| k.kept_ms());
+        let each =
+            self.numbers().filter_map(|n| self.look_at(n, |node| node.replicas().iter().map(kept).max()));
+        Duration::from_millis(each.flatten().max().unwrap_or(0))
+    }
+
     /// Whether a node serves and votes by its log: not while that may lack what it acknowledged (R6, R8).
     pub fn trusts_its_log(&self, n: usize) -> bool {
         self.look_at(n, |node| node.cluster().groups().iter().all(|shard| shard.trusts_its_log()))

@@ -54,6 +54,12 @@ impl Keyspace {
         self.holds.releases
     }
 
+    /// For how much longer, by the log's time, something is kept for somebody it was refused to (R33).
+    #[must_use]
+    pub fn kept_ms(&self) -> u64 {
+        self.holds.wishes.values().map(|wish| wish.until_ms.saturating_sub(self.time_ms())).max().unwrap_or(0)
+    }
+
     /// The transactions that have held something here since before this log time, each with its home.
     #[must_use]
     pub fn overdue_holds(&self, before_ms: u64) -> Vec<(Tid, u64)> {

@@ -309,8 +309,9 @@ impl Holds {
         }
     }
 
-    /// A node has started anew: its earlier starts ask for nothing any more (R27).
+    /// A node has started anew: its earlier starts ask for nothing any more (R27), and come for nothing.
     pub(crate) fn started(&mut self, node: u64, start: u64) {
+        self.wishes.retain(|wisher, _| wisher.1 != node || wisher.2 >= start);
         let before = Tid { node, start: 0, n: 0 }..Tid { node, start, n: 0 };
         let settled: Vec<Tid> = self.verdicts.range(before).map(|(tid, _)| *tid).collect();
         settled.into_iter().for_each(|tid| self.settle(tid, &[]));
@@ -380,6 +381,20 @@ mod tests {
         holds.let_go(tid(8), 32 + KEPT_MS);
         holds.forget_wishes(99 + 2 * KEPT_MS);
         assert_eq!((holds.weight(), holds.bytes, holds.by_key.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_an_earlier_start() {
+        let mut holds = Holds::default();
+        let of = |node, n| Tid { node, ..tid(n) };
+        assert!(holds.take(tid(1), (0, 5), part(&["a", "b"]), 10));
+        assert!(!holds.take(of(2, 1), (0, 6), part(&["a"]), 10));
+        assert!(!holds.take(of(3, 1), (0, 6), part(&["b"]), 10));
+        holds.let_go(tid(1), 5000);
+        holds.started(2, 2);
+        holds.started(3, 1);
+        assert!(holds.take(tid(2), (0, 5001), part(&["a"]), 5001));
+        assert!(!holds.take(tid(3), (0, 5001), part(&["b"]), 5001));
     }
 
     #[test]

@@ -406,6 +406,10 @@ impl Storm {
             // Some of the last reads count as writes, and a node that was suspended has yet to hear that there is room again.
             self.cluster.run_for(SECOND / 2);
         }
+        // What was held for long is kept for those who have given up on it, for as long as the shortest `write-timeout`.
+        let kept = self.cluster.kept_for();
+        assert!(kept <= SECOND, "keys are kept for {kept:?}");
+        self.cluster.run_for(kept);
         let keys = self.workers.keys();
         let values = self.read_everything(&keys);
         verdict::judge(self.workers.ops(), &values, self.cluster.now(), self.faults.lost_second());
