@@ -254,6 +254,46 @@ def test_who_waits_for_keys_of_several_shards_is_served_in_turn(sharded):
     assert other.call("LRANGE", "a", 0, -1) == [b"4"]
 
 
+def entries(node):
+    """How many all logs have."""
+    return sum(shard[b"applied"] for shard in shards(node))
+
+
+def test_any_number_follow_streams_of_several_shards_and_write_no_entries(sharded):
+    node = sharded.nodes[0]
+    with contextlib.ExitStack() as stack:
+        followers, before = [stack.enter_context(node.connect(60)) for _ in range(300)], entries(node)
+        for follower in followers:
+            follower.send("XREAD", "BLOCK", 0, "STREAMS", "a", "b", "c", "$", "$", "$")
+        eventually(lambda: blocked(node) == 300, "all wait")
+        sharded.nodes[1].call("XADD", "b", "1-1", "f", "v")
+        assert all(follower.receive() == [[b"b", [[b"1-1", [b"f", b"v"]]]]] for follower in followers)
+        assert entries(node) - before < 300
+
+
+def test_who_waits_in_a_group_outlasts_the_crowd(make_cluster):
+    node = make_cluster(["shards=4", "write-timeout=60000"]).start(1).nodes[0]
+    for key in "abc":
+        node.call("XGROUP", "CREATE", key, "g", "$", "MKSTREAM")
+    with contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(node.connect(60)) for _ in range(100)]
+        for n, worker in enumerate(workers):
+            worker.send("XREADGROUP", "GROUP", "g", n, "COUNT", 1, "BLOCK", 0, "STREAMS", *"abc", *">>>")
+        eventually(lambda: blocked(node) == 100, "all wait", timeout=60)
+        node.call("EVAL", "for n = 1, 100 do redis.call('XADD', KEYS[1], n, 'f', 'v') end", 1, "b")
+        assert len({worker.receive()[0][1][0][0] for worker in workers}) == 100
+
+
+def test_claims_that_do_not_wait_share_their_entries(sharded):
+    node = sharded.nodes[0]
+    for name in ("LOCK", "GETLEASE", "QPOP"):
+        before = entries(node)
+        with node.connect(60) as connection:
+            replies = connection.pipeline([(name, f"{{{name}}}{n}", 60_000) for n in range(500)])
+        assert not any(isinstance(reply, ErrorReply) for reply in replies)
+        assert entries(node) - before < 250, name
+
+
 def test_jobs_and_captures_reach_other_shards(sharded):
     node = sharded.nodes[1]
     node.call("XGROUP", "CREATE", "changes", "group", "$", "MKSTREAM")

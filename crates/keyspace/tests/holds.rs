@@ -165,6 +165,24 @@ pub(crate) fn what_is_held_stands_still_and_is_looked_at_again() {
 }
 
 #[test]
+fn jobs_go_on_behind_a_hold_of_the_whole_shard_alike_on_a_replica_that_was_restored_meanwhile() {
+    let mut s = Shard::new(0, 1);
+    for (queue, delay) in [("during", "50"), ("behind", "500")] {
+        s.run_line(
+            ["QADD", queue, &format!("INCR {queue}:done"), "CALL", "DELAY", delay].map(Vec::from).into(),
+        );
+    }
+    assert_eq!(s.hold(A, &[]), "+HELD");
+    s.restart_twin();
+    s.time_ms += 100;
+    assert_eq!(part(&mut s, A, &[]), "+DONE");
+    s.time_ms += 1;
+    assert_eq!(s.run("MGET during:done behind:done"), "[1, nil]");
+    s.time_ms += 500;
+    assert_eq!(s.run("MGET during:done behind:done"), "[1, 1]");
+}
+
+#[test]
 pub(crate) fn steps_are_carried_out_at_the_time_of_the_transaction() {
     let mut s = Shard::new(0, 1);
     s.hold(A, &["a"]);

@@ -120,7 +120,8 @@ impl Origins {
             Handler::Write(_) if self.all.iter().any(|o| o.writes == Writes::Through) => {
                 let positions = command.key_positions(args).unwrap_or_default();
                 let judges = |at: &usize| self.of(args[*at]).is_some_and(|o| o.writes == Writes::Through);
-                (positions.iter().any(judges) && !command.may_wait(args)).then_some(Part::Judge)
+                let is_claim = command.may_wait(args) || matches!(command.name, "lock" | "getlease" | "qpop");
+                (positions.iter().any(judges) && !is_claim).then_some(Part::Judge)
             }
             _ => None,
         }

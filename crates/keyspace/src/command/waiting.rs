@@ -10,6 +10,11 @@ use quorate_data::{
 
 type Outcome = Result<(), CommandError>;
 
+/// Whether a LOCK, GETLEASE or QPOP may wait: BLOCK stands behind its key.
+pub(super) fn says_block(args: &[&[u8]]) -> bool {
+    args.iter().skip(2).any(|word| word.eq_ignore_ascii_case(b"BLOCK"))
+}
+
 const NEGATIVE: CommandError = CommandError::fixed("ERR timeout is negative");
 const OUT_OF_RANGE: CommandError = CommandError::fixed("ERR timeout is out of range");
 

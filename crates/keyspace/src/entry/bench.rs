@@ -71,6 +71,8 @@ struct Loaded {
     captures: Vec<Capture>,
     last_token: u64,
     grace_ms: u64,
+    /// The shards that all this is known of, and at which entries.
+    followed: BTreeSet<(usize, u64)>,
 }
 
 /// What has become of a run.
@@ -181,6 +183,9 @@ impl Bench {
     /// Knows what a shard knows beside keys.
     fn follow(&mut self, shard: &Keyspace, number: usize) {
         let loaded = &mut self.loaded;
+        if !loaded.followed.insert((number, shard.index())) {
+            return;
+        }
         loaded.last_token = loaded.last_token.max(shard.meta.last_token);
         loaded.grace_ms = loaded.grace_ms.max(shard.meta.grace_ms);
         for capture in shard.gazette.notes.captures.iter() {

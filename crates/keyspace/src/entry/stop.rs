@@ -104,12 +104,7 @@ impl Keyspace {
 
     /// Notes that an element was stopped: what it needs is kept for it (R33).
     pub(super) fn note_stopped(&mut self, element: &Element<'_>) {
-        let mut part = needed(element);
-        part.keys.retain(|key| self.holds.has(key));
-        let now_ms = self.time_ms();
-        if part != Part::default() {
-            self.holds.stopped(part, now_ms);
-        }
+        self.holds.stopped(needed(element), self.time_ms());
     }
 
     /// Notes that an element runs.

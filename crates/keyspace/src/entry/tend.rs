@@ -119,7 +119,7 @@ impl Keyspace {
                 _ => None,
             };
             let is_held = self.holds.has(&key) && !is_planted(Bug::HeldKeyExpires);
-            self.alarms.set((db, key), at_ms.map(|at_ms| at_ms.filter(|_| !is_held)));
+            self.alarms.set((db, key), at_ms, is_held);
         }
     }
 

@@ -14,6 +14,8 @@ pub(crate) struct Alarms {
     /// Of all queues, and of streams that have one.
     times: BTreeMap<Place, Option<u64>>,
     order: BTreeSet<(u64, Place)>,
+    /// Those that have no time because they are held.
+    held: BTreeSet<Place>,
 }
 
 impl Alarms {
@@ -51,7 +53,13 @@ impl Alarms {
     }
 
     /// `None`: there is no queue.
-    pub(crate) fn set(&mut self, place: Place, at_ms: Option<Option<u64>>) {
+    pub(crate) fn set(&mut self, place: Place, at_ms: Option<Option<u64>>, is_held: bool) {
+        let at_ms = at_ms.map(|at_ms| at_ms.filter(|_| !is_held));
+        if is_held && at_ms.is_some() {
+            self.held.insert(place.clone());
+        } else {
+            self.held.remove(&place);
+        }
         if let Some(Some(before)) = self.times.remove(&place) {
             self.order.remove(&(before, place.clone()));
         }
@@ -59,6 +67,12 @@ impl Alarms {
             self.order.extend(at_ms.map(|at_ms| (at_ms, place.clone())));
             self.times.insert(place, at_ms);
         }
+    }
+
+    /// The whole shard is not held any more. Those that were set meanwhile, or have not rung, are set anew, as on a replica that was
+    /// restored meanwhile.
+    pub(crate) fn release(&mut self, now_ms: u64) {
+        self.changed.extend(self.due(now_ms).into_iter().chain(std::mem::take(&mut self.held)));
     }
 
     /// Where there are queues. Some may be gone since.

@@ -134,8 +134,7 @@ impl Keyspace {
             }
         }
         if hold.part.whole {
-            let places: Vec<_> = self.alarms.places().cloned().collect();
-            places.iter().for_each(|(db, key)| self.alarms.changed(*db, key));
+            self.alarms.release(self.time_ms());
         }
         for number in std::mem::take(&mut self.holds.passed_over) {
             let Some(waiter) = self.waiters.get(number) else { continue };

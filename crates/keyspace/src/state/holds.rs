@@ -19,10 +19,10 @@ const KEPT_MS_MAX: u64 = 1000;
 const TRY_MS: u64 = 10;
 /// So many who were refused something are remembered, the oldest ones,
 const WISHES_MAX: usize = 256;
-/// with so many keys each,
-const WISH_KEYS_MAX: usize = 64;
-/// of at most so many bytes.
-const WISH_KEY_BYTES_MAX: usize = 1024;
+/// each with keys of so many bytes, as [`Part::bytes`] counts. For a transaction that wants more, the whole shard is kept.
+const WISH_BYTES_MAX: usize = 64 << 10;
+/// Who needs more keys of a shard has all of them kept, not only those that it was refused: otherwise there would always be another one.
+const FEW_KEYS: usize = 16;
 /// What is held and what is to be done in other shards may take so many bytes. Beyond it, nothing more is held (R39).
 const BYTES_MAX: usize = 64 << 20;
 /// What a record takes beside keys and steps, about.
@@ -81,6 +81,10 @@ impl Part {
         }
         let (few, many) = if self.keys.len() < other.keys.len() { (self, other) } else { (other, self) };
         few.keys.iter().any(|key| many.keys.contains(key))
+    }
+
+    fn is_large(&self) -> bool {
+        self.keys.len() > FEW_KEYS
     }
 
     fn bytes(&self) -> usize {
@@ -215,7 +219,7 @@ impl Holds {
         };
         is_free &= !self.wishes.iter().any(is_older) || is_planted(Bug::ReleasedToAnybody);
         if !is_free {
-            let wish = if refused == Part::default() { part } else { refused };
+            let wish = if refused == Part::default() || part.is_large() { part } else { refused };
             self.wish(me, wish, now_ms);
             return false;
         }
@@ -240,27 +244,40 @@ impl Holds {
         let wish = self.wishes.entry(wisher).or_default();
         wish.until_ms = kept_until(wisher, now_ms);
         wish.part.whole |= refused.whole;
-        let room = WISH_KEYS_MAX.saturating_sub(wish.part.keys.len());
-        let short = refused.keys.into_iter().filter(|key| key.len() <= WISH_KEY_BYTES_MAX);
-        wish.part.keys.extend(short.take(room));
+        let mut bytes = wish.part.bytes();
+        for key in refused.keys {
+            if !wish.part.keys.contains(&key) {
+                bytes += RECORD_BYTES + key.len();
+                if bytes > WISH_BYTES_MAX {
+                    // Any other command would end such a wish of a command.
+                    wish.part.whole |= wisher.1 != NO_NODE;
+                    break;
+                }
+                wish.part.keys.insert(key);
+            }
+        }
         if self.wishes.len() > WISHES_MAX {
             self.wishes.pop_last();
         }
     }
 
     /// A command of this shard alone met a hold: it has its turn, too, before whoever comes later.
-    pub(crate) fn stopped(&mut self, refused: Part, now_ms: u64) {
+    pub(crate) fn stopped(&mut self, mut needed: Part, now_ms: u64) {
+        if !needed.is_large() {
+            needed.keys.retain(|key| self.has(key));
+        }
         let is_known = |(wisher, wish): (&Wisher, &Wish)| {
-            wisher.1 == NO_NODE && refused.whole <= wish.part.whole && refused.keys.is_subset(&wish.part.keys)
+            wisher.1 == NO_NODE && needed.whole <= wish.part.whole && needed.keys.is_subset(&wish.part.keys)
         };
-        if !self.wishes.iter().any(is_known) {
-            self.wish((now_ms, NO_NODE, 0), refused, now_ms);
+        if needed != Part::default() && !self.wishes.iter().any(is_known) {
+            self.wish((now_ms, NO_NODE, 0), needed, now_ms);
         }
     }
 
-    /// A command had its turn.
+    /// A command had its turn. A small one is not the one that a large wish is for.
     pub(crate) fn served(&mut self, part: &Part) {
-        self.wishes.retain(|wisher, wish| wisher.1 != NO_NODE || !wish.part.meets(part));
+        let is_for_it = |wish: &Wish| wish.part.meets(part) && (part.is_large() || !wish.part.is_large());
+        self.wishes.retain(|wisher, wish| wisher.1 != NO_NODE || !is_for_it(wish));
     }
 
     /// Forgets what is kept for nobody any more.
@@ -384,6 +401,24 @@ mod tests {
     }
 
     #[test]
+    fn who_needs_many_keys_is_not_overtaken_at_any_of_them() {
+        for (count, is_command) in [(FEW_KEYS + 1, false), (300, false), (1000, false), (300, true)] {
+            let names: Vec<String> = (0..count).map(|n| format!("{n:04}")).collect();
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            let mut holds = Holds::default();
+            assert!(holds.take(tid(1), (0, 5), part(&names[..1]), 10));
+            if is_command {
+                holds.stopped(part(&names), 10);
+                holds.served(&part(&names[1..2]));
+            } else {
+                assert!(!holds.take(tid(2), (0, 6), part(&names), 10));
+            }
+            assert!(!holds.take(tid(3), (0, 11), part(&names[count - 1..]), 11), "of {count}");
+            assert!(holds.wishes.values().all(|wish| wish.part.bytes() <= WISH_BYTES_MAX));
+        }
+    }
+
+    #[test]
     fn nothing_is_kept_for_an_earlier_start() {
         let mut holds = Holds::default();
         let of = |node, n| Tid { node, ..tid(n) };
@@ -400,7 +435,9 @@ mod tests {
     #[test]
     fn nothing_is_kept_for_ever_while_time_stands_still() {
         let mut holds = Holds::default();
+        assert!(holds.take(tid(0), (0, 0), part(&["a"]), 10));
         holds.stopped(part(&["a"]), 10);
+        holds.let_go(tid(0), 10);
         let tries = (1..100).find(|n| holds.take(tid(*n), (0, 11), part(&["a"]), 20));
         assert!(tries.is_some_and(|tries| tries > 5), "{tries:?}");
     }

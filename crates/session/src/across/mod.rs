@@ -103,7 +103,7 @@ pub(crate) fn command(node: Rc<Node>, connection: Rc<Connection>, command: &'sta
 pub(crate) fn commands(node: Rc<Node>, client: Rc<dyn Client>, commands: BatchBuilder, are_reads: bool) {
     let work = Work::new(node, client, commands.finish_alone(), Vec::new());
     spawn_local(async move {
-        if !are_reads || !reading::run(&work).await {
+        if !are_reads || !matches!(reading::run(&work).await, reading::Read::Answered) {
             transaction::run(work).await;
         }
     });

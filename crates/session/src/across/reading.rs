@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
-use quorate_keyspace::{CommandError, Element, Keyspace, Spread};
+use quorate_keyspace::command::resolve;
+use quorate_keyspace::{CommandError, Element, Keyspace, Spread, Waits};
 use quorate_replica::{Failure, Replica, Token};
 
 use super::held::error_of;
@@ -52,28 +53,38 @@ impl Seen {
     }
 }
 
-/// Answers commands that only read. False: somebody is at work on their keys, and they are not answered.
-pub(super) async fn run(work: &Rc<Work>) -> bool {
+/// What has become of commands that only read.
+pub(super) enum Read {
+    Answered,
+    /// It has found nothing, and its keys are still as they were.
+    Waits(Waits),
+    /// Somebody is at work on their keys, and they are not answered.
+    Busy,
+}
+
+/// Answers commands that only read.
+pub(super) async fn run(work: &Rc<Work>) -> Read {
     let (node, mut keys) = (&work.node, Vec::new());
     for element in work.elements() {
-        let Element::Command { db, .. } = element else { return false };
+        let Element::Command { db, .. } = element else { return Read::Busy };
         keys.extend(element.keys().map(|key| (db, Rc::from(key))));
     }
     let dbs: BTreeSet<usize> = keys.iter().map(|(db, _)| *db).collect();
     if dbs.is_empty() {
-        return false;
+        return Read::Busy;
     }
     for _ in 0..ATTEMPTS {
         let division = node.shards.division();
-        let seen: Vec<Seen> = keys.iter().map(|(db, key)| Seen::now(node, *db, Rc::clone(key))).collect();
+        let seen: Rc<[Seen]> = keys.iter().map(|(db, key)| Seen::now(node, *db, Rc::clone(key))).collect();
         let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
         if shards.iter().any(|shard| node.shards.opened()[*shard].is_guest()) {
-            return false;
+            return Read::Busy;
         }
         if let Err(error) = barrier(node, shards.iter().copied()).await {
             work.fail(&error);
-            return true;
+            return Read::Answered;
         }
+        let before = seen.clone();
         let answer = move |work: &Work| {
             let node = &work.node;
             let times =
@@ -84,20 +95,29 @@ pub(super) async fn run(work: &Rc<Work>) -> bool {
             if is_still { answer(work, &seen, now_ms) } else { Err(Vec::new()) }
         };
         match work.on_stage(answer).await {
-            Ok(()) => return true,
+            Ok(None) => return Read::Answered,
+            // Entries may have been applied since it has left the stage (R38).
+            Ok(Some(waits)) if before.iter().all(|seen| seen.is_unchanged(node, node.now_ms())) => {
+                return Read::Waits(waits);
+            }
+            Ok(Some(_)) => {}
             Err(missing) => {
                 keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))))
             }
         }
     }
-    false
+    Read::Busy
 }
 
-/// Answers with what the shards have now. Otherwise the keys that it needs beside those that it has seen.
-fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
+/// Answers with what the shards have now, unless it waits. Otherwise the keys that it needs beside those that it has seen.
+fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<Option<Waits>, Vec<Vec<u8>>> {
     let (node, division) = (&work.node, work.node.shards.division());
     let alone = |element| match (Element::spread(&element, &division), element) {
-        (Spread::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
+        (Spread::One(shard), Element::Command { db, args, .. })
+            if !resolve(&args).is_ok_and(|command| command.may_wait(&args)) =>
+        {
+            Some((shard, db, args))
+        }
         _ => None,
     };
     if let Some(reads) = work.elements().map(alone).collect::<Option<Vec<_>>>() {
@@ -105,7 +125,7 @@ fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
         for (shard, db, args) in reads {
             node.shards.opened()[shard].read_now(&*work.client, db, &args, now_ms);
         }
-        return Ok(());
+        return Ok(None);
     }
     let keys = seen.iter().map(|seen| seen.key.clone()).collect();
     let (replies, ran) = work.run(&Given {
@@ -119,8 +139,11 @@ fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<(), Vec<Vec<u8>>> {
         work.client.postpone();
         return Err(ran.missing);
     }
-    work.deliver(&replies);
-    Ok(())
+    match ran.waits {
+        Some(_) => work.client.postpone(),
+        None => work.deliver(&replies),
+    }
+    Ok(ran.waits)
 }
 
 /// How keys are, each no earlier than now. Without a leader it may be earlier, and EXEC finds out.

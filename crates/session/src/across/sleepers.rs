@@ -141,7 +141,7 @@ impl Sleeper {
         }
     }
 
-    /// It has found nothing, and its keys are still held: nothing that comes later is missed (R38).
+    /// It has found nothing, and its keys are still held, or unchanged: nothing that comes later is missed (R38).
     pub(super) fn lie_down(&self) {
         let sleepers = &self.node.across.sleepers;
         for place in &self.places {
@@ -166,6 +166,11 @@ impl Sleeper {
             () = self.bell.rings.notified() => {}
         }
         self.is_over().then_some(Release::Timeout)
+    }
+
+    /// Waits a while, because its keys are held. `Some`: it is not to go on.
+    pub(super) async fn doze(&self) -> Option<Release> {
+        quorate_env::timeout(RETRY, self.client.gives_up()).await.ok()
     }
 
     /// Whether its time is up.

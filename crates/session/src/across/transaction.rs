@@ -5,11 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::{All, Element, Ran, Spread, Waits};
+use quorate_keyspace::command::resolve;
+use quorate_keyspace::{All, Element, Ran, Release, Spread, Waits};
 use quorate_planted::{Bug, is_planted};
+use quorate_replica::Failure;
 
 use super::excerpts::{Excerpts, TOO_LARGE};
 use super::held::{AGAIN, Held, Stop, Wanted};
+use super::reading::{self, Read};
 use super::sleepers::Sleeper;
 use super::work::{Given, Keys, Replies, Work};
 
@@ -23,7 +26,13 @@ const PAUSE_US: (u64, u64) = (200, 5_000);
 /// Carries it out and answers its client.
 pub(super) async fn run(mut work: Rc<Work>) {
     let mut sleeper = None;
-    while let Some(waits) = persist(&work, sleeper.as_ref()).await {
+    loop {
+        let waits = match if only_reads(&work) { reading::run(&work).await } else { Read::Busy } {
+            Read::Answered => None,
+            Read::Waits(waits) => Some(waits),
+            Read::Busy => persist(&work, sleeper.as_ref()).await,
+        };
+        let Some(waits) = waits else { return };
         let db;
         (db, work) = work.waiting_as(&waits.line);
         let sleeper =
@@ -34,12 +43,25 @@ pub(super) async fn run(mut work: Rc<Work>) {
         sleeper.lie_down();
         work.client.postpone();
         if let Some(release) = sleeper.sleep().await {
-            return work.answer(&mut |reply| match release.error() {
-                Some(error) => reply.error(&error),
-                None => reply.null_array(),
-            });
+            return end_wait(&work, release);
         }
     }
+}
+
+/// Whether it is a command that waits and takes nothing. Any number of those are woken at once, and cannot all hold their keys.
+fn only_reads(work: &Work) -> bool {
+    let mut elements = work.elements();
+    let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
+        return false;
+    };
+    resolve(&args).is_ok_and(|command| command.name == "xread" && command.may_wait(&args))
+}
+
+fn end_wait(work: &Work, release: Release) {
+    work.answer(&mut |reply| match release.error() {
+        Some(error) => reply.error(&error),
+        None => reply.null_array(),
+    });
 }
 
 /// Tries until it is answered, or has to wait for a key.
@@ -49,7 +71,7 @@ async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
         .replica
         .with_keyspace(|k| keys.iter().flat_map(|key| k.captured_into(key)).map(Rc::from).collect());
     keys.extend(captures);
-    let turn = node.across.turns.take(&keys).await;
+    let turn = node.across.turns.take(&keys, node.config.write_timeout() * 4 / 5).await;
     let (age_ms, mut pause_us) = (node.now_ms(), PAUSE_US.0);
     let mut needs = Needs { all: is_for_all(work).then_some(All::Held), keys, shards: BTreeSet::new() };
     loop {
@@ -69,7 +91,13 @@ async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
                 work.answer(&mut |reply| reply.null_array())
             }
             Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
-                work.fail(&failure.error())
+                // Who has been waiting for a key goes on doing so, however many others are at work on it.
+                let Some(sleeper) = sleeper.filter(|_| failure == Failure::Held) else {
+                    work.fail(&failure.error());
+                    return None;
+                };
+                let Some(release) = sleeper.doze().await else { continue };
+                end_wait(work, release);
             }
             Err(Stop::Again(_)) => {
                 // Two that met would meet again otherwise.

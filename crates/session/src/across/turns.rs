@@ -1,26 +1,35 @@
 //! Transactions of one node that name the same keys go one after the other, in the order in which they came. The shards would see to
 //! that, too, but each refusal costs entries in their logs.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_env::Instant;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::work::Keys;
 
-/// Nobody waits for longer: who is before it may wait for a shard that it does not need itself.
+/// Nobody waits for longer in a line that does not move: who is before it may wait for a shard that it does not need itself.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Closed when a turn is over.
 type Over = Rc<Semaphore>;
 
-/// By hash of a key, who came last.
+/// Those who want a key.
+#[derive(Clone)]
+struct Line {
+    last: Over,
+    /// When somebody last left it.
+    moved: Rc<Cell<Instant>>,
+}
+
+/// By hash of a key.
 #[derive(Default)]
-pub(super) struct Turns(RefCell<BTreeMap<u64, Over>>);
+pub(super) struct Turns(RefCell<BTreeMap<u64, Line>>);
 
 /// It is over when it is dropped.
 pub(super) struct Turn<'a> {
@@ -30,23 +39,31 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turns {
-    /// Waits for all that came before.
-    pub(super) async fn take(&self, keys: &Keys) -> Turn<'_> {
+    /// Waits for all that came before, up to `limit`.
+    pub(super) async fn take(&self, keys: &Keys, limit: Duration) -> Turn<'_> {
         let turn = Turn {
             turns: self,
             hashes: keys.iter().map(|key| xxh3_64(key)).collect(),
             over: Rc::new(Semaphore::new(0)),
         };
-        let before =
-            turn.hashes.iter().filter_map(|hash| self.0.borrow_mut().insert(*hash, turn.over.clone()));
-        let before: Vec<Over> = before.collect();
-        if !before.is_empty() {
-            let all_over = async {
-                for over in before {
-                    let _closed = over.acquire().await;
+        let (began, mut before) = (Instant::now(), Vec::new());
+        for hash in &turn.hashes {
+            let mut lines = self.0.borrow_mut();
+            let new = || Line { last: turn.over.clone(), moved: Rc::new(Cell::new(began)) };
+            let line = lines.entry(*hash).or_insert_with(new);
+            if !Rc::ptr_eq(&line.last, &turn.over) {
+                before.push(line.clone());
+                line.last = turn.over.clone();
+            }
+        }
+        for Line { last, moved } in before {
+            while !last.is_closed() {
+                let (until, now) = ((began.max(moved.get()) + PATIENCE).min(began + limit), Instant::now());
+                if until <= now {
+                    return turn;
                 }
-            };
-            let _late = quorate_env::timeout(PATIENCE, all_over).await;
+                let _closed_or_late = quorate_env::timeout(until - now, last.acquire()).await;
+            }
         }
         turn
     }
@@ -55,12 +72,13 @@ impl Turns {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         self.over.close();
-        let mut last = self.turns.0.borrow_mut();
+        let (mut lines, now) = (self.turns.0.borrow_mut(), Instant::now());
         for hash in &self.hashes {
-            if let Entry::Occupied(place) = last.entry(*hash)
-                && Rc::ptr_eq(place.get(), &self.over)
-            {
-                place.remove();
+            if let Entry::Occupied(line) = lines.entry(*hash) {
+                line.get().moved.set(now);
+                if Rc::ptr_eq(&line.get().last, &self.over) {
+                    line.remove();
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{
     Argument, Begin, Command, Find, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, databases, dump, keys,
-    locks, migrate, object,
+    locks, migrate, object, waiting,
 };
 
 /// The key in its own place, or those behind `KEYS`.
@@ -58,6 +58,7 @@ pub(super) static KEYS: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(WRITE DENYOOM BLOCKING),
+        waits: Some(waiting::says_block),
         keys: &[range(1, 0, 1, key_flags!(RW ACCESS INSERT))],
         categories: categories!(KEYSPACE LOCK),
         since: "9.0.0",

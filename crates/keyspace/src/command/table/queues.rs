@@ -1,7 +1,7 @@
 //! Work queues.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Command, Group, Handler, queues};
+use crate::command::{Command, Group, Handler, queues, waiting};
 
 pub(super) static QUEUES: &[Command] = &[
     Command {
@@ -79,6 +79,7 @@ pub(super) static QUEUES: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(WRITE BLOCKING),
+        waits: Some(waiting::says_block),
         keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
         categories: categories!(KEYSPACE QUEUE),
         since: "9.0.0",

@@ -5,7 +5,7 @@ use super::{
     members::{EXISTENCE, TIME_OR_KEEP},
     one_of, range, token,
 };
-use crate::command::{Command, Group, Handler, leases, strings};
+use crate::command::{Command, Group, Handler, leases, strings, waiting};
 
 pub(super) static STRINGS: &[Command] = &[
     Command {
@@ -181,6 +181,7 @@ pub(super) static STRINGS: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(WRITE DENYOOM BLOCKING),
+        waits: Some(waiting::says_block),
         keys: &[range(1, 0, 1, key_flags!(RW ACCESS))],
         categories: categories!(STRING LOCK),
         since: "9.0.0",
