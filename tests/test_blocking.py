@@ -286,6 +286,7 @@ def test_each_element_is_taken_once_while_leaders_are_killed(cluster, figures, l
         leader.restart()
     cluster.wait_caught_up()
     time.sleep(1)
+    eventually(lambda: sum(len(popper.taken) for popper in poppers) > 500, "enough is taken", timeout=120)
     stop.set()
     pusher.join(20)
     for popper in poppers:
@@ -302,7 +303,6 @@ def test_each_element_is_taken_once_while_leaders_are_killed(cluster, figures, l
     missing = set(pushed) - set(taken) - set(left)
     # Each reply that was lost or marked UNKNOWN may have held up to two elements.
     assert len(missing) <= 2 * unknown, f"{len(missing)} elements are gone, {unknown} replies are unknown"
-    assert len(taken) > 500
     cluster.assert_digests_equal()
 
 

@@ -22,9 +22,10 @@ def exchange(port, commands):
 
 
 def check(redis, node, commands):
+    begun = time.monotonic()
     expected, contents = exchange(redis.port, commands)
     actual, own = exchange(node.port, commands)
-    if difference := pipelines.compare(commands, expected, actual):
+    if difference := pipelines.compare(commands, expected, actual, apart=time.monotonic() - begun + 2):
         pytest.fail(difference)
     if difference := pipelines.same_contents(contents, own):
         pytest.fail(f"the contents differ afterwards:\n{difference}")
