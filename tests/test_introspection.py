@@ -213,16 +213,20 @@ def test_changes_since_the_last_snapshot_are_counted(node):
     def changes():
         return int(node.info("persistence")["rdb_changes_since_last_save"])
 
-    before = changes()
-    node.call("SETBIT", "bits", 3, 1)
-    node.call("SADD", "set", "a", "b")
-    assert changes() == before + 2
-    # What changes nothing does not count.
-    node.call("SETBIT", "bits", 3, 1)
-    node.call("DEL", "nothing")
-    assert changes() == before + 2
-    node.call("SAVE")
-    assert changes() == 0
+    def counted():
+        node.call("DEL", "bits")
+        node.call("DEL", "set")
+        before = changes()
+        node.call("SETBIT", "bits", 3, 1)
+        node.call("SADD", "set", "a", "b")
+        # What changes nothing does not count.
+        node.call("SETBIT", "bits", 3, 1)
+        node.call("DEL", "nothing")
+        return changes() - before
+
+    # A new cluster writes settings of its own, which count, too.
+    eventually(lambda: counted() == 2, "two changes are counted")
+    eventually(lambda: node.call("SAVE") and changes() == 0, "none is left behind a snapshot")
 
 
 def test_latencystats_follow_their_parameters(node):

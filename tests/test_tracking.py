@@ -173,6 +173,8 @@ def test_what_is_asked_for(cluster):
     with pytest.raises(ErrorReply, match="can't switch BCAST mode"):
         client.call("CLIENT", "TRACKING", "ON")
     client.call("CLIENT", "TRACKING", "OFF")
+    # Other shards may tell of their keys later.
+    node.call("EXISTS", "none", "other")
     # Without a prefix, every key has it, whatever was asked for before, and no prefix goes behind that.
     for first in ("PREFIX", "user:"), ():
         client.call("CLIENT", "TRACKING", "ON", "BCAST", *first)
