@@ -82,7 +82,7 @@ def test_everybody_says_the_same_of_a_dead_voter_and_a_majority_that_is_gone_is_
     eventually(lambda: not is_ready(leader), "who is left is not ready")
     assert http(leader, "/health/live")[0] == 200
     assert (metrics(leader)["ready"], metrics(leader)["has_leader"]) == (0, 0)
-    eventually(lambda: tool(leader)[0] == 1, "`quorate status` fails")
+    assert tool(leader)[0] == 1
     with leader.connect() as client:
         client.call("READONLY")
         assert client.call("GET", "key") == b"value", "what is left can be read"

@@ -219,13 +219,14 @@ def test_changes_since_the_last_snapshot_are_counted(node):
         before = changes()
         node.call("SETBIT", "bits", 3, 1)
         node.call("SADD", "set", "a", "b")
+        written = changes() - before
         # What changes nothing does not count.
         node.call("SETBIT", "bits", 3, 1)
         node.call("DEL", "nothing")
-        return changes() - before
+        return written, changes() - before
 
     # A new cluster writes settings of its own, which count, too.
-    eventually(lambda: counted() == 2, "two changes are counted")
+    eventually(lambda: counted() == (2, 2), "two changes are counted")
     eventually(lambda: node.call("SAVE") and changes() == 0, "none is left behind a snapshot")
 
 

@@ -271,7 +271,7 @@ def test_any_number_follow_streams_of_several_shards_and_write_no_entries(sharde
         assert entries(node) - before < 300
 
 
-def test_who_waits_in_a_group_outlasts_the_crowd(make_cluster):
+def test_each_of_many_readers_of_a_group_over_shards_gets_an_entry(make_cluster):
     node = make_cluster(["shards=4", "write-timeout=60000"]).start(1).nodes[0]
     for key in "abc":
         node.call("XGROUP", "CREATE", key, "g", "$", "MKSTREAM")

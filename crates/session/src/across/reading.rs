@@ -62,6 +62,15 @@ pub(super) enum Read {
     Busy,
 }
 
+/// Whether it is a command that waits and takes nothing. Any number of those are woken at once, and cannot all hold their keys.
+pub(super) fn may_wait(work: &Work) -> bool {
+    let mut elements = work.elements();
+    let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
+        return false;
+    };
+    resolve(&args).is_ok_and(|command| command.name == "xread" && command.may_wait(&args))
+}
+
 /// Answers commands that only read.
 pub(super) async fn run(work: &Rc<Work>) -> Read {
     let (node, mut keys) = (&work.node, Vec::new());
@@ -113,14 +122,12 @@ pub(super) async fn run(work: &Rc<Work>) -> Read {
 fn answer(work: &Work, seen: &[Seen], now_ms: u64) -> Result<Option<Waits>, Vec<Vec<u8>>> {
     let (node, division) = (&work.node, work.node.shards.division());
     let alone = |element| match (Element::spread(&element, &division), element) {
-        (Spread::One(shard), Element::Command { db, args, .. })
-            if !resolve(&args).is_ok_and(|command| command.may_wait(&args)) =>
-        {
-            Some((shard, db, args))
-        }
+        (Spread::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
         _ => None,
     };
-    if let Some(reads) = work.elements().map(alone).collect::<Option<Vec<_>>>() {
+    if !may_wait(work)
+        && let Some(reads) = work.elements().map(alone).collect::<Option<Vec<_>>>()
+    {
         node.stats.restart();
         for (shard, db, args) in reads {
             node.shards.opened()[shard].read_now(&*work.client, db, &args, now_ms);

@@ -58,6 +58,11 @@ impl Sleepers {
     }
 }
 
+/// Whether who waits there takes an element: then only the first of the line tries.
+fn takes(place: &Place) -> bool {
+    matches!(place.2, WaitsFor::List | WaitsFor::SortedSet)
+}
+
 fn mark(node: &Node, place @ (db, key, kind): &Place) -> Mark {
     match node.shards.with_key(key) {
         shard if shard.is_guest() => *node.across.sleepers.told.borrow().get(place)?,
@@ -101,7 +106,7 @@ pub(super) async fn wake(node: Rc<Node>) {
         }
         let mut looks = 0;
         for (place, line) in &*sleepers.lines.borrow() {
-            let (now, takes) = (mark(&node, place), matches!(place.2, WaitsFor::List | WaitsFor::SortedSet));
+            let (now, takes) = (mark(&node, place), takes(place));
             for (bell, before) in line.values().take(if takes { 1 } else { usize::MAX }) {
                 looks += 1;
                 if now.is_some() && (takes || now != *before) && !bell.is_awake.replace(true) {
@@ -145,7 +150,7 @@ impl Sleeper {
     pub(super) fn lie_down(&self) {
         let sleepers = &self.node.across.sleepers;
         for place in &self.places {
-            if matches!(place.2, WaitsFor::List | WaitsFor::SortedSet) {
+            if takes(place) {
                 sleepers.told.borrow_mut().remove(place);
             }
             let entry = (self.bell.clone(), mark(&self.node, place));
@@ -166,6 +171,11 @@ impl Sleeper {
             () = self.bell.rings.notified() => {}
         }
         self.is_over().then_some(Release::Timeout)
+    }
+
+    /// Whether those behind it are not woken before its try is over.
+    pub(super) fn takes(&self) -> bool {
+        self.places.iter().any(takes)
     }
 
     /// Waits a while, because its keys are held. `Some`: it is not to go on.

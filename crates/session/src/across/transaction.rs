@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::command::resolve;
 use quorate_keyspace::{All, Element, Ran, Release, Spread, Waits};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::Failure;
@@ -27,7 +26,7 @@ const PAUSE_US: (u64, u64) = (200, 5_000);
 pub(super) async fn run(mut work: Rc<Work>) {
     let mut sleeper = None;
     loop {
-        let waits = match if only_reads(&work) { reading::run(&work).await } else { Read::Busy } {
+        let waits = match if reading::may_wait(&work) { reading::run(&work).await } else { Read::Busy } {
             Read::Answered => None,
             Read::Waits(waits) => Some(waits),
             Read::Busy => persist(&work, sleeper.as_ref()).await,
@@ -46,15 +45,6 @@ pub(super) async fn run(mut work: Rc<Work>) {
             return end_wait(&work, release);
         }
     }
-}
-
-/// Whether it is a command that waits and takes nothing. Any number of those are woken at once, and cannot all hold their keys.
-fn only_reads(work: &Work) -> bool {
-    let mut elements = work.elements();
-    let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
-        return false;
-    };
-    resolve(&args).is_ok_and(|command| command.name == "xread" && command.may_wait(&args))
 }
 
 fn end_wait(work: &Work, release: Release) {
@@ -91,8 +81,9 @@ async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
                 work.answer(&mut |reply| reply.null_array())
             }
             Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
-                // Who has been waiting for a key goes on doing so, however many others are at work on it.
-                let Some(sleeper) = sleeper.filter(|_| failure == Failure::Held) else {
+                // Who has been waiting for a key goes on doing so, however many others are at work on it, unless that holds up its line.
+                let Some(sleeper) = sleeper.filter(|sleeper| failure == Failure::Held && !sleeper.takes())
+                else {
                     work.fail(&failure.error());
                     return None;
                 };

@@ -1,7 +1,7 @@
 //! Transactions of one node that name the same keys go one after the other, in the order in which they came. The shards would see to
 //! that, too, but each refusal costs entries in their logs.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::rc::Rc;
@@ -20,11 +20,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 type Over = Rc<Semaphore>;
 
 /// Those who want a key.
-#[derive(Clone)]
 struct Line {
     last: Over,
     /// When somebody last left it.
-    moved: Rc<Cell<Instant>>,
+    moved: Instant,
 }
 
 /// By hash of a key.
@@ -49,16 +48,16 @@ impl Turns {
         let (began, mut before) = (Instant::now(), Vec::new());
         for hash in &turn.hashes {
             let mut lines = self.0.borrow_mut();
-            let new = || Line { last: turn.over.clone(), moved: Rc::new(Cell::new(began)) };
+            let new = || Line { last: turn.over.clone(), moved: began };
             let line = lines.entry(*hash).or_insert_with(new);
             if !Rc::ptr_eq(&line.last, &turn.over) {
-                before.push(line.clone());
-                line.last = turn.over.clone();
+                before.push((*hash, std::mem::replace(&mut line.last, turn.over.clone())));
             }
         }
-        for Line { last, moved } in before {
+        for (hash, last) in before {
             while !last.is_closed() {
-                let (until, now) = ((began.max(moved.get()) + PATIENCE).min(began + limit), Instant::now());
+                let moved = self.0.borrow().get(&hash).map_or(began, |line| line.moved);
+                let (until, now) = ((began.max(moved) + PATIENCE).min(began + limit), Instant::now());
                 if until <= now {
                     return turn;
                 }
@@ -74,8 +73,8 @@ impl Drop for Turn<'_> {
         self.over.close();
         let (mut lines, now) = (self.turns.0.borrow_mut(), Instant::now());
         for hash in &self.hashes {
-            if let Entry::Occupied(line) = lines.entry(*hash) {
-                line.get().moved.set(now);
+            if let Entry::Occupied(mut line) = lines.entry(*hash) {
+                line.get_mut().moved = now;
                 if Rc::ptr_eq(&line.get().last, &self.over) {
                     line.remove();
                 }
