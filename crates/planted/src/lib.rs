@@ -243,6 +243,8 @@ UnsureWaitForResigned,
     ToldByEachShard,
     /// A transaction goes on with what it was given to hold, however long its node has stood still since (R25).
     HoldTakenForGranted,
+    /// Each step of a command over several shards has a whole `write-timeout`, however long the command has waited.
+    TimeoutForEachStep,
     /// Under `everysec` what drives transactions over several shards is synced with everything else (R35).
     VerdictNotSynced,
     /// A command that stands behind one that a hold has stopped runs (R40).

@@ -26,7 +26,8 @@ pub(crate) enum Again {
 pub struct Run {
     pub(crate) client: Rc<dyn Client>,
     pub(crate) items: Vec<Again>,
-    since: Instant,
+    /// When its first command was sent to this shard.
+    pub(crate) since: Instant,
     /// How often something had been released when it met a hold.
     releases: u64,
     /// The first command runs where the keys of all shards are.
@@ -52,6 +53,12 @@ pub struct Strayed {
 }
 
 impl Strayed {
+    /// When it was sent to the shard.
+    #[must_use]
+    pub fn since(&self) -> Instant {
+        self.rest.since
+    }
+
     /// It and the rest, for another shard.
     #[must_use]
     pub fn into_run(mut self) -> Run {

@@ -270,8 +270,8 @@ impl Failure {
                  before you write it again"
             }
             Self::Held => {
-                "CLUSTERDOWN HELD the command was not applied: a transaction over several shards holds what it needs, and waits for \
-                 a shard that has no majority. It is safe to retry"
+                "CLUSTERDOWN HELD the command was not applied: transactions over several shards hold what it needs: very many \
+                 want the same keys, or one waits for a shard without a majority. It is safe to retry"
             }
             Self::Overloaded => {
                 "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry later, or send less \

@@ -110,6 +110,7 @@ fn bugs_of_transactions_over_shards_are_caught() {
     prove(across::SCENARIOS, |bug| match bug {
         Bug::BornWithoutUsers | Bug::CommonInOneShard => Promise::Users,
         Bug::WaitsWhileHolding => Promise::Heals,
+        Bug::TimeoutForEachStep => Promise::HonestErrors,
         Bug::OldDivisionCounts | Bug::NewKeyLeftBehind => Promise::NoLostAck,
         Bug::HeldReadHere => Promise::SessionReads,
         Bug::RunsBehindStopped | Bug::AsideWithStranger => Promise::ProgramOrder,

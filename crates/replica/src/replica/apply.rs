@@ -109,7 +109,8 @@ impl<'a> Origin<'a> {
 
     /// The command at hand did not run.
     fn set_aside(&mut self, element: &Element<'_>, strays: bool) {
-        let item = self.batch.as_mut().and_then(|batch| batch.items.front_mut());
+        let Some(batch) = &mut self.batch else { return };
+        let (since, item) = (batch.times().0, batch.items.front_mut());
         let Some(Item::Write(client, locals)) = item.map(|item| std::mem::replace(item, Item::Waits)) else {
             return;
         };
@@ -120,7 +121,9 @@ impl<'a> Origin<'a> {
             if client.id() != 0 {
                 self.places.insert(client.id(), self.aside.len());
             }
-            self.aside.push(Run::new(client, self.releases, strays));
+            let mut run = Run::new(client, self.releases, strays);
+            run.since = since;
+            self.aside.push(run);
         }
         let run = self.aside.last_mut().expect("just made");
         run.items.push(Again::Write(payload_of(element), locals));

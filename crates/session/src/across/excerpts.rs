@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use quorate_keyspace::{All, CommandError, Excerpt, Keyspace};
 use quorate_replica::Replica;
@@ -39,7 +40,8 @@ impl Excerpts {
             let bytes_max = if elements.len() > 1 { PIPELINE_BYTES_MAX } else { BYTES_MAX };
             let wanted =
                 Excerpt::new(&elements, (all != Some(All::Loaded)).then(|| keys.collect()), bytes_max);
-            Ok((*shard, fetch(&replicas[*shard], wanted).await?))
+            let fetched = work.in_time(replicas[*shard].excerpt(wanted)).await.flatten();
+            Ok((*shard, restore(&replicas[*shard], fetched).await?))
         });
         Ok(Self(try_join_all(each).await?.into_iter().collect()))
     }
@@ -49,7 +51,8 @@ impl Excerpts {
         let Some(to) = to.filter(|to| node.shards.opened()[*to].is_guest()) else {
             return Ok(Self::default());
         };
-        Ok(Self([(to, fetch(&node.shards.opened()[to], Excerpt::for_move()).await?)].into()))
+        let shard = &node.shards.opened()[to];
+        Ok(Self([(to, restore(shard, shard.excerpt(Excerpt::for_move()).await).await?)].into()))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -71,8 +74,8 @@ impl Excerpts {
     }
 }
 
-async fn fetch(shard: &Replica, wanted: Excerpt) -> Result<Keyspace, Stop> {
-    let snapshot = shard.excerpt(wanted).await.map_err(Stop::Failed)?.ok_or(Stop::Failed(TOO_LARGE))?;
+async fn restore(shard: &Replica, fetched: Result<Option<Bytes>, CommandError>) -> Result<Keyspace, Stop> {
+    let snapshot = fetched.map_err(Stop::Failed)?.ok_or(Stop::Failed(TOO_LARGE))?;
     let restored = shard.look(move |_| Keyspace::from_snapshot(&snapshot)).await;
     restored
         .map_err(|error| Stop::Failed(CommandError::new(format!("ERR the command was not applied: {error}"))))

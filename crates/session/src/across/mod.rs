@@ -121,8 +121,10 @@ pub(crate) async fn strayed(node: Rc<Node>, shard: usize, strayed: Strayed) {
     match spread {
         Spread::One(other) if other != shard => node.shards.opened()[other].go_on(strayed.into_run()),
         _ => {
-            let Strayed { client, payload, locals, rest } = strayed;
-            transaction::run(Work::new(node.clone(), client, payload, locals)).await;
+            let (since, Strayed { client, payload, locals, rest }) = (strayed.since(), strayed);
+            let work = Work::new(node.clone(), client, payload, locals);
+            work.count_from(since);
+            transaction::run(work).await;
             node.shards.opened()[shard].go_on(rest);
         }
     }

@@ -89,7 +89,7 @@ pub(super) async fn run(work: &Rc<Work>) -> Read {
         if shards.iter().any(|shard| node.shards.opened()[*shard].is_guest()) {
             return Read::Busy;
         }
-        if let Err(error) = barrier(node, shards.iter().copied()).await {
+        if let Err(error) = work.in_time(barrier(node, shards.iter().copied())).await.flatten() {
             work.fail(&error);
             return Read::Answered;
         }

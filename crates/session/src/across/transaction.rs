@@ -44,6 +44,7 @@ pub(super) async fn run(mut work: Rc<Work>) {
         if let Some(release) = sleeper.sleep().await {
             return end_wait(&work, release);
         }
+        work.count_from(Instant::now());
     }
 }
 
@@ -56,12 +57,12 @@ fn end_wait(work: &Work, release: Release) {
 
 /// Tries until it is answered, or has to wait for a key.
 async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
-    let (node, began, mut keys) = (&work.node, Instant::now(), work.keys());
+    let (node, mut keys, mut has_dozed) = (&work.node, work.keys(), false);
     let captures: Vec<_> = node
         .replica
         .with_keyspace(|k| keys.iter().flat_map(|key| k.captured_into(key)).map(Rc::from).collect());
     keys.extend(captures);
-    let turn = node.across.turns.take(&keys, node.config.write_timeout() * 4 / 5).await;
+    let turn = node.across.turns.take(&keys, work.time_left() * 4 / 5).await;
     let (age_ms, mut pause_us) = (node.now_ms(), PAUSE_US.0);
     let mut needs = Needs { all: is_for_all(work).then_some(All::Held), keys, shards: BTreeSet::new() };
     loop {
@@ -80,14 +81,18 @@ async fn persist(work: &Rc<Work>, sleeper: Option<&Sleeper>) -> Option<Waits> {
             Err(Stop::Again(_)) if sleeper.is_some_and(Sleeper::is_over) => {
                 work.answer(&mut |reply| reply.null_array())
             }
-            Err(Stop::Again(failure)) if began.elapsed() > node.config.write_timeout() => {
+            Err(Stop::Again(failure)) if has_dozed || work.time_left().is_zero() => {
                 // Who has been waiting for a key goes on doing so, however many others are at work on it, unless that holds up its line.
                 let Some(sleeper) = sleeper.filter(|sleeper| failure == Failure::Held && !sleeper.takes())
                 else {
                     work.fail(&failure.error());
                     return None;
                 };
-                let Some(release) = sleeper.doze().await else { continue };
+                let Some(release) = sleeper.doze().await else {
+                    work.count_from(Instant::now());
+                    has_dozed = true;
+                    continue;
+                };
                 end_wait(work, release);
             }
             Err(Stop::Again(_)) => {
@@ -131,7 +136,7 @@ async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<
         }
         // What the client was told since a draft that does not count comes before the next one (R42).
         work.client.postpone();
-        hold(work, held, needs, &new, round == 0).await?;
+        work.in_time(hold(work, held, needs, &new, round == 0)).await.map_err(Stop::Failed)??;
         (round, new) = (round + 1, Vec::new());
         let (base, time_ms) = (*held.shards.first().expect("it holds something"), held.time_ms());
         let lacks = |element| node.shards.opened()[base].with_keyspace(|k| k.lacks_scripts(&element));
@@ -160,12 +165,13 @@ async fn attempt(work: &Rc<Work>, held: &mut Held, needs: &mut Needs) -> Result<
     };
     if ran.steps.is_empty() || ran.waits.is_some() {
         // Nothing has changed while all of it was held: this was the moment.
-        held.confirm().await?;
+        work.in_time(held.confirm()).await.map_err(Stop::Failed)??;
     } else {
+        // The verdict has a timeout of its own: cut short, an outcome that is about to be known would be UNKNOWN.
         let parts = held.decide(time_ms, ran.steps).await?;
         if needs.all.is_some() {
             // What a node says by itself, such as INFO and AUTH, asks no shard whether it is held.
-            let _late = quorate_env::timeout(node.config.write_timeout(), parts).await;
+            let _late = work.in_time(parts).await;
         }
     }
     if ran.waits.is_none() {

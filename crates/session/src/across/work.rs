@@ -1,14 +1,18 @@
 //! What is to be carried out: elements as the log would carry them, and who waits for them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
+use quorate_env::{Instant, timeout};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{BatchBuilder, Header, elements};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{All, CommandError, Element, Host, Keyspace, Ran, Reply};
-use quorate_replica::{Client, Local, report_script_line};
+use quorate_planted::{Bug, is_planted};
+use quorate_replica::{Client, Failure, Local, report_script_line};
 use tokio::sync::Notify;
 
 use super::excerpts::Excerpts;
@@ -20,6 +24,8 @@ pub(super) struct Work {
     pub(super) client: Rc<dyn Client>,
     payload: Vec<u8>,
     locals: RefCell<Vec<Local>>,
+    /// From here on it has one `write-timeout` for all that comes before its verdict.
+    since: Cell<Instant>,
 }
 
 /// Keys by name: they are held in all databases.
@@ -50,7 +56,36 @@ impl Work {
         payload: Vec<u8>,
         locals: Vec<Local>,
     ) -> Rc<Self> {
-        Rc::new(Self { node, client, payload, locals: RefCell::new(locals) })
+        Rc::new(Self {
+            node,
+            client,
+            payload,
+            locals: RefCell::new(locals),
+            since: Cell::new(Instant::now()),
+        })
+    }
+
+    /// Its time has begun then: it has waited elsewhere, or a wait for a key is over.
+    pub(super) fn count_from(&self, since: Instant) {
+        self.since.set(since);
+    }
+
+    /// How long it may still wait.
+    pub(super) fn time_left(&self) -> Duration {
+        self.node.config.write_timeout().saturating_sub(self.since.get().elapsed())
+    }
+
+    /// Waits for shards, in a step that changes nothing. When the time is up they get a fifth more, by default enough for a failover:
+    /// it may have been spent on scripts or in a line, and what is going well is not cut short.
+    pub(super) async fn in_time<T>(&self, step: impl Future<Output = T>) -> Result<T, CommandError> {
+        if is_planted(Bug::TimeoutForEachStep) {
+            return Ok(step.await);
+        }
+        let mut step = pin!(step);
+        if let Ok(done) = timeout(self.time_left(), &mut step).await {
+            return Ok(done);
+        }
+        timeout(self.node.config.write_timeout() / 5, step).await.map_err(|_| Failure::NoQuorum.error())
     }
 
     pub(super) fn elements(&self) -> impl Iterator<Item = Element<'_>> {

@@ -16,6 +16,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::RunsBehindStopped, pipeline_meets_hold, 1),
     (Bug::AsideWithStranger, mixed_pipelines, 2),
     (Bug::HoldTakenForGranted, node_stands_still_while_it_holds, 1),
+    (Bug::TimeoutForEachStep, majority_is_lost_while_a_transaction_waits, 1),
     (Bug::ReadPassesHold, read_in_a_pipeline_behind_the_verdict, 1),
     (Bug::ToldByEachShard, transaction_publishes, 1),
     (Bug::VerdictNotSynced, power_loss_between_two_shards, 12),
@@ -79,6 +80,30 @@ fn read_in_a_pipeline_behind_the_verdict(seed: u64) -> Vec<Violation> {
     if seen != "new" {
         let what = format!("{seen:?} was read after MSET had been answered");
         violations.push(Violation { promise: Promise::Linearizable, what });
+    }
+    violations
+}
+
+/// A transaction has waited in line behind another one, and finds no majority when its turn has come.
+fn majority_is_lost_while_a_transaction_waits(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default().with("write-timeout", "1000"));
+    let (a, b) = (key_in(1, "a"), key_in(2, "b"));
+    let (first, second) = (lab.connect(1), lab.connect(1));
+    lab.isolate(1);
+    lab.post(first, &[b"MSET", a.as_bytes(), b"1", b.as_bytes(), b"1"]);
+    lab.run_for(300 * MS);
+    let began = lab.c.now();
+    let answer = lab.tell(second, &[b"MSET", a.as_bytes(), b"2", b.as_bytes(), b"2"]);
+    let waited = lab.c.now() - began;
+    assert!(format!("{answer:?}").contains("NOQUORUM"), "{answer:?}");
+    lab.heal();
+    lab.run_for(5 * SECOND);
+    let done = text(lab.tell(second, &[b"MSET", a.as_bytes(), b"3", b.as_bytes(), b"3"]));
+    assert_eq!(done, "OK", "what it had asked for is released");
+    let mut violations = lab.c.violations().to_vec();
+    if waited > 1400 * MS {
+        let what = format!("no answer for {waited:?}, with a write-timeout of a second");
+        violations.push(Violation { promise: Promise::HonestErrors, what });
     }
     violations
 }
