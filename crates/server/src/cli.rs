@@ -169,7 +169,7 @@ pub(crate) enum Command {
     Demo,
     /// Attack a cluster on this machine, and judge every promise. Exits with 1 if one was broken.
     Torture(Torture),
-    /// Show the nodes of a cluster. Exits with 1 if it has no leader or does not answer.
+    /// Show the nodes of a cluster. Exits with 1 if it has no leader, no node is ready, or it does not answer.
     Status(Status),
     /// Look whether machines and cluster are fit for production, or for an upgrade. Exits with 0 only if all is well.
     Check(Check),
@@ -437,7 +437,7 @@ pub(crate) struct Torture {
     pub(crate) json: bool,
 }
 
-/// Show the nodes of a cluster. Exits with 1 if it has no leader or does not answer.
+/// Show the nodes of a cluster. Exits with 1 if it has no leader, no node is ready, or it does not answer.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// Any node of the cluster

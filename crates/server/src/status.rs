@@ -31,6 +31,15 @@ struct Report {
     nodes: Vec<Row>,
 }
 
+impl Report {
+    /// A shard names its leader for a while after that has died or lost its majority: the nodes' readiness knows first.
+    fn is_serving(&self) -> bool {
+        self.leader.is_some()
+            && self.shards.iter().all(|shard| shard.leader.is_some())
+            && self.nodes.iter().any(|row| row.error.is_none())
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct Row {
     #[serde(flatten)]
@@ -47,7 +56,7 @@ struct Row {
     error: Option<String>,
 }
 
-/// Asks, prints; the exit code is 1 if there is no leader, of one shard at least.
+/// Asks, prints; the exit code is 1 if there is no leader, of one shard at least, or no node is ready.
 pub(crate) fn run(command: &cli::Status) -> anyhow::Result<ExitCode> {
     let (password, tls) = (command.password.as_deref(), command.tls.config()?);
     let connect = |addr: &str| Client::connect_with(addr, password, ANSWER_TIME, tls.as_ref());
@@ -73,8 +82,7 @@ pub(crate) fn run(command: &cli::Status) -> anyhow::Result<ExitCode> {
         false => table(&report),
     };
     writeln!(io::stdout(), "{text}")?;
-    let is_led = report.leader.is_some() && report.shards.iter().all(|shard| shard.leader.is_some());
-    Ok(if is_led { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.is_serving() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// What each member says of itself, all asked at the same time.
@@ -271,6 +279,20 @@ mod tests {
         let text = table(&report);
         assert!(text.contains("unreachable") && text.contains("no leader"), "{text}");
         assert!(text.contains("node 1: refused"), "{text}");
+    }
+
+    #[test]
+    fn leaders_that_are_still_named_are_not_enough_if_no_node_is_ready() {
+        let is_serving = |not_ready: Option<&str>| {
+            let not_ready = not_ready.map(str::to_owned);
+            let left =
+                NodeView { leader: Some(1), not_ready, reads_first_shard: true, ..NodeView::default() };
+            let members = vec![member(1, "leader"), member(2, "follower")];
+            let shards = vec![Shard { leader: Some(1), ..Shard::default() }; 2];
+            Report { shards, ..report(members, vec![Ok(left), down()]) }.is_serving()
+        };
+        assert!(is_serving(None));
+        assert!(!is_serving(Some("no read of shard 1 could be answered")));
     }
 
     #[test]
