@@ -26,7 +26,7 @@ pub(crate) enum Again {
 pub struct Run {
     pub(crate) client: Rc<dyn Client>,
     pub(crate) items: Vec<Again>,
-    /// When its first command was sent to this shard.
+    /// When its first command was first sent, to whatever shard.
     pub(crate) since: Instant,
     /// How often something had been released when it met a hold.
     releases: u64,
@@ -37,6 +37,12 @@ pub struct Run {
 impl Run {
     pub(crate) fn new(client: Rc<dyn Client>, releases: u64, strays: bool) -> Self {
         Self { client, items: Vec::new(), since: Instant::now(), releases, strays }
+    }
+
+    /// The command before it is answered: its own time begins.
+    #[must_use]
+    pub fn anew(self) -> Self {
+        Self { since: Instant::now(), ..self }
     }
 }
 
@@ -53,7 +59,7 @@ pub struct Strayed {
 }
 
 impl Strayed {
-    /// When it was sent to the shard.
+    /// When it was first sent.
     #[must_use]
     pub fn since(&self) -> Instant {
         self.rest.since
@@ -127,6 +133,12 @@ impl Aside {
 
     pub(crate) fn take_all(&mut self) -> Vec<Run> {
         std::mem::take(&mut self.0)
+    }
+
+    /// The node stood still for `time`: nothing has waited meanwhile.
+    pub(crate) fn forgive(&mut self, time: Duration) {
+        let now = Instant::now();
+        self.0.iter_mut().for_each(|run| run.since = (run.since + time).min(now));
     }
 
     /// Those that have waited for longer than `limit`.

@@ -163,6 +163,8 @@ pub(crate) struct Batch {
     /// It drives transactions over several shards (R35).
     synced: bool,
     since: Instant,
+    /// Of clients whose first command in it is sent again: since when that waits.
+    resent: BTreeMap<u64, Instant>,
     charged: usize,
     /// The bytes as sent, the term stamped in them.
     pub(crate) wire: Option<Bytes>,
@@ -183,6 +185,7 @@ impl Batch {
             items: VecDeque::new(),
             synced: false,
             since: Instant::now(),
+            resent: BTreeMap::new(),
             charged: 0,
             wire: None,
             seq: 0,
@@ -227,6 +230,11 @@ impl Batch {
     /// When the first of it came, and when it was sent last.
     pub(crate) fn times(&self) -> (Instant, Instant) {
         (self.since, self.sent_at)
+    }
+
+    /// Since when a command of this client waits. One that `follows` another has had its turn only now.
+    pub(crate) fn waits_since(&self, client: u64, follows: bool) -> Instant {
+        self.resent.get(&client).filter(|_| !follows).copied().unwrap_or(self.since)
     }
 
     /// How long ago the first of it came.
@@ -416,8 +424,11 @@ impl Outbox {
 
     /// Adds again what stood aside.
     pub(crate) fn again(&mut self, run: Run) {
-        let Run { client, items, .. } = run;
+        let Run { client, items, since, .. } = run;
         self.begin();
+        if client.id() != 0 {
+            self.gathering.resent.insert(client.id(), since);
+        }
         self.last = None;
         for item in items {
             match item {
@@ -747,6 +758,7 @@ impl Outbox {
         for batch in self.in_flight.iter_mut().chain(&mut self.closed).chain([&mut self.gathering]) {
             batch.since = (batch.since + time).min(now);
             batch.sent_at = (batch.sent_at + time).min(now);
+            batch.resent.values_mut().for_each(|since| *since = (*since + time).min(now));
         }
     }
 

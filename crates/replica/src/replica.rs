@@ -197,6 +197,7 @@ pub(crate) struct Inner {
     outbox: Outbox,
     waiting: Waiting,
     aside: Aside,
+    write_timeout: Duration,
     evictor: Evictor,
     /// The index when expired keys were last looked at: see `Replica::reclaim`.
     reclaimed_at: u64,
@@ -323,6 +324,7 @@ impl Replica {
             outbox,
             waiting: Waiting::default(),
             aside: Aside::default(),
+            write_timeout: consensus.timing.write_timeout,
             evictor: Evictor::new(use_seed(&consensus.identity)),
             origins: Origins::default(),
             reads: Reads::new(consensus.freshness.clone()),

@@ -162,6 +162,12 @@ fn seeds_that_found_bugs() {
     }
 }
 
+/// A command meets one hold after the other, and the majority is lost while it is sent again.
+#[test]
+fn a_command_that_is_held_again_has_no_new_timeout() {
+    crate::storm::run(Plan::drawn(8422));
+}
+
 #[test]
 fn no_promise_is_broken_odd() {
     storms(6, |seed| Plan::drawn(2 * seed + 1));

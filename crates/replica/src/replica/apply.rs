@@ -110,10 +110,11 @@ impl<'a> Origin<'a> {
     /// The command at hand did not run.
     fn set_aside(&mut self, element: &Element<'_>, strays: bool) {
         let Some(batch) = &mut self.batch else { return };
-        let (since, item) = (batch.times().0, batch.items.front_mut());
+        let item = batch.items.front_mut();
         let Some(Item::Write(client, locals)) = item.map(|item| std::mem::replace(item, Item::Waits)) else {
             return;
         };
+        let since = batch.waits_since(client.id(), element.follows());
         client.postpone();
         let is_new =
             !self.aside.last().is_some_and(|run| element.follows() && Rc::ptr_eq(&run.client, &client));
@@ -399,7 +400,8 @@ impl Inner {
             if run.strays { self.hand_on(run) } else { self.aside.put(run) }
         }
         for run in self.aside.take_released(&self.keyspace) {
-            self.outbox.again(run);
+            // Sent again, it would have another timeout.
+            if run.since.elapsed() > self.write_timeout { self.fail_run(run) } else { self.outbox.again(run) }
         }
     }
 

@@ -281,6 +281,7 @@ impl Replica {
                 inner.origins.begin_anew();
                 inner.outbox.forgive(late);
                 inner.reads.forgive(late);
+                inner.aside.forgive(late);
             }
             // Further shards sweep at one moment, so that what they ask their leaders travels together.
             inner.next_sweep =

@@ -125,7 +125,7 @@ pub(crate) async fn strayed(node: Rc<Node>, shard: usize, strayed: Strayed) {
             let work = Work::new(node.clone(), client, payload, locals);
             work.count_from(since);
             transaction::run(work).await;
-            node.shards.opened()[shard].go_on(rest);
+            node.shards.opened()[shard].go_on(rest.anew());
         }
     }
 }

@@ -210,7 +210,9 @@ impl Replica {
                 pause = (pause * 2).min(RETRY.1);
             }
         };
-        match timeout(self.consensus().timing.write_timeout, is_free).await {
+        match timeout(self.consensus().timing.write_timeout.saturating_sub(run.since.elapsed()), is_free)
+            .await
+        {
             Ok(()) => self.go_on(run),
             Err(_) => self.shared.inner.borrow_mut().fail_run(run),
         }
