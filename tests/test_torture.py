@@ -1,5 +1,6 @@
 """`quorate torture` keeps its own promises: it attacks, it finds nothing where nothing is, and it sees what is broken."""
 
+import contextlib
 import json
 import re
 import shutil
@@ -7,8 +8,8 @@ import subprocess
 import time
 
 import pytest
-from cluster import binary
-from resp_client import Connection
+from cluster import binary, eventually
+from resp_client import Connection, ErrorReply
 
 KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
 DISK_KINDS = {"power-loss", "disk-full", "damage"}
@@ -77,9 +78,17 @@ def test_writes_that_vanish_are_noticed(tmp_path):
     process = torture(tmp_path / "run", "--seconds", "8", "--faults", "transfer", "--seed", "2", "--network", "proxy")
     started = process.stderr.readline()
     host, port = re.search(r"first one on ([\d.]+):(\d+)", started).groups()
-    time.sleep(4)
-    with Connection((host, int(port)), 10) as saboteur:
+    until = time.monotonic() + 6
+    with Connection((host, int(port)), 30) as saboteur:
+        eventually(lambda: len(saboteur.call("KEYS", "note:*")) >= 10, "clients have written")
         assert saboteur.call("FLUSHALL") == "OK"
+        # A READONLY connection would notice that only by using one counter right before and behind. So the counters keep going back.
+        for value in range(1_000_000, 0, -1000):
+            with contextlib.suppress(ErrorReply):
+                saboteur.call("MSET", *[word for n in range(3) for word in (f"counter:{n}", value)])
+            if time.monotonic() > until:
+                break
+            time.sleep(0.02)
     code, report = result(process)
     assert code == 1
     assert {"no-lost-ack", "linearizable", "session-reads"} <= broken(report), report["verdicts"]
