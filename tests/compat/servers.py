@@ -41,9 +41,6 @@ class Node(processes.Node):
     def runs(self):
         return self.alive
 
-    def signal(self, number):
-        self.process.send_signal(number)
-
     def memory(self):
         """Resident bytes."""
         pages = int(Path(f"/proc/{self.process.pid}/statm").read_text(encoding="ascii").split()[1])

@@ -2,7 +2,6 @@
 import contextlib
 import random
 import re
-import signal
 import socket
 import threading
 import time
@@ -387,7 +386,7 @@ def test_wait_tells_the_truth(cluster):
             assert c.call("WAIT", 2, 5000).value == 2
             assert c.call("WAITAOF", 1, 2, 5000).value == [1, 2]
     stopped, other = followers
-    stopped.signal(signal.SIGSTOP)
+    stopped.stop()
     try:
         for n in (leader, other):
             with n.connect() as c:
@@ -405,7 +404,7 @@ def test_wait_tells_the_truth(cluster):
                     time.sleep(0.05)
                 wait_for("who waits and goes away is forgotten", lambda c=c: "name=waits" not in c.call("CLIENT", "LIST").text, 3)
     finally:
-        stopped.signal(signal.SIGCONT)
+        stopped.cont()
     with leader.connect() as c:
         c.call("SET", "w", 4)
         assert c.call("WAIT", 2, 8000).value == 2
