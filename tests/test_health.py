@@ -1,5 +1,6 @@
 """What a node says of itself and of others is what a client would meet (R108)."""
 
+import contextlib
 import json
 import re
 import shutil
@@ -9,7 +10,7 @@ import urllib.error
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, binary, eventually
+from cluster import HTTP_OFFSET, SHARDS, binary, eventually
 from resp_client import ErrorReply
 
 SMALL = "segment-size=1mb"  # nodes start sooner
@@ -85,6 +86,10 @@ def test_everybody_says_the_same_of_a_dead_voter_and_a_majority_that_is_gone_is_
     assert tool(leader)[0] == 1
     with leader.connect() as client:
         client.call("READONLY")
+        if SHARDS > 1:
+            # Another shard may have ended readiness while this node still took itself for the leader of the first: then one read asks in vain.
+            with contextlib.suppress(ErrorReply):
+                client.call("GET", "key")
         assert client.call("GET", "key") == b"value", "what is left can be read"
     follower.restart()
     eventually(lambda: is_ready(leader), "ready again")

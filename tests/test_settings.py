@@ -149,8 +149,8 @@ def test_counters_tell_what_was_done_and_can_be_set_back(make_cluster):
         assert number("total_commands_processed") - before == 6
         assert (number("keyspace_hits"), number("keyspace_misses")) == (4, 3)
         client.call("SET", "short", "v", "PX", 20)
-        client.call("SET", "gone", "v", "PX", 20)
-        client.call("DEL", "gone")
+        for words in ("MULTI", "SET gone v PX 20", "DEL gone", "EXEC"):
+            client.call(*words.split())
         eventually(lambda: number("expired_keys") == 1, "one key has expired")
         before = number("total_net_input_bytes")
         client.call("SET", "long", "x" * 100_000)
