@@ -51,9 +51,9 @@ def make_cluster(request, tmp_path):
 
 
 @pytest.fixture
-def cluster(make_cluster, request):
-    """Three nodes, three voters; default settings, unless the test gives some as an indirect parameter."""
-    return make_cluster(getattr(request, "param", ())).start(3)
+def cluster(make_cluster):
+    """Three nodes, three voters, default settings."""
+    return make_cluster().start(3)
 
 
 @pytest.fixture

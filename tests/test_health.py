@@ -1,6 +1,5 @@
 """What a node says of itself and of others is what a client would meet (R108)."""
 
-import contextlib
 import json
 import re
 import shutil
@@ -10,7 +9,7 @@ import urllib.error
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, SHARDS, binary, eventually
+from cluster import HTTP_OFFSET, binary, eventually
 from resp_client import ErrorReply
 
 SMALL = "segment-size=1mb"  # nodes start sooner
@@ -84,12 +83,10 @@ def test_everybody_says_the_same_of_a_dead_voter_and_a_majority_that_is_gone_is_
     assert http(leader, "/health/live")[0] == 200
     assert (metrics(leader)["ready"], metrics(leader)["has_leader"]) == (0, 0)
     assert tool(leader)[0] == 1
+    # READONLY goes by the first shard, and another one may be the first to fall silent.
+    eventually(lambda: "no read could be answered for" in http(leader, "/health/ready")[1], "the first shard is silent")
     with leader.connect() as client:
         client.call("READONLY")
-        if SHARDS > 1:
-            # Another shard may have ended readiness while this node still took itself for the leader of the first: then one read asks in vain.
-            with contextlib.suppress(ErrorReply):
-                client.call("GET", "key")
         assert client.call("GET", "key") == b"value", "what is left can be read"
     follower.restart()
     eventually(lambda: is_ready(leader), "ready again")

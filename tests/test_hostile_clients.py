@@ -545,8 +545,6 @@ def refusal(node, *args):
         return str(error)
 
 
-# With several shards, others wait while each shard takes these rules in: how long is up to the machine.
-@pytest.mark.parametrize("cluster", [[f"write-timeout={PATIENCE}s"]], indirect=True, ids=["patient"])
 def test_users_with_endless_rules(cluster, attack):
     with attack() as others:
         node = others.attacked

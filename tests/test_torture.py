@@ -1,6 +1,5 @@
 """`quorate torture` keeps its own promises: it attacks, it finds nothing where nothing is, and it sees what is broken."""
 
-import contextlib
 import json
 import re
 import shutil
@@ -9,7 +8,7 @@ import time
 
 import pytest
 from cluster import binary, eventually
-from resp_client import Connection, ErrorReply
+from resp_client import Connection
 
 KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
 DISK_KINDS = {"power-loss", "disk-full", "damage"}
@@ -79,13 +78,12 @@ def test_writes_that_vanish_are_noticed(tmp_path):
     started = process.stderr.readline()
     host, port = re.search(r"first one on ([\d.]+):(\d+)", started).groups()
     until = time.monotonic() + 6
-    with Connection((host, int(port)), 30) as saboteur:
+    with Connection((host, int(port)), 10) as saboteur:
         eventually(lambda: len(saboteur.call("KEYS", "note:*")) >= 10, "clients have written")
         assert saboteur.call("FLUSHALL") == "OK"
         # A READONLY connection would notice that only by using one counter right before and behind. So the counters keep going back.
         for value in range(1_000_000, 0, -1000):
-            with contextlib.suppress(ErrorReply):
-                saboteur.call("MSET", *[word for n in range(3) for word in (f"counter:{n}", value)])
+            assert saboteur.call("MSET", *[word for n in range(3) for word in (f"counter:{n}", value)]) == "OK"
             if time.monotonic() > until:
                 break
             time.sleep(0.02)

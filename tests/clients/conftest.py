@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import REPOSITORY, Cluster
+from cluster import REPOSITORY, Cluster, eventually
 
 HERE = Path(__file__).parent
 # An application that takes longer hangs.
@@ -101,6 +101,8 @@ def stage(shared, show_logs_of, tmp_path):
             node.restart()
     shared.wait_voters(3)
     shared.wait_caught_up()
+    # A node that is back is down for the others until they ask it again.
+    eventually(lambda: all(node.info("replication")["quorate_failures_to_spare"] == "1" for node in shared.nodes), "nobody is missed")
     shared.assert_digests_equal()
     complaints = shared.complaints()
     assert not complaints, "\n".join(complaints)

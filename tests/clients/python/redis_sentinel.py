@@ -1,8 +1,6 @@
 """redis-py with the settings of an application that has used Redis Sentinel: all three nodes are its Sentinels. It writes to the
 leader that they name, and goes on by itself when that one dies. It repeats commands by itself, so setting again does no harm."""
 
-import time
-
 from redis.exceptions import ConnectionError, TimeoutError
 from redis.sentinel import Sentinel
 
@@ -26,11 +24,7 @@ def work(play, client, who):
 play = Play()
 sentinel = Sentinel([("127.0.0.1", port) for port in play.nodes], socket_timeout=2)
 assert sentinel.discover_master("mymaster") == ("127.0.0.1", play.nodes[0])
-# A node that has just come back is down for the others until they ask it again.
-until = time.monotonic() + 30
-while (replicas := sorted(port for _, port in sentinel.discover_slaves("mymaster"))) != sorted(play.survivors):
-    assert time.monotonic() < until, replicas
-    time.sleep(0.05)
+assert sorted(port for _, port in sentinel.discover_slaves("mymaster")) == sorted(play.survivors)
 
 master = sentinel.master_for("mymaster", socket_timeout=10)
 replica = sentinel.slave_for("mymaster", socket_timeout=10)
