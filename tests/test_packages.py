@@ -8,7 +8,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from cluster import binary, eventually
+from cluster import binary, eventually, free_ports
 
 DEPLOY = Path(__file__).parent.parent / "deploy"
 
@@ -31,7 +31,7 @@ def test_the_package_holds_all_that_it_needs(tmp_path):
     assert "_quorate" in (root / "usr/share/bash-completion/completions/quorate").read_text()
     # What is configured is understood: it starts, but for the folder that only the service may write to.
     settings = (root / "etc/quorate/quorate.toml").read_text().replace("/var/lib/quorate", str(tmp_path / "data"))
-    (tmp_path / "quorate.toml").write_text(settings.replace("6379", str(free_port())))
+    (tmp_path / "quorate.toml").write_text(settings.replace("6379", str(next(free_ports()))))
     says_when_it_is_ready([root / "usr/bin/quorate", "server", "--config", tmp_path / "quorate.toml", "--found"], tmp_path)
 
 
@@ -48,14 +48,6 @@ def says_when_it_is_ready(line, folder):
                 assert node.wait(20) == 0
             finally:
                 node.kill()
-
-
-def free_port():
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
-        if port < 50_000:
-            return port
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")

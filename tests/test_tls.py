@@ -10,7 +10,7 @@ import urllib.request
 
 import pytest
 import redis
-from cluster import binary, eventually
+from cluster import binary, eventually, free_ports
 
 
 @pytest.fixture
@@ -153,17 +153,9 @@ def test_files_as_people_save_them(make_cluster, certificates):
 )
 def test_what_does_not_fit_is_said_at_start(certificates, tmp_path, wrong, told):
     line = [binary(), "server", "--listen", "127.0.0.1:0", "--data-dir", tmp_path / "data"]
-    line[3] = f"127.0.0.1:{free_port()}"
-    ended = subprocess.run([*line, *settings(certificates, free_port(), **wrong)], capture_output=True, timeout=20)
+    line[3] = f"127.0.0.1:{next(free_ports())}"
+    ended = subprocess.run([*line, *settings(certificates, next(free_ports()), **wrong)], capture_output=True, timeout=20)
     assert ended.returncode == 1 and told in ended.stderr.decode(), ended.stderr
-
-
-def free_port():
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
-        if port < 50_000:
-            return port
 
 
 def test_a_cluster_goes_over_to_encryption_node_by_node(make_cluster, certificates):

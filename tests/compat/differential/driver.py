@@ -3,7 +3,6 @@ import importlib
 import os
 import pathlib
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,6 +12,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 sys.path.insert(0, str(HERE.parent.parent))
 
+from cluster import free_ports  # noqa: E402
 from resp import Raw  # noqa: E402
 
 from differential.words import Words  # noqa: E402
@@ -39,12 +39,6 @@ EXPECTED_EVERYWHERE = [
 ]
 
 
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
-
-
 def connect(port, process, limit=30):
     deadline = time.monotonic() + limit
     while True:
@@ -62,13 +56,13 @@ class Servers:
     def __init__(self, port=None, program="redis-server"):
         self.dir = tempfile.mkdtemp(prefix="quorate-differential-")
         self.processes = []
-        self.redis_port = free_port()
+        self.redis_port = next(free_ports())
         redis = shutil.which(program)
         assert redis, "redis-server is not installed"
         self.redis_process = self.start([redis, "--port", str(self.redis_port), "--save", "", "--appendonly", "no", "--dir", self.dir])
         self.port, self.process = port, self.redis_process
         if port is None:
-            self.port = free_port()
+            self.port = next(free_ports())
             self.process = self.start([build_keyspace(), str(self.port)])
 
     def start(self, command):
