@@ -48,6 +48,8 @@ bugs! {
     SnapshotBeforeLog,
     /// The log is kept for a follower for as long as that takes.
     LogKeptForEver,
+    /// A snapshot that is due is asked for once, though consensus may be waiting for the one before.
+    SnapshotAskedOnce,
     /// A voter that was restarted votes at once, though it may have promised not to (R3).
     VoteAfterRestart,
     /// The leader's clock counts, however far it is from all others (R66).

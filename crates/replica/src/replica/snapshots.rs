@@ -27,6 +27,8 @@ use super::{Inner, Replica, follow_users};
 const REPLAY_BYTES_MAX: u64 = 16 << 20;
 /// How much of a snapshot is made at once: a fraction of a millisecond (R9).
 const SNAPSHOT_SLICE_BYTES: usize = 32 << 10;
+/// And at most, behind a turn that has applied as much.
+const SNAPSHOT_SLICE_BYTES_MAX: usize = 1 << 20;
 /// How much of it is written at once.
 const SNAPSHOT_PIECE_BYTES: usize = 128 << 10;
 /// Whoever saves the log is expected back for so long.
@@ -52,6 +54,7 @@ pub(super) struct Growth {
     pub(super) last_snapshot_bytes: u64,
     /// (index, total at it), every [`Growth::STEP`] bytes of what is in the log.
     marks: VecDeque<(u64, u64)>,
+    /// A snapshot was asked for, and has not begun. Only [`Bug::SnapshotAskedOnce`] goes by it.
     pub(super) requested: bool,
     /// The last entry that a snapshot holds.
     pub(super) covered: u64,
@@ -172,12 +175,14 @@ fn not_restored(file: &SnapshotFile, error: RestoreError) -> io::Error {
 }
 
 impl Replica {
-    pub(super) fn snapshot_slice(&self, inner: &mut Inner) {
+    /// There is one slice in a turn. It is as large as what the turn has applied, `grown`, or large writes would leave the snapshot behind.
+    pub(super) fn snapshot_slice(&self, inner: &mut Inner, grown: u64) {
         let Some(building) = &mut inner.building else { return };
         if !building.writer.has_room() {
             return;
         }
-        let done = inner.keyspace.snapshot_slice(&mut building.piece, SNAPSHOT_SLICE_BYTES);
+        let bytes = grown.clamp(SNAPSHOT_SLICE_BYTES as u64, SNAPSHOT_SLICE_BYTES_MAX as u64) as usize;
+        let done = inner.keyspace.snapshot_slice(&mut building.piece, bytes);
         if building.piece.len() >= SNAPSHOT_PIECE_BYTES || (done && !building.piece.is_empty()) {
             building.writer.piece(&building.piece);
             building.piece.clear();

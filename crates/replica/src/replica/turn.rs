@@ -74,6 +74,7 @@ impl Runner {
         loop {
             let sleep = clock::sleep_until(self.replica.next_timer());
             let busy = self.replica.has_room() || shared.inner.borrow().is_busy();
+            let logged = shared.inner.borrow().growth.total;
             let (mut first, mut is_idle) = (None, false);
             tokio::select! {
                 biased;
@@ -105,20 +106,21 @@ impl Runner {
             }
             self.replica.turn();
             if busy {
-                self.work_aside(is_idle);
+                self.work_aside(is_idle, logged);
             }
         }
     }
 
     /// Does some of the work that nobody waits for: while there is nothing else to do, such as when an entry is at the disk, or if it
-    /// has got too little time lately.
-    fn work_aside(&mut self, is_idle: bool) {
+    /// has got too little time lately. `logged`: how far the log had grown when this turn began.
+    fn work_aside(&mut self, is_idle: bool, logged: u64) {
         let began = Instant::now();
         if !is_idle && began < self.aside_due {
             return;
         }
         let mut inner = self.replica.shared.inner.borrow_mut();
-        self.replica.snapshot_slice(&mut inner);
+        let grown = inner.growth.total.saturating_sub(logged);
+        self.replica.snapshot_slice(&mut inner, grown);
         inner.digest_slice();
         inner.keyspace.take_garbage(GARBAGE_SLICE);
         let ended = Instant::now();
@@ -535,9 +537,10 @@ impl Replica {
         let room = self.shared.consensus.room();
         let is_short = room.is_some_and(|room| room.is_short);
         let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
+        // It is asked for until it begins: openraft passes over that without a word while the last one is being synced.
         if grown >= due
             && inner.guest.is_none()
-            && !inner.growth.requested
+            && !(inner.growth.requested && is_planted(Bug::SnapshotAskedOnce))
             && inner.building.is_none()
             && inner.fits_snapshot(room)
         {

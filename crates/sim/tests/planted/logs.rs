@@ -2,7 +2,7 @@
 
 use quorate_planted::Bug;
 use quorate_sim::checkers::{Promise, Violation};
-use quorate_sim::{Link, Settings, SimCluster};
+use quorate_sim::{DiskProfile, Link, Settings, SimCluster};
 
 use super::lab::{Lab, MS, SECOND};
 
@@ -31,6 +31,30 @@ pub(crate) fn slow_follower(seed: u64) -> Vec<Violation> {
         return vec![Violation { promise: Promise::Heals, what }];
     }
     lab.judge(&[1, 2, 3])
+}
+
+/// A snapshot takes so long to be synced that the next one is due before it is.
+fn snapshot_due_behind_a_slow_one(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 1, small().with("appendfsync", "everysec"));
+    let machine = lab.c.machine(1);
+    lab.c
+        .world()
+        .disk(machine)
+        .set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
+    let line = lab.connect(1);
+    lab.padding = 100 << 10;
+    for _ in 0..100 {
+        lab.write(line, "r");
+        lab.run_for(10 * MS);
+    }
+    lab.padding = 0;
+    lab.run_for(5 * SECOND);
+    let kept = lab.c.view(1).map_or(0, |view| view.last - view.purged);
+    if kept > 40 {
+        let what = format!("the node keeps {kept} entries");
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.judge(&[1])
 }
 
 /// The log of a node that has led ends with many entries that nobody else has. The next leader has them cut, and few take
@@ -70,6 +94,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
     (Bug::UnsureWaitForResigned, hand_over_among_the_unsure, 3),
     (Bug::LogKeptForEver, slow_follower, 1),
+    (Bug::SnapshotAskedOnce, snapshot_due_behind_a_slow_one, 1),
     (Bug::SnapshotBeforeLog, cut_entries_return, 8),
 ];
 
