@@ -2,6 +2,7 @@
 
 import contextlib
 import subprocess
+import time
 
 import pytest
 import redis
@@ -111,6 +112,21 @@ def test_one_slot_moves_in_pieces_and_goes_on_after_a_restart(node):
     ask(node, "REBALANCE BY BYTES")
     settle(node)
     assert all(1600 < count < 2400 for count in keys(node)), keys(node)
+
+
+def test_when_no_slot_is_left_to_move_each_key_is_counted_once(node):
+    fill(node, "{b}", 500)
+    assert node.call("DBSIZE") == 500
+    slot = node.call("CLUSTER", "KEYSLOT", "b")
+    with node.connect() as connection:
+        for to in [1, 2, 0] * 10:
+            ask(node, f"SLOTS MOVE {slot} TO {to}")
+            deadline = time.monotonic() + 120
+            # Without a pause: the shards carry a move out a moment after each other.
+            while as_map(connection.call("QUORATE", "STATUS"))["slots-to-move"]:
+                assert time.monotonic() < deadline, "it does not move"
+            counted = [as_map(shard)["keys"] for shard in connection.call("QUORATE", "SHARDS")]
+            assert counted == [500 * (shard == to) for shard in range(3)]
 
 
 def test_hot_keys_are_found_from_any_node_and_part_by_themselves(make_cluster):

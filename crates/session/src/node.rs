@@ -283,8 +283,9 @@ impl Node {
     #[must_use]
     pub fn slots_to_move(&self) -> usize {
         let mut layout = Layout::of(self);
-        let is_unsettled =
-            layout.plan_for(self.config.shards()) || !self.shards.is_newest(&self.shards.division());
+        let is_unsettled = layout.plan_for(self.config.shards())
+            || !self.shards.is_newest(&self.shards.division())
+            || !self.is_witness && self.shards.lag_behind_a_move();
         layout.slots_left().max(is_unsettled.into())
     }
 

@@ -123,6 +123,12 @@ impl Shards {
         })
     }
 
+    /// Whether one that this node holds has yet to take the keys of a move that is decided, or to give them up.
+    pub(crate) fn lag_behind_a_move(&self) -> bool {
+        let lags = |shard: &Keyspace| shard.division().is_some() && !self.is_current(shard);
+        self.all().iter().any(|shard| !shard.is_guest() && shard.with_keyspace(lags))
+    }
+
     /// All that the database has, the first one in front.
     pub(crate) fn all(&self) -> &[Replica] {
         &self.opened()[..self.division.borrow().count()]
