@@ -103,10 +103,16 @@ fn targets(level: LogLevel, parts: &[(String, LevelFilter)]) -> Targets {
         LogLevel::Notice => (LevelFilter::INFO, LevelFilter::WARN, LevelFilter::ERROR),
         LogLevel::Warning => (LevelFilter::WARN, LevelFilter::ERROR, LevelFilter::ERROR),
     };
-    let targets =
+    let mut targets =
         Targets::new().with_default(libraries).with_target("quorate", own).with_target("openraft", openraft);
+    if openraft == LevelFilter::ERROR && !parts.iter().any(|(part, _)| part.starts_with("openraft")) {
+        targets = targets.with_target(HEARTBEATS, LevelFilter::OFF);
+    }
     parts.iter().fold(targets, |targets, (part, level)| targets.with_target(part.clone(), *level))
 }
+
+/// Its only error is an answer that comes when consensus has stopped, as it may at any planned stop.
+const HEARTBEATS: &str = "openraft::core::heartbeat::worker";
 
 /// The parameter that says how much single parts of the program speak.
 const LEVELS: &str = "log-levels";
@@ -163,6 +169,16 @@ mod tests {
         assert!(notice.would_enable("hyper", &Level::WARN));
         assert!(targets(LogLevel::Debug, &[]).would_enable("quorate::node", &Level::TRACE));
         assert!(!targets(LogLevel::Warning, &[]).would_enable("quorate", &Level::INFO));
+    }
+
+    #[test]
+    fn a_heartbeat_that_outlives_consensus_is_told_only_to_who_asks() {
+        assert!(!targets(LogLevel::Notice, &[]).would_enable(HEARTBEATS, &Level::ERROR));
+        assert!(targets(LogLevel::Verbose, &[]).would_enable(HEARTBEATS, &Level::WARN));
+        assert!(
+            targets(LogLevel::Notice, &parts("openraft=warn").unwrap())
+                .would_enable(HEARTBEATS, &Level::WARN)
+        );
     }
 
     #[test]
