@@ -210,9 +210,7 @@ impl Selector {
             [b'&', pattern @ ..] if has_spaces(pattern) => Err(Why::Syntax),
             [b'&', ..] if self.all_channels => Err(Why::AfterAllChannels),
             [b'&', pattern @ ..] => {
-                if !self.channels.iter().any(|known| **known == *pattern) {
-                    self.channels.push(pattern.into());
-                }
+                self.channels.push(pattern.into());
                 Ok(())
             }
             [b'+' | b'-', _, ..] => self.commands.change(rule),
@@ -228,15 +226,14 @@ impl Selector {
         if self.all_keys {
             return Err(Why::AfterAllKeys);
         }
-        match self.keys.iter_mut().find(|known| *known.pattern == *pattern) {
-            Some(known) => known.access = known.access.with(access),
-            None => self.keys.push(KeyPattern { access, pattern: pattern.into() }),
-        }
-        // It may have come in two halves.
-        let is_all = |known: &KeyPattern| known.access == Access::BOTH && *known.pattern == *b"*";
-        if self.keys.iter().any(is_all) {
-            self.all_keys = true;
-            self.keys.clear();
+        self.keys.push(KeyPattern { access, pattern: pattern.into() });
+        if pattern == b"*" {
+            // It may have come in two halves. An earlier one has the same access as all before it, or this would be over.
+            let earlier = self.keys.iter().rev().skip(1).find(|known| *known.pattern == *b"*");
+            if earlier.map_or(access, |known| known.access.with(access)) == Access::BOTH {
+                self.all_keys = true;
+                self.keys.clear();
+            }
         }
         Ok(())
     }

@@ -85,6 +85,12 @@ fn rules_are_described_as_redis_does() {
     assert_eq!(rest(&["~*", "resetkeys", "~b", "&*", "resetchannels", "&c"]), "~b resetchannels &c -@all");
     assert_eq!(rest(&["%RW~*"]), "~* resetchannels -@all");
     assert_eq!(rest(&["~a", "%R~*", "%W~*"]), "~* resetchannels -@all", "in two halves");
+    assert_eq!(rest(&["%R~*", "~a", "%R~*", "%W~*"]), "~* resetchannels -@all", "a half twice");
+    assert_eq!(
+        rest(&["%R~b", "%R~*", "~a", "%W~b", "%R~*", "&y", "&x", "&y", "(%W~c %R~c)"]),
+        "~b %R~* ~a resetchannels &y &x -@all (~c resetchannels -@all)",
+        "each stays where it came first"
+    );
     assert_eq!(
         rest(&["(~a", "+get)", "(", "%R~b", "+set", ")", "()"]),
         "resetchannels -@all (~a resetchannels -@all +get) (%R~b resetchannels -@all +set) (resetchannels -@all)"

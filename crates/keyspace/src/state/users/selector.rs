@@ -1,5 +1,7 @@
 //! What a user may do.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorate_data::glob;
 
 use super::commands::Commands;
@@ -55,6 +57,20 @@ impl Selector {
 
     pub(crate) fn everything() -> Self {
         Self { all_keys: true, commands: Commands::base(true), ..Self::nothing(true) }
+    }
+
+    /// Leaves each pattern once, where it came first, with all access that it was given.
+    pub(super) fn merge_patterns(&mut self) {
+        let mut places = BTreeMap::new();
+        for new in std::mem::take(&mut self.keys) {
+            let place = *places.entry(new.pattern.clone()).or_insert(self.keys.len());
+            match self.keys.get_mut(place) {
+                Some(known) => known.access = known.access.with(new.access),
+                None => self.keys.push(new),
+            }
+        }
+        let mut seen = BTreeSet::new();
+        self.channels.retain(|channel| seen.insert(channel.clone()));
     }
 
     pub(crate) fn is_everything(&self) -> bool {

@@ -101,6 +101,7 @@ impl User {
 
     /// What follows from all else, once that has changed.
     pub(crate) fn settle(&mut self) {
+        self.selectors.iter_mut().for_each(Selector::merge_patterns);
         self.unrestricted = self.selectors.iter().any(Selector::is_everything);
         self.bytes = self.words().map(|word| word.len()).sum();
     }
