@@ -112,6 +112,19 @@ def test_a_removed_node_ends_and_says_how_to_come_back(cluster):
     assert " ERROR " not in removed.log()
 
 
+def test_a_node_of_another_cluster_is_not_taken_for_the_member_whose_address_it_has(cluster, make_cluster):
+    dead, living, _ = cluster.nodes
+    dead.kill()
+    other = make_cluster(settings=[SMALL])
+    other.ports = iter([dead.port])
+    other.start(1)
+    assert other.nodes[0].status()["id"] == dead.number
+    row = tool(living)[1]["nodes"][0]
+    assert (row["id"], row["state"]) == (dead.number, "unreachable") and "another cluster" in row["error"], row
+    checked = subprocess.run([binary(), "check", "--addr", f"{living.host}:{living.port}"], capture_output=True, text=True, timeout=30)
+    assert checked.returncode == 1 and "a node of another cluster answers" in checked.stdout, checked
+
+
 def test_a_planned_stop_is_told_before_the_port_closes(make_cluster):
     cluster = make_cluster(settings=[SMALL, "shutdown-drain=3600"]).start(3)
     leader = cluster.leader()

@@ -36,6 +36,8 @@ impl Member {
 pub(crate) struct NodeView {
     /// Its number.
     pub(crate) id: u64,
+    /// That of its cluster. Older nodes do not say.
+    pub(crate) cluster: Option<String>,
     /// Present term.
     pub(crate) term: u64,
     /// Who leads, if it knows.
@@ -157,6 +159,7 @@ pub(crate) fn node_view(client: &mut Client) -> io::Result<NodeView> {
     let rows = fields.get("downtime").and_then(Value::as_array).unwrap_or_default();
     Ok(NodeView {
         id: fields.number("id").unwrap_or(0),
+        cluster: fields.get("cluster").and_then(Value::as_str).map(str::to_owned),
         term: fields.number("term").unwrap_or(0),
         // 0 is no node's number.
         leader: fields.number("leader").filter(|id| *id != 0),
@@ -171,6 +174,27 @@ pub(crate) fn node_view(client: &mut Client) -> io::Result<NodeView> {
         downtime: rows.iter().filter_map(downtime).collect(),
         warnings: warnings.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
     })
+}
+
+/// The same from the address of a member, where somebody else may listen by now. `cluster`: that of the node that has named the member.
+pub(crate) fn member_view(
+    client: &mut Client,
+    member: &Member,
+    cluster: Option<&str>,
+) -> io::Result<NodeView> {
+    let view = node_view(client)?;
+    if view.cluster.as_deref().zip(cluster).is_some_and(|(theirs, ours)| theirs != ours) {
+        return Err(io::Error::other("a node of another cluster answers at its address"));
+    }
+    if view.id != member.id {
+        return Err(io::Error::other(format!("node {} answers at its address", view.id)));
+    }
+    Ok(view)
+}
+
+/// The number of a node's cluster, if it tells.
+pub(crate) fn cluster(client: &mut Client) -> Option<String> {
+    node_view(client).ok()?.cluster
 }
 
 /// QUORATE DIGEST.

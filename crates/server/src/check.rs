@@ -58,9 +58,11 @@ pub(crate) fn run(command: &cli::Check) -> anyhow::Result<ExitCode> {
         let tls = command.tls.config()?;
         let connect =
             |addr: &str| Client::connect_with(addr, command.password.as_deref(), ANSWER_TIME, tls.as_ref());
-        match connect(addr).map_err(Into::into).and_then(|mut client| admin::members(&mut client)) {
-            Ok(members) => {
-                let nodes = members.iter().map(|member| (member, ask(member, &connect))).collect();
+        let first = |mut client| Ok((admin::members(&mut client)?, admin::cluster(&mut client)));
+        match connect(addr).map_err(anyhow::Error::from).and_then(first) {
+            Ok((members, number)) => {
+                let nodes =
+                    members.iter().map(|member| (member, ask(member, number.as_deref(), &connect))).collect();
                 cluster(&mut findings, nodes);
             }
             Err(error) => findings.add(false, "cluster", format!("{addr} does not answer: {error:#}")),
@@ -118,9 +120,9 @@ fn time_fsync(folder: &Path) -> io::Result<(Duration, Duration)> {
 /// A node, and by how much its clock is ahead of this machine's, in milliseconds.
 type Answer = io::Result<(NodeView, f64)>;
 
-fn ask(member: &Member, connect: &impl Fn(&str) -> io::Result<Client>) -> Answer {
+fn ask(member: &Member, cluster: Option<&str>, connect: &impl Fn(&str) -> io::Result<Client>) -> Answer {
     let mut client = connect(&member.addr)?;
-    let view = admin::node_view(&mut client)?;
+    let view = admin::member_view(&mut client, member, cluster)?;
     // The quickest of some questions says the most.
     let mut best: Option<(Duration, f64)> = None;
     for _ in 0..5 {

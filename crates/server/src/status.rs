@@ -60,18 +60,18 @@ struct Row {
 pub(crate) fn run(command: &cli::Status) -> anyhow::Result<ExitCode> {
     let (password, tls) = (command.password.as_deref(), command.tls.config()?);
     let connect = |addr: &str| Client::connect_with(addr, password, ANSWER_TIME, tls.as_ref());
-    let ask = || -> anyhow::Result<(Vec<Member>, Vec<Shard>)> {
+    let ask = || -> anyhow::Result<(Vec<Member>, Vec<Shard>, Option<String>)> {
         let mut client = connect(&command.addr)?;
-        Ok((admin::members(&mut client)?, admin::shards(&mut client)))
+        Ok((admin::members(&mut client)?, admin::shards(&mut client), admin::cluster(&mut client)))
     };
-    let (members, shards) = ask().map_err(|error| {
+    let (members, shards, cluster) = ask().map_err(|error| {
         let what = match format!("{error:#}") {
             text if text.contains("NOAUTH") => "wants a password: set QUORATE_PASSWORD, or give --password",
             _ => "does not answer",
         };
         error.context(format!("the node {} {what}", command.addr))
     })?;
-    let views = ask_all(&members, &connect);
+    let views = ask_all(&members, cluster.as_deref(), &connect);
     let mut report = Report { shards, ..report(members, views) };
     if let Some(first) = report.shards.first_mut() {
         // The node that was asked first may have known less.
@@ -88,15 +88,10 @@ pub(crate) fn run(command: &cli::Status) -> anyhow::Result<ExitCode> {
 /// What each member says of itself, all asked at the same time.
 fn ask_all(
     members: &[Member],
+    cluster: Option<&str>,
     connect: &(impl Fn(&str) -> io::Result<Client> + Sync),
 ) -> Vec<io::Result<NodeView>> {
-    let ask = |member: &Member| {
-        let view = admin::node_view(&mut connect(&member.addr)?)?;
-        match view.id {
-            id if id == member.id => Ok(view),
-            other => Err(io::Error::other(format!("node {other} answers at its address"))),
-        }
-    };
+    let ask = |member: &Member| admin::member_view(&mut connect(&member.addr)?, member, cluster);
     thread::scope(|scope| {
         let questions: Vec<_> = members.iter().map(|member| scope.spawn(|| ask(member))).collect();
         questions

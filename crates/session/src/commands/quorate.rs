@@ -21,7 +21,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(n as i64);
     };
     let (not_ready, warnings) = (cx.node.cluster.not_ready(), cx.node.cluster.warnings());
-    reply.map(18);
+    reply.map(19);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);
     reply.bulk(b"leader");
@@ -58,6 +58,8 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     }
     number(reply, "slots-to-move", cx.node.slots_to_move() as u64);
     number(reply, "reads-first-shard", cx.node.cluster.answers_reads().into());
+    reply.bulk(b"cluster");
+    reply.bulk(cx.node.cluster_number().as_bytes());
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
