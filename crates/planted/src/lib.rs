@@ -50,6 +50,8 @@ bugs! {
     LogKeptForEver,
     /// A snapshot that is due is asked for once, though consensus may be waiting for the one before.
     SnapshotAskedOnce,
+    /// A snapshot that is being synced when a backup is asked for is taken for one that began afterwards.
+    SyncingSnapshotIsNew,
     /// A voter that was restarted votes at once, though it may have promised not to (R3).
     VoteAfterRestart,
     /// The leader's clock counts, however far it is from all others (R66).

@@ -215,6 +215,8 @@ pub(crate) struct Inner {
     identity: Arc<Identity>,
     membership: StoredMembership,
     building: Option<Building>,
+    /// How many snapshots are made, and not yet durable.
+    syncing: u64,
     snapshots: SnapshotStore,
     growth: Growth,
     /// The follower that keeps the leader from giving up its log, and how many bytes are kept for it.
@@ -334,6 +336,7 @@ impl Replica {
             way_open: false,
             membership,
             building: None,
+            syncing: 0,
             reclaimed_at: 0,
             snapshots: feed.snapshots,
             growth,
@@ -750,10 +753,17 @@ impl Replica {
         inner.keyspace.version().saturating_sub(inner.saved_version)
     }
 
-    /// Whether a snapshot is being written.
+    /// Whether a snapshot is being made of the state. Then it is synced.
     #[must_use]
     pub fn is_snapshotting(&self) -> bool {
         self.shared.inner.borrow().building.is_some()
+    }
+
+    /// How many have begun and are not counted yet: they are being made, or synced.
+    #[must_use]
+    pub fn snapshots_under_way(&self) -> u64 {
+        let inner = self.shared.inner.borrow();
+        u64::from(inner.building.is_some()) + inner.syncing
     }
 }
 

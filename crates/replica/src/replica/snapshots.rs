@@ -189,6 +189,7 @@ impl Replica {
         }
         if done {
             let building = inner.building.take().expect("checked");
+            inner.syncing += u64::from(!is_planted(Bug::SyncingSnapshotIsNew));
             tokio::task::spawn_local(self.clone().finish_snapshot(building));
         }
     }
@@ -196,6 +197,7 @@ impl Replica {
     async fn finish_snapshot(self, building: Building) {
         let Building { meta, version, writer, ack, also, .. } = building;
         let result = writer.finish_pieces().await;
+        self.shared.inner.borrow_mut().syncing -= u64::from(!is_planted(Bug::SyncingSnapshotIsNew));
         if let Ok(file) = &result {
             let mut inner = self.shared.inner.borrow_mut();
             inner.saved_version = version;

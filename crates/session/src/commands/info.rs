@@ -219,7 +219,7 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "current_save_keys_processed": 0,
         "current_save_keys_total": 0,
         "rdb_changes_since_last_save": shards.sum(Replica::changes_since_snapshot),
-        "rdb_bgsave_in_progress": u8::from(shards.all().iter().any(Replica::is_snapshotting)),
+        "rdb_bgsave_in_progress": u8::from(shards.sum(Replica::snapshots_under_way) > 0),
         "rdb_last_save_time": last_saves.min().unwrap_or_default() / 1000,
         "rdb_last_bgsave_status": "ok",
         "rdb_last_bgsave_time_sec": -1,

@@ -14,6 +14,8 @@ use crate::node::Node;
 
 /// How often a snapshot that is waited for is looked at.
 const LOOK: Duration = Duration::from_millis(2);
+/// Consensus passes over a request that comes before it has heard of the last snapshot's end.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// When none is being written after this long, the disk is at fault.
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -29,20 +31,20 @@ pub(crate) async fn write_snapshot(node: &Node) -> Result<(), CommandError> {
 
 pub(super) async fn write_one(replica: &Replica) -> Result<(), CommandError> {
     // One that is under way may have begun before what the client has just written.
-    write_until(replica, replica.stats().snapshots + 1 + u64::from(replica.is_snapshotting())).await
+    write_until(replica, replica.stats().snapshots + 1 + replica.snapshots_under_way()).await
 }
 
 /// Has snapshots written until the shard has counted so many.
 pub(super) async fn write_until(replica: &Replica, wanted: u64) -> Result<(), CommandError> {
     const FAILED: CommandError = CommandError::fixed("ERR no snapshot could be written, see the node's log");
-    let mut asked = None;
+    let mut asked: Option<(u64, Instant)> = None;
     let mut deadline = Instant::now() + LIMIT;
     while replica.stats().snapshots < wanted && !replica.is_guest() {
         let written = replica.stats().snapshots;
         if replica.is_snapshotting() {
             deadline = Instant::now() + LIMIT;
-        } else if asked != Some(written) {
-            asked = Some(written);
+        } else if asked.is_none_or(|(then, at)| then != written || at.elapsed() >= ASK_AGAIN) {
+            asked = Some((written, Instant::now()));
             if !replica.snapshot() {
                 return Err(NO_ROOM);
             }

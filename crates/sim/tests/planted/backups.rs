@@ -1,10 +1,10 @@
 //! Scenarios around backups: each holds everything that was acknowledged before it was asked for.
 
 use quorate_planted::Bug;
-use quorate_sim::Settings;
 use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::{DiskProfile, Settings};
 
-use super::lab::{Lab, SECOND};
+use super::lab::{Lab, MS, SECOND};
 
 /// The last entry of a backup that node `n` begins, or nothing if it refuses.
 fn begin(lab: &mut Lab, n: usize) -> Option<i64> {
@@ -41,4 +41,27 @@ fn follower_behind(seed: u64) -> Vec<Violation> {
     found
 }
 
-pub(crate) const SCENARIOS: &[super::Scenario] = &[(Bug::BackupFromThePast, follower_behind, 3)];
+/// A client writes while a snapshot is being synced, and asks for a backup before that is done.
+fn write_behind_a_syncing_snapshot(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 1, Settings::default().with("appendfsync", "everysec"));
+    let line = lab.connect(1);
+    lab.write(line, "before");
+    let machine = lab.c.machine(1);
+    lab.c
+        .world()
+        .disk(machine)
+        .set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
+    lab.tell(line, &[b"BGSAVE"]);
+    lab.run_for(50 * MS);
+    assert!(lab.write(line, "behind"));
+    assert_eq!(lab.c.stats(1).expect("it runs").snapshots, 0, "it is still being synced");
+    let written = lab.c.digests()[0].1;
+    let index = begin(&mut lab, 1).expect("a backup").unsigned_abs();
+    let what = format!("a backup ends with entry {index}, entry {written} was acknowledged before");
+    (index < written).then_some(Violation { promise: Promise::NoLostAck, what }).into_iter().collect()
+}
+
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::BackupFromThePast, follower_behind, 3),
+    (Bug::SyncingSnapshotIsNew, write_behind_a_syncing_snapshot, 1),
+];
