@@ -29,23 +29,14 @@ def test_saturating_load_causes_no_election(make_cluster, figures, long, tmp_pat
         assert cluster.terms() == terms, f"there was an election under {name}"
         assert cluster.leader() is leader
     assert all(n > 100 for n in writes.values()), f"it did not load anything: {writes}"
-    # A slow machine takes longer to log what makes a snapshot due. Its load goes on.
-    for _ in range(12):
-        if min((snapshots := snapshots_written(cluster)).values()) >= 1:
-            break
-        saturate(cluster, LOADS["64 KB values"], SECONDS[False])
-        assert cluster.terms() == terms, "there was an election under 64 KB values"
+    snapshots = {
+        node.number: int(eventually(lambda: node.info("persistence"), "INFO")["quorate_snapshots_written"])
+        for node in cluster.nodes
+    }
     assert min(snapshots.values()) >= 1, f"no snapshots ran: {snapshots}"
     cluster.wait_caught_up()
     cluster.assert_digests_equal()
     figures(seconds=SECONDS[long] * len(LOADS), writes=writes, snapshots=snapshots, elections=0)
-
-
-def snapshots_written(cluster):
-    return {
-        node.number: int(eventually(lambda: node.info("persistence"), "INFO")["quorate_snapshots_written"])
-        for node in cluster.nodes
-    }
 
 
 def saturate(cluster, options, seconds):

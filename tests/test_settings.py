@@ -68,10 +68,15 @@ def test_tcp_backlog_bounds_who_waits_to_be_accepted(make_cluster):
 
 def test_connections_between_nodes_are_watched(cluster):
     bus = {f"{node.port + 10_000:04X}" for node in cluster.nodes}
-    with open("/proc/net/tcp", encoding="ascii") as table:
-        rows = [line.split() for line in table.readlines()[1:]]
-    # One that still waits to be accepted has no inode.
-    accepted = [f for f in rows if f[3] == "01" and f[9] != "0" and f[1].split(":")[1] in bus]
+
+    def all_accepted():
+        with open("/proc/net/tcp", encoding="ascii") as table:
+            rows = [line.split() for line in table.readlines()[1:]]
+        found = [f for f in rows if f[3] == "01" and f[1].split(":")[1] in bus]
+        # One that still waits to be accepted has no inode.
+        return all(f[9] != "0" for f in found) and found
+
+    accepted = eventually(all_accepted, "no connection waits to be accepted")
     assert len(accepted) >= 6
     # Each has a timer: it asks, or it waits for what it has sent.
     assert all(f[5].split(":")[0] != "00" for f in accepted), accepted
