@@ -15,19 +15,23 @@ LOADS = {
     "64 KB values": ["-c", "20", "-P", "1", "-d", "65536", "-r", "1000", "-t", "set"],
 }
 SECONDS = {False: 5, True: 200}  # for each load
+# Snapshots go by bytes of log, not by time. So the large values are five times snapshot-log-size at least, however long a machine takes
+# for them: one makes a snapshot due, and it has to be written before the others are.
+WRITES_MIN = {"64 KB values": 5 * 1024}
 
 
 @pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="redis-benchmark is not installed")
 def test_saturating_load_causes_no_election(make_cluster, figures, long, tmp_path):
     cluster = make_cluster(SETTINGS).start(3)
     leader, terms = cluster.leader(), cluster.terms()
-    writes = {}
+    writes, began = {}, time.monotonic()
     for name, options in LOADS.items():
-        before = int(leader.info("stats")["quorate_writes"])
-        saturate(cluster, options, SECONDS[long])
-        writes[name] = int(leader.info("stats")["quorate_writes"]) - before
+        before = writes_of(leader)
+        saturate(cluster, options, SECONDS[long], WRITES_MIN.get(name, 0))
+        writes[name] = writes_of(leader) - before
         assert cluster.terms() == terms, f"there was an election under {name}"
         assert cluster.leader() is leader
+    seconds = round(time.monotonic() - began)
     assert all(n > 100 for n in writes.values()), f"it did not load anything: {writes}"
     snapshots = {
         node.number: int(eventually(lambda: node.info("persistence"), "INFO")["quorate_snapshots_written"])
@@ -36,22 +40,30 @@ def test_saturating_load_causes_no_election(make_cluster, figures, long, tmp_pat
     assert min(snapshots.values()) >= 1, f"no snapshots ran: {snapshots}"
     cluster.wait_caught_up()
     cluster.assert_digests_equal()
-    figures(seconds=SECONDS[long] * len(LOADS), writes=writes, snapshots=snapshots, elections=0)
+    figures(seconds=seconds, writes=writes, snapshots=snapshots, elections=0)
 
 
-def saturate(cluster, options, seconds):
-    """redis-benchmark at the leader and at a follower at once, over and over."""
+def writes_of(*nodes):
+    return sum(int(node.info("stats")["quorate_writes"]) for node in nodes)
+
+
+def saturate(cluster, options, seconds, writes):
+    """redis-benchmark at the leader and at a follower at once, over and over: for so many seconds, and so many writes."""
     leader = cluster.leader()
+    nodes = leader, cluster.others(leader)[0]
+    enough = writes_of(*nodes) + writes
     processes = [
         subprocess.Popen(
             ["redis-benchmark", "-h", node.host, "-p", str(node.port), "-q", "-l", "-n", "20000", *options],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
         )
-        for node in (leader, cluster.others(leader)[0])
+        for node in nodes
     ]
     try:
         time.sleep(seconds)
+        while (done := writes_of(*nodes)) < enough:
+            eventually(lambda: writes_of(*nodes) > done, "the load goes on")
         for process in processes:
             assert process.poll() is None, f"redis-benchmark ended: {process.stderr.read()}"
     finally:
