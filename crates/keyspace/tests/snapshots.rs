@@ -158,6 +158,20 @@ fn an_empty_keyspace_survives() {
     assert_eq!(restore(&r.snapshot()).content_digest(), content);
 }
 
+#[test]
+fn the_first_bytes_tell_the_whole_directory_or_nothing() {
+    let mut r = Replica::new(1);
+    r.run_args(0, &[b"\0directory.set", b"a", b"1", b"member.start.2", b"5 77", b"z", b""]);
+    r.run(0, &format!("SET large {}", "x".repeat(5_000)));
+    let snapshot = r.snapshot();
+    let told = |len: usize| Restore::directory(&snapshot[..len]).unwrap();
+    let needed = (0..snapshot.len()).find(|len| told(*len).is_some()).unwrap();
+    assert!(needed < 1_000, "{needed} bytes are needed");
+    for len in needed..=snapshot.len() {
+        assert_eq!(told(len).as_ref(), Some(r.keyspace.directory()));
+    }
+}
+
 fn sample() -> Vec<u8> {
     let mut r = Replica::new(1);
     Workload::new(5, 20).run(&mut r, 120);

@@ -114,6 +114,8 @@ bugs! {
     ShardsRestoredApart,
     /// An older copy of a data folder is taken for the member that it was (R5).
     ReusedIdentity,
+    /// A node that was started knows nothing of the others' starts before it has applied their records (R5).
+    StartsKnownOnceApplied,
     /// The level is raised though a member is down, or knows only older ones (R84).
     RaiseWithoutAsking,
     /// An entry with certain words ends every process that carries it out.

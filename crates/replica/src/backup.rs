@@ -24,10 +24,11 @@ use quorate_log::{Entry, Log, Options, ShardId};
 pub use self::bundle::Check;
 use crate::identity::Identity;
 use crate::recover::{NewCluster, SEGMENT_BYTES, close_trusted, completed, go_on_alone, only_voter};
-use crate::replica::{START_PREFIX, load};
+use crate::replica::load;
 use crate::secret::Secret;
 use crate::snapshot::{MAGIC, Pin, READ_BYTES, Reader, SnapshotFile, SnapshotStore};
 use crate::stage::{Stage, on_stage};
+use crate::starts::START_PREFIX;
 use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id};
 
 /// So many bytes of entries may stand behind the snapshots of a backup, together.

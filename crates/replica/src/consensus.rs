@@ -41,6 +41,7 @@ use crate::room::{self, DiskRoom, OwnRoom};
 use crate::runtime::seed;
 use crate::secret::Secret;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
+use crate::starts;
 use crate::storage::{Storage, decode_vote};
 use crate::tempo::{self, Tempo};
 use crate::timing::Pace;
@@ -391,6 +392,10 @@ impl Consensus {
         let position = log.clone();
         // A snapshot is acknowledged before the log has been moved behind it.
         let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
+        if identity.is_first() && !is_planted(Bug::StartsKnownOnceApplied) {
+            let file = snapshot.as_ref().map(|(_, file)| file);
+            identity.set_stored_starts(starts::on_disk(&snapshots, file, &log, covered));
+        }
         identity.set_position(move || {
             let last = position.state(shard).last.map_or(0, |(index, _)| index).max(covered);
             let vote = position.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());

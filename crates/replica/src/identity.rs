@@ -94,6 +94,8 @@ struct Known {
     /// Nodes that this one has known as members and that are none any more.
     former: BTreeSet<NodeId>,
     starts: BTreeMap<NodeId, Run>,
+    /// Starts that this node's disk recorded when it was opened, until its state does. They only keep older runs out.
+    stored: BTreeMap<NodeId, Run>,
     /// Starts that this node saw and that are not yet in the replicated record.
     seen: BTreeMap<NodeId, Run>,
     /// Runs that were let in though nobody could say whether the member itself still runs.
@@ -575,6 +577,11 @@ impl Identity {
         known.members.keys().chain(known.starts.keys()).copied().collect()
     }
 
+    /// What the snapshot and the log of this folder say of the members' last starts.
+    pub(crate) fn set_stored_starts(&self, runs: BTreeMap<NodeId, Run>) {
+        self.known().stored = runs;
+    }
+
     /// What the replicated record says of a member's last start and its nonce. Errors: it is of this node and of a later
     /// start than this one, or of another run with the same number. Then this folder is a copy: it may have been let in by
     /// a node that had been started a moment ago and did not know that yet (R5).
@@ -599,6 +606,9 @@ impl Identity {
         self.runs.notify_waiters();
         if known.seen.get(&id).is_some_and(|s| s.0 <= start) {
             known.seen.remove(&id);
+        }
+        if known.stored.get(&id).is_some_and(|s| s.0 <= start) {
+            known.stored.remove(&id);
         }
         Ok(())
     }
@@ -644,13 +654,13 @@ impl Identity {
             return Ok(());
         }
         let newest = known.newest(id);
-        if newest.is_some_and(|newest| is_older((it.start, it.nonce), newest)) {
+        let mut runs = newest.iter().chain(known.stored.get(&id));
+        if let Some((later, _)) = runs.find(|run| is_older(it.run(), **run)) {
             let why = format!(
-                "the data folder of node {id} is an older copy: it says start {}, the cluster has seen start {}. It \
+                "the data folder of node {id} is an older copy: it says start {}, the cluster has seen start {later}. It \
                  may lack writes that it acknowledged. Run QUORATE NODE REMOVE {id}, empty the folder, and start it \
                  with --join",
-                it.start,
-                newest.expect("checked").0
+                it.start
             );
             return Err(Refusal { why, distrust: true });
         }

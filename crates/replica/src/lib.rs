@@ -53,6 +53,7 @@ mod secret;
 mod seek;
 mod snapshot;
 mod stage;
+mod starts;
 mod storage;
 mod tempo;
 mod timing;

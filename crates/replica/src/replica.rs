@@ -159,8 +159,6 @@ impl Default for Options {
     }
 }
 
-/// Names in the directory under which the starts of members stand.
-pub(crate) const START_PREFIX: &str = "member.start.";
 /// Room for the header of a batch, and for what a command adds to its arguments.
 const BATCH_HEAD_BYTES: usize = 128;
 

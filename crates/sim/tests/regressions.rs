@@ -121,11 +121,12 @@ fn a_change_of_the_voters_that_its_leader_does_not_live_to_end_is_ended() {
     assert!(joint > 0, "no leader was lost in the middle of a change");
 }
 
-/// Nodes that have just been started do not know yet how often the others were, and let an older copy of a folder in. The
-/// record of its later start reached it with the log, and was ignored: it followed, but every write of its clients was
-/// taken for one of an earlier run, and passed over.
+/// Nodes of the released version that have just been started do not know yet how often the others were, and let an older copy of a
+/// folder in. The record of its later start reaches it with the log. If it went on, every write of its clients would be taken for
+/// one of an earlier run, and passed over.
 #[test]
 fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
+    let _as_released = quorate_planted::plant(Some(quorate_planted::Bug::StartsKnownOnceApplied));
     let mut found_out = 0;
     for seed in 0..6 {
         let mut c = SimCluster::new(seed, 3);

@@ -161,6 +161,23 @@ impl Restore {
         }
     }
 
+    /// The directory alone, from the first bytes of a snapshot. `None`: more are needed.
+    ///
+    /// # Errors
+    /// If they cannot belong to a snapshot.
+    pub fn directory(mut head: &[u8]) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
+        let mut directory = BTreeMap::new();
+        while let Some((kind, body, rest)) = frame_at(head)? {
+            match kind {
+                frame::BEGIN => {}
+                frame::SETTING => take_setting(&mut directory, body)?,
+                _ => return Ok(Some(directory)),
+            }
+            head = rest;
+        }
+        Ok(None)
+    }
+
     fn has_whole_frame(&self) -> Result<bool> {
         Ok(frame_at(&self.pending)?.is_some())
     }
@@ -197,7 +214,7 @@ impl Restore {
             }
             (_, Some(_)) => return Err(RestoreError::Damaged),
             (frame::SETTING, None) => {
-                take_setting(&mut keyspace.meta, body)?;
+                take_setting(&mut keyspace.meta.directory, body)?;
                 keyspace.follow_settings();
             }
             (frame::ORIGINS, None) if is_planted(Bug::ApplyTwiceAfterSnapshot) => {}
@@ -291,10 +308,10 @@ fn take_begin(body: &mut &[u8]) -> Result<Keyspace> {
     if body.is_empty() { Ok(keyspace) } else { Err(RestoreError::Damaged) }
 }
 
-fn take_setting(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
+fn take_setting(directory: &mut BTreeMap<String, Vec<u8>>, mut body: &[u8]) -> Result<()> {
     let name = String::from_utf8(take_bytes(&mut body)?.to_vec()).map_err(|_| RestoreError::Damaged)?;
     let value = take_bytes(&mut body)?.to_vec();
-    if !body.is_empty() || meta.directory.insert(name, value).is_some() {
+    if !body.is_empty() || directory.insert(name, value).is_some() {
         return Err(RestoreError::Damaged);
     }
     Ok(())

@@ -6,7 +6,7 @@
 //! | kind | body |
 //! |---|---|
 //! | [`frame::BEGIN`] | format, level, counters, secrets, and for each database when it was last exchanged |
-//! | [`frame::SETTING`] | name and value of one replicated setting |
+//! | [`frame::SETTING`] | name and value of one replicated setting; all follow the first frame at once |
 //! | [`frame::ORIGINS`] | (node, start, epoch, sequence) of each origin |
 //! | [`frame::TRACES`] | database, first place, versions |
 //! | [`frame::WAITERS`] | number of the next one; (number, node, start, epoch, sequence, number in the batch, user, database, kind, keys, arguments) of some |

@@ -17,11 +17,11 @@ use crate::other_version::other_version;
 use crate::outbox::{Batch, Item, Outbox};
 use crate::trace::{Passage, TraceParent};
 use crate::waiting::Waiting;
-use crate::{Client, line, script_log};
+use crate::{Client, line, script_log, starts};
 
 use super::answers::answer_read;
 use super::crew::Loan;
-use super::{EntryId, Inner, Lap, Options, START_PREFIX};
+use super::{EntryId, Inner, Lap, Options};
 
 /// What an entry says that ends its process, if that bug is planted.
 const FATAL: &[u8] = b"no node outlives this";
@@ -428,13 +428,8 @@ impl Inner {
             self.directory_seen = now;
             self.follow_division();
             (self.options.on_directory)(self.keyspace.directory());
-            for (name, value) in self.keyspace.directory().range(START_PREFIX.to_owned()..) {
-                let Some(id) = name.strip_prefix(START_PREFIX) else { break };
-                let value = String::from_utf8_lossy(value);
-                let fields = value.split_once(' ').map(|(start, nonce)| (start.parse(), nonce.parse()));
-                if let (Ok(id), Some((Ok(start), Ok(nonce)))) = (id.parse(), fields) {
-                    self.identity.set_known_start(id, start, nonce).map_err(io::Error::other)?;
-                }
+            for (id, (start, nonce)) in starts::in_directory(self.keyspace.directory()) {
+                self.identity.set_known_start(id, start, nonce).map_err(io::Error::other)?;
             }
         }
         Ok(())

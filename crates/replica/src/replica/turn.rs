@@ -16,10 +16,11 @@ use crate::machine::{Committed, Event, Room};
 use crate::outbox::{Stamp, Target};
 use crate::rhythm::Rhythm;
 use crate::stage::on_stage;
+use crate::starts;
 use crate::vigil::{Notice, Vigil};
 
 use super::crew::Rest;
-use super::{Inner, Lap, Replica, START_PREFIX, Waiter, use_seed};
+use super::{Inner, Lap, Replica, Waiter, use_seed};
 
 /// How many keys and values of what was dropped are freed at once.
 const GARBAGE_SLICE: usize = 500;
@@ -592,11 +593,9 @@ impl Replica {
         for (id, start, nonce) in self.shared.consensus.identity.unrecorded_starts() {
             // Once a term: a proposal may be lost with its leader.
             if inner.starts_proposed.insert((inner.target.term, id, start, nonce)) {
-                let name = format!("{START_PREFIX}{id}");
-                let value = format!("{start} {nonce}");
+                let [name, value] = starts::encode(id, (start, nonce));
                 let client: Rc<dyn Client> = Rc::new(Waiter::default());
-                let _ =
-                    inner.outbox.write(client, 0, &[b"\0directory.set", name.as_bytes(), value.as_bytes()]);
+                let _ = inner.outbox.write(client, 0, &[starts::RECORD, name.as_bytes(), value.as_bytes()]);
             }
         }
     }

@@ -131,6 +131,33 @@ pub(crate) fn older_copy(seed: u64) -> Vec<Violation> {
     harmed_follower(seed, harm, prepare)
 }
 
+/// All nodes are started anew, the leader last. One follower has missed writes, the other comes back with an older copy of its folder.
+pub(crate) fn older_copy_among_restarted(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("write-timeout", "1000"));
+    let [leader, behind, copied] = lab.roles()[..] else { unreachable!("three nodes") };
+    let machine = lab.c.machine(copied);
+    lab.c.crash(copied);
+    let image = lab.c.world().disk(machine).image("data");
+    lab.c.start(copied);
+    lab.run_for(SECOND);
+    let line = lab.connect(leader);
+    lab.isolate(behind);
+    for key in names("u").take(20) {
+        assert!(lab.write(line, &key), "two nodes are a majority");
+    }
+    for n in [1, 2, 3] {
+        lab.c.crash(n);
+    }
+    lab.c.world().disk(machine).restore("data", &image).expect("it was taken from there");
+    lab.heal();
+    lab.c.start(behind);
+    lab.c.start(copied);
+    lab.run_for(3 * SECOND);
+    lab.c.start(leader);
+    lab.run_for(2 * SECOND);
+    lab.judge(&[leader, behind])
+}
+
 /// A bit of the follower's log has turned, in the midst of what was acknowledged.
 pub(crate) fn rotten_log(seed: u64) -> Vec<Violation> {
     harmed_follower(seed, |lab, n| rot(lab, n, b"u:3"), |_, _| ())
@@ -276,6 +303,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::SyncCoversLaterWrites, power_is_gone_within_a_second, 10),
     (Bug::GoOnAfterFailedFsync, syncs_fail, 30),
     (Bug::ReusedIdentity, older_copy, 40),
+    (Bug::StartsKnownOnceApplied, older_copy_among_restarted, 3),
     (Bug::TailCutTooFar, rotten_log, 2),
     (Bug::CutSuffixReturns, suffix_was_cut, 2),
     (Bug::IgnoreChecksum, rotten_value, 1),
