@@ -1,5 +1,6 @@
 """A disk is a member, not a number (R5): a folder that was emptied, or put back from an older copy, is not trusted."""
 
+import re
 import shutil
 import time
 
@@ -114,6 +115,33 @@ def test_a_node_whose_folder_was_replaced_by_an_older_copy_is_made_safe(loaded, 
     check_continues(cluster, load, survivors)
     rejoin(cluster, node)
     check_all(cluster, load)
+
+
+@pytest.mark.parametrize("record_in", ["log", "snapshot"])
+def test_nodes_that_were_just_started_refuse_an_older_copy(cluster, tmp_path, record_in):
+    leader = cluster.leader()
+    behind, copied = cluster.others(leader)
+    copied.kill()
+    copy = shutil.copytree(copied.folder, tmp_path / "older copy")
+    copied.restart()
+    second_start = re.compile(rb"member\.start\.%d.2 \d" % copied.number, re.DOTALL)
+    log = behind.folder / "log"
+    eventually(lambda: any(second_start.search(file.read_bytes()) for file in log.iterdir()), "its start is recorded")
+    if record_in == "snapshot":
+        behind.call("SET", "applied", "here")
+        behind.call("SAVE")
+    behind.kill()
+    eventually(lambda: leader.call("SET", "acknowledged", "by two"), "the other two go on")
+    leader.kill()
+    copied.kill()
+    shutil.rmtree(copied.folder)
+    shutil.copytree(copy, copied.folder)
+    before = len(copied.log())
+    behind.launch()
+    copied.launch()
+    eventually(lambda: "is an older copy" in copied.log()[before:], "it is refused while nobody leads")
+    leader.restart()
+    eventually(lambda: behind.call("GET", "acknowledged") == b"by two", "the write is there")
 
 
 def test_a_folder_of_another_number_is_refused(cluster):
