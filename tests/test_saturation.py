@@ -16,7 +16,7 @@ LOADS = {
 }
 SECONDS = {False: 5, True: 200}  # for each load
 # Snapshots go by bytes of log, not by time. So the large values are five times snapshot-log-size at least, however long a machine takes
-# for them: one makes a snapshot due, and it has to be written before the others are.
+# for them: the first fifth makes a snapshot due, and every node has to have written it by the end.
 WRITES_MIN = {"64 KB values": 5 * 1024}
 
 
