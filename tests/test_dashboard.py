@@ -1,10 +1,14 @@
 """The page of a node in a browser: what everybody sees, what only those see who may, and what a node shows that is cut off."""
 
+import itertools
 import json
 import shutil
 import subprocess
+import threading
+import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import HTTP_OFFSET, REPOSITORY, eventually
@@ -72,11 +76,49 @@ def test_keys_are_for_who_may_see_them(make_cluster, tmp_path):
     assert "user:1" in look(node, tmp_path, "default:secret")["keys"]
 
 
+def day(node):
+    """Milliseconds of the last day that it knows of, and those without an answer."""
+    return {row[0]: row[1:] for row in node.status()["downtime"]}[b"day"]
+
+
+def longest_silence(node, done):
+    """Seconds between two answers to PING, from its first one on. PING is no read: it leaves the count of outages alone."""
+    answered = []
+    with eventually(node.connect, f"{node} listens") as connection:
+        while len(answered) < 2 or not done.is_set():
+            connection.send("PING")
+            connection.receive()
+            answered.append(time.monotonic())
+            time.sleep(0.01)
+    return max(later - earlier for earlier, later in itertools.pairwise(answered))
+
+
+def found_and_watch(cluster):
+    """The downtime of three new nodes when they have watched for a second, and the longest that one of them stood still."""
+    done = threading.Event()
+    with ThreadPoolExecutor(3) as pool:
+        silences = []
+        try:
+            for _ in range(3):
+                silences.append(pool.submit(longest_silence, cluster.add(), done))
+                cluster.nodes[-1].wait_answers()
+            cluster.wait_voters(3)
+            eventually(lambda: day(cluster.nodes[0])[0] > 1000, "it watches")
+            down = day(cluster.nodes[0])[1]
+        finally:
+            done.set()
+    return down, max(silence.result() for silence in silences)
+
+
 def test_outages_are_known_to_all_nodes_also_when_none_ran(make_cluster):
-    cluster = make_cluster().start(3)
-    day = lambda node: {row[0]: row[1:] for row in node.status()["downtime"]}[b"day"]  # noqa: E731
-    eventually(lambda: day(cluster.nodes[0])[0] > 1000, "it watches")
-    assert day(cluster.nodes[0])[1] == 0
+    # A node that the machine holds up for a tenth of a second may have a true outage. Only then another cluster is founded.
+    for _ in range(5):
+        cluster = make_cluster()
+        down, silence = found_and_watch(cluster)
+        if down == 0 or silence < 0.08:
+            break
+        cluster.close()
+    assert down == 0, f"no node stood still for more than {silence:.3f} s"
     for node in cluster.nodes:
         node.kill()
     for node in cluster.nodes:
