@@ -46,6 +46,8 @@ bugs! {
     LeaderHoldsOn,
     /// A snapshot gets its name before the log that it was made of is on the disk.
     SnapshotBeforeLog,
+    /// A snapshot that a start finds is taken for durable, though the process that named it may have died before it synced the folder.
+    FoundSnapshotNotSynced,
     /// The log is kept for a follower for as long as that takes.
     LogKeptForEver,
     /// A snapshot that is due is asked for once, though consensus may be waiting for the one before.

@@ -95,11 +95,16 @@ async fn sync_log(log: &Log) -> io::Result<()> {
 }
 
 impl SnapshotStore {
-    /// Opens the folder and removes what was never finished. Blocks; start of a node only.
+    /// Opens the folder and removes what was never finished. What stays is made durable: the last process may have died behind a
+    /// rename, and the log will be given up for that snapshot. Blocks; start of a node only.
     pub(crate) fn open(env: &Env, dir: PathBuf, log: Log) -> io::Result<Self> {
         env.disk.create_dir(&dir)?;
-        let unfinished = env.disk.list(&dir)?.into_iter().filter(|n| n.ends_with(".tmp"));
-        env.disk.run(unfinished.map(|n| Op::Remove { path: dir.join(n) }).collect())?;
+        let (unfinished, named): (Vec<_>, Vec<_>) =
+            env.disk.list(&dir)?.into_iter().partition(|n| n.ends_with(".tmp"));
+        env.disk.run(unfinished.iter().map(|n| Op::Remove { path: dir.join(n) }).collect())?;
+        if !named.is_empty() && !is_planted(Bug::FoundSnapshotNotSynced) {
+            env.disk.run(vec![Op::SyncDir { path: dir.clone() }])?;
+        }
         Ok(Self {
             env: env.clone(),
             dir,

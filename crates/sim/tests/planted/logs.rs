@@ -89,6 +89,43 @@ pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
     lab.judge(&others)
 }
 
+/// A node is killed when its first snapshot has got its name, and the folder is not synced yet. Started again, it gives up the log
+/// that this snapshot covers, for the sake of the other shard (R48). Then the machine loses power.
+fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("shards", "2"));
+    lab.run_for(2 * SECOND);
+    let [leader, other, killed] = lab.roles()[..] else { unreachable!("three nodes") };
+    let line = lab.connect(leader);
+    lab.padding = 100 << 10;
+    for _ in 0..40 {
+        lab.write(line, "r");
+    }
+    lab.padding = 0;
+    lab.run_for(SECOND);
+    let machine = lab.c.machine(killed);
+    let disk = lab.c.world().disk(machine);
+    disk.set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
+    let line = lab.connect(killed);
+    lab.tell(line, &[b"BGSAVE"]);
+    let is_named = |_: &SimCluster| disk.list("data/snapshots").iter().any(|name| name.ends_with(".snap"));
+    assert!(lab.run_until(is_named, 10 * SECOND), "it has a snapshot{}", lab.c.describe());
+    lab.c.crash(killed);
+    disk.set_profile(DiskProfile::default());
+    // With more entries it would make another snapshot.
+    lab.cut(killed, leader);
+    lab.c.start_with(killed, &[("snapshot-log-size", "1mb"), ("log-keep-size", "0")]);
+    lab.run_for(3 * SECOND);
+    lab.c.power_loss(killed);
+    lab.heal();
+    lab.c.start(killed);
+    lab.run_for(2 * SECOND);
+    if !lab.c.is_running(killed) {
+        let what = format!("node {killed} does not start: {:?}", lab.c.exit(killed));
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.judge(&[leader, other, killed])
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
@@ -96,6 +133,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LogKeptForEver, slow_follower, 1),
     (Bug::SnapshotAskedOnce, snapshot_due_behind_a_slow_one, 1),
     (Bug::SnapshotBeforeLog, cut_entries_return, 8),
+    (Bug::FoundSnapshotNotSynced, killed_behind_the_rename, 12),
 ];
 
 /// The only voter loses its last second, beside a learner that loses nothing.
