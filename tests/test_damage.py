@@ -65,6 +65,26 @@ def test_damage_in_the_middle_of_the_log_is_refused_with_file_and_place(cluster,
     )
 
 
+def test_a_node_that_cannot_read_the_members_starts_ends_before_it_takes_part(cluster):
+    """They stand in the first piece of its snapshot. It would vote while it loads."""
+    node = cluster.others(cluster.leader())[0]
+    assert node.call("SET", "k", "v") == "OK"
+    assert node.call("SAVE") == "OK"
+    node.kill()
+    path = max((node.folder / "snapshots").glob("*.snap"))
+    content = bytearray(path.read_bytes())
+    # Eight bytes of magic, then pieces behind length and checksum; the first says what the file covers.
+    content[8 + 8 + int.from_bytes(content[8:12], "little") + 8] ^= 1
+    path.write_bytes(content)
+    before = len(node.log())
+    node.launch()
+    node.dies_with = node.process.wait(PATIENCE)
+    said = node.log()[before:]
+    assert node.dies_with != 0
+    assert str(path) in said and "wrong checksum" in said and "QUORATE NODE REMOVE" in said, said[-1500:]
+    assert "loading the snapshot" not in said, said[-1500:]
+
+
 def test_a_damaged_identity_is_refused(cluster, killed):
     identity = killed.folder / "identity"
     content = bytearray(identity.read_bytes())

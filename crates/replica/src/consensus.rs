@@ -394,7 +394,7 @@ impl Consensus {
         let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
         if identity.is_first() && !is_planted(Bug::StartsKnownOnceApplied) {
             let file = snapshot.as_ref().map(|(_, file)| file);
-            identity.set_stored_starts(starts::on_disk(&snapshots, file, &log, covered));
+            identity.set_stored_starts(starts::on_disk(&snapshots, file, &log, covered)?);
         }
         identity.set_position(move || {
             let last = position.state(shard).last.map_or(0, |(index, _)| index).max(covered);

@@ -4,6 +4,7 @@
 //! leader has told it what is committed. It votes before both, so it reads the record from its disk first.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use quorate_keyspace::Restore;
 use quorate_keyspace::batch::{BatchReader, Element};
@@ -39,33 +40,38 @@ pub(crate) fn in_directory(directory: &BTreeMap<String, Vec<u8>>) -> impl Iterat
 }
 
 /// The last run of each member that a snapshot up to entry `covered`, and the log behind it, record. An entry need not be committed:
-/// a leader has let that run in. What cannot be read is left to those who load and apply it, and say why. Blocks.
+/// a leader has let that run in. Blocks.
+///
+/// # Errors
+/// If either cannot be read: a node that knows less than its disk must not vote.
 pub(crate) fn on_disk(
     snapshots: &SnapshotStore,
     snapshot: Option<&SnapshotFile>,
     log: &Log,
     covered: u64,
-) -> BTreeMap<NodeId, Run> {
-    let directory = snapshot.and_then(|file| directory_of(snapshots, file)).unwrap_or_default();
-    let mut runs: BTreeMap<_, _> = in_directory(&directory).collect();
+) -> io::Result<BTreeMap<NodeId, Run>> {
+    let mut runs = snapshot.map_or_else(|| Ok(BTreeMap::new()), |file| in_snapshot(snapshots, file))?;
     let mut read = covered;
-    while let Ok(entries) = log.read(ShardId(0), read + 1..u64::MAX, READ_BYTES)
-        && let Some(last) = entries.last()
-    {
+    loop {
+        let entries = log.read(ShardId(0), read + 1..u64::MAX, READ_BYTES)?;
+        let Some(last) = entries.last() else { return Ok(runs) };
         read = last.index;
         runs.extend(entries.iter().flat_map(in_entry));
     }
-    runs
 }
 
-fn directory_of(snapshots: &SnapshotStore, file: &SnapshotFile) -> Option<BTreeMap<String, Vec<u8>>> {
-    let (mut reader, mut head) = (snapshots.reader(file).ok()?, Vec::new());
-    loop {
-        head.extend_from_slice(&reader.piece().ok()??);
-        if let Some(directory) = Restore::directory(&head).ok()? {
-            return Some(directory);
+fn in_snapshot(snapshots: &SnapshotStore, file: &SnapshotFile) -> io::Result<BTreeMap<NodeId, Run>> {
+    let (mut reader, mut head) = (snapshots.reader(file)?, Vec::new());
+    while let Some(piece) = reader.piece()? {
+        head.extend_from_slice(&piece);
+        match Restore::directory(&head) {
+            Ok(Some(directory)) => return Ok(in_directory(&directory).collect()),
+            Ok(None) => {}
+            // Its checksums hold, so it reads the same when it is loaded. That ends the node, and says which version it needs.
+            Err(_) => break,
         }
     }
+    Ok(BTreeMap::new())
 }
 
 fn in_entry(entry: &Entry) -> impl Iterator<Item = (NodeId, Run)> {
