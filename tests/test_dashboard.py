@@ -81,44 +81,45 @@ def day(node):
     return {row[0]: row[1:] for row in node.status()["downtime"]}[b"day"]
 
 
-def longest_silence(node, done):
-    """Seconds between two answers to PING, from its first one on. PING is no read: it leaves the count of outages alone."""
+def stalls_of(node, done):
+    """Seconds between two answers to PING, where they are long enough to make an outage. PING is no read: it leaves the count of outages alone."""
     answered = []
     with eventually(node.connect, f"{node} listens") as connection:
-        while len(answered) < 2 or not done.is_set():
+        while not done.is_set():
             connection.send("PING")
             connection.receive()
             answered.append(time.monotonic())
             time.sleep(0.01)
-    return max(later - earlier for earlier, later in itertools.pairwise(answered))
+    return [later - earlier for earlier, later in itertools.pairwise(answered) if later - earlier >= 0.08]
 
 
 def found_and_watch(cluster):
-    """The downtime of three new nodes when they have watched for a second, and the longest that one of them stood still."""
+    """The downtime of three new nodes when they have watched for a second, and their stalls meanwhile."""
     done = threading.Event()
     with ThreadPoolExecutor(3) as pool:
-        silences = []
+        watchers = []
         try:
             for _ in range(3):
-                silences.append(pool.submit(longest_silence, cluster.add(), done))
+                watchers.append(pool.submit(stalls_of, cluster.add(), done))
                 cluster.nodes[-1].wait_answers()
             cluster.wait_voters(3)
             eventually(lambda: day(cluster.nodes[0])[0] > 1000, "it watches")
             down = day(cluster.nodes[0])[1]
         finally:
             done.set()
-    return down, max(silence.result() for silence in silences)
+    return down, [stall for watcher in watchers for stall in watcher.result()]
 
 
 def test_outages_are_known_to_all_nodes_also_when_none_ran(make_cluster):
-    # A node that the machine holds up for a tenth of a second may have a true outage. Only then another cluster is founded.
+    # A node that the machine holds up for a tenth of a second may have a true outage, which counts a quarter of a second longer.
+    # Another cluster is founded only if stalls account for all of the downtime.
     for _ in range(5):
         cluster = make_cluster()
-        down, silence = found_and_watch(cluster)
-        if down == 0 or silence < 0.08:
+        down, stalls = found_and_watch(cluster)
+        if not 0 < down <= sum(1000 * stall + 250 for stall in stalls):
             break
         cluster.close()
-    assert down == 0, f"no node stood still for more than {silence:.3f} s"
+    assert down == 0, f"stalls, in seconds: {stalls}"
     for node in cluster.nodes:
         node.kill()
     for node in cluster.nodes:
