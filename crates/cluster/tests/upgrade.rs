@@ -59,13 +59,13 @@ fn an_operator_brings_the_newer_version_into_force_once_all_have_it() {
     says(&ask(&mut c, leads, "QUORATE UPGRADE NOW"), "node 2 must answer first");
     c.start(2);
     c.run_for(2 * SECOND);
-    says(&ask(&mut c, 3, "QUORATE UPGRADE"), "all nodes know level 6");
+    says(&ask(&mut c, 3, "QUORATE UPGRADE"), &format!("all nodes know level {NEWEST}"));
     c.run_for(12 * SECOND);
     assert_eq!(c.level(), OLDEST, "only an operator raises it");
-    says(&ask(&mut c, 3, "QUORATE UPGRADE NOW"), "level 6 is in force");
+    says(&ask(&mut c, 3, "QUORATE UPGRADE NOW"), &format!("level {NEWEST} is in force"));
     c.run_for(SECOND);
     assert_eq!(c.level(), NEWEST);
-    says(&ask(&mut c, 1, "QUORATE UPGRADE"), "level 6");
+    says(&ask(&mut c, 1, "QUORATE UPGRADE"), &format!("level {NEWEST}"));
     says(&ask(&mut c, 1, "GET kept"), "1");
     // It stays so when all start from what they have on disk.
     c.numbers().for_each(|n| c.restart(n));

@@ -9,7 +9,7 @@
 pub const OLDEST: u16 = 5;
 
 /// The newest one. New clusters begin with it.
-pub const NEWEST: u16 = 6;
+pub const NEWEST: u16 = 7;
 
 /// What a level means, difference by difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +54,16 @@ pub struct Behaviour {
     pub knows_shards: bool,
     /// Older commands have the options that Redis has added since 7.2, RESTORE takes later payloads, and the version says so.
     pub follows_later_redis: bool,
+    /// ONCE sessions and cache leases belong to a user, are bounded per user, and are removed with that user.
+    pub owns_sessions: bool,
+    /// Jobs with CALL are bounded per user, pause while their user is disabled or lacks the permission, and are removed with that user.
+    pub owns_jobs: bool,
+    /// Change data capture belongs to a user, pauses while that user is disabled or lacks the permission, and ends with that user.
+    pub owns_captures: bool,
+    /// DUMP and RESTORE transfer queues, and the idempotent producers of streams.
+    pub dumps_every_type: bool,
+    /// Commands added since Redis 7.2 agree with Redis 8.8 in their key flags and edge cases.
+    pub follows_redis_8_8: bool,
 }
 
 impl Behaviour {
@@ -64,7 +74,7 @@ impl Behaviour {
     }
 
     const fn of(level: u16) -> Self {
-        let six = level >= 6;
+        let (six, seven) = (level >= 6, level >= 7);
         Self {
             level,
             hashes_kinds_of_errors: six,
@@ -84,11 +94,17 @@ impl Behaviour {
             tells_listeners: six,
             knows_shards: six,
             follows_later_redis: six,
+            owns_sessions: seven,
+            owns_jobs: seven,
+            owns_captures: seven,
+            dumps_every_type: seven,
+            follows_redis_8_8: seven,
         }
     }
 }
 
-static BEHAVIOURS: [Behaviour; (NEWEST - OLDEST + 1) as usize] = [Behaviour::of(5), Behaviour::of(6)];
+static BEHAVIOURS: [Behaviour; (NEWEST - OLDEST + 1) as usize] =
+    [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7)];
 
 /// What a level means.
 ///

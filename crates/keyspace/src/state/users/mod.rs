@@ -131,6 +131,12 @@ impl Acl {
         self.numbers.find(&ByNumber(number))
     }
 
+    /// Whether the user with this number exists and is enabled. What a user leaves behind, such as a job, runs only then.
+    #[must_use]
+    pub fn is_active(&self, number: u64) -> bool {
+        number == NODE_USER || self.by_number(number).is_some_and(|user| user.is_enabled())
+    }
+
     /// The default user.
     ///
     /// # Panics
