@@ -64,6 +64,14 @@ pub struct Behaviour {
     pub dumps_every_type: bool,
     /// Commands added since Redis 7.2 agree with Redis 8.8 in their key flags and edge cases.
     pub follows_redis_8_8: bool,
+    /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs of one name never overlap.
+    pub schedules_jobs_fairly: bool,
+    /// What falls due while a key or a shard is locked fires when the lock is released.
+    pub keeps_timers: bool,
+    /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
+    pub bounds_captures: bool,
+    /// A command behind ONCE is admitted as it would be alone, and a command that cannot block is refused before it changes anything.
+    pub checks_nested_commands: bool,
 }
 
 impl Behaviour {
@@ -99,6 +107,10 @@ impl Behaviour {
             owns_captures: seven,
             dumps_every_type: seven,
             follows_redis_8_8: seven,
+            schedules_jobs_fairly: seven,
+            keeps_timers: seven,
+            bounds_captures: seven,
+            checks_nested_commands: seven,
         }
     }
 }

@@ -303,6 +303,28 @@ ProxyForgetsWrites,
 ProxyForgetsReads,
 /// A proxy sends a write again whose node is lost.
 ProxyRepeatsWrites,
+    /// A timer that falls due while its key or shard is locked never fires.
+    TimerLostUnderLock,
+    /// Each due job of an entry gets a work budget of its own.
+    JobsWithoutBudget,
+    /// Queues with due jobs are always served in the order of their names.
+    QueuesInNameOrder,
+    /// A saga step that fails keeps what it wrote before the error.
+    FailedStepStays,
+    /// The jobs of a disabled user go on running.
+    DisabledUserRunsJobs,
+    /// Change data capture goes on after its user has lost the permission to read the keys.
+    CaptureOutlivesRights,
+    /// Change data capture copies values above `maxmemory`.
+    CaptureIgnoresMemory,
+    /// DUMP of a queue leaves out some of its jobs.
+    DumpLosesJobs,
+    /// A command behind ONCE is not checked against the ACL.
+    NestedCommandUnchecked,
+    /// A ONCE session serves every user.
+    SessionOfAnyUser,
+    /// `ECHO`, `APPEND` or `GET` panics when its first argument is `panic`; `APPEND` has written by then.
+    HandlerPanics,
 }
 
 /// Whether processes of this build plant the bug that the environment names; see [`plant_from_environment`].
