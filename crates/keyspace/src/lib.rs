@@ -66,6 +66,7 @@ pub use quorate_script::{LogLevel, LogLine};
 
 pub use self::{
     command::{
+        containment::{INTERNAL_ERROR, contain, is_contained},
         context::{ReadCtx, WriteCtx},
         execute::ReadOutcome,
         meter::{Meter, Metered, Place},
@@ -99,6 +100,7 @@ pub use self::{
         keyspace::{DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, Keyspace, Origin},
         news::{Events, Interest, News},
         notebook::All,
+        reports::{Calls, Report, Reported},
         settings::Settings,
         slot::{SLOTS, shard, slot},
         waiters::{Release, WaiterId, WaitsFor},

@@ -2,11 +2,13 @@
 
 mod acl;
 mod across;
+mod admission;
 mod batches;
 mod bitmaps;
 mod blocking;
 mod captures;
 mod command_table;
+mod containment;
 mod counters;
 mod databases;
 mod debug;

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_planted::{Bug, plant};
 
-use crate::{holds, members, mirror, shards::world::World};
+use crate::{admission, holds, members, mirror, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -15,7 +15,9 @@ enum Test {
     World(u64),
 }
 
-const BUGS: [(Bug, Test); 18] = [
+const BUGS: &[(Bug, Test)] = &[
+    (Bug::NestedCommandUnchecked, Test::Rule(admission::a_recorded_reply_needs_the_current_permissions)),
+    (Bug::SessionOfAnyUser, Test::Rule(admission::a_session_serves_its_own_user)),
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -61,7 +63,7 @@ fn run(test: Test, seed: u64, bug: Option<Bug>) -> Vec<String> {
 #[test]
 #[allow(clippy::print_stdout, reason = "the table of docs/PROOF.md")]
 fn each_bug_of_transactions_over_shards_is_caught() {
-    for (bug, test) in BUGS {
+    for &(bug, test) in BUGS {
         let seeds = if let Test::World(seeds) = test { seeds } else { 1 };
         let caught =
             (0..seeds).map(|seed| (seed, run(test, seed, Some(bug)))).find(|(_, seen)| !seen.is_empty());

@@ -323,7 +323,7 @@ ProxyRepeatsWrites,
     NestedCommandUnchecked,
     /// A ONCE session serves every user.
     SessionOfAnyUser,
-    /// `ECHO`, `APPEND` or `GET` panics when its first argument is `panic`; `APPEND` has written by then.
+    /// A command panics when its first argument is `panic`. A write has made its changes by then.
     HandlerPanics,
 }
 

@@ -30,6 +30,7 @@ mod metrics;
 mod node;
 mod notify;
 mod origins;
+mod panics;
 mod parent;
 mod proxy;
 mod recover;
@@ -59,6 +60,7 @@ static ALLOCATOR: allocator::Counting = allocator::Counting;
 const EXIT_REMOVED: u8 = 3;
 
 fn main() -> ExitCode {
+    panics::install();
     let result = match Cli::parse().command {
         Command::Server(command) => server(&command).map(|()| ExitCode::SUCCESS),
         Command::Proxy(command) => proxy::run(&command).map(|()| ExitCode::SUCCESS),

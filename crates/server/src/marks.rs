@@ -18,12 +18,12 @@ use std::sync::{Mutex, PoisonError};
 
 use quorate_replica::EntryId;
 
+use crate::panics::PAGE;
+
 /// The file in the data folder. It is there while a node catches up.
 const FILE: &str = "carrying-out";
 /// The file that says when the process last answered a client.
 const SERVED: &str = "answered";
-/// What to read then.
-const PAGE: &str = "docs/operate/entry.md";
 
 thread_local! {
     /// The entry that this thread carries out.
@@ -47,15 +47,11 @@ pub(crate) fn begin(dir: &Path) {
     let notes = File::options().write(true).create(true).truncate(false).open(&path);
     *NOTES.lock().unwrap_or_else(PoisonError::into_inner) = notes.ok();
     CATCHES_UP.store(true, Ordering::Relaxed);
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        if let Some(entry) = ENTRY.get().map(name) {
-            tracing::error!(
-                "this node ends while it carries out {entry}: {panic}. If that repeats, see {PAGE}"
-            );
-        }
-    }));
+}
+
+/// The entry that this thread is applying, in words.
+pub(crate) fn current() -> Option<String> {
+    ENTRY.get().map(name)
 }
 
 /// What the file says: an index, and the shard unless it is the first.

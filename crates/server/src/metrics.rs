@@ -378,6 +378,7 @@ impl Collector for Page {
                 usage.repeated,
             ),
             ("once_forgotten", "Commands under ONCE of which it was not known any more", usage.forgotten),
+            ("command_panics", "Commands that were stopped by an internal error", crate::panics::contained()),
             ("log_fsyncs", "Fsyncs of the log", figures.log.fsyncs),
             ("log_groups", "Writes of the log, each of what had gathered", figures.log.groups),
             ("entries_applied", "Entries of the log applied", stats.entries),

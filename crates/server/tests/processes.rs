@@ -321,3 +321,34 @@ fn an_entry_that_ends_the_process_is_named() {
     eventually("the folder goes on without it", || get(addr, "key").filter(|value| value == "kept"));
     assert_eq!(ask(addr, &["EXISTS", "bad"]), Some(Value::Int(0)));
 }
+
+/// A command that panics gets an error, and the node goes on, also after it has replayed that command at its next start.
+#[test]
+fn a_panic_in_a_command_is_answered_logged_and_counted() {
+    if !quorate_planted::BY_ENVIRONMENT {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+    let addr = "127.0.0.1:17195";
+    let start = || {
+        let mut command = Command::new(QUORATE);
+        command.args(["server", "--listen", addr, "--data-dir", data.to_str().unwrap()]);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
+        Running(command.env("QUORATE_PLANT_BUG", "HandlerPanics").spawn().unwrap())
+    };
+    let node = start();
+    eventually("it serves", || ask(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(0)));
+    for line in [&["APPEND", "panic", "x"][..], &["GET", "panic"]] {
+        let reply = ask(addr, line).expect("a reply");
+        assert!(reply.as_error().is_some_and(|text| text.starts_with("ERR internal error")), "{reply:?}");
+    }
+    assert!(std::fs::read_to_string(&log).unwrap().contains("a command was stopped in entry"));
+    let (mut http, mut page) = (TcpStream::connect("127.0.0.1:20195").unwrap(), String::new());
+    http.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").unwrap();
+    http.read_to_string(&mut page).unwrap();
+    assert!(page.contains("\nquorate_command_panics_total 2\n"), "{page}");
+    drop(node);
+    let _node = start();
+    eventually("it serves again", || ask(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(1)));
+}

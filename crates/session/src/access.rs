@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_cluster::config::Config;
 use quorate_env::Env;
-use quorate_keyspace::acl::{Acl, DEFAULT_USER, Denied, Reason};
+use quorate_keyspace::acl::{Acl, DEFAULT_USER, Denied};
 use quorate_keyspace::command::Command;
 use quorate_replica::Consensus;
 
@@ -87,14 +87,5 @@ impl Access {
             return Ok(());
         }
         self.users.borrow().judge(user, command, args)
-    }
-}
-
-/// What a reason is called.
-pub(crate) fn word_of(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Command => "command",
-        Reason::Key => "key",
-        Reason::Channel => "channel",
     }
 }

@@ -17,7 +17,7 @@ use quorate_replica::{Client, Manner, Replica, TraceParent};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
-use crate::access::{Access, Context, Refusal, word_of};
+use crate::access::{Access, Context, Refusal};
 use crate::channels::Subscriptions;
 use crate::maintenance::Notices;
 use crate::memory::Held;
@@ -536,7 +536,7 @@ impl Meter for Connection {
     }
 
     fn denied(&self, denial: &Denial<'_>, place: Place) {
-        self.refused(word_of(denial.reason), place.into(), denial.user, denial.object);
+        self.refused(denial.reason.word(), place.into(), denial.user, denial.object);
     }
 
     fn rejected(&self, command: Option<&'static Command>, place: Place, error: &str) {

@@ -11,12 +11,14 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_keyspace::acl::Denied;
+use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
 use quorate_keyspace::command::{self, Command, Flags, Handler};
 use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply, Spread};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Client, Replica, Transaction};
 
 use crate::across;
+use crate::admission::admit;
 use crate::commands::{self, Action};
 use crate::connection::{Connection, Lane, ReplyMode};
 use crate::node::Node;
@@ -160,7 +162,7 @@ impl State {
                 return Dispatch::Done;
             }
             Err(_) if args[0].eq_ignore_ascii_case(b"debug") && args.len() > 1 && !self.may_debug() => {
-                return self.refuse(&commands::debug::NOT_ALLOWED);
+                return self.refuse(&DEBUG_NOT_ALLOWED);
             }
             Err(error) => return self.refuse(&error),
         };
@@ -210,7 +212,7 @@ impl State {
         dispatched
     }
 
-    /// What this client may not send: it has to log in first, only listens, its user lacks the right, or the node is not ready.
+    /// What this client may not send: it has to log in first, only listens, is not admitted, or the node is not ready.
     fn refused_to_client(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         let c = &self.connection;
         c.last_command.set(command.name);
@@ -236,8 +238,11 @@ impl State {
                  context"
             ))));
         }
-        let judged = self.node.access.judge(c.user.get(), command, args);
-        judged.err().map(|denied| self.deny(&denied, command, args))
+        let route = if self.queue.is_some() { Route::Transaction } else { Route::Direct };
+        admit(&self.node, c, route, command, args).err().map(|refusal| match refusal {
+            Refusal::Denied(command, denied) => self.deny(&denied, command, args),
+            Refusal::Error(error) => self.refuse(&error),
+        })
     }
 
     /// Until the node has caught up it answers only how it fares, and only to whom it would tell that afterwards, as far as it
@@ -261,9 +266,6 @@ impl State {
     fn refused_now(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if self.connection.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
-        }
-        if command.flags.contains(Flags::ADMIN) && command.name.starts_with("debug|") && !self.may_debug() {
-            return Some(self.refuse(&commands::debug::NOT_ALLOWED));
         }
         let writes = command.flags.contains(Flags::WRITE)
             || command.name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.writes);

@@ -12,6 +12,7 @@
 
 mod access;
 mod across;
+mod admission;
 mod audience;
 mod call;
 mod channels;
@@ -28,7 +29,7 @@ mod origins;
 mod outages;
 mod outgoing;
 mod registered;
-mod renamed;
+mod reports;
 mod sampler;
 mod serve;
 mod session;

@@ -10,6 +10,7 @@ use quorate_cluster::config::{AnnounceRole, Config};
 use quorate_cluster::{Cluster, NODE_ID_MAX};
 use quorate_env::{BoxFuture, Instant, Network, clock};
 use quorate_keyspace::acl::Acl;
+use quorate_keyspace::command::admission::Renames;
 use quorate_keyspace::{CommandError, Tid};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Histogram, Member, NodeId, Replica, Tracer, View};
@@ -27,7 +28,6 @@ use crate::maintenance::Maintenance;
 use crate::memory::{Class, ClientMemory, Held};
 use crate::mirrors::Mirrors;
 use crate::origins::{Courier, Origins};
-use crate::renamed::Renamed;
 use crate::sampler::Sampler;
 use crate::shards::{ShardSeen, Shards};
 use crate::stats::Stats;
@@ -60,7 +60,7 @@ pub struct Node {
     /// It has looked at what its settings mean for the cluster: see [`crate::founding`].
     pub(crate) is_settled: Cell<bool>,
     /// Commands that have other names here.
-    pub(crate) renamed: Renamed,
+    pub(crate) renamed: Renames,
     pause: Cell<Option<Pause>>,
     /// Nothing is done for clients once a second (DEBUG PAUSE-CRON).
     pub(crate) rests: Cell<bool>,
@@ -227,7 +227,7 @@ impl Node {
         Rc::new(Self {
             is_settled: Cell::new(false),
             is_witness: cluster.is_witness(),
-            renamed: Renamed::new(config.renamed_commands()),
+            renamed: Renames::new(config.renamed_commands()),
             replica,
             shards,
             cluster,

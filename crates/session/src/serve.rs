@@ -277,9 +277,11 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
         clock::sleep(Duration::from_millis(5)).await;
     }
     node.forget_replay();
+    crate::reports::skip_replay(&node);
     node.access.caught_up();
     if !node.is_witness {
         settle(&node).await;
+        crate::admission::publish(&node).await;
         tell_secured_address(&node).await;
         send_writes(&node).await;
     }
@@ -454,6 +456,7 @@ async fn sample(node: Rc<Node>) {
         c.bytes_out_per_second.set(now.bytes_out.saturating_sub(last.bytes_out));
         node.sampler.follow(c.ops_per_second.get());
         last = now;
+        crate::reports::collect(&node);
         maintenance::look(&node);
         if !node.rests.get() {
             node.look_after_clients();

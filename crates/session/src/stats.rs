@@ -11,10 +11,8 @@ mod commands;
 mod errors;
 mod latency;
 mod monitors;
-mod redact;
 mod slow_log;
 
-use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
@@ -30,32 +28,28 @@ use commands::Commands;
 use errors::Errors;
 pub(crate) use latency::{Event, Latency, Sample};
 pub(crate) use monitors::Monitors;
-use redact::audited;
-pub(crate) use redact::shown;
+use quorate_keyspace::command::admission::audit_line;
+pub(crate) use quorate_keyspace::command::admission::shown;
 use slow_log::Slow;
 pub(crate) use slow_log::SlowLog;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Reports who did what, and how it went, without secrets. `log-levels` names this part `quorate_audit`.
-fn audit(connection: &Connection, metered: &Metered<'_>) {
+/// Writes a line of the audit log. `log-levels` names this part `quorate_audit`.
+pub(crate) fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &str) {
+    let user = String::from_utf8_lossy(user);
+    tracing::info!(target: "quorate_audit", %user, %client, %outcome, "{line}");
+}
+
+fn audit_client(connection: &Connection, metered: &Metered<'_>) {
     // QUORATE NODE LIST changes nothing.
     if metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"))
         && metered.command.name == "quorate|node"
     {
         return;
     }
-    let words: Vec<String> =
-        audited(metered.command, metered.args).iter().map(|word| word.escape_ascii().to_string()).collect();
-    let outcome = metered.error.map_or(Cow::Borrowed("done"), String::from_utf8_lossy);
-    tracing::info!(
-        target: "quorate_audit",
-        user = %String::from_utf8_lossy(&connection.user_name.borrow()),
-        client = %connection.addr,
-        %outcome,
-        "{}",
-        words.join(" ")
-    );
+    let (line, outcome) = audit_line(metered.command, metered.args, metered.error);
+    audit(&connection.user_name.borrow(), &connection.addr, &line, &outcome);
 }
 
 /// See the module. Shared by a node and its connections.
@@ -141,7 +135,7 @@ impl Stats {
         let Some(stats) = self.commands.of(metered.command) else { return };
         stats.called(ns, metered.error.is_some(), self.config.latency_tracking());
         if stats.is_audited {
-            audit(connection, metered);
+            audit_client(connection, metered);
         }
         match metered.error {
             Some(error) if metered.place != Place::Client => {
@@ -158,6 +152,14 @@ impl Stats {
         }
         let fast = metered.command.flags.contains(Flags::FAST);
         self.delay(if fast { "fast-command" } else { "command" }, ns);
+    }
+
+    /// Counts the commands that jobs have executed. Their time is not measured.
+    pub(crate) fn called_by_jobs(&self, command: &str, calls: quorate_keyspace::Calls) {
+        if let Some(stats) = self.commands.iter().find(|stats| stats.name == command) {
+            stats.calls.set(stats.calls.get() + calls.total);
+            stats.failed.set(stats.failed.get() + calls.failed);
+        }
     }
 
     /// Counts the error of a command within another: no connection sees it begin an answer.

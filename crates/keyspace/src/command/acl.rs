@@ -26,6 +26,7 @@ pub(super) fn setuser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     let all_channels = ctx.keyspace.all_channels();
     let changed = ctx.keyspace.change_users(|users| users.set(name, rules, all_channels));
     changed.map_err(|error: RuleError| error.error().clone())?;
+    ctx.keyspace.end_forbidden_leases();
     reply.ok();
     Ok(())
 }
@@ -41,6 +42,9 @@ pub(super) fn deluser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         removed = names.iter().filter(|name| users.remove(name)).count();
         Ok::<_, CommandError>(removed > 0)
     })?;
+    ctx.keyspace.end_forbidden_leases();
+    let meta = &mut ctx.keyspace.meta;
+    meta.sessions.end_all_of(|owner| meta.users.by_number(owner).is_none());
     reply.count(removed);
     Ok(())
 }
@@ -133,9 +137,15 @@ pub(super) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         CommandError::new(format!("ERR User '{}' not found", String::from_utf8_lossy(name)))
     })?;
     let command = asked_for(line)?;
-    match user.judge_keys(command, line, ctx.keyspace.level()) {
-        Ok(()) => reply.ok(),
-        Err(denied) => reply.bulk(&denied.in_full(command, line)),
+    let inner = ctx.keyspace.effective(line);
+    let nested =
+        (inner.len() < line.len()).then(|| asked_for(inner)).transpose()?.map(|command| (command, inner));
+    let denial = |(command, line)| {
+        user.judge_keys(command, line, ctx.keyspace.level()).err().map(|denied| denied.in_full(command, line))
+    };
+    match std::iter::once((command, line)).chain(nested).find_map(denial) {
+        None => reply.ok(),
+        Some(text) => reply.bulk(&text),
     }
     Ok(())
 }

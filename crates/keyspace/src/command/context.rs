@@ -79,6 +79,14 @@ impl LookedUp {
     }
 }
 
+/// Refuses a command line that is too large to be kept while it blocks. A handler that writes before it blocks calls this first.
+pub(crate) fn check_size_of_waiter(args: &[&[u8]]) -> Result<(), CommandError> {
+    const TOO_LARGE: CommandError =
+        CommandError::fixed("ERR a command that waits may have at most 1 MiB of arguments");
+    let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<Box<[u8]>>()).sum();
+    if bytes > WAITER_BYTES_MAX { Err(TOO_LARGE) } else { Ok(()) }
+}
+
 /// A look at a value of one type.
 macro_rules! get_type {
     ($view:lifetime, $get:ident, $as:ident, $type:ty, $what:literal) => {
@@ -435,12 +443,8 @@ impl<'a> WriteCtx<'a> {
     /// # Errors
     /// If its arguments are too long to be kept.
     pub(crate) fn wait(&mut self, wait: Wait) -> Result<(), CommandError> {
-        const TOO_LARGE: CommandError =
-            CommandError::fixed("ERR a command that waits may have at most 1 MiB of arguments");
         assert!(self.may_wait, "not every command may wait");
-        if self.args.iter().map(|arg| arg.len() + size_of::<Box<[u8]>>()).sum::<usize>() > WAITER_BYTES_MAX {
-            return Err(TOO_LARGE);
-        }
+        check_size_of_waiter(self.args)?;
         self.wait = Some(wait);
         Ok(())
     }

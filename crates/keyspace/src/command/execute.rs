@@ -6,6 +6,8 @@ use quorate_planted::{Bug, is_planted};
 use crate::{
     command::{
         self, Categories, Command, Flags, Handler,
+        admission::{NOT_HERE, Refusal, Route},
+        containment::{INTERNAL_ERROR, contain, panic_if_injected},
         context::{LookedUp, ReadCtx, WriteCtx},
         meter::{Meter, Place},
         reply::Reply,
@@ -33,8 +35,29 @@ pub(crate) struct Executed {
     pub(crate) wait: Option<Wait>,
 }
 
-/// The session must carry this command out; it should not have come here.
-const FOR_THE_SESSION: CommandError = CommandError::fixed("ERR this command cannot be used here");
+/// Answers a command that is not admitted, and reports it to the client's statistics and ACL log.
+#[cold]
+pub(crate) fn reject(
+    refusal: &Refusal,
+    command: &'static Command,
+    args: &[&[u8]],
+    place: Place,
+    reply: &mut Reply<'_>,
+) {
+    let (command, denied) = match refusal {
+        Refusal::Denied(command, denied) => (*command, denied),
+        Refusal::Error(error) => return reply.reject(Some(command), place, error),
+    };
+    let error = match place {
+        Place::Client => denied.error(command),
+        Place::Transaction => denied.error_at_exec(),
+        Place::Script => denied.error_in_script(command),
+    };
+    reply.reject(Some(command), place, &error);
+    if let (Some(meter), Some(denial)) = (reply.meter(), denied.denial(command, args)) {
+        meter.denied(&denial, place);
+    }
+}
 
 impl Keyspace {
     /// Carries out a command that only reads, on the state after the last entry applied.
@@ -98,12 +121,9 @@ impl Keyspace {
         if is_planted(Bug::UserJudgedAtArrival) {
             return false;
         }
-        let Err(denied) = self.judge(user, command, args) else { return false };
-        let error = if place == Place::Transaction { denied.error_at_exec() } else { denied.error(command) };
-        reply.reject(Some(command), place, &error);
-        if let (Some(meter), Some(denial)) = (reply.meter(), denied.denial(command, args)) {
-            meter.denied(&denial, place);
-        }
+        let route = if place == Place::Transaction { Route::Transaction } else { Route::Direct };
+        let Err(refusal) = self.admit_command(user, route, command, args) else { return false };
+        reject(&refusal, command, args, place, reply);
         true
     }
 
@@ -137,7 +157,7 @@ impl Keyspace {
                 outcome
             }
             Handler::Write(_) | Handler::Aside(_) | Handler::Session | Handler::Container => {
-                reply.error(&FOR_THE_SESSION);
+                reply.error(&NOT_HERE);
                 ReadOutcome::Done
             }
         }
@@ -160,7 +180,11 @@ impl Keyspace {
         let mark = reply.mark();
         let ctx = ReadCtx::new(self, db, args, now_ms, seed).by(user);
         let ctx = if is_of_node { ctx.of_node() } else { ctx };
-        let result = handler(&ctx, reply);
+        let run = || {
+            panic_if_injected(ctx.arg(1));
+            handler(&ctx, reply)
+        };
+        let result = contain(run).unwrap_or(Err(INTERNAL_ERROR));
         if let Some(deadline_ms) = ctx.needs_ms() {
             reply.rollback(mark);
             return ReadOutcome::NeedsTime(deadline_ms);
@@ -246,7 +270,7 @@ impl Keyspace {
             | Handler::ReadOrWait { read: handler, .. } => {
                 self.call_read(handler, (self.caller, db), args, self.time_ms(), seed, false, reply);
             }
-            Handler::Session | Handler::Container => reply.error(&FOR_THE_SESSION),
+            Handler::Session | Handler::Container => reply.error(&NOT_HERE),
         }
         self.write_notes();
         if executed.wait.is_none() && !self.has_strayed() {
@@ -299,20 +323,34 @@ impl Keyspace {
         may_wait: bool,
         reply: &mut Reply<'_>,
     ) -> Executed {
-        let mark = reply.mark();
-        self.begin_command();
-        let mut ctx = WriteCtx::new(self, db, args, seed);
-        ctx.allow_waiting(may_wait);
-        let result = ctx.call(handler, reply);
-        let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
-        let looked_up = std::mem::take(&mut ctx.looked_up);
-        self.count(&looked_up, reply);
-        let changed = self.end_command();
-        if let Err(error) = result {
-            assert!(!changed, "a command that fails changes nothing: {error}");
+        let (mark, steps) = (reply.mark(), self.notebook.as_ref().map(|notebook| notebook.begun.len()));
+        let executed = contain(|| {
+            self.begin_command();
+            let mut ctx = WriteCtx::new(self, db, args, seed);
+            ctx.allow_waiting(may_wait);
+            let result = ctx.call(handler, reply);
+            panic_if_injected(ctx.arg(1));
+            let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
+            let looked_up = std::mem::take(&mut ctx.looked_up);
+            self.count(&looked_up, reply);
+            let changed = self.end_command();
+            if let Err(error) = result {
+                assert!(!changed, "a command that fails changes nothing: {error}");
+                reply.rollback(mark);
+                reply.error(&error);
+            }
+            executed
+        });
+        executed.unwrap_or_else(|| {
+            self.scripts.running = false;
+            if let (Some(notebook), Some(steps)) = (&mut self.notebook, steps) {
+                notebook.begun.truncate(steps);
+            }
+            self.repair_after_panic(db, args);
+            self.end_command();
             reply.rollback(mark);
-            reply.error(&error);
-        }
-        executed
+            reply.error(&INTERNAL_ERROR);
+            Executed::default()
+        })
     }
 }

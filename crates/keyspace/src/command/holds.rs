@@ -10,6 +10,7 @@ use quorate_planted::{Bug, is_planted};
 use crate::{
     command::{
         Flags, Handler,
+        containment::contain,
         context::{ReadCtx, WriteCtx},
         reply::Reply,
         resolve_logged,
@@ -182,7 +183,7 @@ impl Keyspace {
             self.end_leases_for(command, step.db, &step.args);
             let reply = &mut Reply::discard().bounded(self.level());
             // An error has changed nothing, here as at the bench.
-            let _ = match command.handler {
+            let run = || match command.handler {
                 Handler::Write(handler) | Handler::Aside(handler) => {
                     WriteCtx::new(self, step.db, &step.args, step.seed).call(handler, reply)
                 }
@@ -191,6 +192,9 @@ impl Keyspace {
                 }
                 Handler::Connection(_) | Handler::Session | Handler::Container => Ok(()),
             };
+            if contain(run).is_none() {
+                self.repair_after_panic(step.db, &step.args);
+            }
             self.write_notes();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }

@@ -56,13 +56,16 @@ pub(super) fn getlease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     if let (None, true, Some(timeout_ms), true) = (&value, is_filled, options.block_ms, ctx.may_wait()) {
         return ctx.wait(Wait { kind: WaitsFor::Fill, keys: 1..2, timeout_ms, args: None, claim: None });
     }
+    let (leases, owner) = (&ctx.keyspace.meta.leases, ctx.keyspace.new_owner());
+    let is_full =
+        if ctx.keyspace.level().owns_sessions { leases.is_full_for(owner, key) } else { leases.is_full() };
     let token = match is_wanted && !is_taken {
-        true if ctx.keyspace.meta.leases.is_full() => return Err(TOO_MANY),
+        true if is_full => return Err(TOO_MANY),
         true => Some(ctx.keyspace.next_token()),
         false => None,
     };
     if let Some(token) = token {
-        ctx.keyspace.meta.leases.put(db, key, Lease { token, until_ms: now_ms + ms });
+        ctx.keyspace.meta.leases.put(db, key, Lease { token, until_ms: now_ms + ms, owner });
     }
     reply.array(3);
     match &value {
@@ -89,10 +92,11 @@ pub(super) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
         [option, ms] if option.eq_ignore_ascii_case(b"DELAY") => Some(duration(ms, 1)?),
         _ => return Err(CommandError::SYNTAX),
     };
+    let owner = ctx.keyspace.meta.leases.get(db, key).and_then(|lease| lease.owner);
     ctx.keyspace.end_lease(db, key);
     if let Some(ms) = rest_ms {
         let until_ms = ctx.time_ms() + ms;
-        ctx.keyspace.meta.leases.put(db, key, Lease { token: 0, until_ms });
+        ctx.keyspace.meta.leases.put(db, key, Lease { token: 0, until_ms, owner });
     }
     Ok(true)
 }
@@ -120,6 +124,26 @@ impl Keyspace {
     pub(crate) fn end_lease(&mut self, db: usize, key: &[u8]) {
         if self.meta.leases.end(db, key) {
             self.waiters.signal(db, key, false);
+        }
+    }
+
+    /// Ends the leases that their owners could not take now: the user is deleted or disabled, or has lost the permission.
+    pub(crate) fn end_forbidden_leases(&mut self) {
+        let (users, leases) = (&self.meta.users, &self.meta.leases);
+        let is_free =
+            |owner| users.by_number(owner).is_some_and(|user| user.is_enabled() && user.is_unrestricted());
+        if leases.owners().all(is_free) {
+            return;
+        }
+        let getlease = super::lookup(b"getlease").expect("it is in the table");
+        let is_forbidden = |owner, key: &[u8]| {
+            !users.is_active(owner) || self.judge(owner, getlease, &[b"getlease", key, b"1"]).is_err()
+        };
+        let forbidden = leases
+            .iter()
+            .filter(|((_, key), lease)| lease.owner.is_some_and(|owner| is_forbidden(owner, key)));
+        for (db, key) in forbidden.map(|(place, _)| place.clone()).collect::<Vec<_>>() {
+            self.end_lease(db, &key);
         }
     }
 

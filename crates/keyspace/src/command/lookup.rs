@@ -50,11 +50,23 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command> {
     None
 }
 
+/// A command that only Quorate itself writes into the log. [`lookup`] and [`resolve`], which look up what clients send, cannot return one.
+#[derive(Clone, Copy, Debug)]
+pub struct Internal(&'static Command);
+
+impl Internal {
+    /// Its record in the table of internal commands.
+    #[must_use]
+    pub fn record(self) -> &'static Command {
+        self.0
+    }
+}
+
 /// The internal command of this name.
 #[must_use]
-pub fn lookup_internal(name: &[u8]) -> Option<&'static Command> {
+pub fn lookup_internal(name: &[u8]) -> Option<Internal> {
     let may_be = name.first() == Some(&0);
-    may_be.then(|| table::internal().find(|command| command.name.as_bytes() == name)).flatten()
+    may_be.then(|| table::internal().find(|command| command.name.as_bytes() == name)).flatten().map(Internal)
 }
 
 /// The command of this name that only sessions know.
@@ -80,7 +92,7 @@ pub(crate) fn resolve_at(level: &Behaviour, args: &[&[u8]]) -> Result<&'static C
 /// The same, for what stands in the log: internal commands too.
 pub(crate) fn resolve_logged(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     match args.first().and_then(|name| lookup_internal(name)) {
-        Some(command) => exists(level, args, check(command, args)?),
+        Some(internal) => exists(level, args, check(internal.record(), args)?),
         None => resolve_at(level, args),
     }
 }
@@ -107,7 +119,7 @@ fn exists(
 pub(crate) fn resolve_asked(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     resolve_at(level, args).or_else(|error| {
         let internal = args.first().and_then(|name| lookup_internal(name)).ok_or(error)?;
-        check(internal, args)
+        check(internal.record(), args)
     })
 }
 

@@ -3,12 +3,15 @@
 //! A command is one [`Command`] record in one table ([`table`]). The arity check, the positions of keys, the answers of
 //! `COMMAND` and the access categories all follow from it.
 
+pub mod admission;
 pub mod compatibility;
 pub mod introspect;
 pub mod table;
 
+pub(crate) mod containment;
 pub(crate) mod context;
 pub(crate) mod execute;
+pub(crate) mod job_meter;
 pub(crate) mod meter;
 pub(crate) mod reach;
 pub(crate) mod reply;
@@ -61,7 +64,7 @@ use quorate_data::{
 };
 
 pub use self::lookup::{
-    lookup, lookup_internal, lookup_of_session, named, resolve, unknown_command, unknown_subcommand,
+    Internal, lookup, lookup_internal, lookup_of_session, named, resolve, unknown_command, unknown_subcommand,
 };
 pub(crate) use self::{
     introspect::flags_by_arguments,

@@ -166,7 +166,7 @@ impl Keyspace {
         }
         for ((db, key), lease) in self.meta.leases.iter().filter(|((_, key), _)| moves(key)) {
             let [token, until] = [lease.token, lease.until_ms].map(|n| n.to_string());
-            put(&mut there, *db, &[b"\0lease", key, token.as_bytes(), until.as_bytes()]);
+            put_owned(&mut there, *db, &[b"\0lease", key, token.as_bytes(), until.as_bytes()], lease.owner);
             put(&mut here, *db, &[b"\0leave", key]);
         }
         // Only the shard that has a stream knows when capturing into it has ended.
@@ -185,11 +185,24 @@ impl Keyspace {
     fn put_sessions(&self, to: &Self, steps: &mut Vec<u8>) {
         let is_new = to.division().is_none_or(|division| !division.uses(to.shard()));
         self.meta.sessions.hand_over(&to.meta.sessions, is_new, |session, handed| match handed {
-            Handed::Begin => put(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"begin"]),
+            Handed::Begin(owner) => {
+                put_owned(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"begin"], owner)
+            }
             Handed::End => put(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"end"]),
             Handed::Done(n, done) => put_done_step(steps, 0, (session, n), done),
         });
     }
+}
+
+/// Appends a step that ends with the number of an owner, if there is one.
+fn put_owned(steps: &mut Vec<u8>, db: usize, line: &[&[u8]], owner: Option<u64>) {
+    let owner = owner.map(|owner| owner.to_string());
+    put(steps, db, &line.iter().copied().chain(owner.as_ref().map(String::as_bytes)).collect::<Vec<_>>());
+}
+
+/// The owner that such a step has at this position.
+fn owner_at(ctx: &WriteCtx<'_>, at: usize) -> Result<Option<u64>, CommandError> {
+    ctx.args.get(at).map(|owner| number(owner)).transpose()
 }
 
 /// `\0divide count founders`, in the first shard: there will be so many. Those that nobody has named before begin with these voters.
@@ -250,21 +263,21 @@ pub(super) fn leave(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `\0lease key token until-ms`: its lease comes.
+/// `\0lease key token until-ms [owner]`: its lease comes.
 pub(super) fn lease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let lease = Lease { token: number(ctx.arg(2))?, until_ms: number(ctx.arg(3))? };
+    let lease = Lease { token: number(ctx.arg(2))?, until_ms: number(ctx.arg(3))?, owner: owner_at(ctx, 4)? };
     let (db, key) = (ctx.db(), ctx.arg(1));
     ctx.keyspace.meta.leases.put(db, key, lease);
     reply.ok();
     Ok(())
 }
 
-/// `\0session session begin|end`: a session of ONCE is known here from now on, or forgotten.
+/// `\0session session begin|end [owner]`: a session of ONCE is known here from now on, or forgotten.
 pub(super) fn session(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let (session, now_ms) = (number(ctx.arg(1))?, ctx.time_ms());
+    let (session, owner, now_ms) = (number(ctx.arg(1))?, owner_at(ctx, 3)?, ctx.time_ms());
     ctx.keyspace.meta.sessions.end(session);
     if ctx.arg(2) == b"begin" {
-        ctx.keyspace.meta.sessions.begin(session, now_ms);
+        ctx.keyspace.meta.sessions.begin(session, owner, now_ms);
     }
     reply.ok();
     Ok(())

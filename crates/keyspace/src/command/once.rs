@@ -6,11 +6,12 @@ use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    command::{self, context::WriteCtx, reply::Reply},
+    command::{self, admission::ONCE_IN_ONCE, context::WriteCtx, reply::Reply},
     state::{
         captures::BEHIND,
         keyspace::Keyspace,
-        sessions::{Done, Forgotten},
+        sessions::{Done, Forgotten, REPLY_BYTES_MAX},
+        users::NODE_USER,
         waiters::{Release, Wait},
     },
 };
@@ -22,7 +23,7 @@ const OTHER_COMMAND: CommandError =
     CommandError::fixed("ERR this number was used for another command, or by another user");
 const TOO_LONG: CommandError =
     CommandError::fixed("ERR the command was carried out before; its answer was too long to be kept");
-const NOT_NESTED: CommandError = CommandError::fixed("ERR ONCE names one command");
+const OTHER_USER: CommandError = CommandError::fixed("NOPERM this ONCE session belongs to another user");
 
 /// A session and a number in it.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +66,8 @@ pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     let (session, n, line) = match ctx.args {
         [_] => {
             let token = ctx.keyspace.next_token();
-            ctx.keyspace.meta.sessions.begin(token, ctx.time_ms());
+            let (owner, now_ms) = (ctx.keyspace.new_owner(), ctx.time_ms());
+            ctx.keyspace.meta.sessions.begin(token, owner, now_ms);
             reply.int(token as i64);
             return Ok(());
         }
@@ -78,9 +80,12 @@ pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
         _ => return Err(CommandError::SYNTAX),
     };
     if line[0].eq_ignore_ascii_case(b"ONCE") {
-        return Err(NOT_NESTED);
+        return Err(ONCE_IN_ONCE);
     }
     let number = Number::parse(session, n)?;
+    if ctx.keyspace.hides_internal_commands() && command::lookup_internal(line[0]).is_some() {
+        return Err(command::unknown_command(line));
+    }
     if ctx.keyspace.lacks_memory_for(line).is_some() {
         return Err(CommandError::OOM);
     }
@@ -136,6 +141,25 @@ pub(crate) fn hash_of(hash: u64, line: &[&[u8]]) -> u64 {
 }
 
 impl Keyspace {
+    /// The owner of a session or a lease that the current command creates. Before level 7 they have none.
+    pub(crate) fn new_owner(&self) -> Option<u64> {
+        Some(self.caller).filter(|user| *user != NODE_USER && self.level().owns_sessions)
+    }
+
+    /// Refuses a ONCE session that this shard knows to belong to another user.
+    ///
+    /// # Errors
+    /// NOPERM.
+    pub fn check_session(&self, user: u64, session: &[u8]) -> Result<(), CommandError> {
+        let token = parse_i64(session).and_then(|token| u64::try_from(token).ok());
+        token.map_or(Ok(()), |token| self.check_owner(user, token))
+    }
+
+    fn check_owner(&self, user: u64, token: u64) -> Result<(), CommandError> {
+        let is_foreign = self.meta.sessions.owner(token).is_some_and(|owner| owner != user);
+        if is_foreign && !is_planted(Bug::SessionOfAnyUser) { Err(OTHER_USER) } else { Ok(()) }
+    }
+
     /// Has `run` write a reply, or writes again what it has written before. `run` says whether there is one: otherwise it waits.
     pub(crate) fn once(
         &mut self,
@@ -145,6 +169,9 @@ impl Keyspace {
         run: impl FnOnce(&mut Self, &mut Reply<'_>) -> bool,
     ) -> Result<(), CommandError> {
         let (user, now_ms) = (self.caller, self.time_ms());
+        if self.level().owns_sessions {
+            self.check_owner(user, number.session)?;
+        }
         let known = self.meta.sessions.look(number.session, number.n, now_ms).map_err(|Forgotten| {
             // Of this node's clients: others discard the reply.
             if reply.is_wanted() {
@@ -160,23 +187,47 @@ impl Keyspace {
                 self.counters.repeated();
             }
             let answer = done.reply.clone().ok_or(TOO_LONG)?;
-            put(reply, &decode(&answer));
+            self.repeat(&answer, reply);
             return Ok(());
         }
         let (mut out, version) = (Vec::new(), self.version());
-        let mut inner = Reply::new(&mut out, Protocol::Resp3).bounded(self.level()).metered(reply.meter());
+        let inner = match self.level().checks_nested_commands {
+            true => Reply::neutral(&mut out),
+            false => Reply::new(&mut out, Protocol::Resp3),
+        };
+        let mut inner = inner.bounded(self.level()).metered(reply.meter());
         if !run(self, &mut inner) {
             return Ok(());
         }
-        let answer = decode(&out);
-        put(reply, &answer);
+        let is_over = inner.is_over() && self.level().checks_nested_commands;
+        let is_error = if is_over {
+            reply.set_over();
+            // It is not whole, and must not be repeated.
+            out.resize(out.len().max(REPLY_BYTES_MAX + 1), 0);
+            false
+        } else {
+            self.repeat(&out, reply)
+        };
         // What was refused, and changed nothing, may be tried again.
-        if answer.as_error().is_none() || self.version() != version {
+        if !is_error || self.version() != version {
             let done = Done::new(user, hash, out);
             self.put_done(number.pair(), &done);
             self.meta.sessions.note(number.session, number.n, done);
         }
         Ok(())
+    }
+
+    /// Writes a recorded reply, and returns whether it is an error. Before level 7 it went by way of RESP3 values, which gave RESP2
+    /// clients the wrong shape for pairs and for the reads of streams.
+    fn repeat(&self, recorded: &[u8], reply: &mut Reply<'_>) -> bool {
+        if self.level().checks_nested_commands && !recorded.starts_with(b"-") {
+            reply.play(recorded);
+            reply.written(xxh3_64_with_seed(recorded, 0));
+            return false;
+        }
+        let value = decode(recorded);
+        put(reply, &value);
+        value.as_error().is_some()
     }
 }
 

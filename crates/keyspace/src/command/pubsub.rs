@@ -53,6 +53,12 @@ impl Keyspace {
     /// it. At a level that does not know that, no command does.
     #[must_use]
     pub fn may_publish(&self, command: &Command, args: &[&[u8]]) -> bool {
+        if command.name == "once" {
+            let inner = crate::command::admission::behind_once(args)
+                .and_then(|line| Some((super::resolve(line).ok()?, line)));
+            return inner
+                .is_some_and(|(command, line)| command.name != "once" && self.may_publish(command, line));
+        }
         let Some(what) = args.get(1).filter(|_| self.level().tells_listeners) else { return false };
         match command.name {
             "publish" | "spublish" => true,

@@ -8,7 +8,7 @@ use quorate_planted::{Bug, is_planted};
 use quorate_script::Sha;
 
 use crate::{
-    command::{self, Command, Flags, Handler},
+    command::{self, Command, Flags, Handler, admission::behind_once},
     state::{division::Division, keyspace::Keyspace, settings::is_common},
 };
 
@@ -177,10 +177,7 @@ impl Keyspace {
 
 /// The command line that ONCE carries out.
 pub(crate) fn inner<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
-    match args {
-        [name, _, _, line @ ..] if !line.is_empty() && name.eq_ignore_ascii_case(b"ONCE") => line,
-        _ => args,
-    }
+    behind_once(args).unwrap_or(args)
 }
 
 /// The command of a line, if it is a sound one.

@@ -8,8 +8,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     command::{
-        self, Command, Flags, Handler, ScriptPolicy, asked,
+        self, Command, Flags, Handler,
+        admission::{NOT_FROM_SCRIPTS, Route},
+        asked,
+        containment::{INTERNAL_ERROR, contain, panic_if_injected},
         context::{ReadCtx, WriteCtx},
+        execute::reject,
         meter::{Meter, Place},
         reply::Reply,
         results, shebang,
@@ -24,7 +28,7 @@ const MORE_KEYS_THAN_ARGS: CommandError =
     CommandError::fixed("ERR Number of keys can't be greater than number of args");
 const NEGATIVE_KEYS: CommandError = CommandError::fixed("ERR Number of keys can't be negative");
 pub(super) const TOO_LARGE: CommandError = CommandError::fixed("ERR a script has at most 16 MiB");
-const NOT_FROM_SCRIPTS: &str = "ERR This Redis command is not allowed from script";
+const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 const NOT_BUSY: CommandError = CommandError::fixed("NOTBUSY No scripts in execution right now.");
 
 /// `EVAL script numkeys [key ...] [arg ...]`
@@ -233,6 +237,17 @@ pub(super) fn promises_no_writes(source: &[u8]) -> bool {
     shebang::of_script(source, &FLAGS).is_ok_and(|(_, flags)| flags.iter().any(|flag| flag == "no-writes"))
 }
 
+/// What a script is told of a command line that names no command, or has the wrong arity.
+fn not_resolved(error: &CommandError) -> CommandError {
+    if error.text().starts_with("ERR wrong number of arguments") {
+        CommandError::fixed("ERR Wrong number of args calling Redis command from script")
+    } else if error.text().starts_with("ERR unknown") {
+        UNKNOWN_COMMAND
+    } else {
+        NOT_FROM_SCRIPTS
+    }
+}
+
 /// Carries out what a script calls.
 pub(super) struct Calls<'a> {
     keyspace: &'a mut Keyspace,
@@ -291,43 +306,37 @@ impl<'a> Calls<'a> {
         if shared.asks.get() {
             return self.answer_whether(args, &mut reply);
         }
-        match self.permitted(args) {
-            Ok(command) => {
-                if let Some(meter) = self.meter {
-                    meter.called(self.db, command, args);
-                }
-                if !is_planted(Bug::ScriptNotTracked) {
-                    self.keyspace.note_read(self.db, command, args, &reply);
-                }
-                let (begun, slept) = (reply.begin(), self.sleep_ms);
-                self.carry_out(command, args, &mut reply);
-                reply.end(begun, command, args, Place::Script, self.sleep_ms - slept);
-            }
-            Err(error) => reply.reject(command::named(args), Place::Script, &error),
+        match self.keyspace.real_name(args) {
+            Ok(None) => self.call_by_real_name(args, &mut reply),
+            Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
+            Err(_) => reply.reject(None, Place::Script, &UNKNOWN_COMMAND),
         }
     }
 
-    fn permitted(&self, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
-        let command = command::resolve_at(self.keyspace.level(), args).map_err(|error| {
-            let is = |what| error.text().starts_with(what);
-            CommandError::fixed(if is("ERR wrong number of arguments") {
-                "ERR Wrong number of args calling Redis command from script"
-            } else if is("ERR unknown") {
-                "ERR Unknown Redis command called from script"
-            } else {
-                NOT_FROM_SCRIPTS
-            })
-        })?;
-        let is_asked = self.keyspace.level().scripts_may_ask && asked::has_answer(command);
-        let is_function = !matches!(command.handler, Handler::Session | Handler::Container);
-        let is_denied = command.script == ScriptPolicy::Refused || command.flags.contains(Flags::NOSCRIPT);
-        let may_debug = || command.name.starts_with("debug|") && self.keyspace.settings.scripts_may_debug;
-        if !is_asked && (!is_function || is_denied && !may_debug()) {
-            return Err(CommandError::fixed(NOT_FROM_SCRIPTS));
+    fn call_by_real_name(&mut self, args: &[&[u8]], reply: &mut Reply<'_>) {
+        let command = match command::resolve_at(self.keyspace.level(), args) {
+            Ok(command) => command,
+            Err(error) => return reply.reject(command::named(args), Place::Script, &not_resolved(&error)),
+        };
+        let admitted = self.keyspace.admit_command(self.keyspace.caller, Route::Script, command, args);
+        if let Err(refusal) = admitted.and_then(|()| Ok(self.check_promises(command, args)?)) {
+            return reject(&refusal, command, args, Place::Script, reply);
         }
-        self.allowed(command, args)?;
+        if let Some(meter) = self.meter {
+            meter.called(self.db, command, args);
+        }
+        if !is_planted(Bug::ScriptNotTracked) {
+            self.keyspace.note_read(self.db, command, args, reply);
+        }
+        let (begun, slept) = (reply.begin(), self.sleep_ms);
+        self.carry_out(command, args, reply);
+        reply.end(begun, command, args, Place::Script, self.sleep_ms - slept);
+    }
+
+    /// Refuses what this run of the script may not do, although the command is admitted.
+    fn check_promises(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {
         if !(self.can_undo || self.read_only || self.denies_writes || self.denies_oom) {
-            return Ok(command);
+            return Ok(());
         }
         if self.can_undo && self.keyspace.goes_astray(command, args) {
             return Err(CommandError::fixed("ERR a script has looked up a key that is not here, or not now"));
@@ -342,16 +351,7 @@ impl<'a> Calls<'a> {
         if self.denies_oom && command.flags.contains(Flags::DENYOOM) {
             return Err(CommandError::OOM);
         }
-        Ok(command)
-    }
-
-    /// Whether the caller of the script may do what a command line says.
-    fn allowed(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), CommandError> {
-        let Err(denied) = self.keyspace.judge(self.keyspace.caller, command, args) else { return Ok(()) };
-        if let (Some(meter), Some(denial)) = (self.meter, denied.denial(command, args)) {
-            meter.denied(&denial, Place::Script);
-        }
-        Err(denied.error_in_script(command))
+        Ok(())
     }
 
     /// `redis.acl_check_cmd`: 1 or 0.
@@ -377,10 +377,11 @@ impl<'a> Calls<'a> {
         self.keyspace.begin_step();
         self.keyspace.end_leases_for(command, self.db, args);
         let mark = reply.mark();
-        let result = match command.handler {
+        let run = || match command.handler {
             Handler::Write(handler) | Handler::Aside(handler) => {
                 let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
                 let result = ctx.call(handler, reply);
+                panic_if_injected(ctx.arg(1));
                 self.sleep_ms += ctx.sleep_ms();
                 result
             }
@@ -396,6 +397,10 @@ impl<'a> Calls<'a> {
                 Ok(())
             }
         };
+        let result = contain(run).unwrap_or_else(|| {
+            self.keyspace.repair_after_panic(db, args);
+            Err(INTERNAL_ERROR)
+        });
         match result {
             Ok(()) if command.name == "select" => {
                 self.db = super::connection::parse_db(args[1], self.keyspace.databases()).unwrap_or(self.db);

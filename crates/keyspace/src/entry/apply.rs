@@ -7,9 +7,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     command::{
-        self, Command, Flags,
+        self,
         execute::Executed,
-        is_about_lease,
         meter::Place,
         once::{Number, hash_of},
         reply::{Begun, Reply},
@@ -171,9 +170,9 @@ impl Keyspace {
                 self.release_hold(tid);
             }
         }
-        self.reclaim_some(payload.len());
-        self.expire_members();
-        self.tend_queues(before, header.seed);
+        self.contain_housekeeping(|keyspace| keyspace.reclaim_some(payload.len()));
+        self.contain_housekeeping(Self::expire_members);
+        self.contain_housekeeping(|keyspace| keyspace.tend_queues(before, header.seed));
         self.write_notes();
         let mut applied =
             Applied { outcome: self.admit(&header, entry_term), header, commands: 0, changed: false };
@@ -498,18 +497,16 @@ impl Keyspace {
         host: &mut dyn Host,
     ) {
         let exec = command::lookup(b"exec").expect("it is in the table");
-        let lacks_memory = |step: &Step<'_>| matches!(step, Step::Command { args, .. } if self.lacks_memory_for(args).is_some());
+        let lacks_memory = |step: &Step<'_>| matches!(step, Step::Command { args, .. } if self.lacks_memory_for(self.effective(args)).is_some());
         if steps.iter().any(lacks_memory) {
             return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_OOM));
         }
-        let lacks_room =
-            |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_room_behind(*db, args));
+        let lacks_room = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_room_behind(*db, self.effective(args)));
         if steps.iter().any(lacks_room) {
             return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_BEHIND));
         }
         // Before the first step: an effect without its claim is none (R63).
-        let lacks_claim =
-            |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, args));
+        let lacks_claim = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, self.effective(args)));
         if steps.iter().any(lacks_claim) && !is_planted(Bug::EffectWithoutClaim) {
             return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_NO_CLAIM));
         }
@@ -555,26 +552,6 @@ impl Keyspace {
         let may_be =
             ["extend", "release", "qack"].iter().any(|guard| name.eq_ignore_ascii_case(guard.as_bytes()));
         may_be && command::resolve_logged(args, self.level()).is_ok() && !self.holds_claim(db, key, token)
-    }
-
-    /// The command, if it may need memory of which the leader is short. Alike on every replica.
-    pub(crate) fn lacks_memory_for(&self, args: &[&[u8]]) -> Option<&'static Command> {
-        if !self.memory_short {
-            return None;
-        }
-        let command = command::resolve_logged(args, self.level()).ok()?;
-        command.flags.contains(Flags::DENYOOM).then_some(command)
-    }
-
-    /// Whether a command would change a key whose source is so far behind that nothing more can wait for it.
-    pub(crate) fn lacks_room_behind(&self, db: usize, args: &[&[u8]]) -> bool {
-        self.full_captures(db).any(|capture| {
-            command::resolve_logged(args, self.level()).is_ok_and(|command| {
-                let positions = command.key_positions(args).unwrap_or_default();
-                let writes = command.is_write() && !is_about_lease(command, args);
-                writes && positions.iter().any(|at| capture.matches(db, args[*at]))
-            })
-        })
     }
 
     /// Takes an entry into the running digest: what it says, what it did, what it answered, and what came out (R10).

@@ -38,6 +38,7 @@ use crate::{
         leases::Leases,
         news::Interest,
         notebook::{All, Notebook},
+        reports::Reported,
         sessions::Sessions,
         settings::is_common,
         table::Record,
@@ -259,6 +260,12 @@ impl Bench {
         self.keyspace.take_script_lines()
     }
 
+    /// What jobs have done in the last run.
+    #[must_use]
+    pub fn take_reports(&self) -> Reported {
+        self.keyspace.take_reports()
+    }
+
     /// Lets go of all values: as long as it has them, they take memory, and changes of them more time.
     pub fn clear(&mut self) {
         self.loaded = Loaded::default();
@@ -275,6 +282,8 @@ impl Bench {
     fn apply(&mut self, home: &Keyspace, host: &mut dyn Host, slept_ms: &mut u64) -> Ran {
         self.empty();
         self.fill(home);
+        // Of a run that did not count.
+        drop(self.take_reports());
         let mut stage = Stage { host, waits: None, slept_ms };
         self.keyspace.apply(self.keyspace.index() + 1, TERM, &self.payload, &mut stage);
         let waits = stage.waits.and_then(|(id, timeout_ms)| {

@@ -122,7 +122,7 @@ impl Keyspace {
         let ours = &mut self.meta.sessions;
         other.meta.sessions.hand_over(&ours.clone(), false, |session, handed| match handed {
             Handed::Done(n, done) => ours.note(session, n, done.clone()),
-            Handed::Begin | Handed::End => ours.end(session),
+            Handed::Begin(_) | Handed::End => ours.end(session),
         });
     }
 

@@ -227,8 +227,9 @@ impl Restore {
             (frame::LEASE, None) => {
                 let [db, token, until_ms] = [(); 3].map(|()| take_varint(&mut body));
                 let db = usize::try_from(db?).map_err(|_| RestoreError::Damaged)?;
-                let lease = Lease { token: token?, until_ms: until_ms? };
-                keyspace.meta.leases.put(db, take_bytes(&mut body)?, lease);
+                let key = take_bytes(&mut body)?;
+                let lease = Lease { token: token?, until_ms: until_ms?, owner: take_optional(&mut body)? };
+                keyspace.meta.leases.put(db, key, lease);
             }
             (frame::HOLDS, None) if is_planted(Bug::HoldsNotInSnapshot) => {}
             (frame::HOLDS, None) => holds::take_hold(&mut keyspace.holds, body)?,
@@ -414,16 +415,23 @@ fn take_waiter(databases: usize, body: &mut &[u8]) -> Result<(u64, Waiter)> {
     Ok((place, waiter))
 }
 
+/// A number that may be missing at the end of a frame.
+fn take_optional(body: &mut &[u8]) -> Result<Option<u64>> {
+    Ok((!body.is_empty()).then(|| take_varint(body)).transpose()?)
+}
+
 /// A session, and behind it each number.
 fn take_once(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
     let (session, last_ms) = (take_varint(&mut body)?, take_varint(&mut body)?);
-    if body.is_empty() {
-        meta.sessions.begin(session, last_ms);
+    // The frame of a session ends here, or behind its owner.
+    let owner_or_n = take_optional(&mut body)?;
+    let Some(n) = owner_or_n.filter(|_| !body.is_empty()) else {
+        meta.sessions.restore(session, owner_or_n, last_ms);
         return Ok(());
-    }
-    let [n, user, hash, has_reply] = [(); 4].map(|()| take_varint(&mut body));
+    };
+    let [user, hash, has_reply] = [(); 3].map(|()| take_varint(&mut body));
     let reply = Some(take_bytes(&mut body)?.into()).filter(|_| matches!(has_reply, Ok(1)));
-    meta.sessions.note(session, n?, Done { user: user?, hash: hash?, reply });
+    meta.sessions.note(session, n, Done { user: user?, hash: hash?, reply });
     if body.is_empty() { Ok(()) } else { Err(RestoreError::Damaged) }
 }
 

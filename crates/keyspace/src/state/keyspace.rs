@@ -23,6 +23,8 @@ use crate::state::{
     listeners::Listeners,
     news::{Events, Gazette, Interest, News},
     notebook::Notebook,
+    renames::Renames,
+    reports::Reports,
     sessions::Sessions,
     settings::Settings,
     sizes::Sizes,
@@ -51,6 +53,10 @@ pub struct Keyspace {
     pub(crate) meta: Meta,
     /// What follows from the settings in `meta`.
     pub(crate) settings: Settings,
+    /// The renamed commands that the nodes have published. They follow from the settings, too.
+    pub(crate) renames: Renames,
+    /// Of this node; not part of the state.
+    pub(crate) reports: Reports,
     /// Sources of scripts and functions, and this node's interpreter.
     pub(crate) scripts: Scripts,
     /// The commands that wait for keys.
@@ -289,6 +295,8 @@ impl Keyspace {
             gazette: Gazette::default(),
             caller: DEFAULT_USER,
             tried: None,
+            renames: Renames::default(),
+            reports: Reports::default(),
             users_changes: 0,
             effects: 0,
             notebook: None,
@@ -726,6 +734,7 @@ impl Keyspace {
     /// Takes from the settings what follows from them.
     pub(crate) fn follow_settings(&mut self) {
         self.settings = Settings::of(&self.meta);
+        self.renames = Renames::published(&self.meta.directory);
         self.division = Division::of(&self.meta.directory).map(Arc::new);
         let events = self.meta.directory.get(EVENTS_SETTING);
         let events = events.and_then(|text| Events::parse(std::str::from_utf8(text).ok()?));

@@ -7,6 +7,7 @@
 //! | `database`, `table`, `key` | a database with its deadlines, and when keys came and went; the hash table; the name of a key |
 //! | `members` | fields and members that expire |
 //! | `settings` | what the replicated settings say |
+//! | `renames` | the commands that nodes have renamed |
 //! | `users` | who may do what |
 //! | `captures` | changes of keys that are written into streams and queues |
 //! | `leases` | who is filling which key of a cache |
@@ -16,6 +17,7 @@
 //! | `undo` | putting back what an element of an entry has changed |
 //! | `waiters`, `listeners` | commands that wait for a key; who hears messages |
 //! | `news` | what a node hears of changes |
+//! | `reports` | what jobs have executed, for the statistics and the audit log of a node |
 //! | `journal` | what it notes for replicas of Redis |
 //! | `notebook` | what a bench notes: which keys commands look up, and what they do in which shard |
 //! | `access`, `evict` | when and how often keys were used; which go when memory is short |
@@ -51,6 +53,8 @@ pub(crate) mod listeners;
 pub(crate) mod members;
 pub(crate) mod news;
 pub(crate) mod notebook;
+pub(crate) mod renames;
+pub(crate) mod reports;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod sizes;

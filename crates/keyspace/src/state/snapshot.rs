@@ -246,11 +246,13 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
             put_varint(&mut body, number);
         }
         put_bytes(&mut body, key);
+        lease.owner.into_iter().for_each(|owner| put_varint(&mut body, owner));
         put(frame::LEASE, &mut body);
     }
-    for (session, last_ms, done) in meta.sessions.iter() {
+    for (session, owner, last_ms, done) in meta.sessions.iter() {
         put_varint(&mut body, session);
         put_varint(&mut body, last_ms);
+        owner.into_iter().for_each(|owner| put_varint(&mut body, owner));
         put(frame::ONCE, &mut body);
         for (&n, done) in done {
             for number in [session, last_ms, n, done.user, done.hash, u64::from(done.reply.is_some())] {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use quorate_cluster::config::hash_of;
 use quorate_keyspace::acl::{Acl, Name};
-use quorate_keyspace::command::Command;
+use quorate_keyspace::command::admission::behind_once;
+use quorate_keyspace::command::{Command, resolve};
 use quorate_keyspace::{CommandError, Reply};
 
 use super::{Answer, Cx, text};
@@ -38,7 +39,14 @@ pub(crate) fn without_passwords(
 ) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
     match command.name {
         "acl|setuser" => {}
-        "acl|dryrun" => {
+        "once" => {
+            let Some((line, Ok(inner))) = behind_once(args).map(|line| (line, resolve(line))) else {
+                return Ok(None);
+            };
+            let head = args[..args.len() - line.len()].iter().map(|word| word.to_vec());
+            return Ok(without_passwords(inner, line, users)?.map(|line| head.chain(line).collect()));
+        }
+        "acl|dryrun" | "command|getkeys" | "command|getkeysandflags" => {
             // What it says does not depend on them.
             let shown = shown(command, args);
             return Ok((shown != args).then(|| shown.iter().map(|arg| arg.to_vec()).collect()));
@@ -56,10 +64,16 @@ pub(crate) fn without_passwords(
     };
     let tried = users().user_by(args[2], &rules, false);
     tried.map(drop).or_else(|error| match error.depends_on_user() {
-        true => Ok(()),
-        false => Err(error.error().clone()),
+        // The rules behind the one that failed were not parsed.
+        true if !rules.iter().any(|rule| has_stray_password(rule)) => Ok(()),
+        _ => Err(error.error().clone()),
     })?;
     Ok(hashed)
+}
+
+/// Whether several rules were sent as one word, with a password among them.
+fn has_stray_password(rule: &[u8]) -> bool {
+    rule.windows(2).any(|pair| matches!(pair, [b' ' | b'\t' | b'(' | b',', b'>' | b'<']))
 }
 
 fn hashed(args: &[&[u8]]) -> Vec<Vec<u8>> {

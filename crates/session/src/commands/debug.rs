@@ -9,12 +9,6 @@ use super::{Answer, Cx, save, text};
 use crate::connection::Connection;
 use crate::node::Node;
 
-/// What everybody else is told.
-pub(crate) const NOT_ALLOWED: CommandError = CommandError::fixed(
-    "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
-     connection, otherwise you need to set this option in the configuration file, and then restart the server.",
-);
-
 /// Whether a client may use DEBUG.
 pub(crate) fn is_allowed(node: &Node, connection: &Connection) -> bool {
     match node.config.enable_debug_command() {

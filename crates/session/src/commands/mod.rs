@@ -217,7 +217,8 @@ fn answer(command: &'static Command, cx: &Cx<'_>, args: &[&[u8]], place: Place, 
     // Only those that take time have none, and those not in a transaction.
     const NOT_IN_MULTI: CommandError = CommandError::fixed("ERR Command not allowed inside a transaction");
     let now = table::record(command).and_then(|record| record.now);
-    if let Err(error) = now.map_or(Err(NOT_IN_MULTI), |now| now(cx, args, reply)) {
+    let run = || now.map_or(Err(NOT_IN_MULTI), |now| now(cx, args, reply));
+    if let Err(error) = quorate_keyspace::contain(run).unwrap_or(Err(quorate_keyspace::INTERNAL_ERROR)) {
         reply.rollback(mark);
         reply.error(&error);
     }

@@ -29,7 +29,7 @@ impl CommandStats {
         Self {
             name: command.name,
             family: command.group.name(),
-            is_audited: AUDITED.contains(&command.name),
+            is_audited: quorate_keyspace::command::admission::is_audited(command),
             calls: Cell::new(0),
             nanos: Cell::new(0),
             rejected: Cell::new(0),
@@ -54,29 +54,6 @@ impl CommandStats {
         *self.times.borrow_mut() = None;
     }
 }
-
-/// Commands that somebody may have to answer for.
-const AUDITED: [&str; 19] = [
-    "acl|deluser",
-    "acl|load",
-    "acl|setuser",
-    "config|rewrite",
-    "config|set",
-    "failover",
-    "flushall",
-    "flushdb",
-    "function|delete",
-    "function|flush",
-    "function|load",
-    "function|restore",
-    "quorate|failover",
-    "quorate|node",
-    "quorate|rebalance",
-    "quorate|slots",
-    "quorate|upgrade",
-    "shutdown",
-    "swapdb",
-];
 
 /// Places in [`Commands::places`]; at most half of them are taken.
 const PLACES: usize = 2048;
@@ -194,14 +171,8 @@ mod tests {
         for sub in debug.subcommands {
             assert_eq!(commands.of(sub).map(|stats| stats.name), Some("debug"));
         }
-        let internal = lookup_internal(b"\0unblock").expect("it is in the table");
+        let internal = lookup_internal(b"\0unblock").expect("it is in the table").record();
         assert!(commands.of(internal).is_none());
-    }
-
-    #[test]
-    fn what_is_audited_is_there() {
-        let commands = Commands::new();
-        assert_eq!(commands.iter().filter(|stats| stats.is_audited).count(), AUDITED.len());
     }
 
     #[test]

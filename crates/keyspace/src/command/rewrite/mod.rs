@@ -169,7 +169,8 @@ impl Keyspace {
 
     /// Says whose command follows, if it keeps that or asks for it, or an operator may (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &Done<'_>) {
-        if ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb"].contains(&done.command.name) {
+        let name = done.command.name;
+        if ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb", "once", "getlease"].contains(&name) {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
         }

@@ -22,6 +22,18 @@ pub enum Reason {
     Channel,
 }
 
+impl Reason {
+    /// Its name in ACL LOG.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Command => "command",
+            Self::Key => "key",
+            Self::Channel => "channel",
+        }
+    }
+}
+
 /// Why a command line is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denied {
@@ -50,6 +62,14 @@ pub struct Denial<'a> {
 }
 
 impl Denied {
+    /// The same, for a line that has so many words in front of the command.
+    pub(crate) fn behind(mut self, words: usize) -> Self {
+        if let Self::Rights { at, .. } = &mut self {
+            *at += words;
+        }
+        self
+    }
+
     /// What a client is told.
     #[must_use]
     pub fn error(&self, command: &Command) -> CommandError {

@@ -230,8 +230,8 @@ pub(super) static INTERNAL: &[Command] = &[
     of_shards("\0division", -2, moving::division, "Says which shard has which slots."),
     of_shards("\0arrive", 4, moving::arrive, "Brings a key from another shard."),
     of_shards("\0leave", 2, moving::leave, "Takes a key away that goes to another shard."),
-    of_shards("\0lease", 4, moving::lease, "Brings the lease of a key from another shard."),
-    of_shards("\0session", 3, moving::session, "Begins or ends a session of ONCE, as another shard has it."),
+    of_shards("\0lease", -4, moving::lease, "Brings the lease of a key from another shard."),
+    of_shards("\0session", -3, moving::session, "Begins or ends a session of ONCE, as another shard has it."),
     of_shards("\0users", 2, moving::users, "Gives a new shard the users."),
     of_shards("\0note", -4, internal::note, "Writes down a change of a key of another shard."),
     Command {

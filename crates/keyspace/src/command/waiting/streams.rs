@@ -5,7 +5,7 @@ use quorate_data::number::parse_i64;
 use super::Outcome;
 use crate::{
     command::{
-        context::WriteCtx,
+        context::{WriteCtx, check_size_of_waiter},
         reply::Reply,
         streams::read::{From, ReadArgs, read, read_in_group},
     },
@@ -75,6 +75,9 @@ pub(in crate::command) fn xread(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
 pub(in crate::command) fn xreadgroup(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let args = ReadArgs::parse(ctx.args, true, ctx.time_ms(), ctx)?;
     let waits = args.block_ms.filter(|_| ctx.may_wait() && !args.is_ready(ctx));
+    if waits.is_some() {
+        check_size_of_waiter(ctx.args)?;
+    }
     let mark = reply.mark();
     // The consumer is there from now on, whether it gets anything or not.
     read_in_group(ctx, &args, reply)?;

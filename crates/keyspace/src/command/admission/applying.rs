@@ -1,0 +1,101 @@
+//! Admission during apply. Everything that it reads is replicated, so every replica decides alike.
+
+use quorate_data::{error::CommandError, level::Behaviour};
+
+use super::{Caller, Refusal, Renames, Route, admit, admit_job, behind_once};
+use crate::{
+    command::{self, Command, Flags, is_about_lease, rights::Denied},
+    state::keyspace::Keyspace,
+};
+
+/// The replicated setting that hides internal commands from ONCE before the level is raised to 7. An upgraded node sets it, because it
+/// cannot see the jobs that a script will build.
+pub const HIDES_INTERNAL_SETTING: &str = "debug.hide-internal-commands";
+
+static NO_RENAMES: Renames = Renames::new(Vec::new());
+
+/// A user whose command is applied.
+struct Applying<'a> {
+    keyspace: &'a Keyspace,
+    user: u64,
+}
+
+impl Caller for Applying<'_> {
+    fn level(&self) -> &'static Behaviour {
+        self.keyspace.level()
+    }
+
+    fn renames(&self) -> &Renames {
+        if self.level().checks_nested_commands { &self.keyspace.renames } else { &NO_RENAMES }
+    }
+
+    fn may_debug(&self, route: Route) -> bool {
+        match route {
+            // The gateway node has decided, by its own configuration.
+            Route::Direct | Route::Transaction => true,
+            Route::Script => self.keyspace.settings.scripts_may_debug,
+            Route::Job | Route::NewJob(_) => false,
+        }
+    }
+
+    #[inline]
+    fn check_acl(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), Denied> {
+        self.keyspace.judge(self.user, command, args)
+    }
+}
+
+impl Keyspace {
+    /// [`admit`] for the user with this number.
+    #[inline]
+    pub(crate) fn admit_command(
+        &self,
+        user: u64,
+        route: Route,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Result<(), Refusal> {
+        admit(&Applying { keyspace: self, user }, route, command, args)
+    }
+
+    /// Admits a job of this user that is due, and returns the command line to execute.
+    pub(crate) fn admit_due_job(&self, user: u64, text: &[u8]) -> Result<Vec<Vec<u8>>, Refusal> {
+        admit_job(&Applying { keyspace: self, user }, Route::Job, text)
+    }
+
+    /// A line that a script calls, with the real name of its command. `None`: the name is not renamed.
+    pub(crate) fn real_name(&self, args: &[&[u8]]) -> Result<Option<Vec<u8>>, CommandError> {
+        let applying = Applying { keyspace: self, user: self.caller };
+        let line = applying.renames().line(&args[..args.len().min(1)])?;
+        Ok(matches!(line, std::borrow::Cow::Owned(_)).then(|| line[0].to_vec()))
+    }
+
+    /// Whether ONCE can name only the commands of clients. At level 6 it could also name internal ones, and old logs replay so.
+    pub(crate) fn hides_internal_commands(&self) -> bool {
+        self.level().checks_nested_commands || self.meta.directory.contains_key(HIDES_INTERNAL_SETTING)
+    }
+
+    /// The line that does the work: from level 7 on, the one behind ONCE.
+    pub(crate) fn effective<'a, 'b>(&self, args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
+        behind_once(args).filter(|_| self.level().checks_nested_commands).unwrap_or(args)
+    }
+
+    /// The command, if it may need memory and the leader is short of it.
+    pub(crate) fn lacks_memory_for(&self, args: &[&[u8]]) -> Option<&'static Command> {
+        if !self.memory_short {
+            return None;
+        }
+        let command = command::resolve_logged(args, self.level()).ok()?;
+        command.flags.contains(Flags::DENYOOM).then_some(command)
+    }
+
+    /// Whether a command would change a key whose origin is so far behind that its queue is full.
+    pub(crate) fn lacks_room_behind(&self, db: usize, args: &[&[u8]]) -> bool {
+        self.full_captures(db).any(|capture| {
+            command::resolve_logged(args, self.level()).is_ok_and(|command| {
+                let positions = command.key_positions(args).unwrap_or_default();
+                let writes = command.is_write() && !is_about_lease(command, args);
+                writes && positions.iter().any(|at| capture.matches(db, args[*at]))
+            })
+        })
+    }
+}

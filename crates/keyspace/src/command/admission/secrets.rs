@@ -1,0 +1,192 @@
+//! Which commands the audit log reports, and which arguments never appear in it, in MONITOR or in SLOWLOG.
+
+use crate::command::{Command, named};
+
+/// What stands in the place of a secret.
+const REDACTED: &[u8] = b"(redacted)";
+
+/// Parameters of CONFIG SET that are secrets.
+const SECRET_PARAMETERS: &[&str] =
+    &["requirepass", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
+
+/// The commands that change users, settings or members, or remove much at once.
+const AUDITED: [&str; 19] = [
+    "acl|deluser",
+    "acl|load",
+    "acl|setuser",
+    "config|rewrite",
+    "config|set",
+    "failover",
+    "flushall",
+    "flushdb",
+    "function|delete",
+    "function|flush",
+    "function|load",
+    "function|restore",
+    "quorate|failover",
+    "quorate|node",
+    "quorate|rebalance",
+    "quorate|slots",
+    "quorate|upgrade",
+    "shutdown",
+    "swapdb",
+];
+
+fn is(arg: &[u8], word: &str) -> bool {
+    arg.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// Whether the audit log reports a command.
+#[must_use]
+pub fn is_audited(command: &Command) -> bool {
+    AUDITED.contains(&command.name)
+}
+
+/// The arguments of a command with its secrets redacted, also if the command is malformed.
+#[must_use]
+pub fn shown<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let (mut shown, mut command, mut at) = (args.to_vec(), command, 0);
+    while let Some(offset) = offset_of_inner_line(command).filter(|offset| args.len() > at + offset) {
+        at += offset;
+        let Some(inner) = named(&args[at..]) else { break };
+        command = inner;
+    }
+    redact(command, &mut shown[at..]);
+    shown
+}
+
+/// Where the command line begins that a command takes as its arguments.
+fn offset_of_inner_line(command: &Command) -> Option<usize> {
+    match command.name {
+        "once" | "acl|dryrun" => Some(3),
+        "command|getkeys" | "command|getkeysandflags" => Some(2),
+        _ => None,
+    }
+}
+
+/// The command line and its outcome for the audit log. It shows the rules of an ACL SETUSER that has succeeded, except for passwords. Of one
+/// that was refused, any word may be a mistyped password, and the error repeats that word.
+#[must_use]
+pub fn audit_line(command: &Command, args: &[&[u8]], error: Option<&[u8]>) -> (String, String) {
+    let mut words = shown(command, args);
+    let mut outcome = error.map_or("done".into(), String::from_utf8_lossy).into_owned();
+    if command.name == "acl|setuser" {
+        for (at, arg) in args.iter().enumerate().skip(2) {
+            let is_secret = match (at, error) {
+                (2, _) => error.is_some() && arg.iter().any(|byte| matches!(byte, b'>' | b'<' | b' ')),
+                (_, Some(_)) => true,
+                (_, None) => matches!(arg.first(), Some(b'>' | b'<' | b'#' | b'!')),
+            };
+            words[at] = if is_secret { REDACTED } else { arg };
+        }
+        if let (Some(first), Some(last)) = (outcome.find('\''), outcome.rfind('\'')) {
+            outcome.replace_range(first..=last, &String::from_utf8_lossy(REDACTED));
+        }
+    }
+    let words: Vec<String> = words.iter().map(|word| word.escape_ascii().to_string()).collect();
+    (words.join(" "), outcome)
+}
+
+/// Whether a command line has a password in clear text.
+pub(super) fn has_password(command: &Command, args: &[&[u8]]) -> bool {
+    match command.name {
+        "acl|setuser" => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
+        _ => shown(command, args) != args,
+    }
+}
+
+fn redact(command: &Command, args: &mut [&[u8]]) {
+    match command.name {
+        "auth" => hide(args, 1, usize::MAX),
+        "acl|setuser" => hide(args, 2, usize::MAX),
+        "hello" => hide_behind(args, 1, "auth", 2),
+        "migrate" => {
+            hide_behind(args, 6, "auth", 1);
+            hide_behind(args, 6, "auth2", 2);
+        }
+        "config|set" => {
+            // At any position: a missing word shifts the pairs.
+            SECRET_PARAMETERS.iter().for_each(|name| hide_behind(args, 2, name, 1));
+        }
+        _ => {}
+    }
+}
+
+fn hide(args: &mut [&[u8]], from: usize, most: usize) {
+    args.iter_mut().skip(from).take(most).for_each(|arg| *arg = REDACTED);
+}
+
+/// Hides what follows a word.
+fn hide_behind(args: &mut [&[u8]], from: usize, word: &str, count: usize) {
+    let found: Vec<usize> = (from..args.len()).filter(|i| is(args[*i], word)).collect();
+    found.into_iter().for_each(|i| hide(args, i + 1, count));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown_line(line: &str) -> String {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let shown = shown(named(&args).expect("it is a command"), &args);
+        String::from_utf8(shown.join(&b' ')).expect("text")
+    }
+
+    #[test]
+    fn secrets_are_hidden_and_nothing_else() {
+        let cases = [
+            ("AUTH pw", "AUTH (redacted)"),
+            ("auth user pw", "auth (redacted) (redacted)"),
+            ("hello 3 AUTH user pw SETNAME n", "hello 3 AUTH (redacted) (redacted) SETNAME n"),
+            ("hello 3 setname auth", "hello 3 setname auth"),
+            ("migrate h 1 key 0 9 COPY AUTH pw", "migrate h 1 key 0 9 COPY AUTH (redacted)"),
+            (
+                "migrate h 1 key 0 9 auth2 u pw REPLACE",
+                "migrate h 1 key 0 9 auth2 (redacted) (redacted) REPLACE",
+            ),
+            (
+                "config set REQUIREPASS pw maxmemory 1 masterauth x",
+                "config set REQUIREPASS (redacted) maxmemory 1 masterauth (redacted)",
+            ),
+            ("config set requirepass", "config set requirepass"),
+            ("set auth pw", "set auth pw"),
+            ("hello auth user pw", "hello auth (redacted) (redacted)"),
+            ("acl dryrun u auth pw", "acl dryrun u auth (redacted)"),
+            ("acl dryrun u set k v", "acl dryrun u set k v"),
+            (
+                "acl dryrun u acl dryrun v acl setuser w >pw",
+                "acl dryrun u acl dryrun v acl setuser (redacted) (redacted)",
+            ),
+            ("acl dryrun u acl dryrun", "acl dryrun u acl dryrun"),
+            ("once 1 2 acl setuser u >pw", "once 1 2 acl setuser (redacted) (redacted)"),
+            ("command getkeys auth pw", "command getkeys auth (redacted)"),
+            ("config set maxmemory requirepass pw x", "config set maxmemory requirepass (redacted) x"),
+        ];
+        for (line, expected) in cases {
+            assert_eq!(shown_line(line), expected);
+        }
+    }
+
+    #[test]
+    fn the_audit_log_has_no_word_of_refused_rules() {
+        let line = |words: &[&str], error: Option<&str>| {
+            let args: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+            let (line, outcome) = audit_line(named(&args).unwrap(), &args, error.map(str::as_bytes));
+            format!("{line}: {outcome}")
+        };
+        assert_eq!(line(&["acl", "setuser", "u", "on", "#ab"], None), "acl setuser u on (redacted): done");
+        assert_eq!(
+            line(&["acl", "setuser", "u", "on >p'w"], Some("ERR Error in modifier 'on >p'w': Syntax error")),
+            "acl setuser u (redacted): ERR Error in modifier (redacted): Syntax error"
+        );
+        assert_eq!(line(&["acl", "setuser", "u >pw"], Some("ERR no")), "acl setuser (redacted): ERR no");
+    }
+
+    #[test]
+    fn every_audited_name_is_a_command() {
+        for name in AUDITED {
+            let words: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
+            assert_eq!(named(&words).map(|command| command.name), Some(name));
+        }
+    }
+}

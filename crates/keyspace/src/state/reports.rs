@@ -1,0 +1,111 @@
+//! What happened during apply that no client is there to hear of: the commands of jobs, and repairs. The node collects it for its
+//! statistics, its audit log and its ACL log. Not part of the state.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use crate::state::{keyspace::Keyspace, users::Name};
+
+/// So many events wait for the node at most. Further ones are counted.
+const EVENTS_MAX: usize = 1000;
+
+/// One event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Report {
+    /// A job has executed a command that the audit log reports.
+    Audited {
+        /// The user of the job.
+        user: Name,
+        /// The command line, without secrets.
+        line: String,
+        /// `done`, or the error.
+        outcome: String,
+    },
+    /// The user of a job lacks a permission.
+    Denied {
+        /// Its name.
+        user: Vec<u8>,
+        /// `command`, `key` or `channel`.
+        reason: &'static str,
+        /// The command, the key or the channel.
+        object: Vec<u8>,
+    },
+    /// A key was removed because a command that panicked has damaged its value.
+    Removed {
+        /// Its database.
+        db: usize,
+        /// Its name.
+        key: Vec<u8>,
+    },
+}
+
+/// How often jobs have executed a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Calls {
+    /// All executions.
+    pub total: u64,
+    /// Those that gave an error.
+    pub failed: u64,
+}
+
+/// Everything since the node last asked.
+#[derive(Debug, Default)]
+pub struct Reported {
+    /// By the name of the command.
+    pub calls: BTreeMap<&'static str, Calls>,
+    /// In their order.
+    pub events: Vec<Report>,
+    /// Events that did not fit.
+    pub dropped: u64,
+}
+
+impl Reported {
+    fn push(&mut self, report: Report) {
+        if self.events.len() < EVENTS_MAX { self.events.push(report) } else { self.dropped += 1 }
+    }
+
+    fn count(&mut self, command: &'static str, more: Calls) {
+        let calls = self.calls.entry(command).or_default();
+        (calls.total, calls.failed) = (calls.total + more.total, calls.failed + more.failed);
+    }
+}
+
+/// See the module. The node takes them through a shared reference.
+#[derive(Debug, Default)]
+pub(crate) struct Reports(Mutex<Reported>);
+
+impl Reports {
+    fn lock(&self) -> MutexGuard<'_, Reported> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn push(&self, report: Report) {
+        self.lock().push(report);
+    }
+
+    pub(crate) fn count(&self, command: &'static str, calls: Calls) {
+        self.lock().count(command, calls);
+    }
+
+    /// Takes over all of `others`.
+    pub(crate) fn append(&self, others: &Self) {
+        let (new, mut all) = (others.take(), self.lock());
+        new.calls.into_iter().for_each(|(command, calls)| all.count(command, calls));
+        new.events.into_iter().for_each(|report| all.push(report));
+        all.dropped += new.dropped;
+    }
+
+    fn take(&self) -> Reported {
+        std::mem::take(&mut self.lock())
+    }
+}
+
+impl Keyspace {
+    /// What has happened since the last call.
+    #[must_use]
+    pub fn take_reports(&self) -> Reported {
+        self.reports.take()
+    }
+}

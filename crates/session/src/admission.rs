@@ -1,0 +1,117 @@
+//! The gateway node's side of [admission](quorate_keyspace::command::admission): what it knows about a connection, and what it publishes so
+//! that apply can decide for scripts and jobs.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::clock;
+use quorate_keyspace::acl::Denied;
+use quorate_keyspace::command::Command;
+use quorate_keyspace::command::admission::{
+    self, Caller, HIDES_INTERNAL_SETTING, RENAMES_PREFIX, Refusal, Renames, Route,
+};
+use quorate_keyspace::level::{self, Behaviour};
+
+use crate::commands::debug;
+use crate::connection::Connection;
+use crate::node::Node;
+
+/// Between two attempts to publish.
+const PAUSE: Duration = Duration::from_millis(500);
+
+struct Gateway<'a> {
+    node: &'a Node,
+    connection: &'a Connection,
+}
+
+impl Caller for Gateway<'_> {
+    /// A refusal here changes no log, so the newest rules protect the cluster before its level is raised.
+    fn level(&self) -> &'static Behaviour {
+        level::behaviour(level::NEWEST)
+    }
+
+    fn renames(&self) -> &Renames {
+        &self.node.renamed
+    }
+
+    fn may_debug(&self, route: Route) -> bool {
+        matches!(route, Route::Direct | Route::Transaction) && debug::is_allowed(self.node, self.connection)
+    }
+
+    fn check_acl(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), Denied> {
+        self.node.access.judge(self.connection.user.get(), command, args)
+    }
+}
+
+/// Decides whether a client's command may go on.
+#[inline]
+pub(crate) fn admit(
+    node: &Node,
+    connection: &Connection,
+    route: Route,
+    command: &'static Command,
+    args: &[&[u8]],
+) -> Result<(), Refusal> {
+    admission::admit(&Gateway { node, connection }, route, command, args)?;
+    if command.name == "once" { check_session(node, connection.user.get(), args) } else { Ok(()) }
+}
+
+/// Before level 7 apply does not check whose a ONCE session is. This node refuses one in which it has seen commands of another user.
+#[cold]
+fn check_session(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), Refusal> {
+    let is_checked = || node.replica.with_keyspace(|k| k.level().owns_sessions);
+    let Some(session) = args.get(1).filter(|_| !is_checked()) else { return Ok(()) };
+    let mut shards = node.shards.all().iter();
+    Ok(shards.try_for_each(|shard| shard.with_keyspace(|k| k.check_session(user, session)))?)
+}
+
+/// Publishes what apply needs to know of this node. Scripts must not see a renamed command, so a node that renames any waits for the first
+/// attempt before it serves.
+pub(crate) async fn publish(node: &Rc<Node>) {
+    if !node.renamed.is_empty() {
+        write_settings(node).await;
+    }
+    let node = node.clone();
+    tokio::task::spawn_local(async move {
+        while !write_settings(&node).await {
+            clock::sleep(PAUSE).await;
+        }
+    });
+}
+
+/// Whether all of them are written.
+async fn write_settings(node: &Node) -> bool {
+    for line in missing_settings(node) {
+        let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
+        if node.replica.write_internal(&line).await.starts_with(b"-") {
+            return false;
+        }
+    }
+    true
+}
+
+fn missing_settings(node: &Node) -> Vec<Vec<Vec<u8>>> {
+    let set = |name: &str, value: Vec<u8>| vec![b"\0directory.set".to_vec(), name.into(), value];
+    let (id, members) = (node.cluster.node_id(), node.cluster.view().members);
+    let knows_level_7 = node.replica.consensus().identity().newest() >= 7;
+    node.replica.with_keyspace(|k| {
+        let (directory, mut lines) = (k.directory(), Vec::new());
+        if knows_level_7
+            && !k.level().checks_nested_commands
+            && !directory.contains_key(HIDES_INTERNAL_SETTING)
+        {
+            lines.push(set(HIDES_INTERNAL_SETTING, b"1".to_vec()));
+        }
+        let (own, table) = (format!("{RENAMES_PREFIX}{id}"), node.renamed.encode());
+        if !table.is_empty() && directory.get(&own) != Some(&table) {
+            lines.push(set(&own, table));
+        }
+        for name in directory.keys() {
+            let Some(Ok(of)) = name.strip_prefix(RENAMES_PREFIX).map(str::parse) else { continue };
+            if of == id && node.renamed.is_empty() || of != id && !members.contains_key(&of) {
+                lines.push(vec![b"\0directory.remove".to_vec(), name.as_bytes().to_vec()]);
+            }
+        }
+        lines
+    })
+}

@@ -1,0 +1,108 @@
+"""The ways in which a command can reach the server. A new way is one more row of PATHS."""
+
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from cluster import eventually
+from resp_client import ErrorReply, as_map
+
+SCRIPT = "return redis.pcall(unpack(ARGV))"
+LIBRARY = "#!lua name=matrix\nredis.register_function('run', function(_, args) return redis.pcall(unpack(args)) end)"
+# In four shards these keys are not all in one.
+OTHER_KEYS = [f"app:other:{n}" for n in range(4)]
+# The reply of a job that has succeeded: nobody gets the reply of its command.
+DONE = object()
+
+
+class Client:
+    """A connection of one user, with a ONCE session."""
+
+    numbers = itertools.count(1)
+
+    def __init__(self, node, user):
+        self.connection = node.connect(timeout=120)
+        self.connection.call("AUTH", user, "password")
+        self.session, self.sent = self.connection.call("ONCE"), itertools.count(1)
+
+    def once(self):
+        return ["ONCE", self.session, next(self.sent)]
+
+    def pipeline(self, lines):
+        return [reply for at in range(0, len(lines), 500) for reply in self.connection.pipeline(lines[at : at + 500])]
+
+
+def quoted(line):
+    """A command line as the text of a job."""
+    return " ".join('"' + str(word).replace("\\", "\\\\").replace('"', '\\"').replace("\0", "\\x00") + '"' for word in line)
+
+
+def wrapped(wrap):
+    return lambda client, lines: client.pipeline([wrap(client, line) for line in lines])
+
+
+def in_transaction(before):
+    """The last command of a transaction. A command that is refused when it is queued gives that error."""
+
+    def run(client, lines):
+        blocks = [[["MULTI"], *before(client), line, ["EXEC"]] for line in lines]
+        replies = iter(client.pipeline([line for block in blocks for line in block]))
+        outcomes = []
+        for block in blocks:
+            *_, queued, executed = itertools.islice(replies, len(block))
+            outcomes.append(queued if queued != "QUEUED" else executed if isinstance(executed, ErrorReply) else executed[-1])
+        return outcomes
+
+    return run
+
+
+def as_job(add):
+    """A job. Its outcome is DONE, or the error that it has failed or paused with."""
+
+    def run(client, lines):
+        queue = f"app:jobs:{next(Client.numbers)}"
+        outcomes = client.pipeline([add(queue, n, quoted(line)) for n, line in enumerate(lines)])
+        pending = [n for n, added in enumerate(outcomes) if not isinstance(added, ErrorReply)]
+
+        def all_ended():
+            for n, job in zip(list(pending), client.pipeline([["QINFO", queue, "ID", n] for n in pending]), strict=True):
+                job = as_map(job) if job else {"state": "done", "reason": ""}
+                if job["reason"] or job["state"] == "done":
+                    outcomes[n] = ErrorReply(job["reason"]) if job["reason"] else DONE
+                    pending.remove(n)
+            return not pending
+
+        eventually(all_ended, "all jobs have run or are refused", timeout=120)
+        client.pipeline([["DEL", queue]])
+        return outcomes
+
+    return run
+
+
+@dataclass
+class Path:
+    run: Callable
+    # The beginnings of the errors with which this path refuses whole kinds of commands.
+    refuses: tuple = ()
+    by_proxy: bool = False
+
+
+NOT_IN_MULTI = ("ERR Command not allowed inside a transaction", "ERR WATCH inside MULTI", "ERR a transaction belongs to one user")
+NOT_IN_SCRIPTS = ("ERR This Redis command is not allowed from script",)
+NOT_BEHIND_ONCE = ("ERR this command cannot be used here", "ERR ONCE names one command")
+NOT_A_JOB = ("ERR CALL needs a command line", "ERR a job and its name have at most", *NOT_BEHIND_ONCE)
+
+PATHS = {
+    "direct": Path(Client.pipeline),
+    "proxy": Path(Client.pipeline, by_proxy=True),
+    "multi": Path(in_transaction(lambda _: []), NOT_IN_MULTI),
+    "cross-shard": Path(in_transaction(lambda _: [["MSET", *(word for key in OTHER_KEYS for word in (key, 1))]]), NOT_IN_MULTI),
+    "multi-once": Path(
+        in_transaction(lambda client: [client.once()]), (*NOT_IN_MULTI, "EXECABORT Transaction discarded because of: ONCE covers")
+    ),
+    "once": Path(wrapped(lambda client, line: [*client.once(), *line]), NOT_BEHIND_ONCE),
+    "script": Path(wrapped(lambda _, line: ["EVAL", SCRIPT, 0, *line]), NOT_IN_SCRIPTS),
+    "function": Path(wrapped(lambda _, line: ["FCALL", "run", 0, *line]), NOT_IN_SCRIPTS),
+    "job": Path(as_job(lambda queue, n, text: ["QADD", queue, text, "CALL", "ID", n]), NOT_A_JOB),
+    "saga": Path(as_job(lambda queue, n, text: ["QSAGA", queue, n, "STEP", text, "CALL"]), NOT_A_JOB),
+}

@@ -1,0 +1,248 @@
+"""Every command, through every path, on every type of key, for a full and a limited user: each path behaves as the direct one.
+
+The lines are generated from the command table, so a new command is covered without a change here. QUORATE_MATRIX_SEED picks other lines.
+"""
+
+import itertools
+import os
+import random
+import re
+from dataclasses import dataclass
+
+import pytest
+from lines import BEYOND, LIMITS, MIB, TYPES, commands, generate
+from paths import DONE, LIBRARY, PATHS, Client
+from resp_client import ErrorReply
+from test_proxy import start_proxy  # noqa: F401
+
+SEED = int(os.environ.get("QUORATE_MATRIX_SEED", 1))
+USERS = {
+    "full": "~* &* +@all",
+    "limited": "~app:* %R~read:* %W~write:* &app:* +@all -@dangerous",
+    # What the paths themselves need, and nothing else.
+    "nobody": "~app:* +multi +exec +mset +once +eval +fcall +qadd +qsaga +qinfo +del",
+}
+AREAS = ["app", "app", "read", "write", "secret"]
+# Their replies have a token or a time, although the table does not say so.
+VARYING = {"lock", "getlease", "qpop", "qinfo", "cl.throttle", "memory|usage", "xreadgroup", "dump"}
+# What they store depends on the time or on chance.
+VARYING_EFFECT = {"cl.throttle", "spop"}
+# They would connect somewhere, or change the connection that all cases share.
+NOT_WITH_KEYS = {"migrate", "watch", "ssubscribe", "sunsubscribe"}
+# They end, stall or reconfigure the node or the connection, as they are meant to. Other tests cover them for a full user.
+DISRUPTIVE = re.compile(
+    r"shutdown|failover|replicaof|slaveof|monitor|wait.*|quit|reset|auth|hello|multi|exec|discard|migrate|.*subscribe|debug.*"
+    r"|quorate\|.*|cluster\|failover|client\|(kill|pause|reply)|acl\|(setuser|deluser)|config\|(set|rewrite)"
+)
+
+
+@dataclass
+class Case:
+    name: str
+    line: list
+    user: str
+    # For each key, its area and its type.
+    keys: list
+    is_exact: bool
+    number: int = 0
+
+    def key_names(self, path):
+        # With the hash tag, a key is in the same shard for every path.
+        return [f"{area}:{{{self.number}.{n}}}:path{path}" for n, (area, _) in enumerate(self.keys)]
+
+    def line_for(self, path):
+        names = iter(self.key_names(path))
+        return [next(names) if word == "@" else word for word in self.line]
+
+
+class Matrix:
+    def __init__(self, cluster, proxy):
+        self.cluster, self.proxy, self.node = cluster, proxy, cluster.nodes[1]
+        for user, rules in USERS.items():
+            self.node.call("ACL", "SETUSER", user, "on", ">password", *rules.split())
+        self.node.call("FUNCTION", "LOAD", LIBRARY)
+        cluster.wait_caught_up()
+        self.admin, self.commands = Client(self.node, "full"), commands(self.node)
+        self.numbers = itertools.count()
+
+    def client(self, path, user):
+        return Client(self.proxy if path.by_proxy else self.node, user)
+
+    def run(self, cases):
+        """Runs the cases through all paths. Returns the outcomes of the direct path, and asserts that the others agree."""
+        for case in cases:
+            case.number = next(self.numbers)
+        results = {name: self.run_path(n, path, cases) for n, (name, path) in enumerate(PATHS.items())}
+        wrong = [
+            f"{name}, {case.user}, {case.keys}: {str(case.line)[:200]}: {found!r:.300}, directly {expected!r:.300}"
+            for name, path in PATHS.items()
+            for case, expected, found in zip(cases, results["direct"], results[name], strict=True)
+            if not agrees(case, path, expected, found)
+        ]
+        assert not wrong, f"seed {SEED}, {len(wrong)} differences:\n" + "\n".join(wrong[:60])
+        return [reply for reply, *_ in results["direct"]]
+
+    def run_path(self, number, path, cases):
+        """For each case: its reply, and its keys before and after."""
+        keys = [(name, kind) for case in cases for name, (_, kind) in zip(case.key_names(number), case.keys, strict=True)]
+        made = self.admin.pipeline([[name if word == "@" else word for word in line] for name, kind in keys for line in TYPES[kind]])
+        assert not [reply for reply in made if isinstance(reply, ErrorReply)]
+        before, replies = self.look(cases, number), {}
+        for user in {case.user for case in cases}:
+            own, client = [case for case in cases if case.user == user], self.client(path, user)
+            with client.connection:
+                outcomes = path.run(client, [case.line_for(number) for case in own])
+            replies |= {case.number: outcome for case, outcome in zip(own, outcomes, strict=True)}
+        return list(zip([normal(replies[case.number]) for case in cases], before, self.look(cases, number), strict=True))
+
+    def look(self, cases, number):
+        names = [name for case in cases for name in case.key_names(number)]
+        types = self.admin.pipeline([["TYPE", name] for name in names])
+        parts = self.admin.pipeline([["DEBUG", "DIGEST-VALUE", *names[at : at + 1000]] for at in range(0, len(names), 1000)])
+        states = iter(zip(types, itertools.chain(*parts), strict=True))
+        return [list(itertools.islice(states, len(case.keys))) for case in cases]
+
+
+def normal(reply):
+    """A reply without what names its path, and with the precision of Lua's numbers."""
+    if isinstance(reply, list):
+        return [normal(part) for part in reply]
+    if isinstance(reply, ErrorReply):
+        text = re.sub(r"path\d", "path", str(reply)).removeprefix("EXECABORT Transaction discarded because of: ")
+        is_denial = text.startswith(("NOPERM", "ERR ACL failure in script"))
+        return Error("NOPERM" if is_denial else "NOCLAIM" if text.startswith("NOCLAIM") else text)
+    if isinstance(reply, bytes):
+        return re.sub(rb"path\d", b"path", reply)
+    return "a large number" if isinstance(reply, int) and abs(reply) > 2**53 else reply
+
+
+class Error(str):
+    """An error reply that compares by its text."""
+
+
+def agrees(case, path, direct, other):
+    (expected, _, effect), (reply, before, after) = direct, other
+    refusals = tuple(text.removeprefix("EXECABORT Transaction discarded because of: ") for text in path.refuses)
+    if isinstance(reply, Error) and reply.startswith(refusals) and refusals:
+        is_allowed = case.name not in MUST_RUN or path.refuses is PATHS["job"].refuses and len(str(case.line)) > MIB
+        return is_allowed and after == before
+    if isinstance(expected, Error) or isinstance(reply, Error):
+        is_arity = isinstance(reply, Error) and "rong number of arg" in reply and "rong number of arg" in str(expected)
+        return (reply == expected or is_arity) and after == before
+    if case.name not in VARYING_EFFECT and without_tokens(after) != without_tokens(effect):
+        return False
+    return reply is DONE or not case.is_exact or reply == expected
+
+
+# A path that refused everything would agree with anything.
+MUST_RUN = {"set", "lpush", "hset", "zadd", "xadd", "del", "rename", "lock", "qadd", "blpop"}
+
+
+def without_tokens(states):
+    return [kind if kind in ("lock", "queue") else (kind, digest) for kind, digest in states]
+
+
+def case_of(command, line, user, kind, rng):
+    areas = AREAS if user == "limited" else ["app"]
+    count = line.count("@")
+    kinds = [kind if n == 0 or rng.random() < 0.6 else rng.choice(list(TYPES)) for n in range(count)]
+    is_exact = command.name not in VARYING and not any(b"nondeterministic" in tip for tip in command.tips)
+    return Case(command.name, line, user, [(rng.choice(areas), kind) for kind in kinds], is_exact)
+
+
+def keyed_cases(matrix, rng, share):
+    """Each command that has keys, for both users: on its own type of key, and on this share of the other types."""
+    cases = []
+    for command, user in itertools.product(matrix.commands, ["full", "limited"]):
+        if command.has_keys and command.name not in NOT_WITH_KEYS:
+            own = {"bitmap": "string", "generic": "queue" if command.name[0] == "q" else "list"}.get(command.group, command.group)
+            kinds = [own if own in TYPES else "string"] + [kind for kind in TYPES if rng.random() < share]
+            cases += [case_of(command, generate(command, rng), user, kind, rng) for kind in kinds]
+    return cases
+
+
+def check_keyed_commands(matrix, rng, share):
+    cases = keyed_cases(matrix, rng, share)
+    replies = matrix.run(cases)
+    succeeded = {case.name for case, reply in zip(cases, replies, strict=True) if not isinstance(reply, Error)}
+    assert len(succeeded) > 0.7 * len({case.name for case in cases}), "the generated lines must mostly make sense"
+    for case, reply in zip(cases, replies, strict=True):
+        if any(area == "secret" for area, _ in case.keys) and case.name != "spublish":
+            assert isinstance(reply, Error), f"{case} has used a foreign key"
+
+
+def check_limits(matrix):
+    lines = [line for make, limit in LIMITS for line in (make(limit), make(limit + 1))] + BEYOND
+    cases = [Case(line[0].lower(), line, "full", [("app", "missing")], is_exact=False) for line in lines]
+    refused = [isinstance(reply, Error) for reply in matrix.run(cases)]
+    expected = [False, True] * len(LIMITS) + [True] * len(BEYOND)
+    assert [str(line)[:60] for line, a, b in zip(lines, refused, expected, strict=True) if a != b] == []
+
+
+def check_large_blocking_commands(matrix, rng):
+    """Each command that blocks, with each of its arguments in turn too large to be kept while it blocks."""
+    cases = []
+    for command in matrix.commands:
+        if "blocking" in command.flags and command.has_keys:
+            line = {
+                "xread": ["XREAD", "BLOCK", 1, "STREAMS", "@", "$"],
+                "xreadgroup": ["XREADGROUP", "GROUP", "a", "a", "BLOCK", 1, "STREAMS", "@", ">"],
+                "qpop": ["QPOP", "@", 1000, "GROUP", "a", "BLOCK", 1],
+            }.get(command.name) or generate(command, rng)
+            cases += [[*line[:at], "x" * MIB, *line[at + 1 :]] for at in range(1, len(line)) if line[at] in ("@", "a")]
+    matrix.admin.pipeline([["XGROUP", "CREATE", "app:empty", "a", "$", "MKSTREAM"]])
+    cases = [["app:empty" if word == "@" else word for word in line] for line in cases]
+    for name in ("direct", "once", "multi", "script"):
+        replies = PATHS[name].run(matrix.admin, cases)
+        too_large = [reply for reply in replies if "may have at most 1 MiB" in str(reply)]
+        assert bool(too_large) == (name in ("direct", "once")), name
+
+
+def check_forbidden_commands(matrix, rng):
+    """No path lets a user run a command that it has no permission for, or an internal one."""
+    granted = {rule[1:] for rule in USERS["nobody"].split()}
+    forbidden = [command for command in matrix.commands if "no_auth" not in command.flags and command.name not in granted]
+    lines = [["app:key" if word == "@" else word for word in generate(command, rng)] for command in forbidden]
+    lines += [["DEBUG", "POPULATE", 10], ["\0gone", "app:key"], ["\0extract", 11, 1000, "app:key"], ["\0directory.set", "config.x", 1]]
+    matrix.node.call("SET", "app:key", "kept")
+    for name, path in PATHS.items():
+        client = matrix.client(path, "nobody")
+        with client.connection:
+            passed = [line for line, reply in zip(lines, path.run(client, lines), strict=True) if not isinstance(reply, ErrorReply)]
+        assert passed == [], name
+    assert matrix.node.call("GET", "app:key") == b"kept"
+
+
+def check_commands_without_keys(matrix, rng):
+    """A path executes them as the direct one does, or refuses them."""
+    for command in matrix.commands:
+        if command.has_keys or DISRUPTIVE.fullmatch(command.name) or command.name == "once":
+            continue
+        line, outcomes = generate(command, rng), {}
+        for name, path in PATHS.items():
+            matrix.admin.pipeline([["FUNCTION", "LOAD", LIBRARY]] if name == "function" else [])
+            client = matrix.client(path, "full") if command.group in ("connection", "cluster") or path.by_proxy else matrix.admin
+            outcomes[name] = path.run(client, [line])[0]
+            if client is not matrix.admin:
+                client.connection.close()
+        is_refused = isinstance(outcomes["direct"], ErrorReply)
+        for name, outcome in outcomes.items():
+            if not (isinstance(outcome, ErrorReply) and PATHS[name].refuses and str(outcome).startswith(PATHS[name].refuses)):
+                assert isinstance(outcome, ErrorReply) == is_refused, f"{name}: {line}: {outcome}, directly {outcomes['direct']}"
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, shards):  # noqa: F811
+    settings = [f"shards={shards}", "appendfsync=everysec", "enable-debug-command=yes", "write-timeout=60000"]
+    cluster = make_cluster(settings).start(3)
+    matrix = Matrix(cluster, start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes))
+    rng = random.Random(SEED * 10 + shards)
+    check_forbidden_commands(matrix, rng)
+    # Over four shards every transaction takes several round trips.
+    check_keyed_commands(matrix, rng, share=1 if long or shards == 1 else 0.1)
+    check_limits(matrix)
+    check_large_blocking_commands(matrix, rng)
+    cluster.assert_digests_equal()
+    matrix.admin.pipeline([["FLUSHALL"]])
+    check_commands_without_keys(matrix, rng)
+    cluster.assert_digests_equal()
