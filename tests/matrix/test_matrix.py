@@ -24,7 +24,7 @@ USERS = {
 }
 AREAS = ["app", "app", "read", "write", "secret"]
 # Their replies have a token or a time, although the table does not say so.
-VARYING = {"lock", "getlease", "qpop", "qinfo", "cl.throttle", "memory|usage", "xreadgroup", "dump"}
+VARYING = {"lock", "getlease", "qpop", "qinfo", "cl.throttle", "memory|usage", "xreadgroup", "xinfo|stream", "expiretime", "pexpiretime", "dump"}
 # What they store depends on the time or on chance.
 VARYING_EFFECT = {"cl.throttle", "spop"}
 # They would connect somewhere, or change the connection that all cases share.
@@ -73,13 +73,14 @@ class Matrix:
         for case in cases:
             case.number = next(self.numbers)
         results = {name: self.run_path(n, path, cases) for n, (name, path) in enumerate(PATHS.items())}
-        wrong = [
-            f"{name}, {case.user}, {case.keys}: {str(case.line)[:200]}: {found!r:.300}, directly {expected!r:.300}"
+        # One example for each command.
+        wrong = {
+            case.name: f"{name}, {case.user}, {case.keys}: {case.line!s:.200}: {found!r:.300}, directly {expected!r:.300}"
             for name, path in PATHS.items()
             for case, expected, found in zip(cases, results["direct"], results[name], strict=True)
             if not agrees(case, path, expected, found)
-        ]
-        assert not wrong, f"seed {SEED}, {len(wrong)} differences:\n" + "\n".join(wrong[:60])
+        }
+        assert not wrong, f"seed {SEED}:\n" + "\n".join(wrong.values())
         return [reply for reply, *_ in results["direct"]]
 
     def run_path(self, number, path, cases):
@@ -99,7 +100,7 @@ class Matrix:
         names = [name for case in cases for name in case.key_names(number)]
         types = self.admin.pipeline([["TYPE", name] for name in names])
         parts = self.admin.pipeline([["DEBUG", "DIGEST-VALUE", *names[at : at + 1000]] for at in range(0, len(names), 1000)])
-        states = iter(zip(types, itertools.chain(*parts), strict=True))
+        states = iter((kind, digest[:8]) for kind, digest in zip(types, itertools.chain(*parts), strict=True))
         return [list(itertools.islice(states, len(case.keys))) for case in cases]
 
 
@@ -128,7 +129,9 @@ def agrees(case, path, direct, other):
         return is_allowed and after == before
     if isinstance(expected, Error) or isinstance(reply, Error):
         is_arity = isinstance(reply, Error) and "rong number of arg" in reply and "rong number of arg" in str(expected)
-        return (reply == expected or is_arity) and after == before
+        # A transaction checks its tokens before anything else.
+        is_claim = reply == "NOCLAIM" and isinstance(expected, Error) and expected != "NOPERM"
+        return (reply == expected or is_arity or is_claim) and after == before
     if case.name not in VARYING_EFFECT and without_tokens(after) != without_tokens(effect):
         return False
     return reply is DONE or not case.is_exact or reply == expected
@@ -145,6 +148,8 @@ def without_tokens(states):
 def case_of(command, line, user, kind, rng):
     areas = AREAS if user == "limited" else ["app"]
     count = line.count("@")
+    # An id that the clock gives would differ between the paths.
+    line = ["9-*" if word == "*" and command.name == "xadd" else word for word in line]
     kinds = [kind if n == 0 or rng.random() < 0.6 else rng.choice(list(TYPES)) for n in range(count)]
     is_exact = command.name not in VARYING and not any(b"nondeterministic" in tip for tip in command.tips)
     return Case(command.name, line, user, [(rng.choice(areas), kind) for kind in kinds], is_exact)
