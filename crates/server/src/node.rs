@@ -188,7 +188,8 @@ async fn warn_of_certificate(cluster: Cluster, tls: Arc<Tls>) {
 
 /// Returns at the first signal. One that comes while the node waits for its clients to go ends that wait.
 async fn stop(mut signals: Signals, cluster: Cluster, config: Config) {
-    tracing::info!("{}", signals.next().await);
+    let signal = signals.next().await;
+    tracing::info!("{signal}");
     notify::tell(notify::STOPPING);
     let drain = config.shutdown_drain();
     if drain.is_zero() {

@@ -177,7 +177,8 @@ async fn live(command: &Command, config: Config) -> anyhow::Result<()> {
     tokio::spawn(http::serve(http::bind(http).await?, health.clone(), Some(tls.clone())));
     tokio::spawn(tls.follow());
     notify::tell(notify::READY);
-    tracing::info!("{}", signals.next().await);
+    let signal = signals.next().await;
+    tracing::info!("{signal}");
     health.stops.store(true, Ordering::Relaxed);
     quorate_env::sleep(config.shutdown_drain()).await;
     Ok(())
