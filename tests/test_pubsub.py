@@ -358,3 +358,35 @@ def test_a_client_that_goes_before_its_transaction_leaves_nothing(cluster):
     node.call("SET", "k", "later")
     eventually(lambda: node.call("PUBSUB", "NUMSUB", "ghost") == [b"ghost", 0], "nobody listens")
     assert node.call("PUBLISH", "ghost", "x") == 0
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_a_transaction_hears_what_it_publishes_after_it_has_subscribed(make_cluster, shards):
+    node = make_cluster([f"shards={shards}", "notify-keyspace-events=KEA"]).start(1).nodes[0]
+    script = ("EVAL", "return redis.call('PUBLISH', 'ch', 'hello')", 0)
+    message, notification = [b"message", b"ch", b"hello"], [b"message", b"__keyspace@0__:k", b"set"]
+    for commands, last_reply, heard in [
+        ([("SUBSCRIBE", "ch"), ("PUBLISH", "ch", "hello")], 1, message),
+        ([("SUBSCRIBE", "ch", "ch"), ("SUBSCRIBE", "ch"), script], 1, message),
+        ([("PSUBSCRIBE", "c*"), ("PUBLISH", "ch", "hello")], 1, [b"pmessage", b"c*", b"ch", b"hello"]),
+        ([("SSUBSCRIBE", "ch"), ("SPUBLISH", "ch", "hello")], 1, [b"smessage", b"ch", b"hello"]),
+        ([("SUBSCRIBE", "__keyspace@0__:k"), ("SET", "k", 1)], "OK", notification),
+        ([("SUBSCRIBE", "__keyspace@0__:k"), ("MSET", "a", 1, "b", 1, "c", 1, "k", 1)], "OK", notification),
+        ([("SUBSCRIBE", "ch"), ("UNSUBSCRIBE",), ("SUBSCRIBE", "__keyspace@0__:k"), ("SET", "k", 1), ("PUBLISH", "ch", "x")], 0, notification),
+    ]:
+        # Each case begins on a node without subscribers.
+        eventually(lambda: node.info("clients")["connected_clients"] == "1", "the last subscriber has gone")
+        with node.connect() as c:
+            replies = c.pipeline([("MULTI",), *commands, ("EXEC",)])[-1]
+            # A command with two names has two confirmations, and the array counts only one.
+            replies += [c.receive() for command in commands if command[0] == "SUBSCRIBE" for _ in command[2:]]
+            assert (replies[-1], c.receive()) == (last_reply, heard), commands
+
+
+def test_a_transaction_that_turns_tracking_on_is_told_to_drop_what_it_has_read(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    with node.connect() as listener, node.connect() as c:
+        target = listener.call("CLIENT", "ID")
+        listener.call("SUBSCRIBE", "__redis__:invalidate")
+        c.pipeline([("MULTI",), ("CLIENT", "TRACKING", "ON", "REDIRECT", target), ("GET", "k"), ("SET", "k", 1), ("EXEC",)])
+        assert listener.receive() in ([b"message", b"__redis__:invalidate", keys] for keys in (None, [b"k"]))

@@ -100,6 +100,8 @@ pub(crate) struct Channels {
     pattern_bytes: Cell<usize>,
     /// How many names there are, counted like that.
     names: Cell<usize>,
+    /// How many [`ExpectedSubscriber`]s exist.
+    expected: Cell<usize>,
     interest: Rc<Cell<Interest>>,
     /// What it all takes.
     pub(crate) registered: Rc<Registered>,
@@ -110,6 +112,26 @@ pub(crate) struct Channels {
     pub(crate) sentinels_asked: Cell<bool>,
 }
 
+/// While it exists, replicas collect messages and notifications even if the node has no subscriber.
+///
+/// A replica decides what to collect before it applies an entry, so a subscription within that entry would come too late.
+pub(crate) struct ExpectedSubscriber(Rc<Channels>);
+
+impl ExpectedSubscriber {
+    pub(crate) fn new(channels: Rc<Channels>) -> Self {
+        channels.expected.set(channels.expected.get() + 1);
+        channels.follow();
+        Self(channels)
+    }
+}
+
+impl Drop for ExpectedSubscriber {
+    fn drop(&mut self) {
+        self.0.expected.set(self.0.expected.get() - 1);
+        self.0.follow();
+    }
+}
+
 impl Channels {
     /// Nobody listens yet.
     pub(crate) fn new(registered: Rc<Registered>, everybody: Everybody) -> Self {
@@ -118,6 +140,7 @@ impl Channels {
             everybody,
             pattern_bytes: Cell::new(0),
             names: Cell::new(0),
+            expected: Cell::new(0),
             interest: Rc::default(),
             registered,
             left: RefCell::default(),
@@ -414,7 +437,8 @@ impl Channels {
     }
 
     fn follow(&self) {
-        self.interest.set(Interest { messages: self.names.get() > 0, ..self.interest.get() });
+        let messages = self.names.get() > 0 || self.expected.get() > 0;
+        self.interest.set(Interest { messages, ..self.interest.get() });
     }
 }
 

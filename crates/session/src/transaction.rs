@@ -1,5 +1,7 @@
 //! MULTI on one connection: what is queued, what is watched.
 
+mod subscriptions;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -35,6 +37,8 @@ pub(crate) struct Queue {
     pub(crate) writes: bool,
     /// If a command in it may publish: what it may name as its channel.
     pub(crate) publishes: Option<Vec<Vec<u8>>>,
+    /// What it subscribes to.
+    pub(crate) subscriptions: subscriptions::QueuedSubscriptions,
     /// Bytes of arguments.
     pub(crate) bytes: usize,
     /// What MONITOR is told of the commands when they are carried out.

@@ -16,7 +16,7 @@ use crate::connection::Connection;
 use crate::outgoing::OUTPUT_SOFT_BYTES;
 
 /// What of a command's name says which kind it is about, and whether it begins or ends.
-fn meaning(name: &str) -> (Kind, bool) {
+pub(crate) fn meaning(name: &str) -> (Kind, bool) {
     let kind = match name.as_bytes()[0] {
         b'p' => Kind::Pattern,
         b's' if name.starts_with("ss") || name.starts_with("sun") => Kind::Shard,

@@ -11,7 +11,7 @@ use tokio::task::spawn_local;
 use super::{Dispatch, LARGE_BYTES, State, authenticates, owned, parse_db};
 use crate::across;
 use crate::channels::{Channels, TOLD_MAX};
-use crate::commands;
+use crate::commands::{self, pubsub::answers_with_pushes};
 use crate::connection::{Connection, Lane};
 use crate::node::Node;
 
@@ -126,7 +126,10 @@ impl State {
         if authenticates(command, args) {
             return self.refuse(&AUTH_IN_MULTI);
         }
-        let (writes, publishes) = (self.may_change(command, args), self.may_publish(command, args));
+        let subscribes = self.queue.as_ref().is_some_and(|queue| !queue.subscriptions.is_empty());
+        let publishes = self.may_publish(command, args)
+            || subscribes && self.node.replica.with_keyspace(|k| k.may_publish(command, args));
+        let writes = self.may_change(command, args);
         let bytes = COMMAND_BYTES + args.iter().map(|a| a.len() + ARG_BYTES).sum::<usize>();
         let bytes_max = self.node.config.client_query_buffer_limit().min(QUEUED_BYTES_MAX);
         let Some(queue) = &mut self.queue else { unreachable!("the caller checked") };
@@ -149,6 +152,11 @@ impl State {
                 .filter(|arg| Channels::may_be_told(arg))
                 .take(TOLD_MAX.saturating_sub(named.len()));
             named.extend(more.map(|arg| arg.to_vec()));
+        }
+        if is_for_every_replica(command) {
+            queue.subscriptions.note_replicated();
+        } else if answers_with_pushes(command.name) && queue.publishes.is_none() {
+            queue.subscriptions.count(&self.connection, command, &args[1..]);
         }
         self.connection.queued.set(Some(queue.transaction.len() + 1));
         self.connection.held.queued.set(queue.bytes);
@@ -207,6 +215,7 @@ impl State {
             commands::report(report, &self.node, &c);
         }
         self.selects = queue.selects;
+        queue.subscriptions.expect(&self.node.channels);
         // Now they are carried out; those that were only queued do not count.
         self.count_commands(queue.transaction.len());
         let shard = match place {
@@ -231,7 +240,11 @@ impl State {
             return Dispatch::Large;
         }
         if let Some(named) = queue.publishes {
-            self.tell_listeners(named.iter().map(Vec::as_slice));
+            let mut listeners = self.node.channels.for_log(named.iter().map(Vec::as_slice));
+            queue.subscriptions.add_to(&mut listeners);
+            if !listeners.is_empty() {
+                self.replica().tell_listeners(&listeners);
+            }
         }
         self.replica().transaction(&self.client, queue.transaction);
         Dispatch::Done
@@ -302,6 +315,10 @@ fn put(
                 reply.raw(&answer.borrow());
                 reply.end(begun, command, &name, Place::Transaction, 0);
             }));
+        }
+        _ if answers_with_pushes(command.name) => {
+            let step = commands::within_transaction(command, node, connection, args);
+            queue.transaction.local(queue.subscriptions.wrap(command, step));
         }
         _ => {
             // What follows EXEC depends on it.
