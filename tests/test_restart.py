@@ -111,3 +111,34 @@ def test_the_log_of_a_node_stays_short_while_another_is_down(cluster):
             connection.call("INCR", "n")
     grown = leader.log_path.stat().st_size - before
     assert grown < 200_000, f"{grown} bytes of messages in 3 s"
+
+
+def test_a_loading_node_answers_large_commands_with_loading(cluster):
+    large = [("HSET", "h", *range(10)), ("SET", "a", "x" * 20_000), ("SET", "a", "x" * (3 << 20)), ("RPUSH", "l", *range(50_000)), ("GET", "a")]
+    node = cluster.nodes[2]
+    users = node.folder / "users"
+
+    def load_alone():
+        for other in cluster.running:
+            other.kill()
+        node.launch()
+        return eventually(node.connect, "it listens")
+
+    def codes(connection, commands):
+        return [getattr(reply, "code", reply) for reply in connection.pipeline(commands)]
+
+    eventually(users.exists, "it has saved its users")
+    with load_alone() as c:
+        assert codes(c, large) == ["LOADING"] * 5
+
+    cluster.nodes[0].restart()
+    cluster.nodes[0].call("CONFIG", "SET", "requirepass", "secret")
+    eventually(lambda: b"nopass" not in users.read_bytes(), "it has saved the password")
+    with load_alone() as c, node.connect() as stranger:
+        assert codes(c, [("AUTH", "secret"), *large]) == ["OK"] + ["LOADING"] * 5
+        assert "unauthenticated multibulk length" in str(stranger.pipeline(large[:1])[0])
+
+    # Like a node that has just joined, it does not know the users.
+    users.unlink()
+    with load_alone() as c:
+        assert codes(c, [("AUTH", "secret"), *large]) == ["LOADING"] * 6

@@ -30,6 +30,8 @@ pub(crate) struct Access {
     /// The log was applied as far as it was committed when the node started: what comes now is news.
     has_caught_up: Cell<bool>,
     pub(crate) refusals: Refusals,
+    /// A copy of `users` for other threads.
+    pub(crate) published: tokio::sync::watch::Sender<Arc<Acl>>,
 }
 
 impl Access {
@@ -38,6 +40,7 @@ impl Access {
         let users = Arc::<Acl>::default();
         Rc::new(Self {
             is_open: Cell::new(users.is_open()),
+            published: tokio::sync::watch::Sender::new(users.clone()),
             users: RefCell::new(users),
             on_change: RefCell::default(),
             remembered: Rc::new(Remembered::open(env, dir)),
@@ -72,6 +75,7 @@ impl Access {
     /// Takes over what an entry has made of the users.
     pub(crate) fn follow(&self, users: &Arc<Acl>) {
         self.is_open.set(users.is_open());
+        self.published.send_replace(users.clone());
         let before = self.users.replace(users.clone());
         if self.has_caught_up.get() {
             self.remembered.keep(users.clone());

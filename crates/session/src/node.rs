@@ -484,7 +484,8 @@ impl Node {
             query_bytes: self.config.client_query_buffer_limit(),
             ..Limits::default()
         };
-        let open = self.is_ready() && !self.requires_password();
+        // A loading node that does not know of a password answers LOADING. Its sessions skip large requests unread.
+        let open = self.known_users().is_none_or(|users| users.lets_anyone_in());
         if open || connection.authenticated.get() { limits } else { limits.unauthenticated() }
     }
 
@@ -549,6 +550,12 @@ impl Node {
     /// Those who may do something here, if the node knows them: see [`Access::remembered`].
     pub(crate) fn known_users(&self) -> Option<Arc<Acl>> {
         if self.is_ready() { Some(self.access.users()) } else { self.access.remembered() }
+    }
+
+    /// The users, kept current for other threads.
+    #[must_use]
+    pub fn watch_users(&self) -> tokio::sync::watch::Receiver<Arc<Acl>> {
+        self.access.published.subscribe()
     }
 
     pub(crate) fn requires_password(&self) -> bool {

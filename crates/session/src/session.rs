@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::commands::log_in_by_certificate;
 use crate::connection::Connection;
-use crate::dispatch::{Dispatch, State};
+use crate::dispatch::{Dispatch, LOADING, State};
 use crate::incoming::{Incoming, LOOK, NO_MEMORY, Verdict};
 use crate::node::Node;
 use crate::outgoing::{Ahead, OUTPUT_SOFT_BYTES, drain, flush, may_answer, rest, stir};
@@ -31,6 +31,9 @@ const WINDOW_BYTES: usize = 16 << 20;
 const FIRST_WINDOW: usize = 16;
 /// While a command takes its time, so many bytes of the next ones are read, to notice that a client goes away.
 const READ_AHEAD_BYTES: usize = 64 << 10;
+
+/// A loading node buffers at most this much of a request from a client that has not authenticated.
+const LOADING_REQUEST_BYTES: usize = 64 << 10;
 
 /// See [`Dispatch::Soon`].
 const SOON: std::time::Duration = std::time::Duration::from_millis(2);
@@ -90,6 +93,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         }
         let decoder = Decoder::new(node.limits(&connection));
         Self { stream, decoder, state: State::new(node, connection) }
+    }
+
+    /// Turns redirects off, whatever `redirect` says, for a client that cannot follow MOVED.
+    #[must_use]
+    pub fn without_redirects(self) -> Self {
+        self.state.connection.redirects.set(false);
+        self
     }
 
     /// Serves the connection until it ends.
@@ -172,6 +182,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
             connection.buffered.set(decoder.buffered_bytes());
             connection.held.input.set(decoder.allocated_bytes());
             connection.settle(connection.output_bytes());
+            if starved
+                && decoder.announced_bytes() > LOADING_REQUEST_BYTES
+                && !connection.authenticated.get()
+                && !state.node.is_ready()
+                && decoder.skip()
+            {
+                state.refuse(&LOADING);
+                continue;
+            }
             if starved {
                 let patience = state.node.config.write_timeout();
                 let queued = state.queued_bytes();
