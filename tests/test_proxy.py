@@ -1,8 +1,10 @@
 """`quorate proxy`."""
 
 import json
+import random
 import signal
 import socket
+import ssl
 import subprocess
 import urllib.request
 
@@ -10,10 +12,10 @@ import pytest
 import redis
 from cluster import HTTP_OFFSET, Node, binary, eventually, free_ports
 from load import Load
-from resp_client import ErrorReply
+from resp_client import Connection, ErrorReply
 from test_placement import health
 from test_tls import client as encrypted
-from test_tls import make, settings
+from test_tls import make, settings, tls_only
 
 
 class Proxy(Node):
@@ -186,3 +188,50 @@ def test_both_sides_encrypt_and_clients_are_not_who_the_proxy_is(make_cluster, s
     with encrypted(folder, behind, "app") as direct, encrypted(folder, front) as c:
         assert (direct.acl_whoami(), c.acl_whoami()) == ("app", "default")
         assert c.echo(b"x" * (3 << 20)) == b"x" * (3 << 20)
+
+
+def test_readonly_and_http_requests_get_the_verdict_of_a_node(make_cluster, start_proxy):
+    node = make_cluster().start(1).nodes[0]
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-readonly", "-readwrite")
+    proxy = start_proxy(node.port).wait_fit([node])
+    commands = [("READONLY",), ("READWRITE",), ("AUTH", "app", "secret"), ("READONLY",), ("READWRITE",), ("GET", "a")]
+    for server in (node, proxy):
+        with server.connect() as c:
+            assert [getattr(reply, "code", reply) for reply in c.pipeline(commands)] == ["OK", "OK", "OK", "NOPERM", "NOPERM", None]
+    with proxy.connect() as c:
+        c.call("PING")
+        # The proxy cannot ask the node now whether it has meant to close the connection.
+        node.call("CONFIG", "SET", "maxclients", 1)
+        c.sock.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET forged 1\r\n")
+        assert c.sock.makefile("rb").read() == b""
+
+
+def test_a_client_without_a_login_keeps_its_limits_and_cannot_end_the_proxy(make_cluster, start_proxy):
+    node = make_cluster().start(1).nodes[0]
+    names = [name.split(b"|") for name in node.call("COMMAND", "LIST") if name != b"quit"]
+    node.call("CONFIG", "SET", "requirepass", "secret")
+    proxy = start_proxy(node.port, "--password", "secret").wait_fit([node])
+    words = ["", "0", "1", "2", "-1", 2**63 - 1, -(2**63), 2**64, "STREAMS", "BLOCK", "KEYS", "STORE", "AUTH", "GET", "EVAL", b"\xff"]
+    seeded = random.Random(1)
+    with proxy.connect(timeout=60) as c:
+        assert c.pipeline([("SUBSCRIBE", "news")])[0].code == "NOAUTH"
+        for name in names:
+            c.pipeline([(*name, *seeded.choices(words, k=count)) for count in range(9)])
+        c.sock.sendall(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$100000000\r\n")
+        assert "unauthenticated bulk length" in str(c.receive())
+
+
+def test_a_node_tells_the_proxy_whether_clients_need_a_certificate(make_cluster, start_proxy, tmp_path):
+    cluster, folder = make_cluster(), tmp_path / "tls"
+    make(folder, "init", "localhost", "127.0.0.1")
+    make(folder, "user", "app")
+    node = cluster.add(*settings(folder, next(cluster.ports), tls_auth_clients="yes"))
+    node.wait_answers()
+    assert node.call("QUORATE", "VIA", "LOCAL")[4] == 0, "the plain port is open"
+    behind = tls_only(cluster, folder, tls_auth_clients="yes").port
+    proxy = start_proxy(behind, "--tls", "--cacert", folder / "ca.crt", "--cert", folder / "app.crt", "--key", folder / "app.key")
+    assert proxy.wait_fit([node]).call("SET", "a", 1) == "OK", "a client of the proxy's machine needs none"
+    context = ssl.create_default_context(cafile=folder / "ca.crt")
+    context.load_cert_chain(folder / "app.crt", folder / "app.key")
+    with Connection(None, sock=context.wrap_socket(socket.create_connection(("127.0.0.1", behind)), server_hostname="localhost")) as c:
+        assert c.call("QUORATE", "VIA", "LOCAL")[4] == 1

@@ -10,7 +10,7 @@ import urllib.request
 
 import pytest
 import redis
-from cluster import binary, eventually, free_ports
+from cluster import Node, binary, eventually, free_ports
 
 
 @pytest.fixture
@@ -42,6 +42,22 @@ def client(folder, port, user=None, **more):
     return redis.Redis(
         host="localhost", port=port, ssl=True, ssl_ca_certs=str(folder / "ca.crt"), **shown, **more
     )
+
+
+class TlsOnlyNode(Node):
+    """A node with `port 0`. Its `port` is the TLS port, which HTTP follows."""
+
+    def launch(self):
+        line = [binary(), "server", "--found", "--data-dir", self.folder, "--set", "port=0", *self.args]
+        with self.log_path.open("ab") as log:
+            self.process = subprocess.Popen(line, stdout=log, stderr=log)
+        return self
+
+
+def tls_only(cluster, folder, **more):
+    port = port_of(cluster)
+    cluster.nodes.append(TlsOnlyNode(1, "127.0.0.1", port, cluster.folder / "tls-only", settings(folder, port, **more)))
+    return cluster.nodes[-1].launch()
 
 
 def port_of(cluster):

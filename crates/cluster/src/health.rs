@@ -207,7 +207,10 @@ impl Cluster {
     pub fn warn_of_process(&self, about: &'static str, warning: Option<String>) {
         let mut warnings = self.health().of_process.lock().expect("not poisoned");
         match warning {
-            Some(warning) => warnings.insert(about, warning),
+            // It may quote a parameter or another server, and INFO prints it as one line.
+            Some(warning) => {
+                warnings.insert(about, warning.replace(|c: char| c.is_control() || c.is_whitespace(), " "))
+            }
             None => warnings.remove(about),
         };
     }

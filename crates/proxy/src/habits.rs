@@ -25,12 +25,14 @@ pub(crate) enum Kind {
     Unwatch,
     /// It changes the session in a way that can be repeated.
     Habit,
-    /// READONLY and READWRITE, which the proxy answers.
+    /// READONLY and READWRITE, which change how the proxy routes reads.
     ReadOnly(bool),
     /// It asks to be told of other nodes.
     Redirect,
     /// Behind it replies cannot be counted, or the node has something that no other one can be given.
     Binds,
+    /// A line of an HTTP request, which a web page can make a browser send.
+    Http,
     /// Not known here: if the node takes it, it binds.
     Strange,
 }
@@ -38,8 +40,13 @@ pub(crate) enum Kind {
 impl Kind {
     pub(crate) fn of(args: &[&[u8]]) -> Self {
         let Ok(command) = resolve(args) else {
-            // A refused EXEC ends its transaction, too.
-            return if args[0].eq_ignore_ascii_case(b"exec") { Self::Exec } else { Self::Strange };
+            let is = |name: &[u8]| args[0].eq_ignore_ascii_case(name);
+            return match () {
+                // A refused EXEC ends its transaction, too.
+                () if is(b"exec") => Self::Exec,
+                () if is(b"post") || is(b"host:") => Self::Http,
+                () => Self::Strange,
+            };
         };
         match command.handler {
             _ if command.may_wait(args) => return Self::Wait,
@@ -71,14 +78,24 @@ impl Kind {
 
     /// Whether it is sent when all before it is answered, and answered before anything else is sent.
     pub(crate) fn stands_alone(self) -> bool {
-        matches!(self, Self::Habit | Self::ReadOnly(_) | Self::Redirect | Self::Binds | Self::Strange)
+        matches!(
+            self,
+            Self::Habit | Self::ReadOnly(_) | Self::Redirect | Self::Binds | Self::Http | Self::Strange
+        )
     }
 
     /// Whether it may be sent again.
     pub(crate) fn is_harmless(self) -> bool {
         matches!(
             self,
-            Self::Read(_) | Self::Idle | Self::Look | Self::Habit | Self::Watch | Self::Unwatch | Self::Multi
+            Self::Read(_)
+                | Self::Idle
+                | Self::Look
+                | Self::Habit
+                | Self::ReadOnly(_)
+                | Self::Watch
+                | Self::Unwatch
+                | Self::Multi
         )
     }
 }

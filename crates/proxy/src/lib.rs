@@ -49,6 +49,8 @@ pub struct Options {
     pub lag_max: Duration,
     /// How many clients there may be.
     pub clients_max: usize,
+    /// Whether the proxy's TLS port accepts only clients with a certificate.
+    pub requires_certificates: bool,
     /// For commands and replies that wait here.
     pub memory: Budget,
 }
@@ -75,8 +77,12 @@ impl Proxy {
         loop {
             match (listener.accept().await, self.places.clone().try_acquire_owned()) {
                 (Ok((stream, from)), Ok(place)) => {
-                    let relay =
-                        relay::Relay::new(self.clone(), stream, from.ip().to_canonical().is_loopback());
+                    let has_certificate = stream
+                        .secured()
+                        .is_some_and(|secured| self.options.requires_certificates || secured.name.is_some());
+                    let peer =
+                        link::Peer { is_local: from.ip().to_canonical().is_loopback(), has_certificate };
+                    let relay = relay::Relay::new(self.clone(), stream, peer);
                     tokio::spawn(async move {
                         relay.run().await;
                         drop(place);

@@ -28,6 +28,31 @@ fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
+/// What the proxy knows of the client on whose behalf it connects.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Peer {
+    /// The client is on the proxy's machine.
+    pub(crate) is_local: bool,
+    /// The proxy has verified the client's certificate.
+    pub(crate) has_certificate: bool,
+}
+
+impl Peer {
+    /// The proxy itself.
+    pub(crate) const PROXY: Self = Self { is_local: true, has_certificate: false };
+
+    /// Refuses a client of another machine that would pass the node's certificate check with the proxy's certificate.
+    /// `required` is the fifth element of the reply to QUORATE VIA, which older nodes omit.
+    fn check_certificate(self, required: Option<&Value>) -> io::Result<()> {
+        if required.and_then(Value::as_int) == Some(1) && !self.is_local && !self.has_certificate {
+            return Err(refused(
+                "DENIED the cluster requires a client certificate: connect to the tls-port of this proxy and present one",
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// A stream that writes what it is given while somebody waits for it. Neither end has to read first.
 pub(crate) struct Wire {
     reader: ReadHalf<Stream>,
@@ -111,15 +136,15 @@ pub(crate) struct Link {
 
 impl Link {
     /// For a client of the proxy's machine, or of another one.
-    pub(crate) async fn open(proxy: &Proxy, addr: &str, is_local: bool) -> io::Result<Self> {
+    pub(crate) async fn open(proxy: &Proxy, addr: &str, peer: Peer) -> io::Result<Self> {
         let wire = Wire::new(proxy, in_time((proxy.options.dial)(addr.to_owned())).await?);
         let (input, frames, node, start, is_logged_in, position) = Default::default();
         let mut link = Self { wire, input, frames, node, start, is_logged_in, position };
-        let told = link.ask(&["QUORATE", "VIA", if is_local { "LOCAL" } else { "REMOTE" }]).await;
+        let told = link.ask(&["QUORATE", "VIA", if peer.is_local { "LOCAL" } else { "REMOTE" }]).await;
         let told = told.or_else(|error| {
             if error.to_string().starts_with("ERR unknown") { Ok(Value::Null) } else { Err(error) }
         })?;
-        let Some([Value::Simple(cluster), Value::Int(node), Value::Int(start), Value::Int(is_in), ..]) =
+        let Some([Value::Simple(cluster), Value::Int(node), Value::Int(start), Value::Int(is_in), more @ ..]) =
             told.as_array()
         else {
             return Err(io::Error::other(
@@ -131,6 +156,7 @@ impl Link {
                 "it belongs to another cluster than the one that this proxy has begun with",
             ));
         }
+        peer.check_certificate(more.first())?;
         Ok(Self { node: *node as u64, start: *start as u64, is_logged_in: *is_in == 1, ..link })
     }
 
@@ -234,6 +260,16 @@ impl Frames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_remote_client_needs_its_own_certificate_where_the_node_requires_one() {
+        let passes = |is_local, has_certificate, required: Option<i64>| {
+            Peer { is_local, has_certificate }.check_certificate(required.map(Value::Int).as_ref()).is_ok()
+        };
+        assert!(!passes(false, false, Some(1)));
+        assert!(passes(false, true, Some(1)) && passes(true, false, Some(1)));
+        assert!(passes(false, false, Some(0)) && passes(false, false, None));
+    }
 
     #[test]
     fn a_reply_ends_with_its_last_byte_however_it_arrives() {

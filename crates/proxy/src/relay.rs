@@ -12,7 +12,7 @@ use quorate_planted::{Bug, is_planted};
 use crate::Proxy;
 use crate::client::{Client, RUN_BYTES_MAX, Run};
 use crate::habits::{Habits, Kind};
-use crate::link::{Link, in_time};
+use crate::link::{Link, Peer, in_time};
 use crate::nodes::Position;
 
 /// For so long a client waits for a home; and for one that is silent, while other nodes are ready.
@@ -57,7 +57,7 @@ impl Drop for Home {
 pub(crate) struct Relay {
     proxy: Arc<Proxy>,
     client: Client,
-    is_local: bool,
+    peer: Peer,
     habits: Habits,
     /// Its reads are linearizable: it is never told READONLY.
     home: Option<Home>,
@@ -70,9 +70,9 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) fn new(proxy: Arc<Proxy>, stream: Stream, is_local: bool) -> Self {
+    pub(crate) fn new(proxy: Arc<Proxy>, stream: Stream, peer: Peer) -> Self {
         let (client, (habits, home, has_moved, readers)) = (Client::new(&proxy, stream), Default::default());
-        Self { proxy, client, is_local, habits, home, has_moved, readers, seen: Some(Position::default()) }
+        Self { proxy, client, peer, habits, home, has_moved, readers, seen: Some(Position::default()) }
     }
 
     /// Until the connection ends.
@@ -92,28 +92,57 @@ impl Relay {
         }
         loop {
             let mut run = self.next_run().await?;
-            match run.open[0].0 {
-                Kind::Binds => return self.bind(run).await,
+            let kind = run.open[0].0;
+            // A bound connection is read without the limits for clients that have not logged in.
+            let binds = kind == Kind::Binds && self.is_logged_in().await?;
+            match kind {
+                Kind::Http => return Err(End),
+                Kind::Binds if binds => return self.bind(run).await,
                 Kind::Habit | Kind::ReadOnly(_) | Kind::Redirect if self.habits.in_multi => {
                     return self.bind(run).await;
                 }
                 Kind::Redirect => {
                     self.client.error("ERR this is a proxy: it follows the nodes for its clients")
                 }
-                Kind::ReadOnly(is_on) if self.habits.is_logged_in => {
-                    self.habits.is_readonly = is_on;
-                    self.client.wire.out.extend_from_slice(b"+OK\r\n");
-                }
+                Kind::ReadOnly(true) if self.habits.is_logged_in => self.begin_readonly().await?,
                 kind => {
                     self.spread(&mut run).await?;
                     match (kind, self.send_home(&mut run).await?) {
-                        (Kind::Strange | Kind::ReadOnly(_), true) => return self.bind(run).await,
+                        (Kind::ReadOnly(false), true) => self.habits.is_readonly = false,
+                        (Kind::Strange | Kind::Binds | Kind::ReadOnly(true), true) => {
+                            return self.bind(run).await;
+                        }
                         (Kind::Habit, true) => self.learn(&run).await?,
                         _ => {}
                     }
                 }
             }
         }
+    }
+
+    /// Whether the home accepts the client's commands without AUTH. The password may have been removed since the client connected.
+    async fn is_logged_in(&mut self) -> Result<bool, End> {
+        if !self.habits.is_logged_in && self.find_home().await? {
+            let link = &mut self.home.as_mut().ok_or(End)?.link;
+            self.habits.is_logged_in = !in_time(link.call(&["QUORATE", "POSITION"])).await?.starts_with(b"-");
+        }
+        Ok(self.habits.is_logged_in)
+    }
+
+    /// Answers READONLY. The home's own session must stay linearizable, so a second session there applies the user's permissions
+    /// and `rename-command`. If that session cannot be opened, the sessions of the readers apply them later.
+    async fn begin_readonly(&mut self) -> Result<(), End> {
+        self.find_home().await?;
+        let home = self.home.as_ref().map(|home| home.link.node);
+        let asked = async {
+            let mut link = Self::open(&self.proxy, home?, self.peer, &self.habits).await.ok()?;
+            in_time(link.call(&["READONLY"])).await.ok()
+        };
+        let refusal =
+            asked.await.filter(|reply| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR unknown"));
+        self.habits.is_readonly |= refusal.is_none();
+        self.client.wire.out.extend_from_slice(refusal.as_deref().unwrap_or(b"+OK\r\n"));
+        Ok(())
     }
 
     async fn learn(&mut self, run: &Run) -> Result<(), End> {
@@ -148,9 +177,9 @@ impl Relay {
     }
 
     /// A session at a node, like the client's own.
-    async fn open(proxy: &Proxy, id: u64, is_local: bool, habits: &Habits) -> io::Result<Link> {
+    async fn open(proxy: &Proxy, id: u64, peer: Peer, habits: &Habits) -> io::Result<Link> {
         let addr = proxy.nodes.with(id, |node| node.addr.clone()).ok_or(io::ErrorKind::NotFound)?;
-        let mut link = Link::open(proxy, &addr, is_local).await?.of_node(id)?;
+        let mut link = Link::open(proxy, &addr, peer).await?.of_node(id)?;
         for line in habits.lines() {
             link.ask(line).await?;
         }
@@ -171,7 +200,7 @@ impl Relay {
                 // Counted at once: clients come in crowds.
                 proxy.nodes.with(id, |node| node.clients += 1);
                 let opened = async {
-                    let mut link = Self::open(proxy, id, self.is_local, &self.habits).await?;
+                    let mut link = Self::open(proxy, id, self.peer, &self.habits).await?;
                     if self.has_moved {
                         // WAIT and PUBLISH there regard what was written elsewhere.
                         in_time(link.call(&["QUORATE", "POSITION", "NOW"])).await?;
@@ -204,7 +233,7 @@ impl Relay {
         let Some(home) = self.home.take() else { return Ok(()) };
         let (id, start) = (home.link.node, home.link.start);
         let was_meant = !self.proxy.nodes.is_out(id, PATIENCE)
-            && Self::open(&self.proxy, id, true, &Habits::default())
+            && Self::open(&self.proxy, id, Peer::PROXY, &Habits::default())
                 .await
                 .is_ok_and(|link| link.start == start);
         if was_meant || self.habits.in_transaction() { Err(End) } else { Ok(()) }
@@ -302,7 +331,7 @@ impl Relay {
             if let Some(link) = self.readers.remove(&id) {
                 return Ok(link);
             }
-            let mut link = Self::open(&self.proxy, id, self.is_local, &self.habits).await?;
+            let mut link = Self::open(&self.proxy, id, self.peer, &self.habits).await?;
             // A user without the right to it reads as anybody does.
             in_time(link.call(&["READONLY"])).await.map(|_| link)
         };

@@ -10,7 +10,7 @@ use quorate_resp::Value;
 use tokio::task::JoinHandle;
 
 use crate::Proxy;
-use crate::link::{Link, in_time};
+use crate::link::{Link, Peer, in_time};
 use crate::nodes::{NodeSeen, Position, Shard};
 
 const LOOK_AT_CLUSTER: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ fn text<'a>(map: &'a Value, name: &str) -> &'a str {
 }
 
 async fn open(proxy: &Proxy, addr: &str) -> io::Result<Link> {
-    let mut link = Link::open(proxy, addr, true).await?;
+    let mut link = Link::open(proxy, addr, Peer::PROXY).await?;
     if !proxy.options.login.is_empty() {
         link.ask(&[&["AUTH".to_owned()], &proxy.options.login[..]].concat()).await?;
     } else if !link.is_logged_in {

@@ -7,6 +7,8 @@
 //! - `/metrics`: figures for monitoring, OpenMetrics text ([`crate::metrics`]).
 //! - `/dashboard`: a page for people ([`crate::dashboard`]).
 //! - `/status`: the node and its cluster as it sees them, JSON ([`NodeStatus`]).
+//!
+//! Keys and their names are shown only to callers that pass [`crate::http_auth`].
 #![allow(clippy::disallowed_types, reason = "the listeners of the process live in server")]
 
 use std::convert::Infallible;
@@ -31,8 +33,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
 use crate::dashboard::{self, Dashboard};
+use crate::http_auth::Caller;
 use crate::metrics::as_older_text;
-use crate::tls::{Tls, Whom, begins_encrypted};
+use crate::tls::{Tls, begins_encrypted};
 
 /// Connections at a time. A further one ends that which has been silent the longest: whoever holds connections open and asks nothing
 /// delays no health check.
@@ -183,8 +186,8 @@ pub(crate) struct MemberStatus {
 /// Where `/status` and `/health/ready` get their answers.
 pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
-/// Where `/metrics` gets its body.
-pub(crate) type MetricsFn = Arc<dyn Fn() -> String + Send + Sync>;
+/// Where `/metrics` gets its body. The argument says whether the caller may see the name of a queue.
+pub(crate) type MetricsFn = Arc<dyn Fn(&dyn Fn(&[u8]) -> bool) -> String + Send + Sync>;
 
 /// What the endpoints tell of.
 #[derive(Clone)]
@@ -252,16 +255,14 @@ async fn converse(
     tls: Option<Arc<Tls>>,
     hear: impl Fn(),
 ) {
-    let stream: Stream = match tls {
-        Some(tls) if begins_encrypted(&stream).await => {
-            match tls.accept(Box::new(stream), Whom::Http).await {
-                Ok(stream) => stream,
-                Err(error) => return tracing::debug!(%error, "an HTTP connection was not greeted"),
-            }
-        }
-        _ => Box::new(stream),
+    let (stream, has_certificate): (Stream, bool) = match tls {
+        Some(tls) if begins_encrypted(&stream).await => match tls.accept_http(Box::new(stream)).await {
+            Ok(accepted) => accepted,
+            Err(error) => return tracing::debug!(%error, "an HTTP connection was not greeted"),
+        },
+        _ => (Box::new(stream), false),
     };
-    let caller = dashboard::Caller { from, secured: stream.secured().cloned() };
+    let caller = Caller { from, secured: stream.secured().cloned(), has_certificate };
     let service = service_fn(|request: Request<Incoming>| {
         hear();
         let (sources, caller) = (&sources, caller.clone());
@@ -276,7 +277,7 @@ async fn converse(
     let _ = timeout(CONNECTION_TIME_MAX, connection).await;
 }
 
-async fn respond(request: Request<()>, pages: &impl Pages, caller: dashboard::Caller) -> Page {
+async fn respond(request: Request<()>, pages: &impl Pages, caller: Caller) -> Page {
     let method = request.method();
     if method != Method::GET && method != Method::HEAD {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n".into());
@@ -291,11 +292,11 @@ pub(crate) type Page = Response<Full<Bytes>>;
 
 /// What a process has to show.
 pub(crate) trait Pages: Clone + Send + Sync + 'static {
-    fn get(&self, request: Request<()>, caller: dashboard::Caller) -> impl Future<Output = Page> + Send;
+    fn get(&self, request: Request<()>, caller: Caller) -> impl Future<Output = Page> + Send;
 }
 
 impl Pages for Sources {
-    async fn get(&self, request: Request<()>, caller: dashboard::Caller) -> Page {
+    async fn get(&self, request: Request<()>, caller: Caller) -> Page {
         let Self { status, metrics, dashboard } = self;
         match request.uri().path() {
             "/health/live" => text(StatusCode::OK, "live\n".into()),
@@ -318,10 +319,15 @@ impl Pages for Sources {
                 Ok(body) => answer(StatusCode::OK, "application/json", body.into()),
                 Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
             },
-            "/metrics" if wants_older_text(&request) => {
-                answer(StatusCode::OK, OLDER_TEXT, as_older_text(&metrics()).into())
+            "/metrics" => {
+                let user = dashboard.user_of_scrape(caller, request.headers()).await;
+                let page =
+                    metrics(&|key| user.as_ref().is_some_and(|user| dashboard.auth.may_see_queue(user, key)));
+                match wants_older_text(&request) {
+                    true => answer(StatusCode::OK, OLDER_TEXT, as_older_text(&page).into()),
+                    false => answer(StatusCode::OK, OPEN_METRICS, page.into()),
+                }
             }
-            "/metrics" => answer(StatusCode::OK, OPEN_METRICS, metrics().into()),
             _ => {
                 let (head, _) = request.into_parts();
                 let asked = dashboard::Request { uri: head.uri, headers: head.headers, caller };
@@ -360,7 +366,7 @@ mod tests {
         let addr = listener.local_addr().unwrap();
         let sources = Sources {
             status: Arc::new(move || status.clone()),
-            metrics: Arc::new(|| "figures\n# EOF\n".into()),
+            metrics: Arc::new(|_| "figures\n# EOF\n".into()),
             dashboard: Dashboard::default(),
         };
         let server = tokio::spawn(serve(listener, sources, None));
@@ -387,8 +393,9 @@ mod tests {
     async fn the_silent_delay_nobody() {
         let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let (status, metrics) = (Arc::new(NodeStatus::default), Arc::new(String::new));
-        let sources = Sources { status, metrics, dashboard: Dashboard::default() };
+        let status = Arc::new(NodeStatus::default);
+        let sources =
+            Sources { status, metrics: Arc::new(|_| String::new()), dashboard: Dashboard::default() };
         let server = tokio::spawn(serve(listener, sources, None));
         let ask = async |stream: &mut TcpStream| {
             stream.write_all(b"GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();

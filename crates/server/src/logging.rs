@@ -60,6 +60,33 @@ impl Write for LogFile {
     }
 }
 
+/// Keeps each event on one line, whatever text of a client it quotes. The formatter writes an event with a single call.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(event.strip_suffix(b"\n").unwrap_or(event));
+        let mut line = String::with_capacity(event.len());
+        for c in text.chars() {
+            // These escapes are valid in JSON strings, too.
+            match c {
+                '\n' => line.push_str("\\n"),
+                '\r' => line.push_str("\\r"),
+                _ if c.is_control() && c != '\t' || matches!(c, '\u{2028}' | '\u{2029}') => {
+                    line += &format!("\\u{:04x}", u32::from(c));
+                }
+                _ => line.push(c),
+            }
+        }
+        line.push('\n');
+        self.0.write_all(line.as_bytes()).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// Starts reporting as `config` says (`loglevel`, `logfile`), and follows CONFIG SET loglevel. The file, if there is one.
 pub(crate) fn start(config: &Config) -> anyhow::Result<Option<LogFile>> {
     let file = match &*config.logfile() {
@@ -67,8 +94,8 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<Option<LogFile>> {
         path => Some(LogFile::open(Path::new(path)).with_context(|| format!("the log file {path}"))?),
     };
     let writer = match file.clone() {
-        None => BoxMakeWriter::new(io::stderr),
-        Some(file) => BoxMakeWriter::new(move || file.clone()),
+        None => BoxMakeWriter::new(|| OneLine(io::stderr())),
+        Some(file) => BoxMakeWriter::new(move || OneLine(file.clone())),
     };
     let asked = config.get(LEVELS).unwrap_or_default();
     let (filter, handle) =

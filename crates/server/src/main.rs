@@ -20,6 +20,8 @@ mod dashboard;
 mod demo;
 mod dev;
 mod http;
+mod http_auth;
+mod label;
 mod limits;
 mod local_cluster;
 mod logging;

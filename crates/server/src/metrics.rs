@@ -20,6 +20,7 @@ use quorate_session::{Downtime, Node, ShardSeen, Tally};
 use crate::backup::{self, Progress};
 use crate::dashboard::{History, Sample};
 use crate::http::{DowntimeStatus, NodeStatus, ShardStatus};
+use crate::label::{HIDDEN, label};
 use crate::origins;
 
 /// How often the serving thread tells its figures: so old they are at most.
@@ -164,11 +165,24 @@ impl Board {
         shards.iter().map(ShardStatus::from).collect()
     }
 
-    /// The body of `/metrics`. `strangers`: callers that the bus sent away, by the reason.
-    pub(crate) fn page(&self, status: NodeStatus, strangers: Vec<(&'static str, u64)>) -> String {
+    /// The body of `/metrics`. `strangers`: callers that the bus sent away, by the reason. The queues whose names `may_see`
+    /// refuses are reported together, as [`HIDDEN`].
+    pub(crate) fn page(
+        &self,
+        status: NodeStatus,
+        strangers: Vec<(&'static str, u64)>,
+        may_see: &dyn Fn(&[u8]) -> bool,
+    ) -> String {
         let figures = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut queues = BTreeMap::<_, Jobs>::new();
+        for queue in &figures.queues {
+            let name = if may_see(&queue.key) { label(&queue.key) } else { HIDDEN.to_owned() };
+            let jobs = queues.entry((queue.db, name)).or_default();
+            jobs.counts.iter_mut().zip(queue.jobs).for_each(|(sum, count)| *sum += count);
+            jobs.oldest_ms = jobs.oldest_ms.max(queue.oldest_ms);
+        }
         let mut registry = Registry::with_prefix("quorate");
-        registry.register_collector(Box::new(Page { status, figures, strangers }));
+        registry.register_collector(Box::new(Page { status, figures, queues, strangers }));
         let mut out = String::new();
         // Writing to a String cannot fail.
         let _ = text::encode(&mut out, &registry);
@@ -211,16 +225,25 @@ impl EncodeMetric for Times<'_> {
     }
 }
 
+/// The jobs of the queues that share a label.
+#[derive(Debug, Default)]
+struct Jobs {
+    counts: [usize; 5],
+    oldest_ms: u64,
+}
+
 #[derive(Debug)]
 struct Page {
     status: NodeStatus,
     figures: Figures,
+    /// By database and label.
+    queues: BTreeMap<(usize, String), Jobs>,
     strangers: Vec<(&'static str, u64)>,
 }
 
 impl Collector for Page {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Self { status, figures, strangers } = self;
+        let Self { status, figures, queues, strangers } = self;
         let members = |role: &str| status.members.iter().filter(|m| m.role == role).count();
         let unreachable = status.members.iter().filter(|m| m.reachable == Some(false)).count();
         let ready = if status.not_ready.is_none() { 1.0 } else { 0.0 };
@@ -339,11 +362,9 @@ impl Collector for Page {
         let help =
             "Jobs of a work queue, by what is with them; of the hundred largest among the first thousand";
         let mut family = encoder.encode_descriptor("jobs", help, None, MetricType::Gauge)?;
-        let labels = |queue: &QueueFigures| {
-            [("db", queue.db.to_string()), ("queue", String::from_utf8_lossy(&queue.key).into_owned())]
-        };
-        for queue in &figures.queues {
-            for (state, count) in ["waiting", "delayed", "taken", "dead", "stuck"].iter().zip(queue.jobs) {
+        let labels = |(db, name): &(usize, String)| [("db", db.to_string()), ("queue", name.clone())];
+        for (queue, jobs) in queues {
+            for (state, count) in ["waiting", "delayed", "taken", "dead", "stuck"].iter().zip(jobs.counts) {
                 let [db, name] = labels(queue);
                 let labels = [db, name, ("state", (*state).to_owned())];
                 ConstGauge::new(count as f64).encode(family.encode_family(&labels)?)?;
@@ -351,8 +372,8 @@ impl Collector for Page {
         }
         let help = "For how long the oldest job of a work queue has been due";
         let mut family = encoder.encode_descriptor("jobs_oldest_seconds", help, None, MetricType::Gauge)?;
-        for queue in &figures.queues {
-            let seconds = queue.oldest_ms as f64 / 1000.0;
+        for (queue, jobs) in queues {
+            let seconds = jobs.oldest_ms as f64 / 1000.0;
             ConstGauge::new(seconds).encode(family.encode_family(&labels(queue))?)?;
         }
         let help = "Claims that are no jobs: locks, leases of caches, sessions of ONCE";
@@ -417,7 +438,7 @@ impl Collector for Page {
         for (name, help, value) in of_origins {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for origin in &figures.origins {
-                let labels = [("origin", origin.prefix.clone())];
+                let labels = [("origin", label(origin.prefix.as_bytes()))];
                 ConstCounter::new(value(origin)).encode(family.encode_family(&labels)?)?;
             }
         }
@@ -484,7 +505,7 @@ mod tests {
         let mail = QueueFigures { key: b"mail".to_vec(), jobs: [1, 0, 0, 7, 0], oldest_ms: 1500, db: 2 };
         board.0.lock().unwrap().queues = vec![mail];
         board.0.lock().unwrap().claims = [("lock", 4), ("lease", 5), ("session", 6)];
-        let page = board.page(status, vec![("secret", 3), ("slow", 0)]);
+        let page = board.page(status, vec![("secret", 3), ("slow", 0)], &|_| true);
         for line in [
             "quorate_term 7.0",
             "quorate_leader 1.0",
@@ -515,7 +536,7 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "a test that reads a document")]
     fn the_document_lists_all() {
         const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/METRICS.md");
-        let page = Board::default().page(NodeStatus::default(), vec![("secret", 0)]);
+        let page = Board::default().page(NodeStatus::default(), vec![("secret", 0)], &|_| true);
         let mut out = INTRODUCTION.to_owned();
         let mut help = String::new();
         for line in page.lines() {

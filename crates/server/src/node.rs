@@ -24,7 +24,8 @@ use crate::args::NodeArgs;
 use crate::backup::{self, Progress, Schedule};
 use crate::cores;
 use crate::dashboard::{self, Dashboard};
-use crate::http::{self, MemberStatus, NodeStatus, Sources};
+use crate::http::{self, MemberStatus, MetricsFn, NodeStatus, Sources};
+use crate::http_auth::Authenticator;
 use crate::limits;
 use crate::logging::LogFile;
 use crate::machine;
@@ -95,7 +96,8 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
     allocator::note_startup();
     let (place, since, addr) =
         (Arc::<OnceLock<Cluster>>::default(), Instant::now(), start.member.addr.clone());
-    let dashboard = Dashboard::default();
+    let auth = Authenticator::new(args.config.clone(), &[&args.announce.addr, &args.announce.http]);
+    let dashboard = Dashboard { auth: Arc::new(auth), ..Dashboard::default() };
     let board = dashboard.board.clone();
     let (known, encrypts, told) = (place.clone(), tls.clone(), board.clone());
     let status = Arc::new(move || {
@@ -107,7 +109,7 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
     });
     let (now, pages, doorkeeper) = (status.clone(), board.clone(), place.clone());
     let strangers = move || doorkeeper.get().map_or_else(Vec::new, |c| c.consensus().strangers());
-    let metrics = Arc::new(move || pages.page(now(), strangers()));
+    let metrics: MetricsFn = Arc::new(move |may_see| pages.page(now(), strangers(), may_see));
     tokio::spawn(http::serve(
         listener,
         Sources { status, metrics, dashboard: dashboard.clone() },
@@ -163,6 +165,7 @@ async fn live(env: Env, args: NodeArgs, tls: Arc<Tls>, stage: Rc<dyn Stage>) -> 
 
             let (door, visitors) = mpsc::unbounded_channel();
             let _first = dashboard.door.set(door);
+            dashboard.auth.follow(node.watch_users());
             tokio::task::spawn_local(dashboard::let_in(visitors, node.clone()));
             if node.cluster().is_witness() {
                 return;

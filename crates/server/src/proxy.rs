@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use hyper::{Request, StatusCode};
-use quorate_cluster::config::Config;
+use quorate_cluster::config::{Certificates, Config};
 use quorate_env::{Listening, Liveness, Network, real};
 use quorate_proxy::{Balance, Dial, NodeSeen, Options, Proxy};
 use serde_json::json;
@@ -17,10 +17,11 @@ use serde_json::json;
 use crate::announce::{HTTP_OFFSET, host_and_port};
 use crate::args::resolve_address;
 use crate::http::{self, Page, Pages, answer, text};
+use crate::http_auth::Caller;
 use crate::shutdown::{self, Signals};
 use crate::tls::tool::{TlsOptions, encrypt};
 use crate::tls::{Tls, TlsNetwork};
-use crate::{dashboard, limits, logging, machine, notify, parent};
+use crate::{limits, logging, machine, notify, parent};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -153,6 +154,7 @@ async fn live(command: &Command, config: Config) -> anyhow::Result<()> {
         zone: command.zone.clone(),
         lag_max: Duration::from_millis(command.max_lag),
         clients_max,
+        requires_certificates: config.tls_auth_clients() == Certificates::Needed,
         memory: env.memory.clone(),
     });
     let network = TlsNetwork::new(env.net.clone(), tls.clone());
@@ -199,7 +201,7 @@ struct Health {
 }
 
 impl Pages for Health {
-    async fn get(&self, request: Request<()>, _: dashboard::Caller) -> Page {
+    async fn get(&self, request: Request<()>, _: Caller) -> Page {
         let stops = self.stops.load(Ordering::Relaxed).then(|| "the proxy is stopping".to_owned());
         let (not_ready, nodes) = (stops.or_else(|| self.proxy.not_ready()), self.proxy.nodes());
         match (request.uri().path(), not_ready) {

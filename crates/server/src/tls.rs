@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `files` | certificates and keys as people save them |
 //! | `material` | what follows from them and the parameters |
+//! | `deferred` | client certificates on the HTTP port |
 //! | `nodes` | which certificates nodes believe of each other |
 //! | `network` | the network of a node, some of whose connections are encrypted |
 //! | `stream` | such a connection |
@@ -15,6 +16,7 @@
 //! once, at a millisecond each, would end every heartbeat.
 
 pub(crate) mod authority;
+mod deferred;
 mod files;
 mod material;
 mod network;
@@ -47,8 +49,6 @@ const GREETING_TIME: Duration = Duration::from_secs(5);
 pub(crate) enum Whom {
     /// A client of the database.
     Client,
-    /// Whoever asks by HTTP: health checks have no certificates.
-    Http,
     /// Another node of the cluster.
     Node,
 }
@@ -159,10 +159,25 @@ impl Tls {
         let material = self.material().ok_or_else(no_certificate)?;
         let acceptor = TlsAcceptor::from(match whom {
             Whom::Client => material.clients.clone(),
-            Whom::Http => material.http.clone(),
             Whom::Node => material.nodes.clone(),
         });
-        self.greet(async move { Encrypted::new(acceptor.accept(stream).await?.into()) }).await
+        Ok(Box::new(self.greet(async move { Encrypted::new(acceptor.accept(stream).await?.into()) }).await?))
+    }
+
+    /// Completes the handshake of an HTTP caller. Also returns whether the caller has presented a valid client certificate.
+    pub(crate) async fn accept_http(&self, stream: Stream) -> io::Result<(Stream, bool)> {
+        let material = self.material().ok_or_else(no_certificate)?;
+        self.greet(async move {
+            let stream = TlsAcceptor::from(material.http.clone()).accept(stream).await?;
+            let presented = material.http_verifier.as_ref().zip(stream.get_ref().1.peer_certificates());
+            let is_verified = presented.is_some_and(|(verifier, chain)| verifier.trusts(chain));
+            let mut stream = Encrypted::new(stream.into())?;
+            if !is_verified {
+                stream.forget_name();
+            }
+            Ok((Box::new(stream) as Stream, is_verified))
+        })
+        .await
     }
 
     /// Greets another node that was called at this address.
@@ -170,14 +185,16 @@ impl Tls {
         let material = self.material().ok_or_else(no_certificate)?;
         let connector = TlsConnector::from(material.calling.clone());
         let name = material::name_of(addr)?;
-        self.greet(async move { Encrypted::new(connector.connect(name, stream).await?.into()) }).await
+        Ok(Box::new(
+            self.greet(async move { Encrypted::new(connector.connect(name, stream).await?.into()) }).await?,
+        ))
     }
 
     /// Greets on the thread that is there for it.
-    async fn greet(
+    async fn greet<T: Send + 'static>(
         &self,
-        greeting: impl Future<Output = io::Result<Encrypted>> + Send + 'static,
-    ) -> io::Result<Stream> {
+        greeting: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
         let greeter = match self.greeter.get() {
             Some(greeter) => greeter,
             None => {
@@ -187,7 +204,7 @@ impl Tls {
         };
         let mut task = greeter.spawn(greeting);
         match timeout(GREETING_TIME, &mut task).await {
-            Ok(ended) => Ok(Box::new(ended.map_err(io::Error::other)??)),
+            Ok(ended) => ended.map_err(io::Error::other)?,
             Err(_) => {
                 task.abort();
                 Err(io::Error::new(io::ErrorKind::TimedOut, "it did not greet in time"))

@@ -285,6 +285,7 @@ impl SimCluster {
         self.world.start(machine, async |env: Env| {
             let listener = env.net.listen(SocketAddr::new(ip(N), PORT)).await.expect("the port is free");
             let options = quorate_proxy::Options {
+                requires_certificates: false,
                 cluster: vec![format!("n1:{PORT}")],
                 dial: Box::new(move |addr| {
                     let net = env.net.clone();

@@ -324,6 +324,14 @@ getters! {
     logfile: Arc<str> = "logfile" |slot| slot.text();
 }
 
+impl Config {
+    /// Whether every TCP client must present a certificate: the TLS port demands one, and the plain port is closed.
+    #[must_use]
+    pub fn requires_client_certificates(&self) -> bool {
+        self.port() == 0 && self.tls_auth_clients() == Certificates::Needed
+    }
+}
+
 impl From<&Config> for Timing {
     fn from(config: &Config) -> Self {
         Self {

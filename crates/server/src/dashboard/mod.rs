@@ -1,11 +1,12 @@
 //! `/dashboard`: a page for people, on the port for HTTP.
 //!
-//! It is part of the program and shows what this node knows, also when it is cut off. What `/status` and `/metrics` tell is for
+//! It is part of the program and shows what this node knows, also when it is cut off. Its figures, like those of `/status`, are for
 //! everybody who reaches the port. Slow commands and keys are [`private`]: they are fetched as a client would, with the rights
 //! of whoever has logged in.
 
 mod history;
 mod private;
+mod values;
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,11 +16,13 @@ use hyper::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::{HeaderMap, Response, StatusCode, Uri};
+use quorate_keyspace::acl::User;
 use tokio::sync::mpsc::UnboundedSender;
 
 pub(crate) use history::{History, Sample};
-pub(crate) use private::{Caller, Visitor, let_in};
+pub(crate) use private::{Visitor, let_in};
 
+use crate::http_auth::{Authentication, Authenticator, Caller};
 use crate::metrics::Board;
 
 /// The page loads nothing from elsewhere, and is in no frame of another one.
@@ -37,6 +40,7 @@ const FILES: [(&str, &str, &str); 3] = [
 #[derive(Clone, Default)]
 pub(crate) struct Dashboard {
     pub(crate) board: Board,
+    pub(crate) auth: Arc<Authenticator>,
     /// To the thread that serves clients, once it does.
     pub(crate) door: Arc<OnceLock<UnboundedSender<Visitor>>>,
 }
@@ -66,7 +70,19 @@ impl Dashboard {
                 let since = private::parameter(&request.uri, "since").and_then(|since| since.parse().ok());
                 Some(json(StatusCode::OK, &self.board.history(since.unwrap_or(0))))
             }
-            what => private::respond(self.door.get(), what, &request).await,
+            what => private::respond(self, what, &request).await,
+        }
+    }
+
+    /// The user whose permissions decide which names a scrape shows. A failed login does not fail the scrape.
+    pub(crate) async fn user_of_scrape(&self, caller: Caller, headers: &HeaderMap) -> Option<Arc<User>> {
+        match self.auth.authenticate(&caller, headers) {
+            Authentication::User(user) => Some(user),
+            Authentication::Failed(login) => {
+                private::record_failed_login(self.door.get()?, caller, &login).await;
+                None
+            }
+            Authentication::Missing | Authentication::Starting | Authentication::Forbidden(_) => None,
         }
     }
 }

@@ -262,8 +262,10 @@ async function search(isNew) {
             for (const key of found.keys) {
                 const open = make("button", { type: "button", class: "link" }, key.name);
                 open.addEventListener("click", () => showKey(`/dashboard/key?db=${db}&name=${key.id}`));
-                const left = key.ttl_ms > 0 ? time(key.ttl_ms) : "";
-                rows.push([open, ...[key.type, left, `${short(key.bytes ?? 0)}B`].map((text) => document.createTextNode(text))]);
+                const left = typeof key.ttl_ms !== "number" ? "unknown" : key.ttl_ms > 0 ? time(key.ttl_ms) : "";
+                // Where the user lacks the permission, an error stands in place of the number.
+                const bytes = typeof key.bytes === "number" ? `${short(key.bytes)}B` : "unknown";
+                rows.push([open, ...[key.type, left, bytes].map((text) => document.createTextNode(text))]);
             }
         }
         fill(find("#keys"), ["key", "type", "lives for", "memory"], rows);
@@ -274,23 +276,54 @@ async function search(isNew) {
     }
 }
 
+/**
+ * The caption and the table for a reply of /dashboard/key.
+ * @param {{ type: string, length: number, value: any, ttl_ms: number, counts: Record<string, number>,
+ *   member_ttls_ms?: number[], member_ttls_error?: string }} key
+ * @returns {{ note: string, heads: string[], cells: string[][] }}
+ */
+function describe(key) {
+    const { type, length, value } = key;
+    if (type === "lock") {
+        const left = key.ttl_ms >= 0 ? `expires in ${time(key.ttl_ms)}` : "no TTL";
+        return { note: `lock, ${left}; its fencing token is not shown`, heads: [], cells: [] };
+    }
+    if (type === "queue") {
+        const counts = ["waiting", "delayed", "taken", "dead", "stuck"].map((state) => `${key.counts[state]} ${state}`);
+        const heads = ["id", "state", "job", "tries", "group", "reason"];
+        const cells = value.map((/** @type {Record<string, unknown>} */ job) => heads.map((name) => String(job[name])));
+        const note = `queue${key.counts.paused ? " (paused)" : ""}, ${counts.join(", ")}; the first jobs of each state are shown`;
+        return { note, heads, cells };
+    }
+    if (type === "string") return { note: `string, ${length} bytes${length > 4096 ? "; the first 4096 are shown" : ""}`, heads: [], cells: [[value]] };
+    if (type === "stream") {
+        const cells = value.map((/** @type {[string, string[]]} */ [id, fields]) => [id, fields.join(" ")]);
+        return { note: `stream, ${length} entries; the newest ${cells.length} are shown, consumer groups and producers are not`, heads: [], cells };
+    }
+    const step = type === "hash" || type === "zset" ? 2 : 1;
+    /** @type {string[][]} */
+    const cells = [];
+    for (let at = 0; at < value.length; at += step) {
+        const ttl = key.member_ttls_ms?.[at / step] ?? -1;
+        cells.push([...value.slice(at, at + step).map(String), ...(ttl >= 0 ? [`expires in ${time(ttl)}`] : [])]);
+    }
+    const ttls = key.member_ttls_error ? `; their TTLs are not: ${key.member_ttls_error}` : "";
+    return { note: `${type}, ${length} elements; ${cells.length} are shown${ttls}`, heads: [], cells };
+}
+
 /** @param {string} path */
 async function showKey(path) {
     const place = find("#key");
     place.hidden = false;
     try {
-        const { name, type, length, value } = await ask(path);
-        find("#key h3").textContent = name;
-        say("#key p", `${type}, ${length} ${type === "string" ? "bytes" : "elements"}; the first ones are shown`);
-        const isPaired = type === "hash" || type === "zset";
-        /** @type {string[][]} */
-        const cells = [];
-        if (type === "string") cells.push([value]);
-        else if (type === "stream") value.forEach((/** @type {[string, string[]]} */ [id, fields]) => cells.push([id, fields.join(" ")]));
-        else if (isPaired) for (let at = 0; at < value.length; at += 2) cells.push([value[at], String(value[at + 1])]);
-        else value.forEach((/** @type {string} */ element) => cells.push([element]));
-        fill(find("#key table"), [], cells);
+        const key = await ask(path);
+        const { note, heads, cells } = describe(key);
+        find("#key h3").textContent = key.name;
+        say("#key p", note);
+        fill(find("#key table"), heads, cells);
     } catch (error) {
+        find("#key h3").textContent = "";
+        fill(find("#key table"), [], []);
         complain("#key p", error);
     }
     place.scrollIntoView({ block: "nearest" });

@@ -3,60 +3,59 @@
 //! Each request is a client of its own, inside the process: it logs in with the name and password that the browser was given, and its
 //! commands, none of which writes, are judged by the same rules as those of any other client.
 
-use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{AUTHORIZATION, HOST, HeaderValue, WWW_AUTHENTICATE};
-use hyper::{HeaderMap, Response, StatusCode, Uri};
+use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
+use hyper::{Response, StatusCode, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
-use quorate_env::{Secured, timeout};
+use quorate_env::timeout;
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use quorate_session::{Node, Session, refusal};
 use serde_json::{Value as Json, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
-use super::{Request, json as answer};
+use super::{Dashboard, Request, json as answer, values};
+use crate::http_auth::{Authentication, Caller, Login};
 
 /// What is on its way between the two ends.
 const PIPE_BYTES: usize = 64 << 10;
 const TIME: Duration = Duration::from_secs(10);
-/// What is shown of a value.
-const ELEMENTS: &str = "100";
-const TEXT_BYTES: &str = "4095";
+/// A scrape waits at most this long for its failed login to be recorded.
+const RECORD_TIME: Duration = Duration::from_secs(1);
 /// Keys that one step looks at, about.
 const KEYS: &str = "100";
 const SLOW: &str = "100";
-
-/// Where a request comes from.
-#[derive(Debug, Clone)]
-pub(crate) struct Caller {
-    pub(crate) from: SocketAddr,
-    pub(crate) secured: Option<Secured>,
-}
 
 /// A client that comes by HTTP.
 pub(crate) struct Visitor {
     stream: DuplexStream,
     caller: Caller,
+    /// It only repeats a failed login, which is recorded even at `maxclients`.
+    has_failed: bool,
 }
 
 /// Serves those who come, on the thread that serves clients.
 pub(crate) async fn let_in(mut visitors: UnboundedReceiver<Visitor>, node: Rc<Node>) {
-    while let Some(Visitor { mut stream, caller: Caller { from, secured } }) = visitors.recv().await {
-        let refused = refusal(&node, from.ip().is_loopback());
+    while let Some(Visitor { mut stream, caller, has_failed }) = visitors.recv().await {
+        let refused = if has_failed { None } else { refusal(&node, caller.is_local()) };
         let node = node.clone();
         tokio::task::spawn_local(async move {
             match refused {
                 Some(why) => drop(stream.write_all(why.as_bytes()).await),
                 None => {
-                    Session::new(stream, node, from.to_string(), "dashboard".to_owned(), secured).run().await
+                    let session = Session::new(
+                        stream,
+                        node,
+                        caller.from.to_string(),
+                        "dashboard".to_owned(),
+                        caller.secured,
+                    );
+                    session.without_redirects().run().await;
                 }
             }
         });
@@ -75,45 +74,27 @@ fn raw_parameter(uri: &Uri, name: &str) -> Option<Vec<u8>> {
     Some(percent_decode_str(value).collect())
 }
 
-/// Name and password.
-fn login(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
-    let (_, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
-    let at = decoded.iter().position(|b| *b == b':')?;
-    let (name, password) = (&decoded[..at], &decoded[at + 1..]);
-    Some((if name.is_empty() { b"default" } else { name }.to_vec(), password.to_vec()))
-}
-
-/// Whether the browser knows this node by an address, not by a name: a page from elsewhere can have a name of its own lead
-/// here, and would read what is open to this machine.
-fn is_called_by_address(headers: &HeaderMap) -> bool {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let name = name.trim_start_matches('[').trim_end_matches(']');
-    name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
 /// Answers what is asked for; `None` if there is no such thing.
 pub(super) async fn respond(
-    door: Option<&UnboundedSender<Visitor>>,
+    dashboard: &Dashboard,
     what: &str,
     request: &Request,
 ) -> Option<Response<Full<Bytes>>> {
     if !["slow", "keys", "key"].contains(&what) {
         return None;
     }
-    let login = login(&request.headers);
-    if login.is_none() && !is_called_by_address(&request.headers) {
-        let why = "without a password, call this node by its IP address or as localhost";
-        return Some(answer(StatusCode::FORBIDDEN, &json!({ "error": why })));
-    }
+    let door = match dashboard.auth.authenticate(&request.caller, &request.headers) {
+        Authentication::Forbidden(why) => {
+            return Some(answer(StatusCode::FORBIDDEN, &json!({ "error": why })));
+        }
+        Authentication::Starting => None,
+        // The session checks the password again, and records a failure.
+        Authentication::User(_) | Authentication::Missing | Authentication::Failed(_) => dashboard.door.get(),
+    };
     let found = match door {
         None => Err(anyhow::anyhow!("the node is starting")),
         Some(door) => {
-            let asked = timeout(TIME, ask(door, what, &request.uri, login, request.caller.clone())).await;
+            let asked = timeout(TIME, ask(door, what, request)).await;
             asked.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", TIME.as_secs())))
         }
     };
@@ -139,39 +120,52 @@ pub(super) async fn respond(
     })
 }
 
-async fn ask(
-    door: &UnboundedSender<Visitor>,
-    what: &str,
-    uri: &Uri,
-    login: Option<(Vec<u8>, Vec<u8>)>,
-    caller: Caller,
-) -> anyhow::Result<Json> {
-    let (stream, other_end) = duplex(PIPE_BYTES);
-    door.send(Visitor { stream: other_end, caller }).ok().context("the node stops")?;
-    let mut visit = Visit { stream, decoder: ValueDecoder::new(ValueLimits::default()) };
-    if let Some((name, password)) = login {
-        visit.one(&[b"AUTH", &name, &password]).await?;
+/// Repeats a failed login in a session, so that ACL LOG and the statistics record it like any other.
+pub(super) async fn record_failed_login(door: &UnboundedSender<Visitor>, caller: Caller, login: &Login) {
+    if let Ok(mut visit) = Visit::open(door, caller, true) {
+        let _refused = timeout(RECORD_TIME, visit.log_in(login)).await;
+    }
+}
+
+async fn ask(door: &UnboundedSender<Visitor>, what: &str, request: &Request) -> anyhow::Result<Json> {
+    let (mut visit, uri) = (Visit::open(door, request.caller.clone(), false)?, &request.uri);
+    if let Some(login) = Login::of(&request.headers) {
+        visit.log_in(&login).await?;
     }
     let text =
         |name: &str, default: &str| parameter(uri, name).filter(|v| !v.is_empty()).unwrap_or(default.into());
     if what == "slow" {
         return Ok(json!({ "slow": to_json(&visit.one(&[b"SLOWLOG", b"GET", SLOW.as_bytes()]).await?) }));
     }
-    visit.one(&[b"SELECT", text("db", "0").as_bytes()]).await?;
+    let db = text("db", "0");
+    if db != "0" {
+        visit.one(&[b"SELECT", db.as_bytes()]).await?;
+    }
     match what {
         "keys" => visit.keys(&text("cursor", "0"), &text("match", "*")).await,
-        _ => visit.key(&raw_parameter(uri, "name").context("no key is named")?).await,
+        _ => values::describe(&mut visit, &raw_parameter(uri, "name").context("no key is named")?).await,
     }
 }
 
 /// The client's end.
-struct Visit {
+pub(super) struct Visit {
     stream: DuplexStream,
     decoder: ValueDecoder,
 }
 
 impl Visit {
-    async fn one(&mut self, command: &[&[u8]]) -> anyhow::Result<Value> {
+    fn open(door: &UnboundedSender<Visitor>, caller: Caller, has_failed: bool) -> anyhow::Result<Self> {
+        let (stream, other_end) = duplex(PIPE_BYTES);
+        door.send(Visitor { stream: other_end, caller, has_failed }).ok().context("the node stops")?;
+        Ok(Self { stream, decoder: ValueDecoder::new(ValueLimits::default()) })
+    }
+
+    async fn log_in(&mut self, login: &Login) -> anyhow::Result<()> {
+        self.one(&[b"AUTH", &login.name, &login.password]).await.map(drop)
+    }
+
+    /// Executes a command. An error reply becomes an error.
+    pub(super) async fn one(&mut self, command: &[&[u8]]) -> anyhow::Result<Value> {
         let reply = self.all(&[command.to_vec()]).await?.pop().context("no reply")?;
         match reply.as_error() {
             Some(text) => bail!("{text}"),
@@ -227,34 +221,9 @@ impl Visit {
             .collect();
         Ok(json!({ "cursor": to_json(next), "keys": keys }))
     }
-
-    async fn key(&mut self, name: &[u8]) -> anyhow::Result<Json> {
-        let kind = self.one(&[b"TYPE", name]).await?;
-        let kind = kind.as_str().unwrap_or_default().to_owned();
-        let last = (ELEMENTS.parse::<u32>().unwrap_or(1) - 1).to_string();
-        let last = last.as_bytes();
-        let (length, part): (Vec<&[u8]>, Vec<&[u8]>) = match kind.as_str() {
-            "string" => (vec![b"STRLEN", name], vec![b"GETRANGE", name, b"0", TEXT_BYTES.as_bytes()]),
-            "list" => (vec![b"LLEN", name], vec![b"LRANGE", name, b"0", last]),
-            "set" => (vec![b"SCARD", name], vec![b"SSCAN", name, b"0", b"COUNT", ELEMENTS.as_bytes()]),
-            "hash" => (vec![b"HLEN", name], vec![b"HSCAN", name, b"0", b"COUNT", ELEMENTS.as_bytes()]),
-            "zset" => (vec![b"ZCARD", name], vec![b"ZRANGE", name, b"0", last, b"WITHSCORES"]),
-            "stream" => {
-                (vec![b"XLEN", name], vec![b"XREVRANGE", name, b"+", b"-", b"COUNT", ELEMENTS.as_bytes()])
-            }
-            _ => bail!("{} is not there any more", show(name)),
-        };
-        let (length, part) = (self.one(&length).await?, self.one(&part).await?);
-        // SSCAN and HSCAN put a cursor before it.
-        let part = match (kind.as_str(), part.as_array()) {
-            ("set" | "hash", Some([_, elements])) => elements,
-            _ => &part,
-        };
-        Ok(json!({ "name": show(name), "type": kind, "length": to_json(&length), "value": to_json(part) }))
-    }
 }
 
-fn bytes_of(value: &Value) -> Option<&[u8]> {
+pub(super) fn bytes_of(value: &Value) -> Option<&[u8]> {
     match value {
         Value::Bulk(bytes) => Some(bytes),
         _ => None,
@@ -262,14 +231,14 @@ fn bytes_of(value: &Value) -> Option<&[u8]> {
 }
 
 /// Text as it is; other bytes as `\x00`.
-fn show(bytes: &[u8]) -> String {
+pub(super) fn show(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => bytes.escape_ascii().to_string(),
     }
 }
 
-fn to_json(value: &Value) -> Json {
+pub(super) fn to_json(value: &Value) -> Json {
     match value {
         Value::Bulk(bytes) => show(bytes).into(),
         Value::Simple(text) | Value::Error(text) => text.as_str().into(),
@@ -284,29 +253,8 @@ fn to_json(value: &Value) -> Json {
 mod tests {
     use super::*;
 
-    fn headers(host: &str, authorization: Option<&str>) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        headers.insert(HOST, host.parse().unwrap());
-        headers.extend(authorization.map(|value| (AUTHORIZATION, value.parse().unwrap())));
-        headers
-    }
-
     #[test]
-    fn names_that_somebody_else_may_own_are_not_believed() {
-        for host in ["127.0.0.1:9379", "localhost", "LOCALHOST:1", "[::1]:9379", "10.0.0.1"] {
-            assert!(is_called_by_address(&headers(host, None)), "{host}");
-        }
-        for host in ["evil.example:9379", "localhost.evil.example", "", "127.0.0.1.example"] {
-            assert!(!is_called_by_address(&headers(host, None)), "{host}");
-        }
-    }
-
-    #[test]
-    fn logins_and_keys_are_read_as_browsers_send_them() {
-        let found = |value| login(&headers("x", Some(value)));
-        assert_eq!(found("Basic YWxpY2U6YTpi"), Some((b"alice".to_vec(), b"a:b".to_vec())));
-        assert_eq!(found("Basic OnB3"), Some((b"default".to_vec(), b"pw".to_vec())));
-        assert_eq!(found("Basic !"), None);
+    fn keys_are_read_as_browsers_send_them() {
         let uri: Uri = "/dashboard/key?db=1&name=a%20%26%00%ff".parse().unwrap();
         assert_eq!(raw_parameter(&uri, "name").unwrap(), b"a &\0\xff");
         assert_eq!((parameter(&uri, "db"), parameter(&uri, "none")), (Some("1".into()), None));

@@ -15,6 +15,7 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::deferred::Deferred;
 use super::files::{self, certificates, of_folder};
 use super::nodes::{Called, Calling};
 
@@ -33,6 +34,8 @@ const PROTOCOLS: &str = "tls-protocols";
 pub(super) struct Material {
     pub(super) clients: Arc<ServerConfig>,
     pub(super) http: Arc<ServerConfig>,
+    /// Verifies the certificates of HTTP callers. None: clients are not asked for one.
+    pub(super) http_verifier: Option<Arc<Deferred>>,
     pub(super) nodes: Arc<ServerConfig>,
     pub(super) calling: Arc<ClientConfig>,
     /// When the certificate ends, in seconds since 1970.
@@ -108,9 +111,11 @@ impl Material {
         let versions = versions(&value(PROTOCOLS))?;
         let asks = if roots.is_empty() { Certificates::Ignored } else { asks };
         let (ends, until) = end_of(&own.0[0]).ok_or((CERT, format!("{} is damaged", cert.display())))?;
+        let (http, http_verifier) = for_http(&own, &roots, asks, &versions)?;
         Ok(Some(Self {
             clients: accepting(&own, &roots, asks, &versions)?,
-            http: accepting(&own, &roots, Certificates::Ignored, &versions)?,
+            http,
+            http_verifier,
             nodes: for_nodes(&own, &roots)?,
             calling: to_nodes(calling, roots)?,
             ends,
@@ -184,6 +189,28 @@ fn accepting(
         Certificates::Ignored => builder.with_no_client_auth(),
     };
     builder.with_single_cert(own.0.clone(), own.1.clone_key()).map(Arc::new).map_err(refused)
+}
+
+/// Asks for a certificate if the client port does, and completes the handshake without one.
+fn for_http(
+    own: &Pair,
+    roots: &Arc<RootCertStore>,
+    asks: Certificates,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<(Arc<ServerConfig>, Option<Arc<Deferred>>), Refused> {
+    if asks == Certificates::Ignored {
+        return Ok((accepting(own, roots, asks, versions)?, None));
+    }
+    let refused = |error: Error| unfit(&error);
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
+    let verifier = Arc::new(Deferred(verifier.map_err(|error| (AUTHORITIES, error.to_string()))?));
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(versions)
+        .map_err(refused)?
+        .with_client_cert_verifier(verifier.clone())
+        .with_single_cert(own.0.clone(), own.1.clone_key())
+        .map_err(refused)?;
+    Ok((Arc::new(config), Some(verifier)))
 }
 
 /// Without authorities no node is let in.

@@ -31,6 +31,11 @@ impl Encrypted {
         let binding = binding.map_err(|error: rustls::Error| io::Error::other(error))?;
         Ok(Self { stream, secured: Secured { name, binding } })
     }
+
+    /// Drops the name of a certificate that is not verified.
+    pub(super) fn forget_name(&mut self) {
+        self.secured.name = None;
+    }
 }
 
 impl Duplex for Encrypted {

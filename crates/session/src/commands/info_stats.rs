@@ -25,13 +25,8 @@ pub(super) fn commands(cx: &Cx<'_>, out: &mut String) {
 
 pub(super) fn errors(cx: &Cx<'_>, out: &mut String) {
     for (kind, count) in cx.node.stats.errors.borrow().iter() {
-        let _ = write!(out, "errorstat_{}:count={count}\r\n", as_name(kind));
+        let _ = write!(out, "errorstat_{kind}:count={count}\r\n");
     }
-}
-
-/// What could be mistaken for another part of the line goes.
-fn as_name(kind: &str) -> String {
-    kind.replace(['#', ':', '\n', '\r'], "_")
 }
 
 pub(super) fn latencies(cx: &Cx<'_>, out: &mut String) {

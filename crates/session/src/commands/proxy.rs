@@ -26,7 +26,8 @@ fn check_serving(node: &Node) -> Answer {
 }
 
 /// `QUORATE VIA LOCAL|REMOTE`: the client of this connection is on the proxy's machine, or on another one. It has nothing of what the proxy's
-/// address or certificate would give it. The reply: the cluster, the node, its start, and whether the client is logged in.
+/// address or certificate would give it. The reply: the cluster, the node, its start, whether the client is logged in, and whether
+/// the node accepts only clients with a certificate.
 pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     let (node, c) = (&cx.node, &cx.connection);
     // Later it would keep what it listens to, under a user that it has not proven to be.
@@ -46,11 +47,12 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
     c.log_out(node.lets_anyone_in());
     c.redirects.set(false);
     c.is_proxied.set(true);
-    reply.array(4);
+    reply.array(5);
     reply.simple(&node.cluster_number());
     reply.int(node.cluster.node_id() as i64);
     reply.int(node.replica.consensus().identity().start() as i64);
     reply.int(c.authenticated.get().into());
+    reply.int(node.config.requires_client_certificates().into());
     Ok(())
 }
 

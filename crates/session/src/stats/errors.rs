@@ -16,6 +16,11 @@ pub(crate) struct Errors {
     is_disabled: bool,
 }
 
+/// Whether a parser of INFO may take the character for the end of a field name or of a line.
+fn breaks_info(c: char) -> bool {
+    matches!(c, '#' | ':') || c.is_control() || c.is_whitespace()
+}
+
 impl Errors {
     /// Counts an error by its text.
     pub(crate) fn count(&mut self, text: &[u8]) {
@@ -25,6 +30,8 @@ impl Errors {
         let head = &text[..text.len().min(KIND_BYTES_MAX)];
         let word = head.iter().position(|byte| *byte == b' ').map(|end| &text[..end]);
         let kind = String::from_utf8_lossy(word.filter(|word| !word.is_empty()).unwrap_or(b"ERR"));
+        // Replaced before counting: two kinds that INFO shows alike must share one line.
+        let kind = if kind.contains(breaks_info) { kind.replace(breaks_info, "_").into() } else { kind };
         if let Some(count) = self.kinds.get_mut(&*kind) {
             *count += 1;
         } else if self.kinds.len() < KINDS_MAX {
