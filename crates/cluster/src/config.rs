@@ -266,8 +266,8 @@ impl Config {
 
     /// Whether the values go together; the error says which do not. Call it once all of them are set.
     pub fn check(&self) -> Result<(), ConfigError> {
-        if self.election_timeout_min() > self.election_timeout_max() {
-            return Err(ConfigError::Conflict("election-timeout-min must not exceed election-timeout-max"));
+        if self.election_timeout_min() >= self.election_timeout_max() {
+            return Err(ConfigError::Conflict("election-timeout-min must be less than election-timeout-max"));
         }
         if self.heartbeat_interval() * 2 > self.election_timeout_min() {
             return Err(ConfigError::Conflict(

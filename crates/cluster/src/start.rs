@@ -54,7 +54,7 @@ pub async fn start(env: Env, args: StartArgs) -> io::Result<(Cluster, Feed)> {
         && !Identity::is_member(&env, &args.data_dir)?
     {
         return Err(io::Error::other(
-            "a witness cannot found a cluster: start a node with data, and name it with --join",
+            "a witness cannot found a cluster: start a node with role data, and name it with --join",
         ));
     }
     folder::check_whole(&env, &args.data_dir)?;

@@ -23,6 +23,9 @@ pub(crate) struct Announce {
     pub(crate) http: String,
 }
 
+/// The settings that give the announced port for clients.
+const ANNOUNCED_PORT: &str = "--announce or cluster-announce-port";
+
 impl Announce {
     /// What was said to be announced (`--announce`, then the parameters), and the addresses that it listens on for the rest.
     /// `http_given`: the port for HTTP does not follow that for clients.
@@ -43,12 +46,17 @@ impl Announce {
         let bus_host = ip.or(flag_host).unwrap_or_else(own);
         let port = client_port.unwrap_or(listen.port());
         let bus_port = match config.cluster_announce_bus_port() {
-            0 => shifted(port, BUS_OFFSET)?,
+            0 => shifted(port, BUS_OFFSET).context(ANNOUNCED_PORT)?,
             port => port,
         };
         let http = match &*config.cluster_announce_http() {
             "" if http_given || client_port.is_none() => format!("{host}:{}", http.port()),
-            "" => format!("{host}:{}", shifted(port, HTTP_OFFSET)?),
+            "" => {
+                let port = port.checked_add(HTTP_OFFSET).with_context(|| {
+                    format!("{ANNOUNCED_PORT}: port {port} + {HTTP_OFFSET} is no port for HTTP: set cluster-announce-http")
+                })?;
+                format!("{host}:{port}")
+            }
             given => {
                 host_and_port(given).context("cluster-announce-http")?;
                 given.to_owned()

@@ -449,7 +449,8 @@ async fn sample(node: Rc<Node>) {
         node.shards.sample();
         node.shards.progress(node.slots_to_move());
         node.cluster.warn_of_process("pinned keys", node.shards.warning());
-        node.shards.look_at_log(2 * (node.config.snapshot_log_size() + node.config.log_keep_size()));
+        let log_bytes = node.config.snapshot_log_size().saturating_add(node.config.log_keep_size());
+        node.shards.look_at_log(log_bytes.saturating_mul(2));
         let c = &node.counters;
         c.ops_per_second.set(now.commands.saturating_sub(last.commands));
         c.bytes_in_per_second.set(now.bytes_in.saturating_sub(last.bytes_in));

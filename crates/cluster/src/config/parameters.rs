@@ -513,7 +513,7 @@ const OWN: &[Parameter] = &[
     Parameter {
         name: "election-timeout-min",
         scope: Scope::Node,
-        kind: milliseconds(20, 600_000),
+        kind: milliseconds(20, 599_999),
         default: "120",
         changes: Changes::AtStart,
         doc: "A follower that hears nothing from its leader for a random time between this and election-timeout-max calls an election. Where answers between nodes take long, this grows by itself. Must be the same on all nodes, because the leader's lease relies on it: a node with another value is not taken in, and a member that was restarted with one is reported by the leader.",
@@ -521,10 +521,10 @@ const OWN: &[Parameter] = &[
     Parameter {
         name: "election-timeout-max",
         scope: Scope::Node,
-        kind: milliseconds(20, 600_000),
+        kind: milliseconds(21, 600_000),
         default: "180",
         changes: Changes::AtStart,
-        doc: "See election-timeout-min. Must be the same on all nodes.",
+        doc: "Greater than election-timeout-min; see there. Must be the same on all nodes.",
     },
     Parameter {
         name: "clock-drift",
