@@ -309,6 +309,30 @@ def test_a_write_waits_for_its_source(make_cluster, source):
     assert dict(source.told)["/u/2"] == b"wrong"
 
 
+def dead_jobs(node):
+    return node.call("QINFO", "origin:user:", "LIST", "dead", 0)[1]
+
+
+def test_jobs_that_are_not_writes_become_dead_letters(make_cluster, source):
+    cluster = make_cluster([origin(source, "write=through")]).start(1)
+    node = cluster.nodes[0]
+    source.values["/u/7"] = b"Ann"
+    node.call("SET", "other7", "x")
+    # The queue is paused, so the node finds these jobs in its data directory when it starts again.
+    node.call("QJOB", "PAUSE", "origin:user:", "*")
+    jobs = [["x"], ["-", "ID", "u"], ["-", "ID", "user:"], ["+x", "ID", "other7"], ["junk", "ID", "user:7"], ["", "ID", "user:8"]]
+    for job in jobs:
+        node.call("QADD", "origin:user:", *job)
+    node.kill()
+    node.restart()
+    assert node.call("GET", "user:7") == b"Ann"
+    node.call("QJOB", "RESUME", "origin:user:", "*")
+    eventually(lambda: len(dead_jobs(node)) == len(jobs), "every job is a dead letter")
+    assert node.call("SET", "user:1", "Bob") == "OK"
+    assert source.told == [("/u/1", b"Bob")]
+    assert node.call("GET", "other7") == b"x"
+
+
 def test_a_mistake_is_named_at_the_start(tmp_path):
     for setting, why in {
         "user:": "the origin of user: has no URL",

@@ -161,6 +161,25 @@ const LACKS_SHARDS: CommandError = CommandError::fixed(
     "ORIGINDOWN the command was not applied: origins need a node that holds all shards, see shard-placement",
 );
 
+/// A write as the text of its job encodes it.
+enum Change<'a> {
+    /// `+` and the new value.
+    Put(&'a [u8]),
+    /// `-`.
+    Delete,
+}
+
+impl<'a> Change<'a> {
+    /// `None` for any other text. The queue is an ordinary key, so a client may have added the job.
+    fn parse(text: &'a [u8]) -> Option<Self> {
+        match text {
+            [b'+', value @ ..] => Some(Self::Put(value)),
+            b"-" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+
 /// The queue of what a source has to hear of.
 fn queue_of(origin: &Origin) -> Vec<u8> {
     format!("origin:{}", origin.prefix).into_bytes()

@@ -11,7 +11,7 @@ use quorate_resp::{Protocol, Writer};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::{Answer, DB, Errand, Origins, queue_of};
+use super::{Answer, Change, DB, Errand, Origins, queue_of};
 use crate::call::Call;
 use crate::connection::Connection;
 use crate::node::Node;
@@ -205,9 +205,9 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
 fn not_sent(node: &Node, origin: &Origin, key: &[u8]) -> Option<Answer> {
     node.shards.with_key(&queue_of(origin)).with_keyspace(|k| {
         let (_, text) = k.last_job(DB, &queue_of(origin), key)?;
-        Some(match text.strip_prefix(b"+") {
-            Some(value) => Answer { status: 200, body: value.to_vec() },
-            None => Answer { status: 404, body: Vec::new() },
+        Some(match Change::parse(text)? {
+            Change::Put(value) => Answer { status: 200, body: value.to_vec() },
+            Change::Delete => Answer { status: 404, body: Vec::new() },
         })
     })
 }

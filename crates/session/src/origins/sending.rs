@@ -13,7 +13,7 @@ use quorate_resp::{Value, ValueDecoder};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
-use super::{DB, Errand, LARGE_BYTES, Origins, queue_of};
+use super::{Change, DB, Errand, LARGE_BYTES, Origins, queue_of};
 use crate::call::Call;
 use crate::node::Node;
 
@@ -67,8 +67,8 @@ async fn announce(node: Rc<Node>, origins: Rc<Origins>) {
 struct Job {
     token: u64,
     key: Vec<u8>,
-    /// `None`: it was deleted.
-    value: Option<Vec<u8>>,
+    /// See [`Change`].
+    text: Vec<u8>,
     tries: u64,
 }
 
@@ -76,13 +76,30 @@ impl Job {
     /// From an element of QPOP's answer.
     fn take(value: Value) -> Option<Self> {
         let Value::Array(parts) = value else { return None };
-        let [Value::Int(token), Value::Bulk(key), Value::Bulk(mut text), Value::Int(tries), _] =
+        let [Value::Int(token), Value::Bulk(key), Value::Bulk(text), Value::Int(tries), _] =
             <[Value; 5]>::try_from(parts).ok()?
         else {
             return None;
         };
-        let value = (text.first() == Some(&b'+')).then(|| text.split_off(1));
-        Some(Self { token: token as u64, key, value, tries: tries as u64 })
+        Some(Self { token: token as u64, key, text, tries: tries as u64 })
+    }
+
+    /// The name of the key at the origin, and the request that the job stands for.
+    ///
+    /// # Errors
+    /// Why the job can never be sent.
+    fn request(&self, origin: &Origin) -> Result<(&[u8], Errand), String> {
+        let name = self.key.strip_prefix(origin.prefix.as_bytes());
+        let name = name.ok_or("the job is not named after a key with this prefix")?;
+        if name.is_empty() {
+            // Its address would be that of all.
+            return Err("a key that is nothing but the prefix has no address".to_owned());
+        }
+        let errand = match Change::parse(&self.text).ok_or("the job is neither a write nor a deletion")? {
+            Change::Put(value) => Errand::Put(value.to_vec(), self.token),
+            Change::Delete => Errand::Delete(self.token),
+        };
+        Ok((name, errand))
     }
 }
 
@@ -142,22 +159,17 @@ async fn pop(node: &Node, queue: &[u8], count: usize) -> Result<Vec<Job>, Comman
 /// Sends one write, and says what has become of it. False: the source does not answer as it should.
 async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> bool {
     let (queue, token) = (queue_of(origin), job.token.to_string());
-    let name = &job.key[origin.prefix.len()..];
-    if job.value.as_ref().is_some_and(|value| value.len() > LARGE_BYTES) {
+    let request = job.request(origin);
+    if matches!(&request, Ok((_, Errand::Put(value, _))) if value.len() > LARGE_BYTES) {
         // If the job is another node's by now, that is found when this one is done.
         let line: [&[u8]; 4] = [b"EXTEND", &queue, token.as_bytes(), LARGE_CLAIM_MS.as_bytes()];
         let _ = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await;
     }
-    let errand = match &job.value {
-        Some(value) => Errand::Put(value.clone(), job.token),
-        None => Errand::Delete(job.token),
+    let (is_invalid, is_deletion) = (request.is_err(), matches!(request, Ok((_, Errand::Delete(_)))));
+    let said = match request {
+        Ok((name, errand)) => origins.courier.go(origin, name, errand).await,
+        Err(why) => Err(why),
     };
-    let said = match name {
-        // Its address would be that of all.
-        [] => Err("a key that is nothing but the prefix has no address".to_owned()),
-        name => origins.courier.go(origin, name, errand).await,
-    };
-    let is_deletion = job.value.is_none();
     let (why, is_final) = match said {
         Ok(answer) if matches!(answer.status, 200..300) => (String::new(), true),
         // It is not there: that was wanted.
@@ -169,7 +181,7 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
                 matches!(answer.status, 400..500) && !passes,
             )
         }
-        Err(why) => (format!("the origin of {}*: {why}", origin.prefix), name.is_empty()),
+        Err(why) => (format!("the origin of {}*: {why}", origin.prefix), is_invalid),
     };
     let write = |line: &[&[u8]]| Call::write(node.shards.with_key(line[1]), DB, line).answer();
     let done = if why.is_empty() {
@@ -179,7 +191,7 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
         given_up.map(|()| tracing::warn!("{why}: the write to {} is given up", job.key.escape_ascii()))
     } else {
         tracing::debug!("{why}: the write is sent again");
-        let rest_ms = (1000 << (job.tries - 1).min(5)).min(REST_MS_MAX).to_string();
+        let rest_ms = (1000 << job.tries.saturating_sub(1).min(5)).min(REST_MS_MAX).to_string();
         let rest: [&[u8]; 7] =
             [b"RELEASE", &queue, token.as_bytes(), b"DELAY", rest_ms.as_bytes(), b"REASON", why.as_bytes()];
         write(&rest).await.map(drop)
@@ -197,8 +209,10 @@ async fn give_up(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> Resu
     let (queue, token) = (queue_of(origin), job.token.to_string());
     loop {
         let mut transaction = Transaction::default();
-        let goes = match &job.value {
-            Some(value) if origin.writes == Writes::Through => {
+        // The node evicts with its own permissions, so the job must not name a key outside the prefix.
+        let evicts = origin.writes == Writes::Through && job.key.starts_with(origin.prefix.as_bytes());
+        let goes = match Change::parse(&job.text) {
+            Some(Change::Put(value)) if evicts => {
                 let (version, existed) = node
                     .shards
                     .with_key(&job.key)
