@@ -12,8 +12,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use quorate_cluster::config::Origin;
 use quorate_env::{BoxFuture, Budget, Instant, Part};
 use quorate_session::{Answer, Courier, Errand, LARGE_BYTES};
+use reqwest::header::{ACCEPT_ENCODING, CONTENT_ENCODING, TRANSFER_ENCODING};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response, Url};
+use reqwest::{Client, Response, StatusCode, Url};
 use tokio::sync::{mpsc, oneshot};
 
 /// A question takes so long at the most, and within that time a connection.
@@ -23,6 +24,8 @@ const LARGE_TIME: Duration = Duration::from_secs(50);
 const CONNECT_TIME: Duration = Duration::from_secs(2);
 /// A value that is fetched has so many bytes at the most.
 const BODY_BYTES_MAX: usize = 8 << 20;
+/// The longest URL that the `http` crate accepts.
+const URL_BYTES_MAX: usize = u16::MAX as usize - 1;
 /// It grows with each write of a key, so that the source can refuse one that was overtaken.
 const TOKEN: &str = "quorate-token";
 /// What needs no encoding within a path.
@@ -112,20 +115,29 @@ impl Courier for Http {
             answered.await.unwrap_or_else(|_| Err("the node stops".to_owned()))
         })
     }
+
+    fn check_name(&self, origin: &Origin, name: &[u8]) -> Result<(), String> {
+        address(origin, name).map(drop).map_err(|error| error.to_string())
+    }
 }
 
 /// The address of a key. A client chooses the name: it must not lead anywhere else, as `..` would.
 fn address(origin: &Origin, name: &[u8]) -> anyhow::Result<Url> {
+    // Some servers decode `%2F` before they resolve `..`.
+    let climbs = name.split(|byte| b"/\\".contains(byte)).any(|segment| segment == b"..");
     let name = percent_encode(name, ENCODED).to_string();
     let url = Url::parse(&format!("{}{name}", origin.url))?;
-    ensure!(url.as_str().ends_with(&name), "a key of this name has no address");
+    let leaves_path = !url.as_str().ends_with(&name) || climbs && url.query().is_none();
+    ensure!(!leaves_path && url.as_str().len() <= URL_BYTES_MAX, "a key of this name has no address");
     Ok(url)
 }
 
 async fn carry_out(client: Client, memory: Budget, tally: Tally, ask: Ask) {
     let begun = Instant::now();
+    let is_get = ask.errand == Errand::Get;
     let request = match ask.errand {
-        Errand::Get => client.get(ask.url),
+        // A request without this header accepts every content coding.
+        Errand::Get => client.get(ask.url).header(ACCEPT_ENCODING, "identity"),
         Errand::Put(value, token) => {
             let time = if value.len() > LARGE_BYTES { LARGE_TIME } else { TIME };
             let put = client.put(ask.url).header(TOKEN, token).timeout(time);
@@ -134,7 +146,10 @@ async fn carry_out(client: Client, memory: Budget, tally: Tally, ask: Ask) {
         Errand::Delete(token) => client.delete(ask.url).header(TOKEN, token),
     };
     let answered = match request.send().await {
-        Ok(response) => read(response, &memory).await,
+        Ok(response) => match defect(&response).filter(|_| is_get) {
+            Some(why) => Err(why.to_owned()),
+            None => read(response, &memory).await,
+        },
         Err(error) => Err(in_short(&error)),
     };
     if let Some(counts) = tally.0.get(&*ask.prefix) {
@@ -145,6 +160,25 @@ async fn carry_out(client: Client, memory: Budget, tally: Tally, ask: Ask) {
         counts.nanoseconds.fetch_add(begun.elapsed().as_nanos() as u64, Ordering::Relaxed);
     }
     let _ = ask.answer.send(answered);
+}
+
+/// Why the body of a successful response is not the value of the key.
+fn defect(response: &Response) -> Option<&'static str> {
+    let has_coding = |header, plain: &[u8]| {
+        let values = response.headers().get_all(header).into_iter();
+        let mut codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+        codings
+            .any(|coding| ![plain, b""].iter().any(|known| coding.trim_ascii().eq_ignore_ascii_case(known)))
+    };
+    if !response.status().is_success() {
+        None
+    } else if response.status() == StatusCode::PARTIAL_CONTENT {
+        Some("it answers 206, which is only a part of the value")
+    } else if has_coding(CONTENT_ENCODING, b"identity") || has_coding(TRANSFER_ENCODING, b"chunked") {
+        Some("its answer is encoded, although the request accepts only identity")
+    } else {
+        None
+    }
 }
 
 /// Reads what comes with a success.
@@ -189,7 +223,7 @@ mod tests {
         assert_eq!(address(0, b"a/b ?#%\xff").unwrap(), "http://h/u/a%2Fb%20%3F%23%25%FF");
         assert_eq!(address(1, b"a&b=c").unwrap(), "http://h/p?name=a%26b%3Dc");
         assert_eq!(address(2, b"..x").unwrap(), "http://h/b/..x");
-        for name in [&b".."[..], b"."] {
+        for name in [&b".."[..], b".", b"../x", b"a/../../x", b"..\\x", &[b'x'; URL_BYTES_MAX]] {
             assert!(address(0, name).is_err());
         }
     }

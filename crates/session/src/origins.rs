@@ -40,6 +40,12 @@ pub trait Courier {
     /// # Errors
     /// Why there is no answer, in words for clients.
     fn go(&self, origin: &Origin, name: &[u8], errand: Errand) -> BoxFuture<'static, Result<Answer, String>>;
+
+    /// Checks that a key with this `name` has a URL at the origin.
+    ///
+    /// # Errors
+    /// Why no request for the key can ever be sent.
+    fn check_name(&self, origin: &Origin, name: &[u8]) -> Result<(), String>;
 }
 
 /// What a source is asked to do. It may refuse a lower token than one that it has seen for a key.

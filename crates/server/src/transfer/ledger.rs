@@ -106,7 +106,8 @@ impl Ledger {
 
     /// Carries out commands, which begin in database 0, exactly once, and writes the state. Their replies, unless they were lost.
     pub(super) fn commit(&mut self, commands: &Commands) -> anyhow::Result<Vec<Value>> {
-        self.state.step += 1;
+        // A client may have written any number into the key.
+        self.state.step = self.state.step.wrapping_add(1);
         let new = serde_json::to_vec(&self.state)?;
         let (mut look, mut head, mut tail) = (Commands::in_db(0), Commands::default(), Commands::in_db(0));
         look.push(&[b"WATCH", KEY]);

@@ -13,7 +13,7 @@ use quorate_resp::{Value, ValueDecoder};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
-use super::{Change, DB, Errand, LARGE_BYTES, Origins, queue_of};
+use super::{Change, Courier, DB, Errand, LARGE_BYTES, Origins, queue_of};
 use crate::call::Call;
 use crate::node::Node;
 
@@ -88,13 +88,14 @@ impl Job {
     ///
     /// # Errors
     /// Why the job can never be sent.
-    fn request(&self, origin: &Origin) -> Result<(&[u8], Errand), String> {
+    fn request(&self, origin: &Origin, courier: &dyn Courier) -> Result<(&[u8], Errand), String> {
         let name = self.key.strip_prefix(origin.prefix.as_bytes());
         let name = name.ok_or("the job is not named after a key with this prefix")?;
         if name.is_empty() {
             // Its address would be that of all.
             return Err("a key that is nothing but the prefix has no address".to_owned());
         }
+        courier.check_name(origin, name)?;
         let errand = match Change::parse(&self.text).ok_or("the job is neither a write nor a deletion")? {
             Change::Put(value) => Errand::Put(value.to_vec(), self.token),
             Change::Delete => Errand::Delete(self.token),
@@ -159,7 +160,7 @@ async fn pop(node: &Node, queue: &[u8], count: usize) -> Result<Vec<Job>, Comman
 /// Sends one write, and says what has become of it. False: the source does not answer as it should.
 async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> bool {
     let (queue, token) = (queue_of(origin), job.token.to_string());
-    let request = job.request(origin);
+    let request = job.request(origin, &*origins.courier);
     if matches!(&request, Ok((_, Errand::Put(value, _))) if value.len() > LARGE_BYTES) {
         // If the job is another node's by now, that is found when this one is done.
         let line: [&[u8]; 4] = [b"EXTEND", &queue, token.as_bytes(), LARGE_CLAIM_MS.as_bytes()];
