@@ -21,6 +21,7 @@ class Source(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", port), Handler)
         self.values, self.tokens, self.asked, self.told = {}, {}, [], []
         self.status, self.delay = None, 0
+        self.headers, self.codings = {}, set()
         self.lock = threading.Lock()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -33,6 +34,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         source = self.server
         source.asked.append(self.path)
+        source.codings.add(self.headers["Accept-Encoding"])
         value = source.values.get(self.path)
         time.sleep(source.delay)
         self.answer(source.status or (404 if value is None else 200), value or b"")
@@ -57,6 +59,8 @@ class Handler(BaseHTTPRequestHandler):
     def answer(self, status, body=b""):
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
+        for name, value in self.server.headers.items():
+            self.send_header(name, value)
         if 300 <= status < 400:
             self.send_header("Location", "/elsewhere")
         self.end_headers()
@@ -331,6 +335,92 @@ def test_jobs_that_are_not_writes_become_dead_letters(make_cluster, source):
     assert node.call("SET", "user:1", "Bob") == "OK"
     assert source.told == [("/u/1", b"Bob")]
     assert node.call("GET", "other7") == b"x"
+
+
+def test_only_a_whole_value_under_its_own_url_is_exchanged(make_cluster, source):
+    node = make_cluster([origin(source, "write=through")]).start(1).nodes[0]
+    source.values |= {f"/u/{n}": b"Ann" for n in range(3)}
+    source.headers = {"Content-Encoding": "gzip"}
+    assert "its answer is encoded" in errors(lambda: node.call("GET", "user:0"))
+    assert node.call("SET", "user:9", "x") == "OK", "the body of the reply to a write is not used"
+    source.headers, source.status = {}, 206
+    assert "only a part" in errors(lambda: node.call("GET", "user:1"))
+    source.headers, source.status = {"Content-Encoding": "Identity"}, None
+    assert node.call("GET", "user:2") == b"Ann"
+    assert source.codings == {"identity"}
+    assert node.call("EXISTS", "user:0", "user:1") == 0
+    for name in ("..", "../admin", "x" * 70_000):
+        assert errors(lambda: node.call("SET", f"user:{name}", "x")).startswith("ORIGINREFUSED")
+    assert source.told == [("/u/9", b"x")]
+
+
+def error_code(node, *line):
+    try:
+        node.call(*line)
+    except ErrorReply as error:
+        return str(error).split()[0]
+    return None
+
+
+def test_origins_and_captures_on_four_shards(make_cluster, source):
+    node = make_cluster(["shards=4", origin(source, "write=through")]).start(1).nodes[0]
+    keys = [f"user:{n}" for n in range(8)]
+    for key in keys:
+        node.call("RELEASE", key, node.call("LOCK", key, 30_000))
+        node.call("SET", key, "v")
+        node.call("RPUSH", "list", "x")
+        node.call("RENAME", "list", key)
+        node.call("DEL", key)
+    assert source.told == [(f"/u/{n}", value) for n in range(8) for value in (b"v", None)]
+    assert "SWAPDB cannot" in errors(lambda: node.call("SWAPDB", 0, 1))
+
+    node.call("ACL", "SETUSER", "eve", "on", "nopass", "+@all", "~own*", "~origin:*")
+    with node.connect() as eve:
+        eve.call("AUTH", "eve", "any")
+        for n in range(4):
+            eve.call("QADD", f"own{n}", "+forged", "ID", "user:1")
+            assert errors(lambda: eve.call("RENAME", f"own{n}", "origin:user:")).startswith("NOPERM")
+
+    def lost():
+        code = error_code(node, "XSUB", "log", "g")
+        node.call("XGROUP", "SETID", "log", "g", "$")
+        return code == "LOST"
+
+    node.call("ACL", "SETUSER", "ann", "on", "nopass", "+@all", "~*")
+    with node.connect() as ann:
+        ann.call("AUTH", "ann", "any")
+        # Captures that have ended in the shards of their streams do not count against the limit.
+        for n in range(100):
+            ann.call("XCFGSET", f"log{n}", "CAPTURE", "nothing")
+            ann.call("DEL", f"log{n}")
+        ann.call("XCFGSET", "log", "CAPTURE", "k*", "VALUES")
+    node.call("XGROUP", "CREATE", "log", "g", "$")
+    keys = [f"k{n}" for n in range(8)]
+    for key in keys:
+        with node.connect() as client:
+            for line in (["SELECT", 1], ["SET", key, "v"], ["FLUSHDB"], ["SELECT", 0], ["SET", key, "v"]):
+                client.call(*line)
+    assert [fields[1] for _, fields in node.call("XRANGE", "log", "-", "+")] == [b"set", b"flushdb", b"set"] * len(keys)
+    assert not lost()
+    node.call("ACL", "SETUSER", "ann", "off")
+    for key in keys:
+        node.call("SET", key, "secret")
+        assert lost(), key
+    node.call("ACL", "SETUSER", "ann", "on")
+    node.call("CONFIG", "SET", "maxmemory", 1)
+    eventually(lambda: all(error_code(node, "SET", f"other{n}", "x") == "OOM" for n in range(16)), "memory is short")
+    for key in keys:
+        node.call("EXPIRE", key, 1000)
+        assert lost(), key
+        with node.connect() as client:
+            client.pipeline([("MULTI",), ("EXPIRE", key, 2000), *[("DEL", f"other{n}") for n in range(16)], ("EXEC",)])
+        assert lost(), key
+    node.call("CONFIG", "SET", "maxmemory", 0)
+    node.call("ACL", "DELUSER", "ann")
+    assert lost()
+    for key in keys:
+        node.call("DEL", key)
+    assert not lost() and node.call("XLEN", "log") == 3 * len(keys)
 
 
 def test_a_mistake_is_named_at_the_start(tmp_path):

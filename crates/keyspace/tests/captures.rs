@@ -1,6 +1,16 @@
 //! Changes of keys that are written into streams and queues, and how streams are kept.
 
-use crate::transcript::{Server, check};
+use quorate_keyspace::{
+    Reply,
+    acl::DEFAULT_USER,
+    batch::{BatchBuilder, Header},
+};
+use quorate_resp::{Protocol, Value, ValueDecoder};
+
+use crate::{
+    replica::{Origin, Replica, describe, restore},
+    transcript::{Server, check},
+};
 
 #[test]
 fn a_stream_tells_what_happened_to_keys() {
@@ -148,4 +158,394 @@ fn what_would_slow_every_write_is_refused() {
     assert_eq!(server.run(&[b"XCFGSET", b"log:7", b"CAPTURE", b"b"]), "+OK", "it has one already");
     let hard = [&b"*"[..], &b"?x".repeat(50_000), b"*"].concat();
     assert!(server.run(&[b"XCFGSET", b"log:7", b"CAPTURE", &hard]).contains("too hard to match"));
+}
+
+/// A replica that is replaced by its own snapshot after each command.
+struct Node {
+    replica: Replica,
+    memory_short: bool,
+}
+
+impl Node {
+    fn at_level(level: u16) -> Self {
+        Self { replica: Replica::at_level(level, 1), memory_short: false }
+    }
+
+    fn user(&self, name: &str) -> u64 {
+        self.replica.keyspace.users().get(name.as_bytes()).expect("the user exists").number()
+    }
+
+    fn run_by(&mut self, user: u64, line: &str) -> String {
+        let mut batch = BatchBuilder::new();
+        batch.command_by(user, 0, &words(line));
+        let payload = batch.finish(&Header { memory_short: self.memory_short, ..self.replica.header() });
+        let mut origin = Origin::default();
+        self.replica.apply_payload(&payload, &mut origin);
+        self.replica.keyspace = restore(&self.replica.snapshot());
+        describe(&origin.replies[0])
+    }
+
+    fn run(&mut self, line: &str) -> String {
+        self.run_by(DEFAULT_USER, line)
+    }
+
+    /// Runs commands that are separated by `; `. Each must succeed.
+    fn all(&mut self, lines: &str) {
+        for line in lines.split("; ") {
+            let reply = self.run(line);
+            assert!(!reply.starts_with('-'), "{line}: {reply}");
+        }
+    }
+
+    fn read(&self, line: &str) -> Value {
+        let mut out = Vec::new();
+        let reply = &mut Reply::new(&mut out, Protocol::Resp2);
+        self.replica.keyspace.read(0, &words(line), self.replica.time_ms, 0, reply);
+        let mut decoder = ValueDecoder::default();
+        decoder.feed(&out);
+        decoder.next().unwrap().expect("a whole reply")
+    }
+
+    /// Reads and acknowledges as the subscriber `g` of `log`: the last value of each entry, then `LOST` if there is a gap.
+    fn follow(&mut self) -> String {
+        let mut seen = Vec::new();
+        while let Some([from, to, entries]) = self.read("XSUB log g").as_array() {
+            for entry in entries.as_array().unwrap() {
+                let pairs = entry.as_array().unwrap()[1].as_array().unwrap();
+                seen.push(pairs.last().unwrap().as_str().unwrap().to_owned());
+            }
+            self.all(&format!("XGROUP ACK log g {} {}", from.as_str().unwrap(), to.as_str().unwrap()));
+        }
+        let last = self.run("XSUB log g");
+        seen.extend(last.strip_prefix('-').and_then(|error| error.split(' ').next()).map(str::to_owned));
+        seen.join(" ")
+    }
+
+    /// Takes and acknowledges the jobs in the queue of the origin: the name and the text of each.
+    fn sent(&mut self) -> String {
+        let mut jobs = Vec::new();
+        while let Some(job) = self.run("QPOP behind 1000").strip_prefix("[[") {
+            let parts: Vec<&str> = job.split(", ").map(|part| part.trim_matches('"')).collect();
+            jobs.push(format!("{}{}", parts[1], parts[2]));
+            self.all(&format!("QACK behind {}", parts[0]));
+        }
+        jobs.join(" ")
+    }
+}
+
+fn words(line: &str) -> Vec<&[u8]> {
+    line.split(' ').map(|word| word.trim_matches('"').as_bytes()).collect()
+}
+
+/// A node on which `ann` captures `k*` into `log`, which has the subscriber `g`.
+fn captured_by_ann(level: u16) -> Node {
+    let mut node = Node::at_level(level);
+    node.all("ACL SETUSER ann on nopass ~* +@all");
+    assert_eq!(node.run_by(node.user("ann"), "XCFGSET log CAPTURE k* VALUES"), "+OK");
+    node.all("XGROUP CREATE log g $");
+    node
+}
+
+#[test]
+pub(crate) fn a_capture_pauses_while_its_user_lacks_the_permission() {
+    for rules in ["off", "resetkeys ~log", "resetkeys %R~*", "resetkeys %W~*", "-xcfgset"] {
+        let lines = format!(
+            "SET k before; ACL SETUSER ann {rules}; SET k secret; ACL SETUSER ann on ~* +@all; SET k after"
+        );
+        let mut node = captured_by_ann(7);
+        node.all(&lines);
+        assert_eq!(node.follow(), "before LOST", "{rules}");
+        assert_eq!(node.run("XLEN log"), "2", "{rules}");
+        node.all("XGROUP SETID log g $; SET k again");
+        assert_eq!(node.follow(), "again");
+
+        let mut node = captured_by_ann(6);
+        node.all(&lines);
+        assert_eq!(node.follow(), "before secret after");
+    }
+}
+
+#[test]
+fn a_pause_is_a_gap_whenever_a_change_is_missed() {
+    let mut node = captured_by_ann(7);
+    node.all("ACL SETUSER ann off; SET other 1; ACL SETUSER ann on; SET k 1; ACL SETUSER ann off");
+    assert_eq!(node.follow(), "1");
+    for _ in 0..2 {
+        node.all("SET k 2");
+        assert_eq!(node.follow(), "LOST");
+        node.all("XGROUP SETID log g $");
+        assert_eq!(node.follow(), "");
+    }
+}
+
+#[test]
+fn a_capture_ends_with_its_user() {
+    let mut node = captured_by_ann(7);
+    node.all("SET k 1; ACL DELUSER ann");
+    assert_eq!(node.follow(), "1 LOST");
+    assert!(node.replica.keyspace.directory().is_empty());
+    node.all("ACL SETUSER ann on nopass ~* +@all; SET k 2");
+    assert_eq!(node.run("XLEN log"), "1");
+}
+
+#[test]
+fn a_capture_of_level_6_has_no_user_until_it_is_set_again() {
+    let mut node = captured_by_ann(6);
+    node.replica.level = 7;
+    node.all("ACL DELUSER ann; SET k 1; ACL SETUSER bob on nopass ~* +@all");
+    assert_eq!(node.run_by(node.user("bob"), "XCFGSET log CAPTURE k* VALUES"), "+OK");
+    node.all("SET k 2; ACL DELUSER bob; SET k 3");
+    assert_eq!(node.follow(), "1 2 LOST");
+}
+
+#[test]
+fn one_user_cannot_take_all_captures() {
+    for (level, expected) in [(6, [64, 0, 0, 0, 0]), (7, [64, 64, 64, 64, 0])] {
+        let mut r = Replica::at_level(level, 1);
+        let granted = ["a", "b", "c", "d", "e"].map(|name| {
+            r.run(0, &format!("ACL SETUSER {name} on nopass ~* +@all"));
+            let user = r.keyspace.users().get(name.as_bytes()).unwrap().number();
+            let mut batch = BatchBuilder::new();
+            for n in 0..65 {
+                batch.command_by(user, 0, &words(&format!("XCFGSET {name}{n} CAPTURE k")));
+            }
+            r.apply(batch).iter().filter(|reply| *reply == "+OK").count()
+        });
+        assert_eq!(granted, expected);
+    }
+}
+
+#[test]
+pub(crate) fn a_capture_records_only_removals_above_maxmemory() {
+    for (level, expected) in [(6, "v k v"), (7, "v k LOST")] {
+        let mut node = captured_by_ann(level);
+        node.all("SET k v");
+        node.memory_short = true;
+        node.all("DEL k");
+        node.memory_short = false;
+        node.all("XCFGSET log CAPTURE none; SET k v; XCFGSET log CAPTURE k* VALUES");
+        node.memory_short = true;
+        node.all("EXPIRE k 100");
+        assert_eq!(node.follow(), expected);
+        assert_eq!(node.run("XLEN log"), if level == 6 { "3" } else { "2" });
+    }
+}
+
+#[test]
+fn a_subscriber_hears_of_every_gap() {
+    // What happens after the entries 1 to 3 are added, and what the subscriber reads at levels 6 and 7.
+    for (lines, old, new) in [
+        ("XTRIM log MAXLEN 2", "2 3", "LOST"),
+        ("XTRIM log MINID 2 DELREF", "2 3", "LOST"),
+        ("XADD log MAXLEN 1 4 n 4", "4", "LOST"),
+        ("XCFGSET log MAXAGE 1000; XTRIM log MAXLEN 0; XADD log * n 4", "4", "LOST"),
+        ("XTRIM log MAXLEN 1; XGROUP SETID log g 0", "3", "3"),
+        ("XTRIM log MAXLEN 2; XGROUP DESTROY log g; XGROUP CREATE log g 0", "2 3", "2 3"),
+        ("XTRIM log MAXLEN 2; XGROUP SETID log g 0; XTRIM log MAXLEN 1", "3", "LOST"),
+        ("XGROUP ACK log g 0 2; XTRIM log MAXLEN 0 ACKED", "3", "3"),
+        ("XDEL log 2", "1 3", "1 LOST"),
+        ("XDEL log 3 1", "2", "LOST"),
+        ("XDEL log 3; XDEL log 2", "1", "1 LOST"),
+        ("XDEL log 2; XGROUP SETID log g 1", "3", "3"),
+        ("XDEL log 2; XGROUP ACK log g 0 2", "3", "3"),
+        ("XGROUP ACK log g 0 2; XDEL log 2 9", "3", "3"),
+        ("XDELEX log IDS 1 3", "1 2", "1 2 LOST"),
+        ("XDELEX log ACKED IDS 1 3", "1 2 3", "1 2 3"),
+        ("XGROUP CREATE log h 0; XREADGROUP GROUP h c STREAMS log >; XACKDEL log h IDS 1 2", "1 3", "1 LOST"),
+        ("XSETID log 9; XADD log 10 n 4", "1 2 3 4", "1 2 3 4"),
+        ("XSETID log 9 MAXDELETEDID 8", "1 2 3", "1 2 3 LOST"),
+        ("XGROUP ACK log g 0 3; XTRIM log MAXLEN 0; XSETID log 1; XADD log 2 n 4", "", "LOST"),
+        ("XTRIM log MAXLEN 0; XSETID log 1; XGROUP SETID log g $; XADD log 2 n 4", "LOST", "4"),
+        (
+            "XSETID log 18446744073709551615-18446744073709551615; XCFGSET log CAPTURE k; SET k v",
+            "1 2 3",
+            "1 2 3 LOST",
+        ),
+        ("DEL log; XADD log 4 n 4", "NOGROUP", "NOGROUP"),
+    ] {
+        for (level, expected) in [(6, old), (7, new)] {
+            let mut node = Node::at_level(level);
+            node.all("XGROUP CREATE log g $ MKSTREAM; XADD log 1 n 1; XADD log 2 n 2; XADD log 3 n 3");
+            node.all(lines);
+            assert_eq!(node.follow(), expected, "level {level}: {lines}");
+        }
+    }
+}
+
+#[test]
+fn a_gap_wakes_a_blocked_subscriber() {
+    let mut p = crate::waiting::Pair::new();
+    p.run("w", "XCFGSET log CAPTURE k*");
+    p.run("w", "XGROUP CREATE log g $");
+    assert_eq!(p.run("a", "XSUB log g BLOCK 0"), []);
+    p.run("w", "ACL SETUSER default off");
+    let answers = p.run("w", "SET k v");
+    assert!(answers.iter().any(|(client, reply)| client == "a" && reply.starts_with("-LOST")), "{answers:?}");
+}
+
+#[test]
+fn trimming_is_a_gap_after_dump_and_restore() {
+    for (place, expected) in [("1", "LOST"), ("3", "4")] {
+        let mut node = Node::at_level(7);
+        node.all("XADD old 1 n 1; XADD old 2 n 2; XADD old 3 n 3; XADD old 4 n 4; XTRIM old MAXLEN 2");
+        node.all(&format!("XGROUP CREATE old g {place}"));
+        let payload = node.read("DUMP old");
+        assert_eq!(node.replica.run_args(0, &[b"RESTORE", b"log", b"0", payload.as_bytes().unwrap()]), "+OK");
+        assert_eq!(node.follow(), expected);
+    }
+}
+
+#[test]
+fn a_subscriber_hears_what_happens_to_the_stream_of_a_capture() {
+    // What happens between `SET k 1` and `SET k 3`.
+    for (lines, old, new) in [
+        ("XCFGSET log CAPTURE \"\"", "1", "1"),
+        ("XCFGSET log CAPTURE \"\"; SET k 2; XCFGSET log CAPTURE k* VALUES", "1 3", "1 LOST"),
+        ("XCFGSET log CAPTURE k VALUES", "1 3", "1 3"),
+        ("RENAME log away", "NOGROUP", "NOGROUP"),
+        ("MOVE log 1", "NOGROUP", "NOGROUP"),
+        ("RENAME log away; SET k 2; RENAME away log; XCFGSET log CAPTURE k* VALUES", "1 3", "1 LOST"),
+        ("COPY log copy; SET k 2", "1 2 3", "1 2 3"),
+        ("COPY log copy; SET k 2; COPY copy log REPLACE", "1 3", "1 LOST"),
+        ("COPY log copy; SET k 2; RENAME copy log", "1 3", "1 LOST"),
+        ("SWAPDB 0 1; SET k 2; SWAPDB 0 1", "1 0 1 2 0 1 3", "1 0 1 2 0 1 3"),
+        ("\0evict log", "1 3", "1 3"),
+        ("SET log x; DEL log; XGROUP CREATE log g $ MKSTREAM", "", ""),
+    ] {
+        for (level, expected) in [(6, old), (7, new)] {
+            let mut node = captured_by_ann(level);
+            node.all(&format!("SET k 1; {lines}; SET k 3"));
+            assert_eq!(node.follow(), expected, "level {level}: {lines}");
+        }
+    }
+}
+
+#[test]
+fn a_stream_that_replaces_that_of_a_capture_gets_its_limit() {
+    let mut node = captured_by_ann(7);
+    node.all("XADD plain 1 n 1; RENAME plain log");
+    assert!(node.run("XINFO STREAM log").contains("\"maxlen\", 1000000"));
+}
+
+#[test]
+fn a_captured_value_is_whole_or_absent() {
+    let last_change = |node: &Node| {
+        let entries = node.read("XREVRANGE log + - COUNT 1");
+        entries.as_array().unwrap()[0].as_array().unwrap()[1].as_array().unwrap().to_vec()
+    };
+    let mut node = captured_by_ann(7);
+    for (write, expiry) in [
+        ("HSETEX k1 PX 5000 FIELDS 1 a b", "HPTTL copy FIELDS 1 a"),
+        ("SADDEX k2 PX 5000 MEMBERS 1 a", "SPTTL copy MEMBERS 1 a"),
+    ] {
+        node.all(write);
+        let change = last_change(&node);
+        let payload = change[7].as_bytes().unwrap();
+        assert_eq!(node.replica.run_args(0, &[b"RESTORE", b"copy", b"0", payload, b"REPLACE"]), "+OK");
+        assert_eq!(node.run(expiry), "[5000]", "{write}");
+    }
+    for (write, event) in [("LOCK k3 1000", "lock"), ("QADD k4 job", "qadd")] {
+        node.all(write);
+        let change = last_change(&node);
+        assert_eq!((change[1].as_str(), change.len()), (Some(event), 6));
+    }
+    for (level, expected) in [(6, "1 2 2"), (7, "1 k 2")] {
+        let mut node = captured_by_ann(level);
+        node.all("SET k 1; EVAL redis.call('DEL','k');redis.call('SET','k',2) 0");
+        assert_eq!(node.follow(), expected, "a deletion has no value");
+    }
+}
+
+fn with_origin(level: u16) -> Node {
+    let mut node = Node::at_level(level);
+    node.all("SET m:1 cached; RPUSH list a; SET text t; \0capture behind m:");
+    node
+}
+
+#[test]
+fn an_origin_hears_only_of_strings() {
+    let fill_then_write = "EVAL redis.call('SET','x',1,'IFTOKEN',redis.call('GETLEASE','x',9)[2]);redis.call('SET','m:2','v') 0";
+    for (lines, old, new) in [
+        ("LOCK m:2 1000; RELEASE m:2 1700000000000000", "m:2-", ""),
+        ("HSET m:2 f v; DEL m:2", "m:2-", ""),
+        ("RPUSH m:2 a; LPOP m:2", "m:2-", ""),
+        ("QADD m:2 job; DEL m:2", "m:2-", ""),
+        ("XADD m:2 1 f v; DEL m:2", "m:2-", ""),
+        ("HSETEX m:2 PX 9 FIELDS 1 f v; HPEXPIRE m:2 0 FIELDS 1 f", "m:2-", ""),
+        ("RENAME list m:2; RENAME m:2 list", "m:2-", ""),
+        ("RENAME list m:1", "", "m:1-"),
+        ("SORT list ALPHA STORE m:1", "", "m:1-"),
+        ("DEL m:1", "m:1-", "m:1-"),
+        ("GETDEL m:1", "m:1-", "m:1-"),
+        ("MOVE m:1 1", "m:1-", "m:1-"),
+        ("RENAME m:1 m:2", "m:1- m:2+cached", "m:1- m:2+cached"),
+        ("COPY text m:2", "m:2+t", "m:2+t"),
+        ("RPUSH m:2 a; SET m:2 v", "m:2+v", "m:2+v"),
+        ("\0evict m:1; LOCK m:1 9; DEL m:1", "m:1-", ""),
+        (fill_then_write, "", "m:2+v"),
+    ] {
+        for (level, expected) in [(6, old), (7, new)] {
+            let mut node = with_origin(level);
+            node.all(lines);
+            assert_eq!(node.sent(), expected, "level {level}: {lines}");
+        }
+    }
+}
+
+#[test]
+fn a_write_that_could_not_reach_its_origin_is_refused() {
+    let script = "EVAL return(redis.call('SET','m:2','v')) 0";
+    let mut node = with_origin(7);
+    assert!(node.run("SWAPDB 1 0").starts_with("-ERR SWAPDB cannot"));
+    node.all("SWAPDB 1 2; SWAPDB 0 0; SET behind x");
+    assert!(node.run(script).starts_with("-OVERLOADED"));
+
+    let mut node = with_origin(6);
+    assert!(node.replica.keyspace.check_origins_before_log(DEFAULT_USER, &words("SWAPDB 1 0")).is_err());
+    node.all(&format!("SET behind x; {script}; SWAPDB 1 0"));
+}
+
+#[test]
+fn the_queue_of_an_origin_needs_the_permission_for_all_its_keys() {
+    let forgeries = [
+        "QADD behind - ID m:1",
+        "QSAGA behind m:1 STEP -",
+        "RENAME own behind",
+        "MOVE behind 1",
+        "RESTORE behind 0 payload REPLACE",
+        "ONCE 1700000000000000 1 QADD behind - ID m:1",
+        "EVAL return(redis.call('QADD','behind','-','ID','m:1')) 0",
+    ];
+    for (keys, is_permitted) in
+        [("", false), ("%R~m:*", false), ("~m:1*", false), ("~m:?", false), ("~m:*", true), ("%W~m*", true)]
+    {
+        for (level, line) in [6, 7].into_iter().flat_map(|level| forgeries.map(|line| (level, line))) {
+            let mut node = with_origin(level);
+            node.all(
+                format!("QADD own - ID m:1; ACL SETUSER eve on nopass +@all ~own ~behind {keys}").trim_end(),
+            );
+            let eve = node.user("eve");
+            assert_eq!(node.run_by(eve, "ONCE"), "1700000000000000");
+            let is_admitted = node.replica.keyspace.check_origins_before_log(eve, &words(line)).is_ok();
+            assert_eq!(is_admitted, is_permitted || level == 7, "{keys} {line}");
+            let reply = node.run_by(eve, line);
+            assert_eq!(reply.starts_with("-NOPERM"), !is_permitted && level == 7, "{keys} {line}: {reply}");
+        }
+    }
+}
+
+#[test]
+fn a_job_cannot_add_jobs_for_an_origin() {
+    let line = [&b"QADD"[..], b"own", b"QADD behind - ID m:1", b"CALL"];
+    for level in [6, 7] {
+        let mut node = with_origin(level);
+        node.all("ACL SETUSER eve on nopass +@all ~own ~behind; ACL SETUSER bob on nopass +@all ~own");
+        let (keyspace, eve) = (&node.replica.keyspace, node.user("eve"));
+        assert!(keyspace.check_origins_before_log(node.user("bob"), &line).is_ok());
+        assert_eq!(keyspace.check_origins_before_log(eve, &line).is_ok(), level == 7);
+        let mut batch = BatchBuilder::new();
+        batch.command_by(eve, 0, &line);
+        node.replica.apply(batch);
+        assert_eq!(node.sent(), if level == 7 { "" } else { "m:1-" });
+    }
 }

@@ -278,6 +278,15 @@ impl State {
         {
             return Some(self.refuse_or_abort(command, &error));
         }
+        if self.node.origins.is_some()
+            && command.is_write()
+            && let Err(error) = self
+                .node
+                .replica
+                .with_keyspace(|k| k.check_origins_before_log(self.connection.user.get(), args))
+        {
+            return Some(self.refuse_or_abort(command, &error));
+        }
         // Elsewhere apply refuses it, as the leader says.
         let may_need_memory = self.queue.is_some() && command.flags.contains(Flags::DENYOOM);
         if may_need_memory && self.node.replica.memory_is_short() {

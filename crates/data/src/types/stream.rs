@@ -8,6 +8,7 @@
 //! digest have whole nodes ([`parts`]).
 
 mod config;
+mod gaps;
 pub mod group;
 mod id;
 mod made;
@@ -21,6 +22,7 @@ use std::{cmp::Ordering, sync::Arc};
 
 pub use self::{
     config::{Config, Extra},
+    gaps::Gaps,
     group::{Consumer, Group, Pending},
     made::{Made, Numbered},
     node::Node,

@@ -168,6 +168,7 @@ impl Keyspace {
             self.meta.time_ms = before_ms;
         }
         (self.memory_short, self.few_replicas) = (lacks.0 && is_planted(Bug::PartRefused), false);
+        self.gazette.notes.part_lacks_memory = lacks.0;
         while let Ok(Some(step)) = take_step(&mut steps) {
             if let [BY, user] = step.args[..] {
                 self.caller = number(user).unwrap_or(NODE_USER);
@@ -200,5 +201,6 @@ impl Keyspace {
         }
         (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);
         (self.memory_short, self.few_replicas) = lacks;
+        self.gazette.notes.part_lacks_memory = false;
     }
 }

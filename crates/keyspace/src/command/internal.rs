@@ -109,7 +109,7 @@ pub(super) fn capture(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         ctx.keyspace.end_capture(db, key);
     } else {
         let (key, pattern) = (key.into(), pattern.into());
-        ctx.keyspace.capture(&Capture { db, key, pattern, into: Into::Queue });
+        ctx.keyspace.capture(&Capture { db, key, pattern, into: Into::Queue, owner: None });
     }
     reply.ok();
     Ok(())

@@ -41,6 +41,7 @@ mod migrate;
 pub(crate) mod moving;
 mod object;
 pub(crate) mod once;
+mod origins;
 mod pausing;
 mod picks;
 mod pubsub;

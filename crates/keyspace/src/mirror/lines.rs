@@ -85,6 +85,9 @@ impl WriteCtx<'_> {
     /// Calls the handler of its command.
     #[inline(always)]
     pub(crate) fn call(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        if self.keyspace.captures() > 0 {
+            self.check_origins()?;
+        }
         if self.keyspace.walks.journal.is_none() {
             handler(self, reply)
         } else {

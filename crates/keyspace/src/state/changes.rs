@@ -166,6 +166,9 @@ impl Keyspace {
         }
         let record = self.databases[db].table.at_mut(place);
         let is_lock = matches!(value, Value::Lock(_));
+        if !is_past {
+            self.gazette.notes.value_gone(db, key, &record.value);
+        }
         let old = std::mem::replace(&mut record.value, value);
         record.touch(version);
         self.access.used(&self.settings, record);
@@ -226,7 +229,8 @@ impl Keyspace {
         self.walks.keep(db, hash, record, true);
         let version = self.change(Effect::Remove, db, hash);
         self.gazette.changed(db, key);
-        let record = self.databases[db].remove(hash, key)?;
+        let mut record = self.databases[db].remove(hash, key)?;
+        self.note_taken(db, key, &mut record.value);
         self.trace(db, hash, None, version);
         self.signal_if_gone(db, key, &record.value);
         let expire_at_ms = record.expire_at_ms();
@@ -276,6 +280,10 @@ impl Keyspace {
         self.gazette.any_changed();
         self.meta.leases.end_all(db);
         if self.databases[db].table.is_empty() {
+            // Other shards may have had keys in it.
+            if self.level().bounds_captures && self.shard_count() > 1 {
+                self.gazette.notes.database("flushdb", db);
+            }
             return;
         }
         self.change(Effect::Flush, db, 0);

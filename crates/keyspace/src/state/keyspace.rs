@@ -593,6 +593,7 @@ impl Keyspace {
             self.meta.users = Arc::new(users);
             self.users_changes += 1;
             self.change(Effect::Users, 0, self.meta.users.len() as u64);
+            self.gazette.notes.users_changed();
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::id::StreamId;
+use super::{gaps::Gaps, id::StreamId};
 use crate::tree::{Range, Tree};
 
 /// The name of a group or a consumer.
@@ -22,6 +22,8 @@ pub struct Group {
     ages: Option<Tree<(u64, StreamId)>>,
     /// By name.
     consumers: Tree<Arc<Consumer>>,
+    /// What its subscriber has missed.
+    pub gaps: Gaps,
 }
 
 /// One who reads.
@@ -77,6 +79,7 @@ impl Group {
             pending: Tree::new(),
             ages: None,
             consumers: Tree::new(),
+            gaps: Gaps::default(),
         }
     }
 
@@ -108,6 +111,7 @@ impl Group {
             pending: Tree::from_ordered(pending.into_iter().map(|(pending, _)| pending)),
             ages: None,
             consumers: Tree::from_ordered(consumers),
+            gaps: Gaps::default(),
         })
     }
 

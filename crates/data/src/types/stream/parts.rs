@@ -3,7 +3,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use super::{Aside, Config, Consumer, Extra, Group, Node, Numbered, Pending, Stream, StreamId};
+use super::{Aside, Config, Consumer, Extra, Gaps, Group, Node, Numbered, Pending, Stream, StreamId};
 use crate::{
     collection::{Builder, Collection, Fields},
     rules::Rules,
@@ -84,6 +84,10 @@ impl Group {
         put_optional(&mut head, self.entries_read().map(|read| read as u64));
         put_varint(&mut head, self.consumers().len() as u64);
         put_varint(&mut head, self.pending_len() as u64);
+        // Below level 7 the head always ends here.
+        if self.gaps != Gaps::default() {
+            put_gaps(&mut head, &self.gaps);
+        }
         head
     }
 
@@ -111,6 +115,22 @@ impl Consumer {
 
 fn put_id(out: &mut Vec<u8>, id: StreamId) {
     out.extend_from_slice(&id.to_bytes());
+}
+
+fn put_gaps(out: &mut Vec<u8>, gaps: &Gaps) {
+    put_id(out, gaps.trimmed_before);
+    out.push(u8::from(gaps.capture_ended));
+    if let Some((first, last)) = gaps.after {
+        put_id(out, first);
+        put_id(out, last);
+    }
+}
+
+fn take_gaps(bytes: &mut &[u8]) -> Option<Gaps> {
+    let trimmed_before = take_id(bytes)?;
+    let [capture_ended @ 0..=1] = take_array(bytes).ok()? else { return None };
+    let after = if bytes.is_empty() { None } else { Some((take_id(bytes)?, take_id(bytes)?)) };
+    Some(Gaps { trimmed_before, after, capture_ended: capture_ended == 1 })
 }
 
 fn put_optional(out: &mut Vec<u8>, n: Option<u64>) {
@@ -206,6 +226,7 @@ struct GroupParts {
     consumers: Vec<Consumer>,
     pending_left: u64,
     pending: Vec<(Pending, usize)>,
+    gaps: Gaps,
 }
 
 impl Parts {
@@ -264,6 +285,7 @@ impl Parts {
             consumers: Vec::new(),
             pending_left: take_number(field)?,
             pending: Vec::new(),
+            gaps: if field.is_empty() { Gaps::default() } else { take_gaps(field)? },
         })
     }
 
@@ -272,8 +294,9 @@ impl Parts {
         let is_whole = |group: &GroupParts| group.consumers_left == 0 && group.pending_left == 0;
         if self.group.as_ref().is_some_and(is_whole) {
             let parts = self.group.take()?;
-            let GroupParts { name, last_id, entries_read, consumers, pending, .. } = parts;
-            let group = Group::from_parts(&name, last_id, entries_read, consumers, pending)?;
+            let GroupParts { name, last_id, entries_read, consumers, pending, gaps, .. } = parts;
+            let mut group = Group::from_parts(&name, last_id, entries_read, consumers, pending)?;
+            group.gaps = gaps;
             if self.groups.last().is_some_and(|last| last.name() >= group.name()) {
                 return None;
             }

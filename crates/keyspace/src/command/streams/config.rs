@@ -11,21 +11,48 @@ use super::Outcome;
 use crate::{
     command::{context::WriteCtx, reply::Reply},
     state::{
-        captures::{Capture, Into},
+        captures::{CHANGES_KEPT, Capture, Into},
         keyspace::Expiry,
         news::Events,
     },
 };
 
-/// A stream of changes that nobody limits keeps so many.
-const CHANGES_KEPT: u64 = 1_000_000;
+/// The most captures that one user may have. Below level 7 it bounds those of all users together.
+const CAPTURES_PER_USER_MAX: usize = 64;
 
 /// Each change of a key is compared with so many patterns at the most.
-const CAPTURES_MAX: usize = 64;
+const CAPTURES_MAX: usize = 256;
 
 fn number(text: &[u8], least: u64, most: u64, error: &'static str) -> Result<u64, CommandError> {
     let number = parse_i64(text).and_then(|number| u64::try_from(number).ok());
     number.filter(|number| (least..=most).contains(number)).ok_or(CommandError::fixed(error))
+}
+
+/// Checks that the caller may have a capture into `key`, in place of the one that is there.
+fn check_limits(ctx: &mut WriteCtx<'_>, key: &[u8]) -> Outcome {
+    const TOO_MANY_BELOW_7: CommandError =
+        CommandError::fixed("OVERLOADED 64 streams and queues hear of changes already: there can be no more");
+    const TOO_MANY_OF_USER: CommandError =
+        CommandError::fixed("OVERLOADED a user can have at most 64 captures");
+    const TOO_MANY: CommandError = CommandError::fixed("OVERLOADED a cluster can have at most 256 captures");
+    let db = ctx.db();
+    let keyspace = &mut *ctx.keyspace;
+    if !keyspace.level().owns_captures {
+        let is_full = keyspace.capture_at(db, key).is_none() && keyspace.captures() >= CAPTURES_PER_USER_MAX;
+        return if is_full { Err(TOO_MANY_BELOW_7) } else { Ok(()) };
+    }
+    let caller = Some(keyspace.caller);
+    if keyspace.capture_at(db, key).is_some_and(|capture| capture.owner == caller) {
+        return Ok(());
+    }
+    let check = |captures: &[Capture]| {
+        let others = captures.iter().filter(|capture| !capture.is_at(db, key));
+        if others.clone().filter(|capture| capture.owner == caller).count() >= CAPTURES_PER_USER_MAX {
+            return Err(TOO_MANY_OF_USER);
+        }
+        if others.count() >= CAPTURES_MAX { Err(TOO_MANY) } else { Ok(()) }
+    };
+    check(&keyspace.gazette.notes.captures).or_else(|_| check(&keyspace.prune_captures()))
 }
 
 /// `XCFGSET key [IDMP-DURATION seconds] [IDMP-MAXSIZE n] [MAXLEN n] [MAXAGE ms] [CAPTURE pattern [VALUES]]`
@@ -33,8 +60,6 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     const ALL_KEYS: CommandError = CommandError::fixed(
         "NOPERM CAPTURE shows changes of all keys: it needs the right to read all of them",
     );
-    const TOO_MANY: CommandError =
-        CommandError::fixed("OVERLOADED 64 streams and queues hear of changes already: there can be no more");
     const MOST: u64 = i64::MAX as u64;
     const YEARS_MS: u64 = 100 * 366 * 24 * 3600 * 1000;
     let (db, key) = (ctx.db(), ctx.arg(1));
@@ -78,9 +103,7 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
         if capture.is_some_and(|(pattern, _)| !glob::is_bounded(pattern)) {
             return Err(TooHard.into());
         }
-        if ctx.keyspace.capture_at(db, key).is_none() && ctx.keyspace.captures() >= CAPTURES_MAX {
-            return Err(TOO_MANY);
-        }
+        check_limits(ctx, key)?;
         if !is_limited {
             config.most = CHANGES_KEPT;
         }
@@ -90,7 +113,13 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     if old.is_none() {
         ctx.set(key, Stream::new(), Expiry::Clear);
     }
+    let level = ctx.keyspace.level();
     if let Some(stream) = ctx.modify_stream(key)? {
+        match capture.filter(|_| level.bounds_captures) {
+            Some((b"", _)) => stream.note_capture_ended(),
+            Some(_) => stream.note_capture_started(),
+            None => {}
+        }
         let extra = stream.extra_mut();
         extra.config = config;
         if forgets {
@@ -100,8 +129,8 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     match capture {
         Some((b"", _)) => drop(ctx.keyspace.end_capture(db, key)),
         Some((pattern, values)) => {
-            let into = Into::Stream { values };
-            ctx.keyspace.capture(&Capture { db, key: key.into(), pattern: pattern.into(), into });
+            let (into, owner) = (Into::Stream { values }, level.owns_captures.then_some(ctx.keyspace.caller));
+            ctx.keyspace.capture(&Capture { db, key: key.into(), pattern: pattern.into(), into, owner });
         }
         None => {}
     }

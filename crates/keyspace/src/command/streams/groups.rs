@@ -2,7 +2,7 @@
 
 use quorate_data::{
     error::CommandError,
-    types::stream::{Group, Pending, Stream, StreamId},
+    types::stream::{Gaps, Group, Pending, Stream, StreamId},
 };
 
 use super::{Outcome, any_id, exact_id, exact_ids, integer, interval_end, interval_start, reply_id, shown};
@@ -108,7 +108,10 @@ pub(in crate::command) fn create(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
     if stream.is_some_and(|stream| stream.group(name).is_some()) {
         return Err(EXISTS);
     }
-    let group = Group::new(name, id, options.entries_read);
+    let mut group = Group::new(name, id, options.entries_read);
+    if let Some(stream) = stream.filter(|_| ctx.keyspace.level().bounds_captures) {
+        group.gaps = stream.gaps_from(id);
+    }
     match ctx.modify_groups(key) {
         Some(stream) => {
             stream.create_group(group);
@@ -137,8 +140,12 @@ pub(in crate::command) fn set_id(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         b"$" => stream.last_id(),
         id => any_id(id, 0)?,
     };
+    let gaps = if ctx.keyspace.level().bounds_captures { stream.gaps_from(id) } else { Gaps::default() };
     if let Some(stream) = ctx.modify_groups_and_tell(key) {
-        stream.modify_group(name, |group| group.set_last_id(id, options.entries_read));
+        stream.modify_group(name, |group| {
+            group.set_last_id(id, options.entries_read);
+            group.gaps = gaps;
+        });
     }
     ctx.notify(Events::STREAM, "xgroup-setid", key);
     reply.ok();

@@ -4,7 +4,7 @@
 use quorate_data::{
     error::CommandError,
     glob::Glob,
-    types::stream::{Entry, Group, StreamId},
+    types::stream::{Entry, Group, Stream, StreamId},
 };
 use quorate_planted::{Bug, is_planted};
 
@@ -78,6 +78,28 @@ pub(in crate::command) fn asks_to_wait(args: &[&[u8]]) -> bool {
     Options::parse(args).is_ok_and(|options| options.block_ms.is_some())
 }
 
+/// How far the stream is trimmed, if that has removed entries that the subscriber has not read.
+fn trimmed_unread(stream: &Stream, group: &Group, reports_every_gap: bool) -> Option<StreamId> {
+    let (trimmed, known) = match group.last_id() {
+        from if reports_every_gap => (stream.trimmed_up_to(), from.max(group.gaps.trimmed_before)),
+        // Below level 7, `0-0` always means the first entry that is there.
+        StreamId::MIN => return None,
+        from => (stream.trimmed_id(), from),
+    };
+    (trimmed > known && !is_planted(Bug::GapIsSilent)).then_some(trimmed)
+}
+
+/// Records a gap for the subscribers that had not read these entries, which the command has just deleted.
+pub(super) fn note_deleted(ctx: &mut WriteCtx<'_>, key: &[u8], mut ids: Vec<StreamId>) {
+    if ctx.keyspace.level().bounds_captures
+        && !ids.is_empty()
+        && let Ok(Some(stream)) = ctx.modify_stream(key)
+    {
+        ids.sort_unstable();
+        stream.note_deleted(&ids);
+    }
+}
+
 /// Answers with what is behind a subscriber's place, and how far that is. False if there is nothing.
 fn answer(
     streams: &impl Streams,
@@ -87,19 +109,22 @@ fn answer(
 ) -> Result<bool, CommandError> {
     let stream = streams.stream(key)?;
     let group = stream.and_then(|stream| stream.group(name));
-    let (Some(stream), Some(from)) = (stream, group.map(Group::last_id)) else {
+    let (Some(stream), Some(group)) = (stream, group) else {
         return Err(no_such_key_or_group(key, name));
     };
-    // From the beginning means from what is there.
-    if from > StreamId::MIN && stream.trimmed_id() > from && !is_planted(Bug::GapIsSilent) {
-        let (name, last) = (shown(name), stream.trimmed_id());
+    let from = group.last_id();
+    if let Some(last) = trimmed_unread(stream, group, streams.level().bounds_captures) {
+        let name = shown(name);
         return Err(CommandError::new(format!(
             "LOST the stream was trimmed up to {last}, and '{name}' has read up to {from}: XGROUP SETID says where it goes on"
         )));
     }
-    let Some(start) = from.next().filter(|_| stream.last_id() > from) else { return Ok(false) };
+    // The subscriber gets the entries before a gap first.
+    let gaps = group.gaps_ahead().filter(|_| !is_planted(Bug::GapIsSilent));
+    let end = gaps.map_or(StreamId::MAX, |(first, _)| first);
+    let start = from.next().filter(|_| stream.last_id().min(end) > from);
     let (mut to, mut wanted) = (from, Vec::new());
-    for entry in stream.entries(start, StreamId::MAX).take(LOOKED_AT_MAX) {
+    for entry in start.into_iter().flat_map(|start| stream.entries(start, end)).take(LOOKED_AT_MAX) {
         if wanted.len() == options.count {
             break;
         }
@@ -107,6 +132,12 @@ fn answer(
         if options.wants(&entry)? {
             wanted.push(entry);
         }
+    }
+    if to == from && gaps.is_some() {
+        let name = shown(name);
+        return Err(CommandError::new(format!(
+            "LOST entries were deleted or changes were not captured after {from}, up to which '{name}' has read: XGROUP SETID says where it goes on"
+        )));
     }
     if to == from {
         return Ok(false);
