@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use quorate_planted::{Bug, plant};
 
 use crate::{admission, holds, members, mirror, shards::world::World};
+use crate::{captures, holds, members, mirror, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -18,6 +19,7 @@ enum Test {
 const BUGS: &[(Bug, Test)] = &[
     (Bug::NestedCommandUnchecked, Test::Rule(admission::a_recorded_reply_needs_the_current_permissions)),
     (Bug::SessionOfAnyUser, Test::Rule(admission::a_session_serves_its_own_user)),
+const BUGS: [(Bug, Test); 20] = [
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -40,6 +42,8 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::ReplacedKeepsMembers,
         Test::Rule(members::members_are_there_until_their_deadline_and_restarts_leave_no_trace),
     ),
+    (Bug::CaptureOutlivesRights, Test::Rule(captures::a_capture_pauses_while_its_user_lacks_the_permission)),
+    (Bug::CaptureIgnoresMemory, Test::Rule(captures::a_capture_records_only_removals_above_maxmemory)),
     (Bug::WatchedNotHeld, Test::Rule(holds::watched_keys_are_held_too)),
     (Bug::HoldsNotInSnapshot, Test::World(20)),
     (Bug::StrayLeavesTraces, Test::World(20)),
