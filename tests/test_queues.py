@@ -63,3 +63,41 @@ def test_each_job_takes_effect_once_whoever_dies(cluster, long, figures):
         for worker in workers:
             worker.kill()
             worker.wait()
+
+
+TAKE = """#!lua name=shop
+redis.register_function('take', function(keys)
+    for _, key in ipairs(keys) do redis.call('DECRBY', key, 40) end
+    return redis.error_reply('ERR no rice')
+end)"""
+
+
+def test_jobs_follow_their_user_and_steps_are_rolled_back_across_shards(make_cluster):
+    cluster = make_cluster(["shards=4"])
+    cluster.start(1)
+    node, keys = cluster.nodes[0], [f"app:{n}" for n in range(8)]
+    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 4, "there are four shards")
+
+    def states():
+        return {(node.call("QINFO", f"{key}:jobs", "ID", "tick") or [None] * 6)[5] for key in keys}
+
+    node.call("FUNCTION", "LOAD", TAKE)
+    node.call("MSET", *(word for key in keys for word in (key, 120)))
+    node.call("QSAGA", "orders", "order", "STEP", f"FCALL take {len(keys)} {' '.join(keys)}", "CALL")
+    eventually(lambda: node.call("QINFO", "orders", "ID", "order")[5] == b"undone", "the saga is undone")
+    assert node.call("MGET", *keys) == [b"120"] * len(keys)
+
+    node.call("ACL", "SETUSER", "app", "on", "nopass", "~app:*", "+@all")
+    with node.connect() as app:
+        app.call("AUTH", "app", "any")
+        for key in keys:
+            app.call("QADD", f"{key}:jobs", f"INCR {key}", "CALL", "ID", "tick", "EVERY", 200)
+    for revoke, grant in (("off", "on"), ("-incr", "+incr")):
+        node.call("ACL", "SETUSER", "app", revoke)
+        eventually(lambda: states() == {b"paused"}, "all jobs are paused")
+        node.call("DEL", *keys)
+        node.call("ACL", "SETUSER", "app", grant)
+        eventually(lambda: all(node.call("MGET", *keys)), "all jobs run again")
+    eventually(lambda: any(b"incr" in entry and b"app" in entry for entry in node.call("ACL", "LOG")), "ACL LOG has the denial")
+    node.call("ACL", "DELUSER", "app")
+    eventually(lambda: states() == {None}, "all jobs are removed")

@@ -35,6 +35,8 @@ pub struct Shared {
     budget: Cell<u64>,
     /// Steps spent in this run.
     spent: Cell<u64>,
+    /// The part of them that only an interpreter of its own charges. Whether a run needs one can differ between nodes.
+    spent_alone: Cell<u64>,
     /// Whether a run can outgrow the interpreter: it has not got it alone.
     can_outgrow: bool,
     /// The run has to be done again, with an interpreter of its own: whatever it does from here on counts for nothing.
@@ -62,6 +64,7 @@ impl Shared {
             run: Cell::default(),
             budget: Cell::default(),
             spent: Cell::default(),
+            spent_alone: Cell::default(),
             can_outgrow,
             outgrown: Cell::default(),
             nested: Cell::default(),
@@ -86,6 +89,18 @@ impl Shared {
         }
         let text = if self.loading.get() { LOAD_TOO_LONG } else { TOO_LONG };
         Err(CallError::raise(text.to_owned()))
+    }
+
+    /// As [`Self::charge`], for work that the shared interpreter does not charge.
+    pub(super) fn charge_alone(&self, steps: u64) -> mlua::Result<()> {
+        self.spent_alone.set(self.spent_alone.get().saturating_add(steps));
+        self.charge(steps)
+    }
+
+    /// The steps of this run that are the same in either kind of interpreter, and hence on every node.
+    pub(super) fn spent_everywhere(&self) -> u64 {
+        let (spent, budget) = (self.spent(), self.budget.get());
+        if spent > budget { budget } else { spent - self.spent_alone.get() }
     }
 
     /// A function of Rust is about to call functions of the script, for as long as the result lives; unless too many do.
@@ -127,6 +142,7 @@ impl Shared {
         self.budget.set(budget);
         self.run.set(self.run() + 1);
         self.spent.set(0);
+        self.spent_alone.set(0);
         self.outgrown.set(false);
         self.resp.set(2);
         self.loading.set(false);

@@ -70,12 +70,20 @@ pub struct Interpreter {
     compiled: Compiled,
     replies: Replies,
     level: &'static Behaviour,
+    /// What the last run has spent.
+    pub(super) steps: u64,
 }
 
 impl Interpreter {
     /// One that nothing has run in.
     pub(super) fn new(level: &'static Behaviour) -> Self {
-        Self { vm: Vm::shared(level), compiled: BTreeMap::new(), replies: Replies::default(), level }
+        Self {
+            vm: Vm::shared(level),
+            compiled: BTreeMap::new(),
+            replies: Replies::default(),
+            level,
+            steps: 0,
+        }
     }
 
     /// What scripts mean here.
@@ -114,8 +122,9 @@ impl Interpreter {
         finish: &mut Finish<'_>,
     ) -> Result<(), String> {
         let vm = self.carry_out(code, job.work(code.sha), run, call, finish)?;
+        let vm = vm.as_ref().unwrap_or(&self.vm);
+        self.steps = vm.steps();
         if let Some(lines) = lines {
-            let vm = vm.as_ref().unwrap_or(&self.vm);
             lines.append(&mut vm.lines().borrow_mut());
         }
         Ok(())

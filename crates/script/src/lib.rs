@@ -21,7 +21,10 @@ mod vm;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use quorate_data::level::Behaviour;
@@ -63,6 +66,8 @@ pub struct Scripts {
     /// Those of the sources that were asked for last, and their names; not part of the state.
     named: Vec<(Sha, Arc<[u8]>)>,
     interpreter: Idle,
+    /// What was spent in the interpreter that was given back last.
+    steps: AtomicU64,
     /// Whether a script or a function runs.
     pub running: bool,
     /// What scripts have said to the log of this node.
@@ -268,10 +273,16 @@ impl Scripts {
     }
 
     /// See [`Self::take_interpreter`].
-    pub fn give_back(&self, interpreter: Box<Interpreter>) {
+    pub fn give_back(&self, mut interpreter: Box<Interpreter>) {
+        self.steps.store(std::mem::take(&mut interpreter.steps), Relaxed);
         if !interpreter.is_full() {
             self.interpreter.put(interpreter);
         }
+    }
+
+    /// The steps of the script or function that has just run, or 0 if they were taken already. They are the same on every node.
+    pub fn take_steps(&mut self) -> u64 {
+        std::mem::take(self.steps.get_mut())
     }
 
     /// The library that has a function of this name, in whatever case, and the name as it was registered.

@@ -419,6 +419,11 @@ impl Vm {
         std::mem::take(&mut *self.shared.registered.borrow_mut())
     }
 
+    /// What the last run has spent; the same on every node.
+    pub(super) fn steps(&self) -> u64 {
+        self.shared.spent_everywhere()
+    }
+
     /// What the last run has said to the log.
     pub(super) fn lines(&self) -> &RefCell<super::log::Lines> {
         &self.shared.lines
@@ -492,7 +497,7 @@ impl Watch {
             collect(lua, self.limit)?;
             if self.shared.level.guards_scripts && !self.limit.is_shared {
                 // All that is in use was looked at.
-                self.shared.charge(lua.used_memory() as u64 / 64)?;
+                self.shared.charge_alone(lua.used_memory() as u64 / 64)?;
             }
             if self.collects.get() {
                 lua.gc_restart();

@@ -849,6 +849,14 @@ const OWN: &[Parameter] = &[
         changes: Changes::Live,
         doc: "What the interpreter of one run of a script or function may hold at a time. A run that asks for more gets the error \"not enough memory\" from Lua, at the same step on every node. Every node that holds the data needs as much for the time of the run.",
     },
+    Parameter {
+        name: "user-jobs-max",
+        scope: Scope::Cluster,
+        kind: count(1, 1_000_000_000),
+        default: "10000000",
+        changes: Changes::Live,
+        doc: "How many jobs and sagas with CALL one user may have in one shard, over all queues. Finished ones count as long as their queue keeps them. Beyond it QADD and QSAGA answer OVERLOADED. It applies from level 7 on.",
+    },
     // Observing.
     Parameter {
         name: "notify-keyspace-events",

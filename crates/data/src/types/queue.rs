@@ -7,7 +7,9 @@
 
 mod groups;
 mod job;
+mod owners;
 mod parts;
+mod reserved;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -16,8 +18,9 @@ use std::sync::Arc;
 
 use groups::Groups;
 use quorate_planted::{Bug, is_planted};
+use reserved::{Reservation, Reserved};
 
-use crate::tree::Tree;
+use crate::{level::Behaviour, tree::Tree};
 
 pub(crate) use parts::QueueParts;
 
@@ -97,6 +100,13 @@ pub enum Called {
     Done,
     /// It was refused, with this error.
     Refused(Vec<u8>),
+    /// Its user is disabled or lacks a permission.
+    Paused {
+        /// See [`State::Paused`].
+        permissions: u64,
+        /// What QINFO reports.
+        reason: Vec<u8>,
+    },
     /// It could not be carried out now.
     NotNow,
     /// It needs other shards. If nobody has carried it out there in a moment, it is due again.
@@ -138,6 +148,13 @@ pub struct Queue {
     /// Those that were given up, and sagas that are over.
     dead: Order,
     over: Order,
+    /// Pairs of a user and the number of a job that it owns.
+    owned: Tree<(u64, u64)>,
+    /// The numbers of paused jobs, by their user and the fingerprint of its permissions.
+    paused: Tree<((u64, u64), u64)>,
+    reserved: Reserved,
+    /// [`Behaviour::schedules_jobs_fairly`]. It is not stored: only changes depend on it, and [`Queue::follow`] precedes them.
+    reserves_names: bool,
 }
 
 impl Default for Queue {
@@ -177,7 +194,16 @@ impl Queue {
             undoing: Tree::new(),
             dead: Tree::new(),
             over: Tree::new(),
+            owned: Tree::new(),
+            paused: Tree::new(),
+            reserved: Reserved::default(),
+            reserves_names: false,
         }
+    }
+
+    /// Selects the cluster version for the changes that follow.
+    pub fn follow(&mut self, level: &Behaviour) {
+        self.reserves_names = level.schedules_jobs_fairly;
     }
 
     /// Jobs that wait or are taken.
@@ -261,9 +287,15 @@ impl Queue {
     /// When the server itself has to do something.
     #[must_use]
     pub fn alarm(&self, now: Now) -> Option<u64> {
-        let call = self.calls.get(0).map(|(due, _)| *due);
-        let end = self.ends.get(0).map(|(end, _)| (*end).max(now.grace_ms));
-        call.into_iter().chain(end).min().filter(|_| !self.settings.is_paused)
+        let call = self.calls.get(0).map(|(due, _)| *due).filter(|_| !self.settings.is_paused);
+        call.into_iter().chain(self.next_expiry(now)).min()
+    }
+
+    /// When the next WITHIN or the next reservation of a name expires.
+    #[must_use]
+    pub fn next_expiry(&self, now: Now) -> Option<u64> {
+        let ends = self.ends.get(0).copied().into_iter().chain(self.reserved.first());
+        ends.map(|(end, _)| end.max(now.grace_ms)).min().filter(|_| !self.settings.is_paused)
     }
 
     /// A job by its number.
@@ -304,6 +336,10 @@ impl Queue {
     fn link(&mut self, job: &Job) {
         match job.state {
             State::Waiting if job.task.caller.is_some() => add(&mut self.calls, job.order()),
+            State::Running => add(&mut self.calls, job.order()),
+            State::Paused { permissions } => {
+                add(&mut self.paused, ((job.task.caller.unwrap_or_default(), permissions), job.number));
+            }
             State::Waiting => {
                 add(&mut self.waiting, job.order());
                 if job.order() <= self.ready_to {
@@ -319,6 +355,9 @@ impl Queue {
             State::Ended { how: End::Dead, .. } => add(&mut self.dead, job.order()),
             State::Ended { .. } => add(&mut self.over, job.order()),
         }
+        if let Some(owner) = job.owner() {
+            add(&mut self.owned, (owner, job.number));
+        }
         if job.end_ms > 0 && !job.is_over() {
             add(&mut self.ends, (job.end_ms, job.number));
         }
@@ -333,6 +372,13 @@ impl Queue {
     fn unlink(&mut self, job: &Job) {
         match job.state {
             State::Waiting if job.task.caller.is_some() => drop_from(&mut self.calls, &job.order()),
+            State::Running => drop_from(&mut self.calls, &job.order()),
+            State::Paused { permissions } => {
+                drop_from(
+                    &mut self.paused,
+                    &((job.task.caller.unwrap_or_default(), permissions), job.number),
+                );
+            }
             State::Waiting => {
                 drop_from(&mut self.waiting, &job.order());
                 if job.order() <= self.ready_to {
@@ -347,6 +393,9 @@ impl Queue {
             }
             State::Ended { how: End::Dead, .. } => drop_from(&mut self.dead, &job.order()),
             State::Ended { .. } => drop_from(&mut self.over, &job.order()),
+        }
+        if let Some(owner) = job.owner() {
+            drop_from(&mut self.owned, &(owner, job.number));
         }
         drop_from(&mut self.ends, &(job.end_ms, job.number));
         drop_from(&mut self.undoing, &(0, job.number));
@@ -377,7 +426,10 @@ impl Queue {
     }
 
     fn let_next_run(&mut self, name: &[u8]) {
-        if name.is_empty() || self.of_name(name, false).any(|job| job.state != State::Behind) {
+        if name.is_empty()
+            || self.reserved.has_name(name)
+            || self.of_name(name, false).any(|job| job.state != State::Behind)
+        {
             return;
         }
         let next = self.of_name(name, false).next().map(|job| job.number);
@@ -386,28 +438,86 @@ impl Queue {
         }
     }
 
+    /// Whether a job that is added under this name has to wait for another job, or for a worker.
+    fn is_name_in_use(&self, name: &[u8]) -> bool {
+        !name.is_empty() && (self.reserved.has_name(name) || self.of_name(name, false).next().is_some())
+    }
+
+    /// Reserves the name of a job that is about to be taken away from its worker.
+    fn reserve_name(&mut self, number: u64, now_ms: u64) {
+        if let Some(job) = self.job(number).filter(|job| self.reserves_names && !job.name.is_empty())
+            && let State::Taken { token, until_ms } = job.state
+            && until_ms > now_ms
+        {
+            // No client can name a token above `i64::MAX`, and several jobs may have the same one.
+            let token = if i64::try_from(token).is_ok() { token } else { u64::MAX - number };
+            let name = job.name.clone();
+            self.reserved.insert(Reservation { token, until_ms, name });
+        }
+    }
+
+    /// Whether the job of this token was given up while its worker had it, and the next job of that name still waits for the worker.
+    #[must_use]
+    pub fn reserves_for(&self, token: u64) -> bool {
+        self.reserved.has_token(token)
+    }
+
+    /// Lets the next job of that name run.
+    pub fn end_reservation(&mut self, token: u64) {
+        if let Some(name) = self.reserved.remove(token) {
+            self.let_next_run(&name);
+        }
+    }
+
+    /// A copy without reserved names, for a format that has none. A job that waits for such a name is delayed until the reservation expires.
+    #[must_use]
+    pub fn without_reservations(&self) -> Self {
+        let mut queue = self.clone();
+        for Reservation { token, until_ms, name } in self.reserved.iter_from(0) {
+            for number in self.of_name(name, false).map(|job| job.number) {
+                queue.change(number, |job| job.due_ms = job.due_ms.max(*until_ms));
+            }
+            queue.end_reservation(*token);
+        }
+        queue
+    }
+
     /// The job that makes another one of its name needless: one that nobody has taken yet, or that runs again anyway. One that was taken may
     /// have read already what the other one is about.
     fn same(&self, name: &[u8], has_schedule: bool) -> Option<u64> {
-        let is_new = |job: &Job| job.tries == 0 || is_planted(Bug::DuplicateOfTaken);
+        let is_new =
+            |job: &Job| job.tries == 0 && job.state != State::Running || is_planted(Bug::DuplicateOfTaken);
         let is_same =
             |job: &&Job| !job.schedule.is_empty() || !has_schedule && is_new(job) && job.saga.is_none();
         self.of_name(name, false).find(is_same).filter(|_| !name.is_empty()).map(|job| job.number)
     }
 
+    /// The job that [`Self::push`] would keep or replace instead of adding this one.
+    #[must_use]
+    pub fn duplicate_of(&self, job: &Job) -> Option<&Job> {
+        self.job(self.same(&job.name, !job.schedule.is_empty())?)
+    }
+
     /// Whether there is no room for a job.
     #[must_use]
     pub fn is_full_for(&self, job: &Job) -> bool {
-        self.len() as u64 >= self.settings.most && self.same(&job.name, !job.schedule.is_empty()).is_none()
+        self.len() as u64 >= self.settings.most && self.duplicate_of(job).is_none()
     }
 
     /// Adds a job. `None`: there is one of that name already, which is `replace`d if that is wanted.
     pub fn push(&mut self, mut job: Job, replace: bool) -> Option<&Job> {
-        job.end_ms = if job.within_ms > 0 { job.due_ms + job.within_ms } else { 0 };
-        if let Some(same) = self.same(&job.name, !job.schedule.is_empty()) {
+        job.end_ms = job.end_from(job.due_ms);
+        let has_started = |old: &Job| matches!(old.state, State::Taken { .. } | State::Running);
+        if let Some((same, has_started)) = self.duplicate_of(&job).map(|old| (old.number, has_started(old))) {
             if !replace {
                 return None;
             }
+            if self.reserves_names && has_started && job.schedule.is_empty() {
+                // The run in progress is the last one of its schedule. Its end must not count for the replacement.
+                self.change(same, |old| old.schedule = Box::default());
+                return self.append(job);
+            }
+            self.resume(same);
             self.change(same, |old| {
                 old.task = job.task;
                 (old.head_start_ms, old.within_ms) = (job.head_start_ms, job.within_ms);
@@ -418,10 +528,13 @@ impl Queue {
             });
             return self.job(same);
         }
-        self.last += 1;
+        self.append(job)
+    }
+
+    fn append(&mut self, mut job: Job) -> Option<&Job> {
+        self.last = self.last.checked_add(1)?;
         job.number = self.last;
-        let is_first = job.name.is_empty() || self.of_name(&job.name, false).next().is_none();
-        let may_run = is_first || is_planted(Bug::NameRunsTwice);
+        let may_run = !self.is_name_in_use(&job.name) || is_planted(Bug::NameRunsTwice);
         job.state = if may_run { State::Waiting } else { State::Behind };
         self.link(&job);
         self.jobs.insert(self.jobs.len(), Arc::new(job));
@@ -469,6 +582,11 @@ impl Queue {
 
     /// Puts those that are due in the order of their turns, and gives up those that were taken too often, or whose time is over.
     pub fn bring_up_to_date(&mut self, now: Now) {
+        for _ in 0..AT_ONCE {
+            let over = self.reserved.first().filter(|(until, _)| *until <= now.overdue_ms());
+            let Some((_, token)) = over else { break };
+            self.end_reservation(token);
+        }
         self.make_ready(now);
         for _ in 0..AT_ONCE {
             let end = self.ends.get(0).copied().filter(|(end, _)| *end <= now.overdue_ms());
@@ -519,7 +637,7 @@ impl Queue {
             has_old |= is_old;
             let state = State::Taken { token: token(), until_ms: now.ms + ms };
             self.change(number, |job| {
-                job.tries += u32::from(!is_planted(Bug::OnlyFailuresCount));
+                job.tries = job.tries.saturating_add(u32::from(!is_planted(Bug::OnlyFailuresCount)));
                 job.state = state;
             });
             taken.extend(self.job(number).cloned());
@@ -578,7 +696,7 @@ impl Queue {
         }
         let pause_ms = pause_ms.or((how == Return::Untouched).then_some(0));
         self.let_rest(number, now_ms, pause_ms, reason);
-        self.change(number, |job| job.tries -= u32::from(how == Return::Untouched));
+        self.change(number, |job| job.tries = job.tries.saturating_sub(u32::from(how == Return::Untouched)));
         true
     }
 
@@ -603,17 +721,39 @@ impl Queue {
         due.and_then(|(_, number)| self.job(*number))
     }
 
+    /// Marks a job as running before the server executes its command, which may use this queue.
+    pub fn start_call(&mut self, number: u64) {
+        if self.job(number).is_some_and(|job| job.state == State::Waiting && job.task.caller.is_some()) {
+            self.change(number, |job| job.state = State::Running);
+        }
+    }
+
+    /// Records the result of a job that is marked as running. Nothing happens if its command has cancelled the job or replaced the queue.
+    pub fn finish_call(&mut self, number: u64, now_ms: u64, called: Called) {
+        if self.job(number).is_some_and(|job| job.state == State::Running) {
+            self.change(number, |job| job.state = State::Waiting);
+            self.called(number, now_ms, called);
+        }
+    }
+
     /// What became of it.
     pub fn called(&mut self, number: u64, now_ms: u64, called: Called) {
         let Some(undoes) = self.job(number).filter(|job| !job.is_over()).map(Job::undoes) else { return };
         match called {
             Called::Done => self.done(number, now_ms),
             Called::Refused(error) if undoes => {
-                self.change(number, |job| job.tries += 1);
+                self.change(number, |job| job.tries = job.tries.saturating_add(1));
                 self.let_rest(number, now_ms, None, &error);
                 self.change(number, |job| job.due_ms = job.due_ms.max(now_ms + SHORT_PAUSE_MS));
             }
             Called::Refused(error) => self.fail(number, now_ms, &error),
+            Called::Paused { permissions, reason } => {
+                self.change(number, |job| {
+                    (job.state, job.reason) = (State::Paused { permissions }, reason.into());
+                    // It may have been postponed for a cross-shard transaction.
+                    job.due_ms = job.due_ms.min(now_ms);
+                });
+            }
             Called::Elsewhere => self.change(number, |job| job.due_ms = now_ms + SHORT_PAUSE_MS),
             Called::NotNow => {
                 self.let_rest(number, now_ms, Some(SHORT_PAUSE_MS), b"short of memory or of replicas")
@@ -645,6 +785,7 @@ impl Queue {
     fn fail(&mut self, number: u64, now_ms: u64, reason: &[u8]) {
         let Some(job) = self.job(number) else { return };
         let Some(saga) = &job.saga else {
+            self.reserve_name(number, now_ms);
             if !self.run_again(number, now_ms, reason) {
                 self.end(number, End::Dead, now_ms, Some(reason));
             }
@@ -652,6 +793,8 @@ impl Queue {
         };
         // A command that was refused has done nothing; a worker may have (R76).
         let was_begun = job.task.caller.is_none() && job.tries > 0 && !is_planted(Bug::BegunIsNotUndone);
+        // A step that cancels its own saga is rolled back with the cancellation if it fails.
+        let was_begun = was_begun || job.state == State::Running;
         // Whoever has it may be at it until then (R75).
         let free_ms = match job.state {
             State::Taken { until_ms, .. } if !is_planted(Bug::UndoOvertakesStep) => until_ms,
@@ -662,7 +805,10 @@ impl Queue {
                 self.go_to(number, at, true, now_ms.max(free_ms));
                 self.change(number, |job| job.reason = reason.into());
             }
-            None => self.end(number, End::Undone, now_ms, Some(reason)),
+            None => {
+                self.reserve_name(number, now_ms);
+                self.end(number, End::Undone, now_ms, Some(reason));
+            }
         }
     }
 
@@ -674,7 +820,7 @@ impl Queue {
             let step = &saga.steps[at];
             job.task = step.undo.clone().filter(|_| undoes).unwrap_or_else(|| step.task.clone());
             job.within_ms = if undoes { 0 } else { step.within_ms };
-            job.end_ms = if job.within_ms > 0 { due_ms + job.within_ms } else { 0 };
+            job.end_ms = job.end_from(due_ms);
             (job.tries, job.due_ms, job.state) = (0, due_ms, State::Waiting);
         });
     }
@@ -685,9 +831,11 @@ impl Queue {
         let last_ms = if is_planted(Bug::ScheduleCatchesUp) { job.due_ms } else { now_ms };
         let next = Schedule::parse(&job.schedule).and_then(|schedule| schedule.next(last_ms));
         let Some(due_ms) = next else { return false };
+        let waits = self.reserves_names && job.state == State::Behind || self.reserved.has_name(&job.name);
+        let state = if waits { State::Behind } else { State::Waiting };
         self.change(number, |job| {
-            (job.tries, job.due_ms, job.state) = (0, due_ms, State::Waiting);
-            job.end_ms = if job.within_ms > 0 { due_ms + job.within_ms } else { 0 };
+            (job.tries, job.due_ms, job.state) = (0, due_ms, state);
+            job.end_ms = job.end_from(due_ms);
             job.reason = reason.into();
         });
         true
@@ -718,11 +866,11 @@ impl Queue {
     pub fn retry(&mut self, number: u64, now_ms: u64) -> bool {
         let is_dead = |job: &&Job| matches!(job.state, State::Ended { how: End::Dead, .. });
         let Some(name) = self.job(number).filter(is_dead).map(|job| job.name.clone()) else { return false };
-        let is_behind = !name.is_empty() && self.of_name(&name, false).next().is_some();
+        let is_behind = self.is_name_in_use(&name);
         self.change(number, |job| {
             job.state = if is_behind { State::Behind } else { State::Waiting };
             (job.tries, job.due_ms) = (0, now_ms);
-            job.end_ms = if job.within_ms > 0 { now_ms + job.within_ms } else { 0 };
+            job.end_ms = job.end_from(now_ms);
         });
         true
     }

@@ -45,6 +45,7 @@ pub(super) fn deluser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     ctx.keyspace.end_forbidden_leases();
     let meta = &mut ctx.keyspace.meta;
     meta.sessions.end_all_of(|owner| meta.users.by_number(owner).is_none());
+    ctx.keyspace.remove_jobs_of_deleted_users();
     reply.count(removed);
     Ok(())
 }

@@ -162,6 +162,7 @@ impl Keyspace {
             self.expire_held_members(tid, time_ms);
         }
         let (before_ms, caller) = (self.meta.time_ms, self.caller);
+        let (before, stood_still) = (self.queue_time(), self.stands_still());
         let lacks = (self.memory_short, self.few_replicas);
         (self.meta.time_ms, self.caller) = (time_ms, NODE_USER);
         if is_planted(Bug::PartAtOwnTime) {
@@ -202,5 +203,6 @@ impl Keyspace {
         (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);
         (self.memory_short, self.few_replicas) = lacks;
         self.gazette.notes.part_lacks_memory = false;
+        self.fire_skipped_timers(before, stood_still);
     }
 }

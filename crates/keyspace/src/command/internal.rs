@@ -1,6 +1,6 @@
 //! Commands that only Quorate itself writes into the log.
 
-use quorate_data::{error::CommandError, types::queue::Called};
+use quorate_data::error::CommandError;
 
 use crate::{
     command::{context::WriteCtx, holds::number, reply::Reply, rights::is_hash},
@@ -126,26 +126,21 @@ pub(super) fn note(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
-/// `\0call queue job due-ms`, on a bench: carries out the command of a job that its shard has put off until then.
+/// `\0call queue job due-ms [ONCE ...]`, on a bench: executes the command of a job that its shard has postponed until then. The
+/// optional words repeat that command, so that the bench loads its session.
 pub(super) fn call(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let (db, key, job, seed) = (ctx.db(), ctx.arg(1), ctx.arg(2), ctx.random().next_u64());
-    let (caller, which) = (ctx.keyspace.caller, (number(job)?, number(ctx.arg(3))?));
-    let called = ctx.keyspace.call_put_off(db, key, which, seed);
+    let (db, key, seed) = (ctx.db(), ctx.arg(1), ctx.random().next_u64());
+    let (caller, which) = (ctx.keyspace.caller, (number(ctx.arg(2))?, number(ctx.arg(3))?));
+    ctx.keyspace.call_across(db, key, which, seed);
     ctx.keyspace.caller = caller;
-    let line: &[&[u8]] = match &called {
-        Some(Called::Done) => &[b"\0called", key, job],
-        Some(Called::Refused(error)) => &[b"\0called", key, job, error],
-        _ => &[b"PING"],
-    };
-    ctx.keyspace.execute(db, line, seed, reply);
+    reply.ok();
     Ok(())
 }
 
-/// `\0called queue job [error]`: what has become of that.
+/// `\0called queue job [error | started "" | paused reason]`: the progress of that job.
 pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let (db, key, job, now_ms) = (ctx.db(), ctx.arg(1), number(ctx.arg(2))?, ctx.time_ms());
-    let called = ctx.args.get(3).map_or(Called::Done, |error| Called::Refused(error.to_vec()));
-    ctx.keyspace.change_queue(db, key, |queue| queue.called(job, now_ms, called));
+    let (db, key, job, words) = (ctx.db(), ctx.arg(1), number(ctx.arg(2))?, &ctx.args[3..]);
+    ctx.keyspace.record_call(db, key, job, words);
     reply.ok();
     Ok(())
 }

@@ -279,6 +279,7 @@ pub(super) fn move_key(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<
     if to_db == ctx.db() {
         return Err(CommandError::SAME_OBJECT);
     }
+    super::queues::check_move(ctx, key)?;
     let free = ctx.get_in(to_db, key).is_none();
     let moved = match if free { ctx.take(key) } else { None } {
         Some((value, expire_at_ms)) => {

@@ -91,6 +91,9 @@ pub(super) fn extend(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// `RELEASE key token`; for a job and for a lease, [more](queues::release)
 pub(super) fn release(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
+    if queues::end_reservation(ctx, reply) {
+        return Ok(());
+    }
     if queues::release(ctx)? || leases::release(ctx)? {
         reply.int(1);
         return Ok(());

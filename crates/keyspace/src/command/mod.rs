@@ -11,7 +11,6 @@ pub mod table;
 pub(crate) mod containment;
 pub(crate) mod context;
 pub(crate) mod execute;
-pub(crate) mod job_meter;
 pub(crate) mod meter;
 pub(crate) mod reach;
 pub(crate) mod reply;

@@ -17,7 +17,6 @@ use quorate_planted::{Bug, is_planted};
 
 use crate::{
     command::{
-        self, Flags,
         context::WriteCtx,
         locks::{NO_CLAIM, duration},
         reply::Reply,
@@ -47,8 +46,12 @@ const NO_SCHEDULE: CommandError = CommandError::fixed(
 const NAMELESS: CommandError = CommandError::fixed(
     "ERR a job that comes again and again needs an ID: otherwise each QADD adds another one",
 );
-const NO_CALL: CommandError = CommandError::fixed(
-    "ERR CALL needs a command line that changes data, with balanced quotes, of a command that MULTI takes",
+const TOO_MANY_CALLS: CommandError =
+    CommandError::fixed("OVERLOADED this user has as many jobs with CALL as user-jobs-max allows");
+const NOT_RETRIED: CommandError =
+    CommandError::fixed("NOPERM the job belongs to another user, and this user may not execute its command");
+const NOT_MOVED: CommandError = CommandError::fixed(
+    "NOPERM the queue has jobs with CALL of another user: moving it needs access to all keys",
 );
 const ONLY_ALL: CommandError = CommandError::fixed("ERR only a whole queue is paused, and resumed: *");
 const NO_QUEUE: CommandError = CommandError::fixed("ERR no such queue");
@@ -82,12 +85,7 @@ fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, 
 
 /// A command line that the server can carry out for a job.
 fn check_call(ctx: &WriteCtx<'_>, text: &[u8]) -> Outcome {
-    let words = quorate_resp::words(text).unwrap_or_default();
-    let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
-    let command = command::resolve_at(ctx.keyspace.level(), &args).ok();
-    let may_be =
-        command.is_some_and(|command| command.is_write() && !command.flags.contains(Flags::NO_MULTI));
-    if may_be { Ok(()) } else { Err(NO_CALL) }
+    ctx.keyspace.check_new_job(text)
 }
 
 fn schedule(text: &[u8]) -> Result<Schedule, CommandError> {
@@ -128,7 +126,8 @@ pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             }
         }
     }
-    if job.task.text.len() + job.name.len() + job.task.group.len() > TEXT_BYTES_MAX {
+    let schedule_bytes = if ctx.keyspace.level().owns_jobs { job.schedule.len() } else { 0 };
+    if (job.task.text.len() + job.name.len() + job.task.group.len()).max(schedule_bytes) > TEXT_BYTES_MAX {
         return Err(TOO_LONG);
     }
     if !job.schedule.is_empty() && job.name.is_empty() {
@@ -148,6 +147,15 @@ fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, replace: bool, reply: &mut 
     if ctx.get_queue(key)?.is_some_and(|queue| queue.clashes(&job.name, job.saga.is_some())) {
         reply.null();
         return Ok(());
+    }
+    let duplicate = ctx.get_queue(key)?.and_then(|queue| queue.duplicate_of(&job));
+    let new_owner =
+        job.owner().filter(|owner| duplicate.is_none_or(|old| replace && old.owner() != Some(*owner)));
+    if let Some(owner) = new_owner {
+        if ctx.keyspace.has_most_jobs(owner, key) {
+            return Err(TOO_MANY_CALLS);
+        }
+        *ctx.keyspace.alarms.owners.added.entry(owner).or_default() += 1;
     }
     let name = job.name.clone();
     let added = queue_of(ctx, key)?.push(job, replace).map(|job| job.number);
@@ -236,6 +244,9 @@ pub(super) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// `QACK key token`
 pub(super) fn qack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
+    if end_reservation(ctx, reply) {
+        return Ok(());
+    }
     let token = holder(ctx, key, ctx.arg(2))?.ok_or(NO_CLAIM)?;
     let now_ms = ctx.time_ms();
     if let Some(queue) = ctx.modify_queue(key)? {
@@ -244,6 +255,29 @@ pub(super) fn qack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     ctx.notify(Events::GENERIC, "qack", key);
     reply.int(1);
     Ok(())
+}
+
+/// QACK or RELEASE by a worker whose job was given up while it ran. The reply is NOCLAIM, but the worker has now finished, so the next job
+/// of that name may start. False: the token is not of such a worker.
+pub(super) fn end_reservation(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> bool {
+    let key = ctx.arg(1);
+    let token = parse_i64(ctx.arg(2)).and_then(|token| u64::try_from(token).ok());
+    let is_reserved =
+        |token: &u64| matches!(ctx.peek(key), Some(Value::Queue(queue)) if queue.reserves_for(*token));
+    let Some(token) = token.filter(is_reserved) else { return false };
+    if let Some(Value::Queue(queue)) = ctx.modify(key) {
+        queue.end_reservation(token);
+    }
+    reply.error(&NO_CLAIM);
+    true
+}
+
+/// Refuses a MOVE that would make the commands of another user run in another database.
+pub(super) fn check_move(ctx: &WriteCtx<'_>, key: &[u8]) -> Outcome {
+    match ctx.peek(key) {
+        Some(Value::Queue(queue)) if !ctx.keyspace.may_move(queue) => Err(NOT_MOVED),
+        _ => Ok(()),
+    }
 }
 
 /// The token, if a key holds a queue with a job of it.
@@ -321,10 +355,11 @@ pub(super) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         reply.int(0);
         return Ok(());
     };
+    let is_allowed = |job: &Job| !retries || ctx.keyspace.may_retry(job);
     let meant: Vec<u64> = match ids {
         [b"*"] => {
             let is_meant = |job: &&Job| match job.state {
-                State::Ended { how, .. } => retries && how == End::Dead,
+                State::Ended { how, .. } => retries && how == End::Dead && is_allowed(job),
                 State::Taken { .. } => false,
                 _ => !retries && !job.undoes(),
             };
@@ -332,12 +367,20 @@ pub(super) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }
         ids => ids.iter().flat_map(|id| queue.named(id)).collect(),
     };
+    if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
+        return Err(NOT_RETRIED);
+    }
     let mut count = 0;
     if !meant.is_empty()
         && let Some(queue) = ctx.modify_queue(key)?
     {
-        let mut done =
-            |number: &u64| if retries { queue.retry(*number, now_ms) } else { queue.cancel(*number, now_ms) };
+        let mut done = |number: &u64| {
+            if retries {
+                queue.resume(*number) || queue.retry(*number, now_ms)
+            } else {
+                queue.cancel(*number, now_ms)
+            }
+        };
         count = meant.iter().filter(|number| done(number)).count();
     }
     reply.count(count);

@@ -130,6 +130,9 @@ impl Keyspace {
 
     /// Whether a command that can be undone has to be: it needs what is held, or what other shards have.
     pub(crate) fn goes_astray(&self, command: &Command, args: &[&[u8]]) -> bool {
+        if self.undoes_all_keys() {
+            return false;
+        }
         let strays = self.strayed().load(Relaxed)
             || needs_others(command, args)
             || self.meets_hold(args)

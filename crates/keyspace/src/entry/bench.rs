@@ -34,6 +34,7 @@ use crate::{
         counters::Usage,
         database::Database,
         division::Division,
+        job_counts::Counts,
         keyspace::{Keyspace, Meta},
         leases::Leases,
         news::Interest,
@@ -70,6 +71,8 @@ struct Loaded {
     leases: Leases,
     sessions: Sessions,
     captures: Vec<Capture>,
+    /// By shard: how many jobs each user has there.
+    job_counts: BTreeMap<usize, Arc<Counts>>,
     last_token: u64,
     grace_ms: u64,
     /// The shards that all this is known of, and at which entries.
@@ -188,6 +191,7 @@ impl Bench {
             return;
         }
         loaded.last_token = loaded.last_token.max(shard.meta.last_token);
+        loaded.job_counts.insert(number, shard.alarms.owners.totals());
         loaded.grace_ms = loaded.grace_ms.max(shard.meta.grace_ms);
         for capture in shard.gazette.notes.captures.iter() {
             if !loaded.captures.contains(capture) {
@@ -339,6 +343,7 @@ impl Bench {
             keyspace.meta.directory = settings().map(|(name, value)| (name.clone(), value.clone())).collect();
             keyspace.follow_settings();
         }
+        keyspace.alarms.owners.of_shards.clone_from(&loaded.job_counts);
         keyspace.gazette.notes.captures = loaded.captures.as_slice().into();
         if self.needs.has_scripts {
             keyspace.scripts.follow(&home.scripts);

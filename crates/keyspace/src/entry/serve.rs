@@ -165,6 +165,10 @@ impl Keyspace {
     ) {
         let (hash, now) = (self.hash(key), self.queue_time());
         let (mut from, mut left) = (0, Left::default());
+        if self.level().keeps_timers && self.waiters.claims_at(db, key).next().is_some() {
+            // RENAME, RESTORE or SWAPDB may have brought a stream with other pending entries.
+            self.alarms.changed(db, key);
+        }
         loop {
             let value = self.live(db, hash, key).map(|record| &record.value);
             let Some(number) = self.waiters.next_for((db, key), value, now, from) else { break };
@@ -276,6 +280,10 @@ impl Keyspace {
 
     fn forget(&mut self, number: u64) {
         let waiter = self.waiters.remove(number).expect("it waited");
+        if self.level().keeps_timers && waiter.claims().is_some() {
+            // Only the first commands at a key set its alarm, and another one has moved up.
+            waiter.keys().iter().for_each(|key| self.alarms.changed(waiter.db, key));
+        }
         self.note_effect(Effect::Leave, waiter.db, number);
     }
 }

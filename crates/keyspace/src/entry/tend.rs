@@ -1,26 +1,19 @@
 //! What happens in queues and streams because its time has come: workers who wait are served, and commands that belong to a job are
 //! carried out.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use quorate_data::{
-    random::Random,
-    types::queue::{Called, Job, Now, Queue},
+    types::queue::{Now, Queue},
     value::Value,
 };
 use quorate_planted::{Bug, is_planted};
-use quorate_resp::{Protocol, words};
 
-use crate::{command::reply::Reply, entry::stop::Way, state::keyspace::Keyspace};
-
-/// Commands of jobs that one entry carries out.
-const CALLS_MAX: u64 = 1000;
-
-/// So many jobs are noted whose commands need other shards; further ones when they are due again.
-const DUE_CALLS_MAX: usize = 10_000;
-
-/// A command line, with its database, that carries out the command of a job over several shards.
-pub type DueCall = (usize, [Vec<u8>; 4]);
+use crate::{
+    entry::jobs::CHANGES_MAX,
+    state::{
+        alarms::{AT_ONCE, Place},
+        keyspace::Keyspace,
+    },
+};
 
 /// Queues that are looked at for figures: that takes time from clients.
 const LOOKED_AT_MAX: usize = 1000;
@@ -90,7 +83,7 @@ impl Keyspace {
         [("lock", locks), ("lease", self.meta.leases.len()), ("session", self.meta.sessions.len())]
     }
 
-    fn queue(&self, db: usize, key: &[u8]) -> Option<&Queue> {
+    pub(super) fn queue(&self, db: usize, key: &[u8]) -> Option<&Queue> {
         match &self.live(db, self.hash(key), key)?.value {
             Value::Queue(queue) => Some(queue),
             _ => None,
@@ -99,27 +92,59 @@ impl Keyspace {
 
     /// Notes when the queues that have changed want to be looked at.
     pub(crate) fn set_alarms(&mut self) {
+        if self.level().owns_jobs {
+            self.alarms.follow_users(self.users_changes());
+        }
         if !self.alarms.have_changed() {
             return;
         }
         let now = self.queue_time();
-        for (db, key) in self.alarms.take_changed() {
-            let at_ms = match self.live(db, self.hash(&key), &key).map(|record| &record.value) {
+        self.alarms.owners.added.clear();
+        for place in self.alarms.take_uncounted() {
+            self.count_jobs(&place);
+        }
+        for place in self.alarms.take_changed() {
+            self.count_jobs(&place);
+            let (db, key) = (place.0, &*place.1);
+            let at_ms = match self.live(db, self.hash(key), key).map(|record| &record.value) {
+                Some(Value::Queue(queue)) if self.lags_behind_users(queue) => Some(Some(AT_ONCE)),
                 Some(Value::Queue(queue)) => {
-                    let event = queue.next_event(now).filter(|_| self.waiters.want_jobs(db, &key));
-                    Some(event.into_iter().chain(queue.alarm(now)).min())
+                    Some(self.next_wake_up(db, key, now).into_iter().chain(queue.alarm(now)).min())
                 }
-                Some(Value::Stream(stream)) => {
-                    let claims = self.waiters.claims_at(db, &key);
-                    claims
-                        .filter_map(|(group, ms)| stream.group(group)?.next_idle(ms, now.ms))
-                        .min()
-                        .map(Some)
-                }
+                Some(Value::Stream(_)) => self.next_wake_up(db, key, now).map(Some),
                 _ => None,
             };
-            let is_held = self.holds.has(&key) && !is_planted(Bug::HeldKeyExpires);
-            self.alarms.set((db, key), at_ms, is_held);
+            let is_held = self.holds.has(key) && !is_planted(Bug::HeldKeyExpires);
+            self.alarms.set(place, at_ms, is_held);
+        }
+    }
+
+    /// An expired queue counts until it is freed: nothing notes the moment at which it expires.
+    fn count_jobs(&mut self, place: &Place) {
+        let record = self.databases[place.0].table.get(self.hash(&place.1), &place.1);
+        let owners = match record.map(|record| &record.value) {
+            Some(Value::Queue(queue)) => queue.owners().collect(),
+            _ => Vec::new(),
+        };
+        self.alarms.owners.set(place, owners);
+    }
+
+    /// The first time after `since` at which a key has something new for a blocked QPOP or XREADGROUP CLAIM.
+    fn next_wake_up(&self, db: usize, key: &[u8], since: Now) -> Option<u64> {
+        match &self.live(db, self.hash(key), key)?.value {
+            Value::Queue(queue) => queue.next_event(since).filter(|_| self.waiters.want_jobs(db, key)),
+            Value::Stream(stream) => {
+                let claims = self.waiters.claims_at(db, key);
+                claims.filter_map(|(group, ms)| stream.group(group)?.next_idle(ms, since.ms)).min()
+            }
+            _ => None,
+        }
+    }
+
+    /// Has the blocked commands of a key tried if one of their timers has expired since `before`.
+    fn wake_up(&mut self, (db, key): &Place, before: Now) {
+        if self.next_wake_up(*db, key, before).is_some_and(|at_ms| at_ms <= self.time_ms()) {
+            self.waiters.signal(*db, key, false);
         }
     }
 
@@ -130,62 +155,98 @@ impl Keyspace {
             return;
         }
         let now = self.queue_time();
+        if !self.level().schedules_jobs_fairly {
+            return self.tend_in_name_order(before, now, seed);
+        }
+        let (due, mut room) = (self.alarms.due(now.ms), CHANGES_MAX);
+        for place @ (db, key) in &due {
+            self.wake_up(place, before);
+            if self.alarms.is_due_at_once(place) {
+                self.begin_command();
+                self.follow_users(*db, key, &mut room);
+                self.end_command();
+            }
+            if self
+                .queue(*db, key)
+                .and_then(|queue| queue.next_expiry(now))
+                .is_some_and(|at_ms| at_ms <= now.ms)
+            {
+                self.change_queue(*db, key, |queue| queue.bring_up_to_date(now));
+            }
+        }
+        self.call_due_jobs(due.iter().collect(), now, seed);
+        due.iter().for_each(|(db, key)| self.alarms.changed(*db, key));
+    }
+
+    /// The same at cluster version 6.
+    fn tend_in_name_order(&mut self, before: Now, now: Now, seed: u64) {
         let mut calls = 0;
-        for (db, key) in self.alarms.due(now.ms) {
-            self.alarms.changed(db, &key);
-            let Some(queue) = self.queue(db, &key) else {
+        for place @ (db, key) in &self.alarms.due(now.ms) {
+            self.alarms.changed(*db, key);
+            let Some(queue) = self.queue(*db, key) else {
                 // A stream: others have had something for too long.
-                self.waiters.signal(db, &key, false);
+                self.waiters.signal(*db, key, false);
                 continue;
             };
             let is_due = |event: Option<u64>| event.is_some_and(|event_ms| event_ms <= now.ms);
             let (has_news, has_work) = (is_due(queue.next_event(before)), is_due(queue.alarm(now)));
             if has_news {
-                self.waiters.signal(db, &key, false);
+                self.waiters.signal(*db, key, false);
             }
             if has_work {
-                self.change_queue(db, &key, |queue| queue.bring_up_to_date(now));
+                self.change_queue(*db, key, |queue| queue.bring_up_to_date(now));
             }
-            while calls < CALLS_MAX
-                && let Some(job) = self.queue(db, &key).and_then(|queue| queue.due_call(now)).cloned()
-            {
-                calls += 1;
-                let called = self.call(db, &job, Random::for_command(seed, u64::MAX / 2 + calls, 0));
-                let is_noted = matches!(called, Called::Elsewhere);
-                self.change_queue(db, &key, |queue| queue.called(job.number, now.ms, called));
-                if is_noted && let Some(job) = self.queue(db, &key).and_then(|queue| queue.job(job.number)) {
-                    self.due_calls.insert((db, key.clone(), job.number), job.due_ms);
-                    if self.due_calls.len() > DUE_CALLS_MAX {
-                        self.due_calls.pop_last();
-                    }
-                }
+            self.call_without_budget(place, now, seed, &mut calls);
+        }
+    }
+
+    fn keeps_timers(&self) -> bool {
+        self.level().keeps_timers && !is_planted(Bug::TimerLostUnderLock)
+    }
+
+    /// Fires the timers that expired while a lock [stopped all of them](Self::stands_still).
+    pub(crate) fn resume_timers(&mut self) {
+        if !self.keeps_timers() {
+            return;
+        }
+        let now = self.queue_time();
+        self.alarms.release(now.ms);
+        // Alarms do not tell: a replica that was restored under the lock has none for the past.
+        for (db, key) in self.waiters.keys_with_timers() {
+            let is_ready = match self.live(db, self.hash(&key), &key).map(|record| &record.value) {
+                Some(Value::Queue(queue)) => queue.available(None, now) > 0,
+                Some(Value::Stream(stream)) => self.waiters.claims_at(db, &key).any(|(group, ms)| {
+                    stream
+                        .group(group)
+                        .is_some_and(|group| stream.idle_entries(group, ms, now.ms).next().is_some())
+                }),
+                _ => false,
+            };
+            if is_ready {
+                self.waiters.signal(db, &key, false);
             }
         }
     }
 
-    /// The next job whose command this shard cannot carry out alone, or not now.
-    pub fn take_due_call(&mut self) -> Option<DueCall> {
-        let ((db, key, number), due_ms) = self.due_calls.pop_first()?;
-        Some((db, [b"\0call".to_vec(), key.into(), number.to_string().into(), due_ms.to_string().into()]))
-    }
-
-    /// Whether there is one.
-    #[must_use]
-    pub fn has_due_calls(&self) -> bool {
-        !self.due_calls.is_empty()
-    }
-
-    /// Carries out its command, unless something has happened to the job since.
-    pub(crate) fn call_put_off(
-        &mut self,
-        db: usize,
-        key: &[u8],
-        (number, due_ms): (u64, u64),
-        seed: u64,
-    ) -> Option<Called> {
-        let job = self.queue(db, key).filter(|queue| !queue.settings().is_paused)?.job(number)?.clone();
-        (job.due_ms == due_ms && !job.is_over() && job.task.caller.is_some())
-            .then(|| self.call(db, &job, seed))
+    /// Fires the timers that the steps of a cross-shard transaction have skipped. The steps can advance the time of the shard in the middle
+    /// of an entry, and they can end the change data capture whose locked stream had stopped all timers.
+    pub(crate) fn fire_skipped_timers(&mut self, before: Now, stood_still: bool) {
+        if !self.keeps_timers() || self.stands_still() {
+            return;
+        }
+        if stood_still {
+            return self.resume_timers();
+        }
+        if self.time_ms() > before.ms {
+            let mut places = self.alarms.due(self.time_ms());
+            places.extend(self.alarms.all_changed().iter().cloned());
+            // The release of a key wakes its own blocked commands.
+            places.retain(|(_, key)| !self.holds.has(key));
+            for place in &places {
+                self.wake_up(place, before);
+                self.alarms.changed(place.0, &place.1);
+            }
+        }
     }
 
     pub(crate) fn change_queue(&mut self, db: usize, key: &[u8], change: impl FnOnce(&mut Queue)) {
@@ -194,38 +255,5 @@ impl Keyspace {
             change(queue);
         }
         self.end_command();
-    }
-
-    /// Carries out the command of a job, with the rights that its user has now (R78).
-    fn call(&mut self, db: usize, job: &Job, seed: u64) -> Called {
-        let words = words(&job.task.text).unwrap_or_default();
-        let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
-        let lacks_room = self.lacks_memory_for(&args).is_some() || self.lacks_room_behind(db, &args);
-        if self.few_replicas || lacks_room {
-            return Called::NotNow;
-        }
-        if !is_planted(Bug::BorrowedRights) {
-            self.caller = job.task.caller.unwrap_or_default();
-        }
-        let mut out = Vec::new();
-        let reply = &mut Reply::new(&mut out, Protocol::Resp2).bounded(self.level());
-        match self.way_of_line(&args) {
-            Way::Free => drop(self.execute(db, &args, seed, reply)),
-            Way::Stopped | Way::Strays => return Called::Elsewhere,
-            Way::MayStray => {
-                self.begin_undo();
-                let strayed = self.strayed();
-                self.execute(db, &args, seed, reply);
-                if strayed.load(Relaxed) {
-                    self.undo();
-                    return Called::Elsewhere;
-                }
-                self.end_undo();
-            }
-        }
-        match out.split_first() {
-            Some((b'-', error)) => Called::Refused(error.trim_ascii_end().to_vec()),
-            _ => Called::Done,
-        }
     }
 }

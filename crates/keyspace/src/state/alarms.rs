@@ -3,8 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::state::job_counts::JobCounts;
+
 /// A database and a key.
-type Place = (usize, Box<[u8]>);
+pub(crate) type Place = (usize, Box<[u8]>);
+
+/// The time of a queue that has jobs to remove or to resume because users have changed.
+pub(crate) const AT_ONCE: u64 = 0;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -16,6 +21,11 @@ pub(crate) struct Alarms {
     order: BTreeSet<(u64, Place)>,
     /// Those that have no time because they are held.
     held: BTreeSet<Place>,
+    pub(crate) owners: JobCounts,
+    /// Those whose jobs are to be counted again, beside those that have changed.
+    uncounted: BTreeSet<Place>,
+    /// The change of users that the times are based on.
+    users: Option<u64>,
 }
 
 impl Alarms {
@@ -26,11 +36,19 @@ impl Alarms {
 
     /// All keys of a database are gone.
     pub(crate) fn flushed(&mut self, db: usize) {
-        self.swapped(db, db);
+        self.swapped(db, db, false);
     }
 
-    /// Two databases have been exchanged.
-    pub(crate) fn swapped(&mut self, a: usize, b: usize) {
+    /// Two databases have been exchanged. `with_new`: queues that the entry in progress has created keep their timers, too.
+    pub(crate) fn swapped(&mut self, a: usize, b: usize, with_new: bool) {
+        let known = self.owners.places().chain(&self.changed).chain(&self.uncounted);
+        let known = known.filter(|(db, _)| [a, b].contains(db));
+        let places: Vec<_> = known.flat_map(|(_, key)| [(a, key.clone()), (b, key.clone())]).collect();
+        if with_new {
+            self.changed.extend(places)
+        } else {
+            self.uncounted.extend(places)
+        }
         let keys: Vec<_> =
             self.times.keys().filter(|(db, _)| [a, b].contains(db)).map(|(_, key)| key.clone()).collect();
         keys.iter().for_each(|key| [a, b].iter().for_each(|db| self.changed(*db, key)));
@@ -41,7 +59,28 @@ impl Alarms {
     }
 
     pub(crate) fn have_changed(&self) -> bool {
-        !self.changed.is_empty()
+        !self.changed.is_empty() || !self.uncounted.is_empty()
+    }
+
+    /// Has all queues with jobs of users looked at, unless that was done for this change of users.
+    pub(crate) fn follow_users(&mut self, change: u64) {
+        if self.users.replace(change) != Some(change) {
+            self.changed.extend(self.owners.places().cloned());
+        }
+    }
+
+    /// The keys that may hold a queue with jobs of users.
+    pub(crate) fn places_with_owners(&self) -> BTreeSet<Place> {
+        self.owners.places().chain(&self.changed).chain(&self.uncounted).cloned().collect()
+    }
+
+    pub(crate) fn take_uncounted(&mut self) -> BTreeSet<Place> {
+        std::mem::take(&mut self.uncounted)
+    }
+
+    /// See [`AT_ONCE`].
+    pub(crate) fn is_due_at_once(&self, place: &Place) -> bool {
+        self.times.get(place) == Some(&Some(AT_ONCE))
     }
 
     pub(crate) fn all_changed(&self) -> &BTreeSet<Place> {

@@ -75,8 +75,11 @@ impl Keyspace {
         let record = self.databases[db].table.at_mut(place);
         record.touch(version);
         self.access.used(&self.settings, record);
-        let has_alarm = match record.value {
-            Value::Queue(_) => true,
+        let has_alarm = match &mut record.value {
+            Value::Queue(queue) => {
+                queue.follow(behaviour(self.meta.level));
+                true
+            }
             Value::Stream(_) => self.waiters.want_claims(),
             _ => false,
         };
@@ -278,7 +281,7 @@ impl Keyspace {
         }
         // Whoever caches is told of an empty one, too, as by Redis.
         self.gazette.any_changed();
-        self.meta.leases.end_all(db);
+        self.end_all_leases(db);
         if self.databases[db].table.is_empty() {
             // Other shards may have had keys in it.
             if self.level().bounds_captures && self.shard_count() > 1 {
@@ -286,8 +289,13 @@ impl Keyspace {
             }
             return;
         }
-        self.change(Effect::Flush, db, 0);
+        let version = self.change(Effect::Flush, db, 0);
         self.gazette.notes.database("flushdb", db);
+        if self.can_undo() {
+            self.remove_all_undoably(db, version);
+            self.alarms.flushed(db);
+            return self.signal_all(db, true);
+        }
         self.garbage.extend(std::mem::take(&mut self.databases[db].visits).into_garbage());
         let (table, deadlines) = self.databases[db].take_contents();
         self.garbage.push(Garbage::Deadlines(deadlines));
@@ -309,14 +317,15 @@ impl Keyspace {
             journal.put(0, &[b"SWAPDB", a.to_string().as_bytes(), b.to_string().as_bytes()], true);
         }
         let version = self.change(Effect::Swap, a, b as u64);
-        [a, b].iter().for_each(|db| self.meta.leases.end_all(*db));
+        [a, b].iter().for_each(|db| self.end_all_leases(*db));
+        self.keep_swap(a, b);
         self.gazette.any_changed();
         self.databases.swap(a, b);
         // Keys of both may have changed last in one entry: a version does not tell them apart.
         self.estimates = Estimates::default();
         let (low, high) = self.databases.split_at_mut(a.max(b));
         low[a.min(b)].swapped(&mut high[0], version);
-        self.alarms.swapped(a, b);
+        self.alarms.swapped(a, b, self.level().keeps_timers);
         self.swap_captures(a, b);
         [a, b].iter().for_each(|db| self.gazette.notes.database("swapdb", *db));
         for walk in self.walks.all() {

@@ -124,6 +124,7 @@ impl Keyspace {
 
     /// Ends what a transaction holds. False if that is nothing.
     pub(crate) fn release_hold(&mut self, tid: Tid) -> bool {
+        let stood_still = self.stands_still();
         let Some(hold) = self.holds.let_go(tid, self.time_ms()) else { return false };
         self.change(Effect::Release, 0, tid.n);
         self.for_held(&hold.part, Database::show_deadline);
@@ -135,6 +136,9 @@ impl Keyspace {
         }
         if hold.part.whole {
             self.alarms.release(self.time_ms());
+        }
+        if stood_still && !self.stands_still() {
+            self.resume_timers();
         }
         for number in std::mem::take(&mut self.holds.passed_over) {
             let Some(waiter) = self.waiters.get(number) else { continue };

@@ -1,10 +1,14 @@
 //! The state of a replica as a whole.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use quorate_data::level::{self, Behaviour};
 use quorate_script::{Library, LogLine, Scripts, Sha};
 
+use crate::entry::jobs::DueCalls;
 use crate::state::{
     access::Access,
     alarms::Alarms,
@@ -107,9 +111,6 @@ pub struct Keyspace {
     /// Only a [`Bench`](crate::Bench) has one.
     pub(crate) notebook: Option<Box<Notebook>>,
 }
-
-/// By database, key and number of a job: until when it was put off.
-pub(crate) type DueCalls = BTreeMap<(usize, Box<[u8]>, u64), u64>;
 
 /// The part of the state that is not keys.
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@
 //! | `users` | who may do what |
 //! | `captures` | changes of keys that are written into streams and queues |
 //! | `leases` | who is filling which key of a cache |
-//! | `alarms` | when queues want to be looked at |
+//! | `alarms`, `job_counts` | when queues want to be looked at; how many jobs with CALL each user has |
 //! | `sessions` | what was carried out once, for who sends it again |
 //! | `holds`, `holding` | what transactions over several shards hold, and what that means for the rest |
 //! | `undo` | putting back what an element of an entry has changed |
@@ -45,6 +45,7 @@ pub(crate) mod holding;
 pub(crate) mod holds;
 pub(crate) mod hollow;
 pub(crate) mod inventory;
+pub(crate) mod job_counts;
 pub(crate) mod journal;
 pub(crate) mod key;
 pub(crate) mod keyspace;

@@ -34,6 +34,8 @@ pub struct Settings {
     pub(crate) script_steps_max: u64,
     /// `script-memory-max`: what the interpreter of a script may hold, in bytes.
     pub(crate) script_memory_max: usize,
+    /// `user-jobs-max`: how many jobs with CALL one user may have in a shard.
+    pub(crate) user_jobs_max: usize,
     /// `maxmemory-policy`: how uses of keys are noted, and what of them can be asked.
     pub(crate) policy: Policy,
     /// `lfu-log-factor`: how seldom the counter of a key grows that is used often.
@@ -57,9 +59,10 @@ pub struct Settings {
 }
 
 /// Those that are no [`Rules`].
-const DEFAULTS: [(&str, i64); 4] = [
+const DEFAULTS: [(&str, i64); 5] = [
     ("script-steps-max", 1_000_000_000),
     ("script-memory-max", 1 << 30),
+    ("user-jobs-max", 10_000_000),
     ("lfu-log-factor", 10),
     ("lfu-decay-time", 1),
 ];
@@ -89,6 +92,7 @@ impl Settings {
             rules,
             script_steps_max: size("script-steps-max") as u64,
             script_memory_max: size("script-memory-max"),
+            user_jobs_max: size("user-jobs-max"),
             policy,
             lfu_log_factor: size("lfu-log-factor") as u64,
             lfu_decay_minutes: size("lfu-decay-time") as u64,

@@ -1,7 +1,8 @@
 //! Putting back what an element of an entry has changed, because it turned out that it may not run here, or not now (R37).
 //!
 //! Old records are kept at the places where keys change, as a walk does it ([`crate::state::walk`]): clones share memory and take constant
-//! time. Nothing that concerns a whole database happens meanwhile: what needs that is stopped before.
+//! time. What concerns a whole database is stopped before it runs, except in a job that has all keys at hand
+//! ([`Keyspace::begin_undo_of_all_keys`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,8 @@ use quorate_planted::{Bug, is_planted};
 use quorate_script::Library;
 
 use crate::state::{
-    estimates::Estimates, key::Key, keyspace::Keyspace, news::Aside, table::Record, users::Acl, waiters::Work,
+    database::Traces, estimates::Estimates, job_counts::Counts, key::Key, keyspace::Keyspace, news::Aside,
+    table::Record, users::Acl, waiters::Work,
 };
 
 /// How things stood before one change.
@@ -38,6 +40,8 @@ enum Before {
         hash: u64,
         version: u64,
     },
+    /// Two databases were exchanged: the number of each, and what WATCH knew of it.
+    Swap(Box<[(usize, Traces, u64); 2]>),
     Library {
         name: String,
         library: Option<Library>,
@@ -49,6 +53,8 @@ enum Before {
 pub(crate) struct Undo {
     /// Whether the element has looked up what it may not.
     strayed: Arc<AtomicBool>,
+    /// All keys are in this shard and none is locked, so nothing strays.
+    has_all_keys: bool,
     changes: Vec<Before>,
     version: u64,
     last_token: u64,
@@ -60,6 +66,7 @@ pub(crate) struct Undo {
     walks: [Option<(usize, usize)>; 2],
     work: Work,
     alarms: BTreeSet<(usize, Box<[u8]>)>,
+    added_jobs: Counts,
     news: Aside,
 }
 
@@ -87,6 +94,7 @@ impl Keyspace {
         self.meta.sessions.begin_undo();
         self.walks.undo = Some(Box::new(Undo {
             strayed: Arc::default(),
+            has_all_keys: false,
             changes: Vec::new(),
             version: self.meta.version,
             last_token: self.meta.last_token,
@@ -96,8 +104,22 @@ impl Keyspace {
             walks: self.walks.marks(),
             work: self.waiters.work(),
             alarms: self.alarms.all_changed().clone(),
+            added_jobs: self.alarms.owners.added.clone(),
             news: self.gazette.set_aside(),
         }));
+    }
+
+    /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run, and can be undone.
+    pub(crate) fn begin_undo_of_all_keys(&mut self) {
+        self.begin_undo();
+        if let Some(undo) = &mut self.walks.undo {
+            undo.has_all_keys = true;
+        }
+    }
+
+    /// Whether what runs was begun by [`Self::begin_undo_of_all_keys`].
+    pub(crate) fn undoes_all_keys(&self) -> bool {
+        self.walks.undo.as_ref().is_some_and(|undo| undo.has_all_keys)
     }
 
     /// Whether something has looked up what it may not since [`Self::begin_undo`]; it shows there as soon as it happens.
@@ -156,6 +178,7 @@ impl Keyspace {
         self.waiters.back_to(undo.work);
         self.alarms.take_changed();
         undo.alarms.iter().for_each(|(db, key)| self.alarms.changed(*db, key));
+        self.alarms.owners.added = undo.added_jobs;
         // The same versions will be given again, to other values.
         self.estimates = Estimates::default();
     }
@@ -174,6 +197,14 @@ impl Keyspace {
                 self.databases[db].insert(hash, record);
             }
             Before::Trace { db, hash, version } => self.databases[db].traces.put_back(hash, version),
+            Before::Swap(both) => {
+                let (a, b) = (both[0].0, both[1].0);
+                self.databases.swap(a, b);
+                self.walks.all().for_each(|walk| walk.swapped(a, b));
+                for (db, traces, version) in *both {
+                    (self.databases[db].traces, self.databases[db].swapped_version) = (traces, version);
+                }
+            }
             Before::Library { name, library: Some(library) } => {
                 self.scripts.libraries.insert(name, library);
             }
@@ -196,6 +227,41 @@ impl Keyspace {
         // Nobody watches on a bench.
         if self.notebook.is_none() {
             self.databases[db].traces.note(hash, version);
+        }
+    }
+
+    /// Empties a database key by key, so that the undo log gets every record.
+    pub(super) fn remove_all_undoably(&mut self, db: usize, version: u64) {
+        let keys: Vec<_> =
+            self.databases[db].table.iter_from(0).map(|(hash, record)| (hash, record.key.clone())).collect();
+        for (hash, key) in keys {
+            let Some(record) = self.databases[db].remove(hash, key.as_bytes()) else { continue };
+            self.walks.keep(db, hash, &record, true);
+            self.trace(db, hash, None, version);
+            self.throw_away(record.value);
+        }
+    }
+
+    /// Ends the cache leases of a database; one by one if that may have to be undone.
+    pub(super) fn end_all_leases(&mut self, db: usize) {
+        if !self.can_undo() {
+            return self.meta.leases.end_all(db);
+        }
+        let places = self.meta.leases.iter().map(|(place, _)| place).filter(|(other, _)| *other == db);
+        for (_, key) in places.cloned().collect::<Vec<_>>() {
+            self.meta.leases.end(db, &key);
+        }
+    }
+
+    /// Called before two databases are exchanged.
+    pub(super) fn keep_swap(&mut self, a: usize, b: usize) {
+        if let Some(undo) = &mut self.walks.undo {
+            let before = [a, b].map(|db| {
+                let database = &mut self.databases[db];
+                database.traces.share();
+                (db, database.traces.clone(), database.swapped_version)
+            });
+            undo.changes.push(Before::Swap(Box::new(before)));
         }
     }
 

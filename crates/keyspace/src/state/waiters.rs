@@ -428,6 +428,21 @@ impl Waiters {
         numbers.take(MOST).filter_map(|number| self.by_number(*number)?.claims())
     }
 
+    /// The keys at which time alone can serve a blocked QPOP or XREADGROUP CLAIM, in order.
+    pub(crate) fn keys_with_timers(&self) -> Vec<(usize, Box<[u8]>)> {
+        if self.counts[WaitsFor::Job as usize] == 0 && !self.want_claims() {
+            return Vec::new();
+        }
+        let has = |queue: &Queue, kind: WaitsFor| !queue.numbers[kind as usize].is_empty();
+        let all =
+            self.by_key.iter().flat_map(|(db, keys)| keys.iter().map(move |(key, queue)| (*db, key, queue)));
+        all.filter(|(_, _, queue)| {
+            has(queue, WaitsFor::Job) || self.want_claims() && has(queue, WaitsFor::Group)
+        })
+        .map(|(db, key, _)| (db, key.clone()))
+        .collect()
+    }
+
     /// Whether anybody waits for a key that somebody else fills.
     pub(crate) fn want_fills(&self) -> bool {
         self.counts[WaitsFor::Fill as usize] > 0

@@ -133,7 +133,7 @@ async fn ask(node: Rc<Node>, tid: Tid, home: usize, shard: usize) {
 async fn call(node: Rc<Node>, shard: usize) {
     while let Some((db, line)) = node.shards.opened()[shard].take_due_call() {
         let mut batch = BatchBuilder::new();
-        batch.command_by(NODE_USER, db, &line.each_ref().map(Vec::as_slice));
+        batch.command_by(NODE_USER, db, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let client = Call::new(node.replica.memory(), None);
         transaction::run(Work::new(node.clone(), client, batch.finish_alone(), Vec::new())).await;
     }

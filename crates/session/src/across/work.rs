@@ -155,6 +155,9 @@ impl Work {
             }
         }
         bench.take_script_lines().iter().for_each(report_script_line);
+        if ran.is_whole() {
+            crate::reports::report(node, bench.take_reports(), true);
+        }
         bench.clear();
         (draft.replies, ran)
     }

@@ -49,6 +49,13 @@ pub enum State {
     Waiting,
     /// It waits for an older one of its name: two never run at once (R71).
     Behind,
+    /// The server is executing its command.
+    Running,
+    /// Its user is disabled or lacks a permission that its command needs.
+    Paused {
+        /// A fingerprint of the user's permissions at that time. The job is tried again when they change.
+        permissions: u64,
+    },
     /// Somebody does it.
     Taken {
         /// Who.
@@ -159,6 +166,24 @@ impl Job {
         matches!(self.state, State::Ended { .. })
     }
 
+    /// Whether it waits for a change of its user's permissions.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(self.state, State::Paused { .. })
+    }
+
+    /// The number of the user whose permissions apply to its commands. `None`: neither it nor any of its steps has CALL.
+    #[must_use]
+    pub fn owner(&self) -> Option<u64> {
+        let mut steps = self.saga.iter().flat_map(|saga| &saga.steps);
+        steps.find_map(|step| step.task.caller.or_else(|| step.undo.as_ref()?.caller)).or(self.task.caller)
+    }
+
+    /// The end of its WITHIN if it is due at `due_ms`; 0 if it has none.
+    pub(super) fn end_from(&self, due_ms: u64) -> u64 {
+        if self.within_ms > 0 { due_ms.saturating_add(self.within_ms) } else { 0 }
+    }
+
     /// By when it is its turn.
     pub(super) fn turn(&self) -> (u64, u64) {
         if is_planted(Bug::PriorityIsClass) && self.head_start_ms > 0 {
@@ -170,7 +195,7 @@ impl Job {
     /// By when something happens to it.
     pub(super) fn order(&self) -> (u64, u64) {
         let ms = match self.state {
-            State::Waiting => self.due_ms,
+            State::Waiting | State::Running | State::Paused { .. } => self.due_ms,
             State::Behind => 0,
             State::Taken { until_ms, .. } => until_ms,
             State::Ended { since_ms, .. } => since_ms,

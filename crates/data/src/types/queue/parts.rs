@@ -1,14 +1,17 @@
-//! A queue as byte strings, for snapshots: its settings, then each job in the order of their numbers.
+//! A queue as byte strings, for snapshots: its settings, each job in the order of their numbers, then each reserved name.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{End, Job, Queue, Saga, Settings, State, Step, Task};
+use super::{End, Job, Queue, Reservation, Saga, Settings, State, Step, Task};
 use crate::{
     collection::{Builder, Collection, Fields},
     value::Value,
     varint::{Damaged, put_bytes, put_varint, take_bytes, take_varint},
 };
+
+/// The first byte of a reserved name. A job begins with its number, which is never 0.
+const RESERVATION: u8 = 0;
 
 impl Collection for Queue {
     fn layout(&self) -> u8 {
@@ -16,13 +19,15 @@ impl Collection for Queue {
     }
 
     fn field_count(&self) -> usize {
-        1 + self.jobs.len()
+        1 + self.jobs.len() + self.reserved.len()
     }
 
     fn fields_from(&self, start: usize) -> Fields<'_> {
         let head = (start == 0).then(|| Cow::Owned(self.put_head()));
-        let jobs = self.jobs.range(start.saturating_sub(1)..self.jobs.len());
-        Box::new(head.into_iter().chain(jobs.map(|job| Cow::Owned(put_job(job)))))
+        let (from, count) = (start.saturating_sub(1), self.jobs.len());
+        let jobs = self.jobs.range(from.min(count)..count).map(|job| put_job(job));
+        let reserved = self.reserved.iter_from(from.saturating_sub(count)).map(put_reservation);
+        Box::new(head.into_iter().chain(jobs.chain(reserved).map(Cow::Owned)))
     }
 
     fn pieces(&self) -> usize {
@@ -62,6 +67,8 @@ fn put_job(job: &Job) -> Vec<u8> {
         State::Behind => (1, 0, 0),
         State::Taken { token, until_ms } => (2, token, until_ms),
         State::Ended { since_ms, how } => (3, since_ms, how as u64),
+        State::Running => (4, 0, 0),
+        State::Paused { permissions } => (5, permissions, 0),
     };
     [kind, first, second].iter().for_each(|n| put_varint(&mut out, *n));
     put_task(&mut out, &job.task);
@@ -76,6 +83,20 @@ fn put_job(job: &Job) -> Vec<u8> {
         }
     }
     out
+}
+
+fn put_reservation(reservation: &Reservation) -> Vec<u8> {
+    let mut out = vec![RESERVATION];
+    put_varint(&mut out, reservation.token);
+    put_varint(&mut out, reservation.until_ms);
+    put_bytes(&mut out, &reservation.name);
+    out
+}
+
+fn take_reservation(mut bytes: &[u8]) -> Result<Reservation, Damaged> {
+    let (token, until_ms) = (take_varint(&mut bytes)?, take_varint(&mut bytes)?);
+    let name = take_text(&mut bytes)?;
+    if bytes.is_empty() { Ok(Reservation { token, until_ms, name }) } else { Err(Damaged) }
 }
 
 fn take_text(bytes: &mut &[u8]) -> Result<Box<[u8]>, Damaged> {
@@ -112,6 +133,8 @@ fn take_job(mut bytes: &[u8]) -> Result<Job, Damaged> {
         (3, how @ 0..3) => {
             State::Ended { since_ms: first, how: [End::Dead, End::Done, End::Undone][how as usize] }
         }
+        (4, _) => State::Running,
+        (5, _) => State::Paused { permissions: first },
         _ => return Err(Damaged),
     };
     let task = take_task(bytes)?;
@@ -167,6 +190,9 @@ impl QueueParts {
                 Queue { ready_to: (ready_ms, ready_number), judged_ms, ..Queue::new(settings, last) };
             self.has_head = true;
             return if field.is_empty() { Ok(()) } else { Err(Damaged) };
+        }
+        if let [RESERVATION, rest @ ..] = field {
+            return self.queue.reserved.insert(take_reservation(rest)?).then_some(()).ok_or(Damaged);
         }
         let job = take_job(field)?;
         let before = self.queue.jobs.len().checked_sub(1).and_then(|last| self.queue.jobs.get(last));

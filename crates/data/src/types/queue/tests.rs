@@ -199,3 +199,16 @@ fn many_may_be_due_at_once() {
     assert_eq!(take(&mut queue, 5, 2500).len(), 100, "behind a group that has enough");
     assert_eq!(queue.available(None, now(5)), 0);
 }
+
+#[test]
+fn a_reserved_name_becomes_a_delay_in_a_copy() {
+    let mut queue = Queue::default();
+    queue.follow(crate::level::behaviour(crate::level::NEWEST));
+    queue.push(Job { within_ms: 10, ..job("report", "first", 0) }, false);
+    take(&mut queue, 0, 1);
+    queue.push(job("report", "second", 0), false);
+    queue.bring_up_to_date(now(10));
+    assert_eq!((queue.next_event(now(10)), queue.alarm(now(10))), (None, Some(100)));
+    let copy = queue.without_reservations();
+    assert_eq!((copy.next_event(now(10)), copy.alarm(now(10))), (Some(100), None));
+}

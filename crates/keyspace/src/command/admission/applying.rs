@@ -62,7 +62,16 @@ impl Keyspace {
         admit_job(&Applying { keyspace: self, user }, Route::Job, text)
     }
 
-    /// A line that a script calls, with the real name of its command. `None`: the name is not renamed.
+    /// Checks the text of a job that is being stored.
+    pub(crate) fn check_new_job(&self, text: &[u8]) -> Result<(), CommandError> {
+        match admit_job(&Applying { keyspace: self, user: self.caller }, Route::NewJob(1), text) {
+            Ok(_) => Ok(()),
+            Err(Refusal::Error(error)) => Err(error),
+            Err(Refusal::Denied(command, denied)) => Err(denied.error(command)),
+        }
+    }
+
+    /// The real name of the command that a script calls. `None`: the name is not renamed.
     pub(crate) fn real_name(&self, args: &[&[u8]]) -> Result<Option<Vec<u8>>, CommandError> {
         let applying = Applying { keyspace: self, user: self.caller };
         let line = applying.renames().line(&args[..args.len().min(1)])?;

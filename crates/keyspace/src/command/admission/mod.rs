@@ -40,7 +40,7 @@ pub(crate) const NOT_HERE: CommandError = CommandError::fixed("ERR this command 
 pub(crate) const NOT_FROM_SCRIPTS: CommandError =
     CommandError::fixed("ERR This Redis command is not allowed from script");
 pub(crate) const ONCE_IN_ONCE: CommandError = CommandError::fixed("ERR ONCE names one command");
-pub(crate) const NOT_A_JOB: CommandError = CommandError::fixed(
+const NOT_A_JOB: CommandError = CommandError::fixed(
     "ERR CALL needs a command line that changes data, with balanced quotes, of a command that MULTI takes",
 );
 const PASSWORD_IN_JOB: CommandError =
@@ -218,7 +218,7 @@ fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), Comman
 }
 
 /// Whether a command can be the CALL of a job.
-pub(crate) fn is_for_jobs(command: &Command) -> bool {
+fn is_for_jobs(command: &Command) -> bool {
     command.is_write() && !command.flags.contains(Flags::NO_MULTI)
 }
 

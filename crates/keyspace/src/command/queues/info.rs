@@ -8,7 +8,7 @@ use quorate_data::{
 use super::{COUNT_MAX, Outcome, is, number};
 use crate::command::{context::ReadCtx, reply::Reply};
 
-const STATES: [&str; 7] = ["waiting", "delayed", "taken", "dead", "stuck", "done", "undone"];
+const STATES: [&str; 8] = ["waiting", "delayed", "taken", "dead", "stuck", "done", "undone", "paused"];
 const NO_STATE: CommandError =
     CommandError::fixed("ERR jobs are waiting, delayed, taken, dead, stuck, done or undone");
 
@@ -44,7 +44,8 @@ pub(in crate::command) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Out
                 [option, count] if is(option, "COUNT") => number(count, COUNT_MAX)?.max(1) as usize,
                 _ => return Err(CommandError::SYNTAX),
             };
-            let wanted = STATES.iter().find(|name| is(state, name)).ok_or(NO_STATE)?;
+            let mut known = STATES.iter().filter(|name| **name != "paused" || ctx.keyspace.level().owns_jobs);
+            let wanted = known.find(|name| is(state, name)).ok_or(NO_STATE)?;
             let has_state = |job: &&Job| state_of(queue, job, now) == *wanted;
             let from = number(cursor, i64::MAX as u64)?;
             let mut found: Vec<&Job> = queue.jobs_from(from).filter(has_state).take(count + 1).collect();
@@ -64,7 +65,8 @@ fn state_of(queue: &Queue, job: &Job, now: Now) -> &'static str {
         State::Ended { how: End::Dead, .. } => "dead",
         State::Ended { how: End::Done, .. } => "done",
         State::Ended { how: End::Undone, .. } => "undone",
-        State::Taken { .. } => "taken",
+        State::Taken { .. } | State::Running => "taken",
+        State::Paused { .. } => "paused",
         _ if queue.is_stuck(job) => "stuck",
         State::Waiting if job.due_ms <= now.ms => "waiting",
         State::Waiting | State::Behind => "delayed",

@@ -170,7 +170,9 @@ impl Keyspace {
     /// Says whose command follows, if it keeps that or asks for it, or an operator may (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &Done<'_>) {
         let name = done.command.name;
-        if ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb", "once", "getlease"].contains(&name) {
+        if ["qadd", "qsaga", "qjob", "sort", "xcfgset", "flushall", "flushdb", "once", "getlease"]
+            .contains(&name)
+        {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
         }

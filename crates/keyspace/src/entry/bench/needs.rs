@@ -71,6 +71,9 @@ impl Needs {
         self.has_scripts |= command.categories.contains(Categories::SCRIPTING) || command.name == "\0call";
         self.may_search |= positions.is_err() || may_search(command);
         self.keys.extend(positions.unwrap_or_default().iter().map(|at| Box::from(args[*at])));
+        if command.name == "\0call" && args.len() > 4 {
+            self.add(&args[4..]);
+        }
     }
 
     /// The shards that remember what was carried out once: those of its first keys, where it is looked for when it is sent again.
