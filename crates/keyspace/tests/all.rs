@@ -27,6 +27,7 @@ mod holds;
 mod hostile;
 mod hyperloglog;
 mod incrbyfloat;
+mod jobs;
 mod judged_keys;
 mod keys;
 mod leases;

@@ -8,6 +8,7 @@ use quorate_planted::{Bug, plant};
 
 use crate::{admission, holds, members, mirror, shards::world::World};
 use crate::{captures, holds, members, mirror, shards::world::World};
+use crate::{holds, jobs, members, mirror, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -20,6 +21,7 @@ const BUGS: &[(Bug, Test)] = &[
     (Bug::NestedCommandUnchecked, Test::Rule(admission::a_recorded_reply_needs_the_current_permissions)),
     (Bug::SessionOfAnyUser, Test::Rule(admission::a_session_serves_its_own_user)),
 const BUGS: [(Bug, Test); 20] = [
+const BUGS: [(Bug, Test); 23] = [
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -49,6 +51,17 @@ const BUGS: [(Bug, Test); 20] = [
     (Bug::StrayLeavesTraces, Test::World(20)),
     (Bug::MirrorKeepsExpired, Test::Rule(mirror::a_key_that_has_expired_goes_before_it_is_made_anew)),
     (Bug::MirrorPartBeforeHold, Test::Rule(mirror::a_transaction_over_shards_is_told_whole_and_in_its_place)),
+    (
+        Bug::TimerLostUnderLock,
+        Test::Rule(jobs::a_blocked_command_is_served_when_its_timer_has_expired_under_a_lock),
+    ),
+    (Bug::JobsWithoutBudget, Test::Rule(jobs::the_jobs_of_an_entry_share_one_budget)),
+    (Bug::QueuesInNameOrder, Test::Rule(jobs::a_job_that_adds_itself_starves_no_other_queue)),
+    (Bug::FailedStepStays, Test::Rule(jobs::a_failed_step_leaves_nothing_behind)),
+    (
+        Bug::DisabledUserRunsJobs,
+        Test::Rule(jobs::jobs_pause_while_their_user_is_disabled_or_lacks_a_permission),
+    ),
 ];
 
 /// What a run sees that must not be.
