@@ -3,7 +3,8 @@
 //! A payload is a byte that says what follows, the value, the version of the format (2 bytes) and a CRC-64 over all of
 //! that, little-endian. Values are written in the encodings of Redis 7.2 that are closest to how they are kept here. All
 //! encodings since Redis 2.6 are read, apart from zipmaps (which no Redis since 2.6 writes), modules, and types that are not here.
-//! A value whose members have deadlines is written in the first version of Redis that has such values.
+//! A value whose members have TTLs, and a stream with idempotent producers, are written in a version of Redis that has such values.
+//! What no Redis has is written with a type of Quorate's own. A server that would lose a part of the value therefore refuses it.
 //!
 //! Payloads come from clients: nothing in one is trusted, and nothing is allocated that its length does not justify.
 
@@ -21,7 +22,15 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::functions::{dump_functions, restore_functions};
 use self::reader::Reader;
-use crate::{level::Behaviour, rules::Rules, value::Value};
+use crate::{
+    level::Behaviour,
+    rules::Rules,
+    types::{
+        queue::{Owner, PortableQueue, Queue},
+        stream::Stream,
+    },
+    value::Value,
+};
 
 /// A version of the format that values are written in. Every later one reads it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +58,7 @@ impl Version {
 
 /// Later versions of the format.
 const REDIS_7_4: u16 = 12;
+const REDIS_8_8: u16 = 14;
 const REDIS_8_12: u16 = 17;
 const VALKEY_9: u16 = 80;
 const VALKEY_10: u16 = 82;
@@ -114,6 +124,9 @@ mod kind {
 
     /// Quorate's own, far from the types and the opcodes of Redis.
     pub(super) const SORTED_SET_TIMED: u8 = 160;
+    /// `MAXLEN` and `MAXAGE`, and then a stream as in [`STREAM_5`].
+    pub(super) const STREAM_WITH_RETENTION: u8 = 161;
+    pub(super) const QUEUE: u8 = 162;
 }
 
 /// Why a payload is refused.
@@ -151,6 +164,48 @@ pub fn dump_without_deadlines(value: &Value, version: Version) -> Vec<u8> {
     out
 }
 
+/// A stream as a payload, with its settings and the producers that it recognizes at `now_ms`. The payload has `version` if the stream
+/// has neither.
+pub fn dump_stream(stream: &Stream, version: Version, now_ms: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    let version = stream::put_whole(&mut out, stream, version, now_ms);
+    put_numbered_footer(&mut out, version);
+    out
+}
+
+/// A queue as a payload. `name_of` returns the name of the user with a number.
+pub fn dump_queue<'a>(queue: &Queue, name_of: impl Fn(u64) -> Owner<'a>) -> Vec<u8> {
+    let mut out = vec![kind::QUEUE];
+    queue.put_portable(&mut out, name_of);
+    put_numbered_footer(&mut out, REDIS_8_12);
+    out
+}
+
+/// Whether a payload claims to hold a queue. [`restore`] refuses such a payload, and [`restore_queue`] reads it.
+pub fn is_queue(payload: &[u8]) -> bool {
+    payload.first() == Some(&kind::QUEUE)
+}
+
+/// Which servers read a payload, as a hint for the error of a server that has refused it. `None`: every server from Redis 7.2 on.
+pub fn requirement(payload: &[u8]) -> Option<&'static str> {
+    Some(match *payload.first()? {
+        kind::HASH_TIMED => "a hash with field TTLs requires Redis 7.4 or Quorate",
+        kind::SET_TIMED | kind::SORTED_SET_TIMED => "a set or sorted set with member TTLs requires Quorate",
+        kind::STREAM_5 => "a stream with IDMP producers or settings requires Redis 8.8 or Quorate",
+        kind::STREAM_WITH_RETENTION => "a stream with MAXLEN or MAXAGE requires Quorate at level 7",
+        kind::QUEUE => "a queue requires Quorate at level 7",
+        _ => return None,
+    })
+}
+
+/// Splits the payload of a stream with `MAXLEN` or `MAXAGE` into a payload that level 6 reads, and these two settings.
+pub fn split_retention(payload: &[u8]) -> Option<(Vec<u8>, [u64; 2])> {
+    let body = payload.strip_prefix(&[kind::STREAM_WITH_RETENTION])?;
+    let mut reader = Reader::new(&body[..body.len().checked_sub(FOOTER_LEN)?], true);
+    let retention = [reader.length()?, reader.length()?];
+    Some((file::payload(kind::STREAM_5, reader.rest(), REDIS_8_8), retention))
+}
+
 fn put_footer(out: &mut Vec<u8>, version: Version) {
     put_numbered_footer(out, version.number());
 }
@@ -165,7 +220,19 @@ fn put_numbered_footer(out: &mut Vec<u8>, version: u16) {
 pub fn restore(payload: &[u8], rules: &Rules, level: &Behaviour) -> Result<Value, Refused> {
     let (value, family) = check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)?;
     let mut reader = Reader::new(value, level.limits_unpacking);
-    load::take_value(&mut reader, rules, family).ok_or_else(|| Refused::by(&reader))
+    load::take_value(&mut reader, rules, family, level).ok_or_else(|| Refused::by(&reader))
+}
+
+/// The queue of a payload.
+pub fn restore_queue<'a>(
+    payload: &'a [u8],
+    rules: &Rules,
+    level: &Behaviour,
+) -> Result<PortableQueue<'a>, Refused> {
+    match check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)? {
+        ([kind::QUEUE, body @ ..], Family::Redis) if level.dumps_every_type => PortableQueue::decode(body),
+        _ => Err(Refused::Format),
+    }
 }
 
 /// Bytes of a value in a payload, without what stands around it.
@@ -173,6 +240,11 @@ pub fn serialized_len(value: &Value) -> usize {
     let mut out = Vec::new();
     save::put_value(&mut out, value, Version::default());
     out.len() - 1
+}
+
+/// The same for a value that is a payload already.
+pub fn value_len(payload: &[u8]) -> usize {
+    payload.len().saturating_sub(1 + FOOTER_LEN)
 }
 
 /// What stands before a footer that fits it.

@@ -61,13 +61,14 @@ mod state;
 /// functions call each other through `string.gsub`: 200 levels.
 pub const STACK_BYTES: usize = 16 << 20;
 
-pub use quorate_data::{error::CommandError, glob, level, number, random::Random, value::Value};
+pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
 pub use quorate_script::{LogLevel, LogLine};
 
 pub use self::{
     command::{
         containment::{INTERNAL_ERROR, contain, is_contained},
         context::{ReadCtx, WriteCtx},
+        dump::Dumped,
         execute::ReadOutcome,
         meter::{Meter, Metered, Place},
         moving::{Hitch, Piece},

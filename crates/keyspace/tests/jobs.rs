@@ -4,7 +4,7 @@
 
 mod cluster;
 
-use quorate_keyspace::acl::Reason;
+use quorate_keyspace::Report;
 
 use self::cluster::Cluster;
 use crate::{replica::restore, shards::steps};

@@ -12,6 +12,7 @@ use super::{
     ziplist,
 };
 use crate::{
+    level::Behaviour,
     listpack::{self, Element, Text},
     number::parse_f64,
     rules::Rules,
@@ -27,7 +28,12 @@ use crate::{
 };
 
 /// The value that the bytes begin with. Never an empty one, apart from a stream.
-pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules, family: Family) -> Option<Value> {
+pub(super) fn take_value(
+    reader: &mut Reader<'_>,
+    rules: &Rules,
+    family: Family,
+    level: &Behaviour,
+) -> Option<Value> {
     let value = match reader.byte()? {
         kind::STRING => Str::new(&reader.string()?).into(),
         kind::LIST => take_list(reader, rules)?.into(),
@@ -44,14 +50,22 @@ pub(super) fn take_value(reader: &mut Reader<'_>, rules: &Rules, family: Family)
         kind::SORTED_SET_2 => take_sorted_set(reader, rules, Reader::double)?.into(),
         kind::SORTED_SET_ZIPLIST => sorted_set_of(&ziplist::elements(&reader.container()?)?, rules)?.into(),
         kind::SORTED_SET_LISTPACK => sorted_set_of(&pack(&reader.container()?)?, rules)?.into(),
-        version @ (kind::STREAM | kind::STREAM_2 | kind::STREAM_3) => stream::take(reader, version)?.into(),
-        later => take_later(reader, rules, family, later)?,
+        version @ (kind::STREAM | kind::STREAM_2 | kind::STREAM_3) => {
+            stream::take(reader, version, level)?.into()
+        }
+        later => take_later(reader, rules, family, later, level)?,
     };
     Some(value)
 }
 
 /// A type that has come since Redis 7.2.
-fn take_later(reader: &mut Reader<'_>, rules: &Rules, family: Family, kind: u8) -> Option<Value> {
+fn take_later(
+    reader: &mut Reader<'_>,
+    rules: &Rules,
+    family: Family,
+    kind: u8,
+    level: &Behaviour,
+) -> Option<Value> {
     use Family::{Redis, Valkey};
     match (family, kind) {
         (Redis, kind::HASH_TIMED_EARLY) => timed::take(reader, rules, Hash::default(), Form::InFront),
@@ -70,7 +84,10 @@ fn take_later(reader: &mut Reader<'_>, rules: &Rules, family: Family, kind: u8) 
         (Valkey, kind::VALKEY_HASH_TIMED) => timed::take(reader, rules, Hash::default(), Form::Behind),
         (Valkey, kind::VALKEY_SET_TIMED) => timed::take(reader, rules, Set::default(), Form::Behind),
 
-        (Redis, kind::STREAM_4 | kind::STREAM_5) => stream::take(reader, kind).map(Value::from),
+        (Redis, kind::STREAM_4 | kind::STREAM_5) => stream::take(reader, kind, level).map(Value::from),
+        (Redis, kind::STREAM_WITH_RETENTION) if level.dumps_every_type => {
+            stream::take_with_retention(reader, level).map(Value::from)
+        }
         (Redis, kind::HASH_TEMPLATE | kind::HASH_TEMPLATE_LISTPACK) => {
             take_template(reader, rules, kind).map(Value::from)
         }

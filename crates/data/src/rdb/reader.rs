@@ -50,6 +50,15 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
+    pub(super) fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+
+    /// Skips `prefix` if it comes next.
+    pub(super) fn skip(&mut self, prefix: &[u8]) -> bool {
+        self.rest.starts_with(prefix) && self.bytes(prefix.len()).is_some()
+    }
+
     fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         let (bytes, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;

@@ -20,7 +20,7 @@ pub(super) const PACKED: u8 = 2;
 pub(super) fn put_value(out: &mut Vec<u8>, value: &Value, version: Version) {
     match value {
         Value::String(string) => put_str(out, string),
-        // Nobody asks for it: a lock in a file of Redis would be a string that nobody releases.
+        // Only replies below level 7 contain these two forms. No lock or queue leaves a node in them.
         Value::Lock(lock) => put_str(out, lock.as_string()),
         Value::Queue(_) => put_str(out, &Str::text(b"")),
         Value::List(list) => put_list(out, list),

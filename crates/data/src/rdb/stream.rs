@@ -10,14 +10,73 @@ use super::{
     reader::Reader,
     save::{put_blob, put_length, put_string},
 };
-use crate::types::stream::{Config, Consumer, Group, Node, Numbered, Pending, Stream, StreamId};
+use crate::{
+    level::Behaviour,
+    types::stream::{Config, Consumer, Group, Node, Numbered, Pending, Stream, StreamId},
+};
 
 /// A number of entries that is not known.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Appends a stream.
+/// Follows a trimmed stream with a group that stands before its first entry, and precedes the last trimmed ID. Only `XSUB` needs that ID.
+/// Redis and Valkey ignore the bytes between a value and the footer, so they still accept the payload.
+const TRIMMED_MARK: &[u8] = b"trimmed";
+
+/// Appends a stream in the format of `version`, which has no settings and no producers.
 pub(super) fn put(out: &mut Vec<u8>, stream: &Stream, version: Version) {
-    out.push(if version >= Version::V11 { kind::STREAM_3 } else { kind::STREAM_2 });
+    let format = if version >= Version::V11 { kind::STREAM_3 } else { kind::STREAM_2 };
+    out.push(format);
+    put_entries_and_groups(out, stream, format);
+}
+
+/// Appends a stream in the oldest format that loses nothing, and returns the version of that format.
+///
+/// [`Version::V10`] is the fallback for old servers. There a consumer without a name gets the entries that `XNACK` has released.
+pub(super) fn put_whole(out: &mut Vec<u8>, stream: &Stream, version: Version, now_ms: u64) -> u16 {
+    let config = stream.extra().map(|extra| extra.config).unwrap_or_default();
+    let has_given_back = || stream.groups().any(|group| given_back(group).next().is_some());
+    let number = if stream.has_retention() {
+        out.push(kind::STREAM_WITH_RETENTION);
+        [config.most, config.age_ms].into_iter().for_each(|setting| put_length(out, setting));
+        put_with_producers(out, stream, config);
+        super::REDIS_8_12
+    } else if stream.has_producers(now_ms) || version >= Version::V11 && has_given_back() {
+        out.push(kind::STREAM_5);
+        put_with_producers(out, stream, config);
+        super::REDIS_8_8
+    } else {
+        put(out, stream, version);
+        version.number()
+    };
+    let front = if stream.is_empty() { stream.last_id() } else { stream.first_id() };
+    if stream.trimmed_id() > StreamId::MIN && stream.groups().any(|group| group.last_id() < front) {
+        out.extend_from_slice(TRIMMED_MARK);
+        put_id(out, stream.trimmed_id());
+    }
+    number
+}
+
+fn put_with_producers(out: &mut Vec<u8>, stream: &Stream, config: Config) {
+    put_entries_and_groups(out, stream, kind::STREAM_5);
+    put_length(out, config.number_seconds);
+    put_length(out, config.numbers);
+    let all: Vec<&Numbered> = stream.extra().into_iter().flat_map(|extra| extra.made.by_producer()).collect();
+    let producers = all.chunk_by(|a, b| a.producer == b.producer);
+    put_length(out, producers.clone().count() as u64);
+    for numbers in producers {
+        put_string(out, &numbers[0].producer);
+        put_length(out, numbers.len() as u64);
+        for numbered in numbers {
+            put_string(out, &numbered.number);
+            put_id(out, numbered.id);
+        }
+    }
+    // Redis counts all additions and all duplicates. Quorate does not, and writes the lower bounds.
+    put_length(out, all.len() as u64);
+    put_length(out, 0);
+}
+
+fn put_entries_and_groups(out: &mut Vec<u8>, stream: &Stream, format: u8) {
     put_length(out, stream.node_count() as u64);
     for node in stream.nodes() {
         put_blob(out, &node.first().to_bytes());
@@ -29,7 +88,7 @@ pub(super) fn put(out: &mut Vec<u8>, stream: &Stream, version: Version) {
     }
     put_length(out, stream.entries_added());
     put_length(out, stream.group_count() as u64);
-    stream.groups().for_each(|group| put_group(out, group, version));
+    stream.groups().for_each(|group| put_group(out, group, format));
 }
 
 fn put_id(out: &mut Vec<u8>, id: StreamId) {
@@ -37,7 +96,12 @@ fn put_id(out: &mut Vec<u8>, id: StreamId) {
     put_length(out, id.seq);
 }
 
-fn put_group(out: &mut Vec<u8>, group: &Group, version: Version) {
+/// The pending entries that `XNACK` has released.
+fn given_back(group: &Group) -> impl Iterator<Item = StreamId> {
+    group.pending_from(StreamId::MIN).filter(|pending| pending.owner.is_none()).map(|pending| pending.id)
+}
+
+fn put_group(out: &mut Vec<u8>, group: &Group, format: u8) {
     put_string(out, group.name());
     put_id(out, group.last_id());
     put_length(out, group.entries_read().map_or(UNKNOWN, |read| read as u64));
@@ -47,28 +111,41 @@ fn put_group(out: &mut Vec<u8>, group: &Group, version: Version) {
         out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
         put_length(out, pending.deliveries);
     }
-    // Redis knows no entry that nobody has: a consumer without a name gets them.
-    let given_back: Vec<StreamId> = group
-        .pending_from(StreamId::MIN)
-        .filter(|pending| pending.owner.is_none())
-        .map(|pending| pending.id)
-        .collect();
-    let nobody = (!given_back.is_empty() && group.consumer(b"").is_none()).then(|| Consumer::new(b"", 0));
+    // Before Redis 8.8 every pending entry has a consumer: one without a name gets the released entries.
+    let given_back: Vec<StreamId> = given_back(group).collect();
+    let adopted = if format >= kind::STREAM_5 { &[] } else { &given_back[..] };
+    let nobody = (!adopted.is_empty() && group.consumer(b"").is_none()).then(|| Consumer::new(b"", 0));
     put_length(out, (group.consumers().len() + usize::from(nobody.is_some())) as u64);
     for consumer in nobody.iter().chain(group.consumers()) {
         put_string(out, consumer.name());
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-        if version >= Version::V11 {
+        if format >= kind::STREAM_3 {
             out.extend_from_slice(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes());
         }
-        let more = if consumer.name().is_empty() { &given_back[..] } else { &[] };
+        let more = if consumer.name().is_empty() { adopted } else { &[] };
         put_length(out, (consumer.pending_len() + more.len()) as u64);
         consumer.pending_from(StreamId::MIN).chain(more).for_each(|id| out.extend_from_slice(&id.to_bytes()));
     }
+    if format >= kind::STREAM_5 {
+        put_length(out, given_back.len() as u64);
+        given_back.iter().for_each(|id| out.extend_from_slice(&id.to_bytes()));
+    }
+}
+
+/// Takes a stream with `MAXLEN` and `MAXAGE`.
+pub(super) fn take_with_retention(reader: &mut Reader<'_>, level: &Behaviour) -> Option<Stream> {
+    // The bounds of XCFGSET.
+    const AGE_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
+    let most = reader.length().filter(|most| i64::try_from(*most).is_ok())?;
+    let age_ms = reader.length().filter(|ms| *ms <= AGE_MS_MAX)?;
+    let mut stream = take(reader, kind::STREAM_5, level)?;
+    let config = &mut stream.extra_mut().config;
+    (config.most, config.age_ms) = (most, age_ms);
+    Some(stream)
 }
 
 /// Takes a stream of any version.
-pub(super) fn take(reader: &mut Reader<'_>, version: u8) -> Option<Stream> {
+pub(super) fn take(reader: &mut Reader<'_>, version: u8, level: &Behaviour) -> Option<Stream> {
     let mut nodes = Vec::new();
     for _ in 0..reader.count()? {
         let first = StreamId::from_bytes(reader.string()?.as_ref().try_into().ok()?);
@@ -89,13 +166,16 @@ pub(super) fn take(reader: &mut Reader<'_>, version: u8) -> Option<Stream> {
     let stream = stream.with_parts(nodes, Vec::new()).filter(|stream| stream.len() as u64 == len)?;
     let mut stream = take_groups(reader, version, stream)?;
     if version >= kind::STREAM_4 {
-        take_producers(reader, &mut stream)?;
+        take_producers(reader, &mut stream, level)?;
+    }
+    if level.dumps_every_type && reader.skip(TRIMMED_MARK) {
+        stream.set_trimmed_id(take_id(reader)?);
     }
     Some(stream)
 }
 
 /// For how long and how many numbers of producers are remembered, and those that are.
-fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream) -> Option<()> {
+fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream, level: &Behaviour) -> Option<()> {
     // The bounds of XCFGSET.
     let number_seconds = reader.length().filter(|seconds| (1..=86_400).contains(seconds))?;
     let numbers = reader.length().filter(|numbers| (1..=10_000).contains(numbers))?;
@@ -118,7 +198,11 @@ fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream) -> Option<()> {
     // How many were added and how many repeated, ever: not counted here.
     reader.length().and(reader.length())?;
     all.sort_by_key(|numbered| numbered.id);
-    all.retain(|numbered| numbered.id <= stream.last_id());
+    if !level.dumps_every_type {
+        // Level 6 does not expect the IDs that XSETID can leave behind.
+        all.retain(|numbered| numbered.id <= stream.last_id());
+        all.is_sorted_by(|a, b| a.id < b.id).then_some(())?;
+    }
     all.into_iter().all(|numbered| stream.extra_mut().made.restore(numbered)).then_some(())
 }
 

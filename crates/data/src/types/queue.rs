@@ -10,6 +10,7 @@ mod job;
 mod owners;
 mod parts;
 mod reserved;
+mod portable;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use crate::{level::Behaviour, tree::Tree};
 pub(crate) use parts::QueueParts;
 
 pub use job::{End, Job, Saga, State, Step, Task};
+pub use portable::{Owner, PortableQueue};
 pub use schedule::Schedule;
 
 /// A failure waits twice as long each time, up to this.
@@ -894,7 +896,14 @@ impl Queue {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         // Texts are counted by a sample, as those of lists are.
-        let sample: usize = self.jobs.iter().take(10).map(|job| job.task.text.len() + job.name.len()).sum();
+        let of_step = |step: &Step| {
+            size_of::<Step>() + step.task.text.len() + step.undo.as_ref().map_or(0, |undo| undo.text.len())
+        };
+        let of_job = |job: &Arc<Job>| {
+            let steps: usize = job.saga.iter().flat_map(|saga| &saga.steps).map(of_step).sum();
+            job.task.text.len() + job.task.group.len() + job.name.len() + job.reason.len() + steps
+        };
+        let sample: usize = self.jobs.iter().take(10).map(of_job).sum();
         self.jobs.len() * 350 + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
     }
 }

@@ -191,11 +191,17 @@ fn record<'a>(ctx: &ReadCtx<'a>) -> Result<&'a Record, CommandError> {
 /// `DEBUG OBJECT key`. Addresses never show (R13): in place of one stands the hash that says where in its table the key is.
 pub(super) fn object(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let value = &record(ctx)?.value;
+    let serialized_len = match value {
+        Value::Queue(_) | Value::Stream(_) => {
+            rdb::value_len(&ctx.keyspace.payload(value, rdb::Version::default(), ctx.now_ms()))
+        }
+        _ => rdb::serialized_len(value),
+    };
     let mut text = format!(
         "Value at:{:#x} refcount:1 encoding:{} serializedlength:{} lru:{} lru_seconds_idle:0",
         ctx.keyspace.settings.rules.hash(ctx.arg(2)),
         value.encoding(),
-        rdb::serialized_len(value),
+        serialized_len,
         (ctx.now_ms() / 1000) & 0xff_ffff,
     );
     if let Value::List(list) = value

@@ -1,9 +1,12 @@
 //! `DUMP` and `RESTORE`.
 
+mod queues;
+
 use quorate_data::{
     error::CommandError,
     number::parse_i64,
     rdb::{self, Refused, Version},
+    value::Value,
 };
 
 use super::keys::tell_replaced;
@@ -22,23 +25,68 @@ use crate::{
 
 /// `DUMP key`
 pub(super) fn dump(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let value = ctx.get(ctx.arg(1));
-    check_copy(value)?;
-    match value {
-        Some(value) => reply.bulk(&rdb::dump(value, Version::default())),
-        None => reply.null(),
+    let Some(value) = ctx.get(ctx.arg(1)) else {
+        reply.null();
+        return Ok(());
+    };
+    if !(ctx.keyspace.level().dumps_every_type && matches!(value, Value::Queue(_))) {
+        check_copy(Some(value))?;
     }
+    reply.bulk(&ctx.keyspace.payload(value, Version::default(), ctx.now_ms()));
     Ok(())
 }
 
+/// A key as key restore sends it to a running cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dumped {
+    /// The expiry time in milliseconds since 1970, or 0.
+    pub expire_at_ms: u64,
+    /// The argument for `RESTORE`. A lock has none: its fencing token would become valid again.
+    pub payload: Option<Vec<u8>>,
+    /// Whether change data capture writes into the key. That is a setting of the cluster, and no payload holds it.
+    pub is_capture_target: bool,
+}
+
 impl Keyspace {
-    /// What RESTORE takes for a key that exists, and its deadline in milliseconds of the log's time; 0: it has none.
+    /// The payload of a value at the current level. The caller refuses locks, and below level 7 queues.
+    pub(super) fn payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
+        match self.level().dumps_every_type {
+            true => self.whole_payload(value, version, now_ms),
+            false => rdb::dump(value, version),
+        }
+    }
+
+    fn whole_payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
+        match value {
+            Value::Queue(queue) => {
+                rdb::dump_queue(queue, |user| self.users().by_number(user).map(|user| &**user.name()))
+            }
+            Value::Stream(stream) => rdb::dump_stream(stream, version, now_ms),
+            _ => rdb::dump(value, version),
+        }
+    }
+
+    /// A key with everything that it holds, also if this state is of a level whose `DUMP` leaves something out. `None` if the key does
+    /// not exist.
+    #[must_use]
+    pub fn dump_whole(&self, db: usize, key: &[u8]) -> Option<Dumped> {
+        let record = self.live(db, self.hash(key), key)?;
+        let is_lock = matches!(record.value, Value::Lock(_));
+        Some(Dumped {
+            expire_at_ms: Some(record.expire_at_ms()).filter(|ms| *ms != NEVER_MS).unwrap_or(0),
+            payload: (!is_lock)
+                .then(|| self.whole_payload(&record.value, Version::default(), self.time_ms())),
+            is_capture_target: self.capture_at(db, key).is_some(),
+        })
+    }
+
+    /// The expiry time (0: none) and the payload of a key that `COPY` accepts. `None` for a missing key, a lock or a queue.
     #[must_use]
     pub fn dump(&self, db: usize, key: &[u8]) -> Option<(u64, Vec<u8>)> {
         let record = self.live(db, self.hash(key), key)?;
         check_copy(Some(&record.value)).ok()?;
         let deadline = Some(record.expire_at_ms()).filter(|ms| *ms != NEVER_MS);
-        Some((deadline.unwrap_or(0), rdb::dump(&record.value, Version::default())))
+        Some((deadline.unwrap_or(0), self.payload(&record.value, Version::default(), self.time_ms())))
     }
 }
 
@@ -96,18 +144,22 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     }
     let ttl = parse_i64(ctx.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let ttl = u64::try_from(ttl).map_err(|_| BAD_TTL)?;
-    let mut value =
-        rdb::restore(ctx.arg(3), &ctx.rules(), ctx.keyspace.level()).map_err(|refused| match refused {
-            Refused::Footer => BAD_FOOTER,
-            Refused::Format => BAD_FORMAT,
-            Refused::TooLarge => TOO_LARGE,
-        })?;
+    let (payload, rules, level) = (ctx.arg(3), ctx.rules(), ctx.keyspace.level());
+    let error = |refused: Refused| match refused {
+        Refused::Footer => BAD_FOOTER,
+        Refused::Format => BAD_FORMAT,
+        Refused::TooLarge => TOO_LARGE,
+    };
+    let mut value = match rdb::is_queue(payload) {
+        true => queues::admit(ctx, rdb::restore_queue(payload, &rules, level).map_err(error)?)?,
+        false => rdb::restore(payload, &rules, level).map_err(error)?,
+    };
     let expire_at_ms = match ttl {
         0 => None,
         ttl if options.at => Some(ttl),
         ttl => Some(now_ms.saturating_add(ttl).min(i64::MAX as u64)),
     };
-    value.expire_members(&ctx.rules(), now_ms);
+    value.expire_members(&rules, now_ms);
     if value.is_empty() || expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
         ctx.delete(key);
     } else {

@@ -1,10 +1,6 @@
 //! What `MIGRATE` needs of the table and of the state; the session carries it out.
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    rdb::{self, Version},
-};
+use quorate_data::{error::CommandError, number::parse_i64, rdb::Version, value::Value};
 
 use crate::command::{context::ReadCtx, reply::Reply};
 
@@ -37,13 +33,18 @@ pub(super) fn listed_keys(args: &[&[u8]]) -> Option<usize> {
 /// `\0extract rdb-version bytes key [key ...]`: answers with the version of the state that a watch begins with (R16), and
 /// for each of the first keys its deadline (0: none) and its value in Redis's serialization, or a null. The keys end with
 /// the one whose value makes it more than so many bytes.
+///
+/// From level 7 on the payload of a lock is empty. Below, a lock and a queue look like strings, and the session asks for their type.
 pub(super) fn extract(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let number = |i| parse_i64(ctx.arg(i)).ok_or(CommandError::NOT_AN_INTEGER);
     let version = Version::from_number(number(1)?).ok_or(CommandError::SYNTAX)?;
     let bytes_max = usize::try_from(number(2)?).map_err(|_| CommandError::SYNTAX)?;
     let (mut found, mut bytes) = (Vec::new(), 0);
     for key in &ctx.args[3..] {
-        let payload = ctx.get(key).map(|value| rdb::dump(value, version));
+        let payload = ctx.get(key).map(|value| match value {
+            Value::Lock(_) if ctx.keyspace.level().dumps_every_type => Vec::new(),
+            value => ctx.keyspace.payload(value, version, ctx.now_ms()),
+        });
         bytes += payload.as_ref().map_or(0, Vec::len);
         found.push((ctx.expire_at(key).flatten(), payload));
         if bytes > bytes_max {

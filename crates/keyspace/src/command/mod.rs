@@ -23,7 +23,7 @@ mod bitmaps;
 mod connection;
 mod databases;
 mod debug;
-mod dump;
+pub(crate) mod dump;
 mod functions;
 mod geo;
 mod hashes;

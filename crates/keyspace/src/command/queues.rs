@@ -342,6 +342,10 @@ pub(super) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }
         let settings = ctx.get_queue(key)?.map(Queue::settings).unwrap_or_default();
         let changes = settings.is_paused != pauses;
+        // An existing queue can be paused when memory is short. A new one would take memory that no eviction frees.
+        if changes && ctx.keyspace.memory_short && ctx.keyspace.level().dumps_every_type && !ctx.exists(key) {
+            return Err(CommandError::OOM);
+        }
         if changes {
             queue_of(ctx, key)?.set(Settings { is_paused: pauses, ..settings });
         }

@@ -58,7 +58,7 @@ fn put_task(out: &mut Vec<u8>, task: &Task) {
     put_varint(out, task.caller.map_or(0, |caller| caller + 1));
 }
 
-fn put_job(job: &Job) -> Vec<u8> {
+pub(super) fn put_job(job: &Job) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + job.task.text.len());
     let numbers = [job.number, job.tries.into(), job.head_start_ms, job.due_ms, job.within_ms, job.end_ms];
     numbers.iter().for_each(|n| put_varint(&mut out, *n));
@@ -119,7 +119,7 @@ fn take_saga(bytes: &mut &[u8]) -> Result<Saga, Damaged> {
     if saga.at < saga.steps.len() { Ok(saga) } else { Err(Damaged) }
 }
 
-fn take_job(mut bytes: &[u8]) -> Result<Job, Damaged> {
+pub(super) fn take_job(mut bytes: &[u8]) -> Result<Job, Damaged> {
     let bytes = &mut bytes;
     let mut numbers = [0; 9];
     for number in &mut numbers {

@@ -59,6 +59,27 @@ impl Stream {
         extra.made.find(producer, number).filter(|id| id.ms >= extra.oldest_ms(now_ms))
     }
 
+    /// Whether `XCFGSET` has set `MAXLEN` or `MAXAGE`. No version of Redis has these settings.
+    #[must_use]
+    pub fn has_retention(&self) -> bool {
+        self.extra().is_some_and(|extra| extra.config.most > 0 || extra.config.age_ms > 0)
+    }
+
+    /// Whether the stream has `IDMP` settings of its own, or still recognizes a retry of a producer at `now_ms`.
+    #[must_use]
+    pub fn has_producers(&self, now_ms: u64) -> bool {
+        self.extra().is_some_and(|extra| {
+            let newest = extra.made.from(extra.made.len().saturating_sub(1)).next();
+            Config { most: 0, age_ms: 0, ..extra.config } != Config::default()
+                || newest.is_some_and(|numbered| numbered.id.ms >= extra.oldest_ms(now_ms))
+        })
+    }
+
+    /// Sets the [last trimmed entry](Self::trimmed_id) of a restored stream.
+    pub(crate) fn set_trimmed_id(&mut self, id: StreamId) {
+        self.trimmed_id = id;
+    }
+
     /// Remembers the number of the last entry.
     pub fn number(&mut self, numbered: Numbered, now_ms: u64) {
         let extra = self.extra_mut();

@@ -33,8 +33,13 @@ fn name(made: &Numbered) -> Name<'_> {
     (&made.producer, &made.number)
 }
 
-fn age(made: &Numbered) -> (&[u8], StreamId) {
-    (&made.producer, made.id)
+/// After XSETID has lowered the last id, an entry id can recur. The name then decides the order.
+fn age(made: &Numbered) -> (&[u8], StreamId, &[u8]) {
+    (&made.producer, made.id, &made.number)
+}
+
+fn entry(made: &Numbered) -> (StreamId, Name<'_>) {
+    (made.id, name(made))
 }
 
 impl Made {
@@ -66,6 +71,11 @@ impl Made {
         self.all.range(start.min(self.all.len())..self.all.len()).map(|made| &**made)
     }
 
+    /// All of them, by producer and then by entry.
+    pub(crate) fn by_producer(&self) -> impl Iterator<Item = &Numbered> {
+        self.ages.iter().map(|made| &**made)
+    }
+
     /// The entry that a producer has numbered so.
     #[must_use]
     pub fn find(&self, producer: &[u8], number: &[u8]) -> Option<StreamId> {
@@ -73,7 +83,7 @@ impl Made {
         self.names.get(at).filter(|other| name(other) == (producer, number)).map(|made| made.id)
     }
 
-    /// Remembers one that is behind all others, and at most so many of its producer.
+    /// Remembers one, and at most `most` of its producer.
     pub fn add(&mut self, made: Numbered, most: usize) {
         let first = self.ages.position(|other| other.producer < made.producer);
         let last = self.ages.position(|other| other.producer <= made.producer);
@@ -88,13 +98,13 @@ impl Made {
     fn put(&mut self, made: Arc<Numbered>) {
         self.names.insert(self.names.position(|other| name(other) < name(&made)), made.clone());
         self.ages.insert(self.ages.position(|other| age(other) < age(&made)), made.clone());
-        self.all.insert(self.all.len(), made);
+        self.all.insert(self.all.position(|other| entry(other) < entry(&made)), made);
     }
 
     fn forget(&mut self, made: &Numbered) {
         self.names.remove(self.names.position(|other| name(other) < name(made)));
         self.ages.remove(self.ages.position(|other| age(other) < age(made)));
-        self.all.remove(self.all.position(|other| other.id < made.id));
+        self.all.remove(self.all.position(|other| entry(other) < entry(made)));
     }
 
     /// Forgets those that were added before this time.
@@ -104,11 +114,9 @@ impl Made {
         }
     }
 
-    /// Takes in what [`Self::from`] gave. False if it is not behind the others, or there twice.
+    /// Takes in what [`Self::from`] gave. False if it is there already.
     pub(crate) fn restore(&mut self, made: Numbered) -> bool {
-        let last = self.all.len().checked_sub(1).and_then(|last| self.all.get(last));
-        let fits =
-            last.is_none_or(|last| last.id < made.id) && self.find(&made.producer, &made.number).is_none();
+        let fits = self.find(&made.producer, &made.number).is_none();
         if fits {
             self.put(Arc::new(made));
         }

@@ -1,0 +1,55 @@
+//! `RESTORE` of a queue: which user each `CALL` job belongs to afterwards.
+//!
+//! A payload names the owners, and any client can forge one. So the restoring user gets no permission that it lacks, and no job gets the
+//! permissions of the restoring user unless it belonged to a user of that name:
+//!
+//! | owner in the payload | restoring user | result |
+//! |---|---|---|
+//! | has the name of the restoring user | any | the jobs belong to that user |
+//! | another user, or a deleted one | may not run `ACL SETUSER` | refused |
+//! | another user | may run `ACL SETUSER`, and can therefore act as any user | the jobs belong to the user of that name; refused if there is none |
+//! | a deleted user | may run `ACL SETUSER` | the jobs belong to no user, and never execute their commands |
+
+use quorate_data::{
+    error::CommandError,
+    types::queue::{Owner, PortableQueue},
+    value::Value,
+};
+
+use crate::{
+    command::{self, context::WriteCtx, queues::check_call},
+    state::users::Acl,
+};
+
+/// A user number that is never assigned.
+const DELETED_USER: u64 = u64::MAX - 1;
+
+const OTHER_OWNER: CommandError = CommandError::fixed(
+    "NOPERM the queue has CALL jobs of another user: restoring them requires the permission to run ACL SETUSER",
+);
+
+/// The queue of a payload, with its `CALL` jobs assigned to users of this cluster.
+pub(super) fn admit(ctx: &WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<Value, CommandError> {
+    let (users, caller) = (ctx.keyspace.users(), ctx.keyspace.caller);
+    let owners = queue.owners().iter().map(|owner| user_number(users, caller, *owner));
+    let owners = owners.collect::<Result<Vec<_>, _>>()?;
+    queue.calls().try_for_each(|line| check_call(ctx, line))?;
+    Ok(Value::Queue(Box::new(queue.into_queue(&owners, ctx.time_ms()))))
+}
+
+fn user_number(users: &Acl, caller: u64, owner: Owner<'_>) -> Result<u64, CommandError> {
+    const SHOWN_BYTES_MAX: usize = 100;
+    let number = owner.and_then(|name| users.get(name)).map(|user| user.number());
+    if number == Some(caller) {
+        return Ok(caller);
+    }
+    let line: [&[u8]; 3] = [b"ACL", b"SETUSER", owner.unwrap_or_default()];
+    users.judge(caller, command::resolve(&line)?, &line).map_err(|_| OTHER_OWNER)?;
+    let Some(name) = owner else { return Ok(DELETED_USER) };
+    number.ok_or_else(|| {
+        let name = name[..name.len().min(SHOWN_BYTES_MAX)].escape_ascii();
+        CommandError::new(format!(
+            "ERR the queue has CALL jobs of the user '{name}', which does not exist: create the user first"
+        ))
+    })
+}
