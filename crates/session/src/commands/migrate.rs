@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use quorate_env::{Instant, timeout_at};
-use quorate_keyspace::CommandError;
+use quorate_keyspace::{CommandError, rdb};
 use quorate_planted::{Bug, is_planted};
 use quorate_replica::{Token, Transaction, Watched};
 
@@ -37,6 +37,8 @@ const RDB_VERSION: u16 = 11;
 const RDB_VERSION_BEFORE: u16 = 10;
 /// What a target says that reads an older one only.
 const TOO_NEW: &str = "DUMP payload version or checksum are wrong";
+/// The error of a target that knows the version of a payload, but not its type.
+const UNKNOWN_TYPE: &str = "Bad data format";
 
 type Done = Result<(), CommandError>;
 
@@ -90,6 +92,7 @@ async fn carry_out(
         request: &request,
         target,
         keys,
+        refused: VecDeque::new(),
         rdb_version: RDB_VERSION,
         first_error: None,
     };
@@ -114,6 +117,8 @@ struct Migration<'a> {
     target: Target,
     /// Still to be sent.
     keys: VecDeque<Key>,
+    /// Keys whose payload was newer than version 11, and too new for the target. They are tried last, in the oldest format that holds them.
+    refused: VecDeque<Key>,
     /// What the target reads, as far as is known.
     rdb_version: u16,
     /// The first key that could not be moved says why.
@@ -134,6 +139,10 @@ impl Migration<'_> {
                 self.delete(taken, round.version).await?;
             }
             broken?;
+            if self.keys.is_empty() && !self.refused.is_empty() {
+                self.rdb_version = RDB_VERSION_BEFORE;
+                self.keys.append(&mut self.refused);
+            }
         }
         self.first_error.map_or(Ok(()), Err)
     }
@@ -146,9 +155,11 @@ impl Migration<'_> {
         let (shards, names) =
             (&self.node.shards, self.keys.iter().take(ROUND_KEYS).map(|key| key.name.as_slice()));
         line.extend(names.take_while(|name| shards.of(name) == shards.of(&self.keys[0].name)));
-        let answer = Call::read(shards.with_key(line[3]), self.connection.db.get(), &line).answer().await?;
+        let replica = shards.with_key(line[3]);
+        let hides_types = replica.with_keyspace(|keyspace| !keyspace.level().dumps_every_type);
+        let answer = Call::read(replica, self.connection.db.get(), &line).answer().await?;
         let now_ms = self.node.now_ms();
-        let (round, missing) = Round::new(answer, self.rdb_version, &mut self.keys, now_ms);
+        let (mut round, missing) = Round::new(answer, self.rdb_version, &mut self.keys, now_ms);
         for key in missing {
             // What was never sent is none of this command's keys.
             if key.sent > 0 && !key.is_over(now_ms) {
@@ -158,20 +169,70 @@ impl Migration<'_> {
                 ));
             }
         }
+        self.keep_unmovable(&mut round, hides_types).await?;
         Ok(round)
+    }
+
+    /// Takes the keys that must stay here out of a round: locks, and below level 7 queues.
+    ///
+    /// Below level 7 `\0extract` returns both as short strings. Its reply can be a part of the digest, so it cannot change there.
+    /// Instead the node asks for the type of each short string.
+    async fn keep_unmovable(&mut self, round: &mut Round, hides_types: bool) -> Done {
+        /// The type, the length, the 20 digits of a token, and the footer.
+        const DISGUISED_BYTES_MAX: usize = 32;
+        let (node, db) = (self.node, self.connection.db.get());
+        let ask = |item: &Item| {
+            let (payload, name) = (round.payload(item), &item.key.name);
+            let is_suspect =
+                hides_types && payload.first() == Some(&0) && payload.len() <= DISGUISED_BYTES_MAX;
+            is_suspect.then(|| Call::read(node.shards.with_key(name), db, &[b"TYPE", name]))
+        };
+        let calls: Vec<_> = round.items.iter().map(ask).collect();
+        for (mut item, call) in std::mem::take(&mut round.items).into_iter().zip(calls) {
+            let answer = match call {
+                Some(call) => Some(call.answer().await?),
+                None => None,
+            };
+            match answer.as_ref().map(|answer| &answer.bytes[..]) {
+                None | Some(b"+string\r\n") if !round.payload(&item).is_empty() => round.items.push(item),
+                None | Some(b"+lock\r\n") => self.note(format!(
+                    "ERR {} holds a lock, which cannot be migrated: its token is valid only in this cluster",
+                    item.key.quoted()
+                )),
+                Some(b"+queue\r\n") => self.note(format!(
+                    "ERR {} holds a queue, which cannot be migrated until the cluster is at level 7",
+                    item.key.quoted()
+                )),
+                // The key has changed since it was read.
+                Some(_) => {
+                    item.key.sent -= 1;
+                    self.keys.push_back(item.key);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// What the target says: the keys that it has taken, and whether it went on to the end.
     async fn outcomes(&mut self, round: &mut Round) -> (Vec<Item>, Done) {
         let mut taken = Vec::new();
         for item in std::mem::take(&mut round.items) {
+            let requirement = rdb::requirement(round.payload(&item));
             match self.target.reply().await {
                 Ok(Ok(())) => taken.push(item),
                 Ok(Err(text)) if text.contains(TOO_NEW) && round.rdb_version > RDB_VERSION_BEFORE => {
-                    self.rdb_version = RDB_VERSION_BEFORE;
-                    self.keys.push_back(item.key);
+                    if requirement.is_some() {
+                        self.refused.push_back(item.key);
+                    } else {
+                        self.rdb_version = RDB_VERSION_BEFORE;
+                        self.keys.push_back(item.key);
+                    }
                 }
-                Ok(Err(text)) => self.note(format!("ERR Target instance replied with error: {text}")),
+                Ok(Err(text)) => {
+                    let hint = requirement.filter(|_| text.contains(TOO_NEW) || text.contains(UNKNOWN_TYPE));
+                    let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
+                    self.note(format!("ERR Target instance replied with error: {text}{hint}"));
+                }
                 Err(error) => {
                     let error = self.first_error.clone().unwrap_or(error);
                     return (taken, Err(error));
