@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_env::wall_ms;
-use quorate_keyspace::{Keyspace, glob};
+use quorate_keyspace::{Keyspace, glob, rdb};
 use quorate_resp::Value;
 
 use crate::cli;
@@ -17,6 +17,10 @@ const ANSWER_TIME: Duration = Duration::from_secs(60);
 const PIPELINE_BYTES: usize = 1 << 20;
 /// and so many keys.
 const PIPELINE_KEYS: usize = 1000;
+/// The position of the payload in a `RESTORE` command.
+const PAYLOAD: usize = 3;
+/// The error of a cluster that does not know the type of a payload.
+const UNKNOWN_TYPE: &str = "ERR Bad data format";
 
 /// What became of the keys.
 #[derive(Default)]
@@ -25,6 +29,8 @@ struct Count {
     exist: usize,
     expired: usize,
     failed: usize,
+    /// Locks that have not expired. No lock is restored.
+    locks: usize,
     /// Why the first one failed.
     why: Option<String>,
 }
@@ -51,7 +57,13 @@ impl Target {
 
     fn send(&mut self) -> io::Result<()> {
         self.bytes = 0;
-        for reply in self.client.pipeline(std::mem::take(&mut self.commands))? {
+        let commands = std::mem::take(&mut self.commands);
+        let lines = commands.iter().map(|words| words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        for (reply, command) in self.client.pipeline(lines)?.into_iter().zip(&commands) {
+            let reply = match reply {
+                Value::Error(text) if text == UNKNOWN_TYPE => self.retry_at_level_6(command)?,
+                reply => reply,
+            };
             match reply {
                 Value::Error(text) if text.starts_with("BUSYKEY") => self.count.exist += 1,
                 Value::Error(text) => {
@@ -62,6 +74,22 @@ impl Target {
             }
         }
         Ok(())
+    }
+
+    /// Level 6 reads no payload with `MAXLEN` or `MAXAGE`: restores such a stream without them, and then sets them. For any other
+    /// payload it returns the error, with the reason.
+    fn retry_at_level_6(&mut self, command: &[Vec<u8>]) -> io::Result<Value> {
+        let Some((payload, retention)) = rdb::split_retention(&command[PAYLOAD]) else {
+            let hint = rdb::requirement(&command[PAYLOAD]).map(|hint| format!(" ({hint})"));
+            return Ok(Value::Error(format!("{UNKNOWN_TYPE}{}", hint.unwrap_or_default())));
+        };
+        let mut line: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+        line[PAYLOAD] = &payload;
+        if let error @ Value::Error(_) = self.client.call(&line)? {
+            return Ok(error);
+        }
+        let [most, age_ms] = retention.map(|setting| setting.to_string());
+        self.client.call(&[b"XCFGSET", line[1], b"MAXLEN", most.as_bytes(), b"MAXAGE", age_ms.as_bytes()])
     }
 }
 
@@ -91,11 +119,13 @@ pub(crate) fn run(
         });
         sent.and_then(|()| target.send()).context("not all were brought back: do it again, which is safe")?;
     }
-    let Count { restored, exist, expired, failed, why } = target.count;
+    let Count { restored, exist, expired, failed, locks, why } = target.count;
+    let left_out =
+        if locks > 0 { format!(", {locks} are locks and cannot be restored") } else { String::new() };
     writeln!(
         io::stdout(),
-        "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} failed",
-        restored + exist + expired + failed
+        "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} failed{left_out}",
+        restored + exist + expired + failed + locks
     )?;
     match why {
         Some(why) => bail!("{failed} keys were not restored. The first one: {why}"),
@@ -104,10 +134,21 @@ pub(crate) fn run(
 }
 
 fn bring(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) -> io::Result<()> {
-    let Some((deadline_ms, value)) = keyspace.dump(db, key) else { return Ok(()) };
-    if deadline_ms > 0 && deadline_ms <= wall_ms() {
+    let Some(dumped) = keyspace.dump_whole(db, key) else { return Ok(()) };
+    if dumped.expire_at_ms > 0 && dumped.expire_at_ms <= wall_ms() {
         target.count.expired += 1;
         return Ok(());
     }
-    target.add(key, deadline_ms, value)
+    let Some(payload) = dumped.payload else {
+        target.count.locks += 1;
+        return Ok(());
+    };
+    if dumped.is_capture_target && !rdb::is_queue(&payload) {
+        let key = key.escape_ascii();
+        writeln!(
+            io::stderr(),
+            "db {db} \"{key}\": CAPTURE is not restored with the stream: set it with XCFGSET"
+        )?;
+    }
+    target.add(key, dumped.expire_at_ms, payload)
 }

@@ -1,6 +1,6 @@
 //! All keys as a file of Redis, in slices.
 
-use quorate_data::rdb::file::Writer;
+use quorate_data::{rdb::file::Writer, value::Value};
 
 use super::{Gap, Mirroring, Timed};
 use crate::state::{journal::is_unknown, keyspace::Keyspace, table::Record};
@@ -41,11 +41,20 @@ impl Mirroring<'_> {
     }
 }
 
+/// Whether a value is a stream with settings or producers, which Redis 7.2 does not have.
+pub(super) fn has_stream_settings(value: &Value, now_ms: u64) -> bool {
+    matches!(value, Value::Stream(stream) if stream.has_retention() || stream.has_producers(now_ms))
+}
+
 /// A file that is being written.
 pub struct File {
     writer: Writer,
     /// Locks and queues.
     unknown: u64,
+    /// Streams that lose their settings or producers.
+    streams: u64,
+    /// The log's time when the copy began.
+    time_ms: u64,
     timed: Timed,
 }
 
@@ -57,7 +66,7 @@ impl File {
         writer.aux("redis-ver", b"7.2.0");
         writer.aux("ctime", (keyspace.time_ms() / 1000).to_string().as_bytes());
         keyspace.scripts.libraries.values().for_each(|library| writer.function(&library.code));
-        Self { writer, unknown: 0, timed: Timed::default() }
+        Self { writer, unknown: 0, streams: 0, time_ms: keyspace.time_ms(), timed: Timed::default() }
     }
 
     /// Its next bytes. Takes time in proportion to the values.
@@ -68,6 +77,7 @@ impl File {
                 continue;
             }
             self.writer.key(db, record.key.as_bytes(), &record.value, record.expire_at_ms());
+            self.streams += u64::from(has_stream_settings(&record.value, self.time_ms));
             if record.value.deadlines().is_some() {
                 self.timed.records.push((db, record));
             }
@@ -75,11 +85,21 @@ impl File {
         self.writer.take()
     }
 
+    /// Whether the keys so far include something that a replica of Redis does not get.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        self.unknown + self.streams > 0
+    }
+
     /// Its last bytes, and what has to follow it.
     #[must_use]
     pub fn finish(mut self) -> (Vec<u8>, Timed) {
         if self.unknown > 0 {
             self.writer.aux(LEFT_OUT, format!("{} locks and work queues", self.unknown).as_bytes());
+        }
+        if self.streams > 0 {
+            let text = format!("the XCFGSET settings and IDMP producers of {} streams", self.streams);
+            self.writer.aux(LEFT_OUT, text.as_bytes());
         }
         if let keys @ 1.. = self.timed.records.len() {
             self.writer.aux(LEFT_OUT, format!("the deadlines of members in {keys} keys").as_bytes());

@@ -14,7 +14,7 @@ use quorate_data::{
 };
 use quorate_planted::{Bug, is_planted};
 
-use super::streams;
+use super::{copy::has_stream_settings, streams};
 use crate::{
     command::{WriteFn, context::WriteCtx, named, reply::Reply},
     state::{
@@ -147,9 +147,12 @@ impl Keyspace {
             _ => {}
         }
         for ((db, key), before) in &touched {
-            let mut about = About { journal, db: *db, key };
             let record =
                 self.databases.get(*db).and_then(|database| database.table.get(rules.hash(key), key));
+            journal.is_incomplete |= record.is_some_and(|record| {
+                is_unknown(&record.value) || has_stream_settings(&record.value, self.meta.time_ms)
+            });
+            let mut about = About { journal, db: *db, key };
             match record.filter(|record| !is_unknown(&record.value)) {
                 Some(record) if about.difference(cause, before, record, rules) => {}
                 Some(record) => about.whole(record),

@@ -51,7 +51,7 @@ impl Merge {
         if changes.len() != self.queues.len() {
             return Err(Gap::Shards);
         }
-        for (queue, Changes(events)) in self.queues.iter_mut().zip(changes) {
+        for (queue, Changes { events, .. }) in self.queues.iter_mut().zip(changes) {
             self.bytes += events.iter().map(weight).sum::<usize>();
             queue.extend(events);
         }

@@ -29,7 +29,11 @@ use crate::state::{
 
 /// What has happened in a shard, for [`Merge`].
 #[derive(Debug)]
-pub struct Changes(Vec<Event>);
+pub struct Changes {
+    events: Vec<Event>,
+    /// A lock, a queue, or the settings or producers of a stream were left out.
+    pub is_incomplete: bool,
+}
 
 /// A keyspace between two entries, as far as mirrors are concerned.
 pub struct Mirroring<'a>(&'a mut Keyspace);
@@ -66,7 +70,8 @@ impl Mirroring<'_> {
             return Err(Gap::TooMuch);
         }
         journal.bytes = 0;
-        Ok(Changes(std::mem::take(&mut journal.events)))
+        let is_incomplete = std::mem::take(&mut journal.is_incomplete);
+        Ok(Changes { events: std::mem::take(&mut journal.events), is_incomplete })
     }
 }
 

@@ -54,6 +54,8 @@ pub(crate) struct Journal {
     pub(crate) keeps_values: bool,
     pub(crate) events: Vec<Event>,
     pub(crate) bytes: usize,
+    /// A change since the last call of `changes` included something that Redis 7.2 does not have.
+    pub(crate) is_incomplete: bool,
     /// The last event takes the lines.
     pub(crate) is_joint: bool,
     /// How many events there were when an element began that may be undone, and what the walks had kept.

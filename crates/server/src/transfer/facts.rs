@@ -16,6 +16,8 @@ use super::line::{Commands, Line, refuse};
 pub(super) static RULES: LazyLock<Rules> =
     LazyLock::new(|| Rules::new(fastrand::u128(..).to_le_bytes(), |_| None));
 
+const QUEUE: &str = "queue";
+
 /// The value of a payload.
 pub(super) fn decode(payload: &[u8]) -> Option<Value> {
     rdb::restore(payload, &RULES, level::behaviour(level::NEWEST)).ok()
@@ -30,7 +32,7 @@ pub(super) fn soon_ms() -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Found {
     Nothing,
-    /// Of a type that Quorate does not have, or that only it has.
+    /// Of a type that Quorate does not have, or that `DUMP` refuses.
     Unsupported,
     Key(Facts),
 }
@@ -41,6 +43,8 @@ pub(super) struct Facts {
     /// Hashes of its contents, and of the deadlines of its members.
     contents: u64,
     deadlines: u64,
+    /// `MAXLEN` and `MAXAGE` of a stream.
+    retention: [u64; 2],
     /// 0: none.
     deadline_ms: u64,
     /// Before Redis 7 deadlines are told, and replicated, as times from now.
@@ -54,6 +58,18 @@ impl Found {
         if (1..=by_ms).contains(&deadline_ms) {
             return Self::Nothing;
         }
+        if rdb::is_queue(payload) {
+            // The payload of a queue holds nothing that depends on the cluster.
+            let (contents, retention) = (hash(payload), [0; 2]);
+            return Self::Key(Facts {
+                kind: QUEUE,
+                contents,
+                deadlines,
+                retention,
+                deadline_ms,
+                is_exact: true,
+            });
+        }
         let Some(mut value) = decode(payload) else { return Self::Unsupported };
         if let Some(all) = value.deadlines().cloned() {
             for (ms, member) in all.iter_from(0) {
@@ -66,13 +82,24 @@ impl Found {
                 return Self::Nothing;
             }
         }
+        let config = value.as_stream().ok().and_then(Stream::extra).map(|extra| extra.config);
         Self::Key(Facts {
             kind: value.type_name(),
             contents: contents(&value),
             deadlines,
+            retention: config.map_or([0; 2], |config| [config.most, config.age_ms]),
             deadline_ms,
             is_exact: true,
         })
+    }
+
+    /// The same without what Redis does not have. `None` if that is the whole key.
+    pub(super) fn supported(self) -> Option<Self> {
+        match self {
+            Self::Unsupported | Self::Key(Facts { kind: QUEUE, .. }) => None,
+            Self::Key(facts) => Some(Self::Key(Facts { retention: [0; 2], ..facts })),
+            Self::Nothing => Some(self),
+        }
     }
 
     /// How, for people. This one is in A.
@@ -91,6 +118,8 @@ impl Found {
             Some(format!("a {} in A, a {} in B", a.kind, b.kind))
         } else if a.contents != b.contents {
             Some("the values differ".to_owned())
+        } else if a.retention != b.retention {
+            Some("MAXLEN or MAXAGE of the stream differs".to_owned())
         } else if deadline(a) != deadline(b) {
             Some(format!("expires {} in A, {} in B", told(a.deadline_ms), told(b.deadline_ms)))
         } else {

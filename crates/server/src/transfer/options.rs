@@ -91,7 +91,7 @@ pub(crate) struct Export {
     #[arg(long, value_name = "FILE", requires = "from")]
     pub(super) identity: Option<PathBuf>,
 
-    /// Leave out what Redis 7.2 does not have: locks, work queues, deadlines of members
+    /// Leave out what Redis 7.2 does not have: locks, work queues, TTLs of members, settings and producers of streams
     #[arg(long)]
     pub(super) skip_unsupported: bool,
 
@@ -116,7 +116,7 @@ pub(crate) struct Compare {
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub(super) rate: u64,
 
-    /// Pass over keys of types that only one kind of server has
+    /// Skip the types and stream settings that only one kind of server has
     #[arg(long)]
     pub(super) skip_unsupported: bool,
 

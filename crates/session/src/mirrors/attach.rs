@@ -114,6 +114,7 @@ fn begin(
         timed: RefCell::default(),
         offset: Cell::new(0),
         confirmed: Cell::new(0),
+        is_incomplete: Cell::new(false),
     });
     mirrors.all.borrow_mut().push(mirror.clone());
     if !mirrors.is_tended.replace(true) {
@@ -176,6 +177,9 @@ async fn write(
             take(bytes).await?;
             yield_now().await;
         }
+    }
+    if file.is_incomplete() {
+        mirror.warn_incomplete();
     }
     let (rest, timed) = file.finish();
     mirror.timed.replace(timed);

@@ -45,9 +45,21 @@ struct Mirror {
     /// Bytes of changes for it so far, and those that it says it has carried out.
     offset: Cell<u64>,
     confirmed: Cell<u64>,
+    /// The log says already that it lacks something.
+    is_incomplete: Cell<bool>,
 }
 
 impl Mirror {
+    /// Logs, once for each replica, that it does not get all data.
+    fn warn_incomplete(&self) {
+        if !self.is_incomplete.replace(true) {
+            tracing::warn!(
+                addr = self.connection.addr,
+                "a replica of Redis does not get locks, work queues, or the XCFGSET settings and IDMP producers of streams"
+            );
+        }
+    }
+
     fn tell(&self, bytes: &[u8], limit: u64) {
         if bytes.is_empty() || self.connection.wishes.get().only_copy {
             return;
@@ -136,8 +148,11 @@ async fn tend(node: Rc<Node>) {
 fn hand_out(node: &Node) {
     let (mut all, mut place) = (node.mirrors.all.borrow_mut(), node.mirrors.merge.borrow_mut());
     let Some(merge) = place.as_mut() else { return };
-    let changes =
-        node.shards.all().iter().map(|shard| shard.mirroring(|m| m.changes())).collect::<Result<_, _>>();
+    let changes: Result<Vec<_>, _> =
+        node.shards.all().iter().map(|shard| shard.mirroring(|m| m.changes())).collect();
+    if changes.iter().flatten().any(|changes| changes.is_incomplete) {
+        all.iter().for_each(|mirror| mirror.warn_incomplete());
+    }
     let bytes = changes.and_then(|changes| merge.advance(changes));
     let limit = node.config.client_output_buffer_limit().replica.hard_bytes;
     for mirror in all.iter() {
