@@ -56,7 +56,7 @@ def contents(node):
 
 def assert_jobs_run_as_their_user(node):
     node.call("QJOB", "RESUME", "jobs", "*")
-    eventually(lambda: node.call("EXISTS", "app:1") and b"dead" in node.call("QINFO", "jobs", "ID", "denied"), "both CALL jobs have run")
+    eventually(lambda: node.call("EXISTS", "app:1") and b"paused" in node.call("QINFO", "jobs", "ID", "denied"), "both CALL jobs were tried")
     assert node.call("EXISTS", "secret") == 0
 
 

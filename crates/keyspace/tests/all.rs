@@ -20,6 +20,7 @@ mod extract;
 mod families;
 mod fetching;
 mod few_replicas;
+mod generic_paths;
 mod geo;
 mod guarded_scripts;
 mod hashes;

@@ -39,7 +39,7 @@ const TTLS: Option<&str> = Some("the deadlines of members in 1 keys");
 const SETTINGS: Option<&str> = Some("the XCFGSET settings and IDMP producers of 1 streams");
 const CLAIMS: Option<&str> = Some("1 locks and work queues");
 
-const TYPES: [Type; 15] = [
+const TYPES: [Type; 17] = [
     Type { name: "string", build: "SET K v PX 500", probes: "GET K; PTTL K; +500; GET K", ..PLAIN },
     Type { name: "list", build: "RPUSH K a b 3", probes: "LRANGE K 0 -1", ..PLAIN },
     Type { name: "hash", build: "HSET K a 1 b 2", probes: "HMGET K a b; HLEN K", ..PLAIN },
@@ -70,6 +70,20 @@ const TYPES: [Type; 15] = [
         name: "stream with a subscriber that has missed entries",
         build: "XADD K 1 f v; XADD K 2 f v; XADD K 3 f v; XGROUP CREATE K late 1; XTRIM K MAXLEN 1",
         probes: "XINFO STREAM K FULL; XSUB K late",
+        is_evicted: false,
+        ..PLAIN
+    },
+    Type {
+        name: "stream with subscribers that have missed nothing",
+        build: "XADD K 1 f v; XADD K 5 f v; XGROUP CREATE K near 1; XTRIM K MAXLEN 1; XGROUP CREATE K new 0",
+        probes: "XSUB K near; XSUB K new",
+        is_evicted: false,
+        ..PLAIN
+    },
+    Type {
+        name: "stream with a deleted entry ahead of a subscriber",
+        build: "XADD K 1 f v; XADD K 2 f v; XADD K 3 f v; XGROUP CREATE K all 0; XDEL K 2",
+        probes: "XSUB K all; XGROUP ACK K all 0-0 1-0; XSUB K all",
         is_evicted: false,
         ..PLAIN
     },

@@ -6,9 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_planted::{Bug, plant};
 
-use crate::{admission, holds, members, mirror, shards::world::World};
-use crate::{captures, holds, members, mirror, shards::world::World};
-use crate::{holds, jobs, members, mirror, shards::world::World};
+use crate::{admission, captures, generic_paths, holds, jobs, members, mirror, shards::world::World};
 
 /// A test, and for how many seeds it is run until it sees the bug.
 #[derive(Clone, Copy)]
@@ -20,8 +18,6 @@ enum Test {
 const BUGS: &[(Bug, Test)] = &[
     (Bug::NestedCommandUnchecked, Test::Rule(admission::a_recorded_reply_needs_the_current_permissions)),
     (Bug::SessionOfAnyUser, Test::Rule(admission::a_session_serves_its_own_user)),
-const BUGS: [(Bug, Test); 20] = [
-const BUGS: [(Bug, Test); 23] = [
     (Bug::PartRefused, Test::Rule(holds::parts_are_not_refused_for_want_of_memory)),
     (Bug::PartAtOwnTime, Test::Rule(holds::steps_are_carried_out_at_the_time_of_the_transaction)),
     (Bug::ReleasedToAnybody, Test::Rule(holds::who_lets_go_has_the_same_again_before_younger_ones)),
@@ -62,6 +58,7 @@ const BUGS: [(Bug, Test); 23] = [
         Bug::DisabledUserRunsJobs,
         Test::Rule(jobs::jobs_pause_while_their_user_is_disabled_or_lacks_a_permission),
     ),
+    (Bug::DumpLosesJobs, Test::Rule(generic_paths::every_type_arrives_whole_or_is_refused)),
 ];
 
 /// What a run sees that must not be.

@@ -12,15 +12,15 @@ use super::{
 };
 use crate::{
     level::Behaviour,
-    types::stream::{Config, Consumer, Group, Node, Numbered, Pending, Stream, StreamId},
+    types::stream::{Config, Consumer, Gaps, Group, Node, Numbered, Pending, Stream, StreamId},
 };
 
 /// A number of entries that is not known.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Follows a trimmed stream with a group that stands before its first entry, and precedes the last trimmed ID. Only `XSUB` needs that ID.
+/// Follows a stream whose subscribers may have missed entries. It precedes what only `XSUB` needs: the last trimmed ID, and the gaps of each group.
 /// Redis and Valkey ignore the bytes between a value and the footer, so they still accept the payload.
-const TRIMMED_MARK: &[u8] = b"trimmed";
+const GAPS_MARK: &[u8] = b"gaps";
 
 /// Appends a stream in the format of `version`, which has no settings and no producers.
 pub(super) fn put(out: &mut Vec<u8>, stream: &Stream, version: Version) {
@@ -49,11 +49,36 @@ pub(super) fn put_whole(out: &mut Vec<u8>, stream: &Stream, version: Version, no
         version.number()
     };
     let front = if stream.is_empty() { stream.last_id() } else { stream.first_id() };
-    if stream.trimmed_id() > StreamId::MIN && stream.groups().any(|group| group.last_id() < front) {
-        out.extend_from_slice(TRIMMED_MARK);
-        put_id(out, stream.trimmed_id());
+    let is_trimmed = stream.trimmed_id() > StreamId::MIN;
+    if stream.groups().any(|group| is_trimmed && group.last_id() < front || group.gaps != Gaps::default()) {
+        out.extend_from_slice(GAPS_MARK);
+        put_gaps(out, stream);
     }
     number
+}
+
+fn put_gaps(out: &mut Vec<u8>, stream: &Stream) {
+    put_id(out, stream.trimmed_id());
+    for Gaps { trimmed_before, after, capture_ended } in stream.groups().map(|group| group.gaps) {
+        put_id(out, trimmed_before);
+        out.extend([u8::from(capture_ended), u8::from(after.is_some())]);
+        after.into_iter().flat_map(<[_; 2]>::from).for_each(|id| put_id(out, id));
+    }
+}
+
+fn take_gaps(reader: &mut Reader<'_>, stream: &mut Stream) -> Option<()> {
+    stream.set_trimmed_id(take_id(reader)?);
+    for name in stream.groups().map(|group| group.name().to_vec()).collect::<Vec<_>>() {
+        let trimmed_before = take_id(reader)?;
+        let [capture_ended @ 0..=1, has_gaps @ 0..=1] = reader.array()? else { return None };
+        let after = match has_gaps {
+            0 => None,
+            _ => Some(take_id(reader).zip(take_id(reader)).filter(|(first, last)| first <= last)?),
+        };
+        let gaps = Gaps { trimmed_before, after, capture_ended: capture_ended == 1 };
+        stream.modify_group(&name, |group| group.gaps = gaps);
+    }
+    Some(())
 }
 
 fn put_with_producers(out: &mut Vec<u8>, stream: &Stream, config: Config) {
@@ -168,8 +193,8 @@ pub(super) fn take(reader: &mut Reader<'_>, version: u8, level: &Behaviour) -> O
     if version >= kind::STREAM_4 {
         take_producers(reader, &mut stream, level)?;
     }
-    if level.dumps_every_type && reader.skip(TRIMMED_MARK) {
-        stream.set_trimmed_id(take_id(reader)?);
+    if level.dumps_every_type && reader.skip(GAPS_MARK) {
+        take_gaps(reader, &mut stream)?;
     }
     Some(stream)
 }

@@ -9,8 +9,8 @@ mod groups;
 mod job;
 mod owners;
 mod parts;
-mod reserved;
 mod portable;
+mod reserved;
 mod schedule;
 #[cfg(test)]
 mod tests;

@@ -47,6 +47,10 @@ const NAMELESS: CommandError = CommandError::fixed(
     "ERR a job that comes again and again needs an ID: otherwise each QADD adds another one",
 );
 const TOO_MANY_CALLS: CommandError =
+const NO_CALL: CommandError = CommandError::fixed(
+    "ERR CALL needs a command line that changes data, with balanced quotes, of a command that MULTI takes",
+);
+pub(super) const TOO_MANY_CALLS: CommandError =
     CommandError::fixed("OVERLOADED this user has as many jobs with CALL as user-jobs-max allows");
 const NOT_RETRIED: CommandError =
     CommandError::fixed("NOPERM the job belongs to another user, and this user may not execute its command");
@@ -81,11 +85,6 @@ fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, 
         ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
     }
     ctx.modify_queue(key)?.ok_or(NO_QUEUE)
-}
-
-/// A command line that the server can carry out for a job.
-fn check_call(ctx: &WriteCtx<'_>, text: &[u8]) -> Outcome {
-    ctx.keyspace.check_new_job(text)
 }
 
 fn schedule(text: &[u8]) -> Result<Schedule, CommandError> {
@@ -134,7 +133,7 @@ pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Err(NAMELESS);
     }
     if job.task.caller.is_some() {
-        check_call(ctx, &job.task.text)?;
+        ctx.keyspace.check_new_job(&job.task.text)?;
     }
     add(ctx, key, job, replace, reply)
 }

@@ -55,12 +55,12 @@ fn a_token_is_never_valid_twice() {
     // The varints of the revoked token, and of 5 with the same length.
     let with_token = forged(
         &payload,
-        b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+        b"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01",
         b"\x85\x80\x80\x80\x80\x80\x80\x80\x80\x00",
     );
     for payload in [with_token, payload] {
         assert_eq!(restore_key(&mut r, OTHER, &payload), "+OK");
-        for token in [TOKEN, "5", "0", "-1", "18446744073709551615"] {
+        for token in [TOKEN, "5", "0", "-2", "18446744073709551614"] {
             assert!(r.run(0, &format!("QACK {OTHER} {token}")).starts_with("-NOCLAIM"), "{token}");
         }
     }
@@ -133,10 +133,45 @@ fn jobs_of_a_deleted_user_never_run() {
 
 #[test]
 fn a_finished_saga_needs_no_user() {
-    let payload = queue_of_app("QJOB RESUME K *; +1; PING; +1; PING; +1; PING");
+    let payload = queue_of_app("QJOB CANCEL K *");
     let mut r = Replica::new(2);
     assert_eq!(restore_key(&mut r, KEY, &payload), "+OK");
     assert!(run_list(&mut r, (0, KEY), "QINFO K ID saga")[0].contains("undone"));
+}
+
+#[test]
+fn restored_jobs_count_towards_the_limit_of_their_user() {
+    let payload = queue_of_app("PING");
+    let mut r = built("ACL SETUSER app on +@all ~*; \0directory.set config.user-jobs-max 3");
+    let mut batch = BatchBuilder::new();
+    for key in [KEY, OTHER] {
+        batch.command(0, &[b"RESTORE", key.as_bytes(), b"0", &payload]);
+    }
+    let replies = r.apply(batch);
+    assert!(replies[0] == "+OK" && replies[1].starts_with("-OVERLOADED"), "{replies:?}");
+    assert!(restore_key(&mut r, OTHER, &payload).starts_with("-OVERLOADED"));
+}
+
+#[test]
+fn a_paused_job_is_tried_with_the_permissions_of_the_target() {
+    let payload = queue_of_app("QJOB RESUME K *; +1; PING; +1; PING; +1; QJOB PAUSE K *");
+    let mut r = built("ACL SETUSER app on +@all ~*");
+    assert_eq!(restore_key(&mut r, KEY, &payload), "+OK");
+    assert_eq!(written(&mut r, KEY), ["0", "1"]);
+}
+
+#[test]
+fn names_stay_reserved_for_workers_whose_jobs_have_expired() {
+    const TAKEN: &str = "QADD K old ID a WITHIN 50; QADD K old ID b WITHIN 50; QPOP K 900 COUNT 2; QADD K new ID a; QADD K new ID b";
+    // The jobs expire after the dump, or before it.
+    for build in [TAKEN.to_owned(), format!("{TAKEN}; +50; PING")] {
+        let source = built(&build);
+        let mut r = beside(&source);
+        assert_eq!(restore_key(&mut r, KEY, &dump(&source, KEY)), "+OK");
+        let replies =
+            run_list(&mut r, (0, KEY), "+50; QACK K 1700000000000000; QPOP K 900; +850; QPOP K 900 COUNT 2");
+        assert_eq!((&*replies[1], replies[2].matches("new").count()), ("nil-array", 2), "{replies:?}");
+    }
 }
 
 #[test]
@@ -150,8 +185,8 @@ fn a_payload_holds_only_commands_that_qadd_accepts() {
 
 #[test]
 fn a_payload_that_breaks_an_invariant_is_refused() {
-    // The last job number, TRIES, BACKOFF, LIMIT, GROUPLIMIT, MAXLEN, KEEP, paused, and no owners.
-    const HEAD: [u8; 9] = [9, 3, 0, 1, 1, 9, 1, 0, 0];
+    // The last job number, TRIES, BACKOFF, LIMIT, GROUPLIMIT, MAXLEN, KEEP, paused, no owners, and no reservations.
+    const HEAD: [u8; 10] = [9, 3, 0, 1, 1, 9, 1, 0, 0, 0];
     // The number, tries, priority, due time, WITHIN, end time, three for the state; text, group, owner; name, schedule, reason.
     const JOB: [u8; 15] = [1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     const LARGEST: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";

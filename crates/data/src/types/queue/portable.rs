@@ -1,14 +1,16 @@
 //! A queue outside of its cluster: the body of a `DUMP` payload.
 //!
 //! ```text
-//! body   last job number, settings, owner count, owner × count, job × any
-//! owner  0 for a deleted user, or 1 and the name
-//! job    length, and the job as a snapshot encodes it
+//! body         last job number, settings, owner count, owner × count, reservation count, reservation × count, job × any
+//! owner        0 for a deleted user, or 1 and the name
+//! reservation  the reserved name, and the time at which it is free
+//! job          length, and the job as a snapshot encodes it
 //! ```
 //!
-//! Two things in a job have a meaning only in one cluster, and a payload holds neither of them:
+//! Three things have a meaning only in one cluster, and a payload holds none of them:
 //!
-//! - The fencing token of a taken job is replaced by [`REVOKED_TOKEN`]. The job stays taken until its time is over.
+//! - The fencing token of a taken job or a reservation is replaced by one that no client can name. Both last until their time is over.
+//! - A `CALL` job that is running, or paused for a missing permission, becomes a waiting job.
 //! - The user number of a `CALL` job is replaced by an index into the list of owners.
 //!
 //! A payload is untrusted input. [`PortableQueue::decode`] accepts only what the commands could have built.
@@ -18,7 +20,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use quorate_planted::{Bug, is_planted};
 
 use super::{
-    End, Job, Queue, Saga, Schedule, Settings, State, Step, Task,
+    End, Job, Queue, Reservation, Saga, Schedule, Settings, State, Step, Task,
     parts::{put_job, take_job},
 };
 use crate::{
@@ -26,8 +28,9 @@ use crate::{
     varint::{Damaged, put_bytes, put_varint, take_bytes, take_varint},
 };
 
-/// No client can name this token: commands parse tokens as signed 64-bit integers.
-const REVOKED_TOKEN: u64 = u64::MAX;
+/// No client can name a token from here on: commands parse tokens as signed 64-bit integers. Reservations count up from here, and jobs
+/// count down from the largest integer.
+const FIRST_REVOKED_TOKEN: u64 = 1 << 63;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const YEAR_MS: u64 = 366 * DAY_MS;
@@ -59,6 +62,8 @@ pub struct PortableQueue<'a> {
     settings: Settings,
     last: u64,
     owners: Vec<Owner<'a>>,
+    /// Names, and until when they are reserved.
+    reserved: Vec<(&'a [u8], u64)>,
     /// The `caller` of each task is an index into `owners`.
     jobs: Vec<Job>,
 }
@@ -75,7 +80,7 @@ impl Queue {
         let (mut owners, mut indexes, mut jobs) = (Vec::new(), BTreeMap::new(), Vec::new());
         for job in self.jobs_from(0).filter(|job| !(job.is_over() && is_planted(Bug::DumpLosesJobs))) {
             let mut job = job.clone();
-            revoke_token(&mut job);
+            detach(&mut job);
             // A finished saga never runs again, so it needs no user.
             let can_run = !is_finished_saga(&job);
             for task in tasks_mut(&mut job) {
@@ -98,6 +103,11 @@ impl Queue {
                 put_bytes(out, name);
             }
         }
+        put_varint(out, self.reserved.len() as u64);
+        for reservation in self.reserved.iter_from(0) {
+            put_bytes(out, &reservation.name);
+            put_varint(out, reservation.until_ms);
+        }
         out.extend_from_slice(&jobs);
     }
 }
@@ -116,11 +126,15 @@ impl<'a> PortableQueue<'a> {
             keep: take_in(body, 0, JOBS_MAX)?,
             is_paused: take_in(body, 0, 1)? == 1,
         };
-        let mut queue = Self { settings, last, owners: Vec::new(), jobs: Vec::new() };
+        let mut queue = Self { settings, last, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
         for _ in 0..take_in(body, 0, OWNERS_MAX)? {
             queue.owners.push(if take_in(body, 0, 1)? == 1 { Some(take_bytes(body)?) } else { None });
         }
-        let mut overhead = 0;
+        for _ in 0..take_in(body, 0, (OVERHEAD_BYTES_MAX / JOB_OVERHEAD_BYTES) as u64)? {
+            let name = Some(take_bytes(body)?).filter(|name| (1..=TEXT_BYTES_MAX).contains(&name.len()));
+            queue.reserved.push((name.ok_or(Refused::Format)?, take_in(body, 0, NUMBER_MAX)?));
+        }
+        let mut overhead = queue.reserved.len() * JOB_OVERHEAD_BYTES;
         while !body.is_empty() {
             let encoded = take_bytes(body)?;
             if encoded.len() > ENCODED_JOB_BYTES_MAX {
@@ -134,7 +148,7 @@ impl<'a> PortableQueue<'a> {
             if overhead > OVERHEAD_BYTES_MAX {
                 return Err(Refused::TooLarge);
             }
-            revoke_token(&mut job);
+            detach(&mut job);
             queue.jobs.push(job);
         }
         if queue.respects_keep() && queue.has_no_orphans() { Ok(queue) } else { Err(Refused::Format) }
@@ -159,6 +173,9 @@ impl<'a> PortableQueue<'a> {
     pub fn into_queue(self, users: &[u64], now_ms: u64) -> Queue {
         // Which jobs are due follows from the clock of this cluster.
         let mut queue = Queue { ready_to: (now_ms, u64::MAX), ..Queue::new(self.settings, self.last) };
+        for (token, (name, until_ms)) in (FIRST_REVOKED_TOKEN..).zip(self.reserved) {
+            queue.reserved.insert(Reservation { token, until_ms, name: name.into() });
+        }
         for mut job in self.jobs {
             for task in tasks_mut(&mut job) {
                 task.caller = task.caller.map(|owner| users[owner as usize]);
@@ -172,9 +189,11 @@ impl<'a> PortableQueue<'a> {
     fn can_append(&self, job: &Job) -> bool {
         let previous = self.jobs.last().map_or(0, |previous| previous.number);
         let owners = if is_finished_saga(job) { 0 } else { self.owners.len() as u64 };
+        // All commands of a saga belong to one user.
+        let first = job.owner();
         previous < job.number
             && job.number <= self.last
-            && tasks(job).all(|task| task.caller.is_none_or(|owner| owner < owners))
+            && tasks(job).all(|task| task.caller.is_none_or(|owner| owner < owners && Some(owner) == first))
             && has_valid_numbers(job)
             && match &job.saga {
                 Some(saga) => is_valid_saga(job, saga),
@@ -188,9 +207,10 @@ impl<'a> PortableQueue<'a> {
         sagas.max(ended - sagas) as u64 <= self.settings.keep
     }
 
-    /// Whether each job that waits behind another job of its name has such a job. Otherwise it would never run.
+    /// Whether each job that waits behind another job of its name has such a job, or a reservation. Otherwise it would never run.
     fn has_no_orphans(&self) -> bool {
-        let mut has_first = BTreeMap::new();
+        let mut has_first: BTreeMap<&[u8], bool> =
+            self.reserved.iter().map(|(name, _)| (*name, true)).collect();
         for job in self.jobs.iter().filter(|job| !job.is_over()) {
             let is_behind = job.state == State::Behind;
             if !job.name.is_empty() {
@@ -207,9 +227,13 @@ fn take_in(body: &mut &[u8], least: u64, most: u64) -> Result<u64, Damaged> {
     Some(take_varint(body)?).filter(|number| (least..=most).contains(number)).ok_or(Damaged)
 }
 
-fn revoke_token(job: &mut Job) {
-    if let State::Taken { token, .. } = &mut job.state {
-        *token = REVOKED_TOKEN;
+/// Removes from the state of a job what has a meaning only in one cluster.
+fn detach(job: &mut Job) {
+    match &mut job.state {
+        State::Taken { token, .. } => *token = u64::MAX - job.number,
+        State::Running => job.state = State::Waiting,
+        State::Paused { .. } => (job.state, job.reason) = (State::Waiting, Box::default()),
+        State::Waiting | State::Behind | State::Ended { .. } => {}
     }
 }
 

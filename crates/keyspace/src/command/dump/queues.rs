@@ -8,7 +8,7 @@
 //! | has the name of the restoring user | any | the jobs belong to that user |
 //! | another user, or a deleted one | may not run `ACL SETUSER` | refused |
 //! | another user | may run `ACL SETUSER`, and can therefore act as any user | the jobs belong to the user of that name; refused if there is none |
-//! | a deleted user | may run `ACL SETUSER` | the jobs belong to no user, and never execute their commands |
+//! | a deleted user | may run `ACL SETUSER` | the jobs are removed, as `ACL DELUSER` removes them |
 
 use quorate_data::{
     error::CommandError,
@@ -17,7 +17,11 @@ use quorate_data::{
 };
 
 use crate::{
-    command::{self, context::WriteCtx, queues::check_call},
+    command::{
+        self,
+        context::WriteCtx,
+        queues::{TOO_MANY_CALLS, check_call},
+    },
     state::users::Acl,
 };
 
@@ -29,12 +33,19 @@ const OTHER_OWNER: CommandError = CommandError::fixed(
 );
 
 /// The queue of a payload, with its `CALL` jobs assigned to users of this cluster.
-pub(super) fn admit(ctx: &WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<Value, CommandError> {
+pub(super) fn admit(ctx: &mut WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<Value, CommandError> {
     let (users, caller) = (ctx.keyspace.users(), ctx.keyspace.caller);
     let owners = queue.owners().iter().map(|owner| user_number(users, caller, *owner));
     let owners = owners.collect::<Result<Vec<_>, _>>()?;
-    queue.calls().try_for_each(|line| check_call(ctx, line))?;
-    Ok(Value::Queue(Box::new(queue.into_queue(&owners, ctx.time_ms()))))
+    queue.calls().try_for_each(|line| ctx.keyspace.check_new_job(line))?;
+    let (queue, key) = (queue.into_queue(&owners, ctx.time_ms()), ctx.arg(1));
+    if queue.owners().any(|(user, count)| ctx.keyspace.lacks_room_for_jobs(user, key, count)) {
+        return Err(TOO_MANY_CALLS);
+    }
+    for (user, count) in queue.owners() {
+        *ctx.keyspace.alarms.owners.added.entry(user).or_default() += count;
+    }
+    Ok(Value::Queue(Box::new(queue)))
 }
 
 fn user_number(users: &Acl, caller: u64, owner: Owner<'_>) -> Result<u64, CommandError> {

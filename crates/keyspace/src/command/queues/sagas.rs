@@ -5,7 +5,7 @@ use quorate_data::{
     types::queue::{Job, Saga, Step, Task},
 };
 
-use super::{Outcome, TEXT_BYTES_MAX, TOO_LONG, YEAR_MS, add, check_call, is, number};
+use super::{Outcome, TEXT_BYTES_MAX, TOO_LONG, YEAR_MS, add, is, number};
 use crate::command::{context::WriteCtx, reply::Reply};
 
 const STEPS_MAX: usize = 100;
@@ -19,7 +19,7 @@ pub(in crate::command) fn qsaga(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
     if id.len() + tasks().map(|task| task.text.len() + task.group.len()).sum::<usize>() > TEXT_BYTES_MAX {
         return Err(TOO_LONG);
     }
-    tasks().filter(|task| task.caller.is_some()).try_for_each(|task| check_call(ctx, &task.text))?;
+    tasks().filter(|task| task.caller.is_some()).try_for_each(|task| ctx.keyspace.check_new_job(&task.text))?;
     if id.is_empty() {
         return Err(CommandError::SYNTAX);
     }

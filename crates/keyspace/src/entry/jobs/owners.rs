@@ -80,12 +80,17 @@ impl Keyspace {
 
     /// Whether a user has reached `user-jobs-max` in the shard of a queue.
     pub(crate) fn has_most_jobs(&self, user: u64, key: &[u8]) -> bool {
+        self.lacks_room_for_jobs(user, key, 1)
+    }
+
+    /// Whether `count` more jobs would take a user beyond `user-jobs-max` in the shard of a queue.
+    pub(crate) fn lacks_room_for_jobs(&self, user: u64, key: &[u8], count: usize) -> bool {
         // Only a committed transaction writes to a locked key, and it must not be refused any more.
         if !self.level().owns_jobs || self.holds.has(key) {
             return false;
         }
         let shard = self.notebook.as_ref().map(|notebook| notebook.division.shard_of(key));
-        self.alarms.owners.count(user, shard) >= self.settings.user_jobs_max
+        self.alarms.owners.count(user, shard) + count > self.settings.user_jobs_max
     }
 
     /// Whether the caller may make a job run again. A job of another user needs a caller that could execute its command itself.
