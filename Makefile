@@ -17,8 +17,8 @@ COVERAGE ?= target/coverage
 PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/golden/make.py tests/links.py \
 	tests/compat/test_newer.py tests/test_maintenance.py tests/test_members.py tests/store.py tests/test_backup.py tests/test_backup_store.py tests/test_configuration.py tests/test_cores.py tests/test_dashboard.py tests/test_day_two.py tests/test_distance.py tests/test_folders.py tests/test_health.py tests/test_helm.py tests/test_once.py tests/test_origins.py clients/python/quorate.py examples/*.py tests/test_examples.py tests/test_queues.py \
 	tests/test_other_versions.py tests/test_packages.py tests/test_released_folders.py tests/test_sentinel.py tests/test_shards.py tests/test_balancers.py tests/test_moving.py tests/test_pipeline_order.py tests/test_placement.py tests/test_proxy.py tests/test_spread.py tests/test_tls.py tests/test_traces.py \
-	tests/upgrade/test_rolling_upgrade.py tests/test_transfer.py tests/transfer.py tests/variety.py tests/log_arguments.py tests/test_http.py tests/test_parameters.py
-	tests/upgrade/test_rolling_upgrade.py tests/upgrade/test_types_before_the_upgrade.py tests/test_generic_paths.py tests/test_transfer.py tests/transfer.py tests/variety.py
+	tests/upgrade/test_rolling_upgrade.py tests/test_transfer.py tests/transfer.py tests/variety.py tests/log_arguments.py tests/test_http.py tests/test_parameters.py tests/upgrade/test_types_before_the_upgrade.py tests/test_generic_paths.py \
+	tests/matrix/*.py tests/test_admission.py
 
 # The newest released version, and its program, which is built if it is not given.
 RELEASED := 9da9938

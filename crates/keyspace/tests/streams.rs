@@ -326,8 +326,6 @@ fn a_subscriber_goes_on_where_it_was_and_hears_of_gaps() {
         XADD s 4 a 4 => "4-0"
         XDEL s 4 => 1
         XADD s 5 a 5 => "5-0"
-        XSUB s billing => -LOST entries were deleted or changes were not captured after 3-0, up to which 'billing' has read: XGROUP SETID says where it goes on
-        XGROUP SETID s billing 3-0 => +OK
         XSUB s billing => ["3-0", "5-0", [["5-0", ["a", "5"]]]]
         XADD s MAXLEN 1 6 a 6 => "6-0"
         XSUB s billing => -LOST the stream was trimmed up to 5-0, and 'billing' has read up to 3-0: XGROUP SETID says where it goes on

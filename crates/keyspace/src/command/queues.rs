@@ -46,10 +46,6 @@ const NO_SCHEDULE: CommandError = CommandError::fixed(
 const NAMELESS: CommandError = CommandError::fixed(
     "ERR a job that comes again and again needs an ID: otherwise each QADD adds another one",
 );
-const TOO_MANY_CALLS: CommandError =
-const NO_CALL: CommandError = CommandError::fixed(
-    "ERR CALL needs a command line that changes data, with balanced quotes, of a command that MULTI takes",
-);
 pub(super) const TOO_MANY_CALLS: CommandError =
     CommandError::fixed("OVERLOADED this user has as many jobs with CALL as user-jobs-max allows");
 const NOT_RETRIED: CommandError =

@@ -384,12 +384,11 @@ pub(super) fn xdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Ok(());
     };
     let ids = exact_ids(&ctx.args[2..])?;
-    let ids: Vec<StreamId> = ids.into_iter().filter(|&id| stream.contains(id)).collect();
-    let deleted = match ids.is_empty() {
-        false => ctx.modify_stream(key)?.map_or(0, |stream| stream.delete(&ids)),
-        true => 0,
+    let is_there = ids.iter().any(|&id| stream.contains(id));
+    let deleted = match is_there {
+        true => ctx.modify_stream(key)?.map_or(0, |stream| stream.delete(&ids)),
+        false => 0,
     };
-    subscribe::note_deleted(ctx, key, ids);
     if deleted > 0 {
         ctx.notify(Events::STREAM, "xdel", key);
     }
@@ -442,11 +441,9 @@ pub(super) fn xsetid(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (entries_added, max_deleted_id) = parse_setid(&ctx.args[3..], id)?;
     let stream = ctx.get_stream(key)?.ok_or(CommandError::NO_SUCH_KEY)?;
     check_setid(stream, id, entries_added)?;
-    let newly_deleted = max_deleted_id.filter(|&id| id > stream.max_deleted_id());
     let notes_gaps = ctx.keyspace.level().bounds_captures;
     if let Some(stream) = if notes_gaps { ctx.modify_groups_and_tell(key) } else { ctx.modify_groups(key) } {
         if notes_gaps {
-            stream.note_deleted(newly_deleted.as_slice());
             stream.note_last_id(id);
         }
         stream.set_id(id, entries_added, max_deleted_id.filter(|&id| id != StreamId::MIN));

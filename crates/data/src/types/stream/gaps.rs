@@ -54,19 +54,6 @@ impl Stream {
         Gaps { trimmed_before, ..Gaps::default() }
     }
 
-    /// Records that the entries with these ids, in ascending order, are deleted.
-    pub fn note_deleted(&mut self, ids: &[StreamId]) {
-        self.update_gaps(|group| {
-            let unread = &ids[ids.partition_point(|id| *id <= group.last_id())..];
-            let before = |id: Option<&StreamId>| id.and_then(|id| id.previous());
-            let (Some(first), Some(last)) = (before(unread.first()), before(unread.last())) else {
-                return group.gaps;
-            };
-            let (old_first, old_last) = group.gaps_ahead().unwrap_or((first, last));
-            Gaps { after: Some((old_first.min(first), old_last.max(last))), ..group.gaps }
-        });
-    }
-
     /// Whether [`Self::note_gap`] would change anything.
     #[must_use]
     pub fn would_note_gap(&self) -> bool {

@@ -17,11 +17,7 @@ use quorate_data::{
 };
 
 use crate::{
-    command::{
-        self,
-        context::WriteCtx,
-        queues::{TOO_MANY_CALLS, check_call},
-    },
+    command::{self, context::WriteCtx, queues::TOO_MANY_CALLS},
     state::users::Acl,
 };
 

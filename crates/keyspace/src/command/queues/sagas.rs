@@ -19,7 +19,9 @@ pub(in crate::command) fn qsaga(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
     if id.len() + tasks().map(|task| task.text.len() + task.group.len()).sum::<usize>() > TEXT_BYTES_MAX {
         return Err(TOO_LONG);
     }
-    tasks().filter(|task| task.caller.is_some()).try_for_each(|task| ctx.keyspace.check_new_job(&task.text))?;
+    tasks()
+        .filter(|task| task.caller.is_some())
+        .try_for_each(|task| ctx.keyspace.check_new_job(&task.text))?;
     if id.is_empty() {
         return Err(CommandError::SYNTAX);
     }

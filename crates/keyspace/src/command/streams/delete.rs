@@ -5,7 +5,7 @@ use quorate_data::{
     types::stream::{Stream, StreamId},
 };
 
-use super::{Outcome, exact_ids, integer, subscribe::note_deleted};
+use super::{Outcome, exact_ids, integer};
 use crate::{
     command::{context::WriteCtx, reply::Reply},
     state::news::Events,
@@ -109,14 +109,8 @@ pub(in crate::command) fn xdelex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
             }
         }
     }
-    note_deleted(ctx, key, deleted(&ids, &outcomes));
     answer(ctx, key, &outcomes, reply);
     Ok(())
-}
-
-/// The ids whose outcome says that the entry is deleted.
-fn deleted(ids: &[StreamId], outcomes: &[i64]) -> Vec<StreamId> {
-    ids.iter().zip(outcomes).filter(|(_, outcome)| **outcome == 1).map(|(id, _)| *id).collect()
 }
 
 /// `XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id [id …]`
@@ -136,7 +130,6 @@ pub(in crate::command) fn xackdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
             }
         }
     }
-    note_deleted(ctx, key, deleted(&ids, &outcomes));
     answer(ctx, key, &outcomes, reply);
     Ok(())
 }

@@ -89,17 +89,6 @@ fn trimmed_unread(stream: &Stream, group: &Group, reports_every_gap: bool) -> Op
     (trimmed > known && !is_planted(Bug::GapIsSilent)).then_some(trimmed)
 }
 
-/// Records a gap for the subscribers that had not read these entries, which the command has just deleted.
-pub(super) fn note_deleted(ctx: &mut WriteCtx<'_>, key: &[u8], mut ids: Vec<StreamId>) {
-    if ctx.keyspace.level().bounds_captures
-        && !ids.is_empty()
-        && let Ok(Some(stream)) = ctx.modify_stream(key)
-    {
-        ids.sort_unstable();
-        stream.note_deleted(&ids);
-    }
-}
-
 /// Answers with what is behind a subscriber's place, and how far that is. False if there is nothing.
 fn answer(
     streams: &impl Streams,
