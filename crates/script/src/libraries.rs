@@ -15,11 +15,11 @@ use mlua::{Lua, Table, Value};
 
 use super::{budget::Shared, errors::error_here};
 
-/// Each library by its name.
-pub(super) fn tables(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+/// Each library by its name, for an interpreter that may hold `memory` bytes.
+pub(super) fn tables(lua: &Lua, shared: &Rc<Shared>, memory: usize) -> mlua::Result<Table> {
     let tables = lua.create_table()?;
     tables.set("bit", bit::table(lua)?)?;
-    tables.set("cjson", cjson::table(lua, shared)?)?;
+    tables.set("cjson", cjson::table(lua, shared, memory)?)?;
     tables.set("cmsgpack", cmsgpack::table(lua, shared)?)?;
     tables.set("struct", structs::table(lua, shared)?)?;
     Ok(tables)

@@ -552,7 +552,7 @@ fn native(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<Table> {
     native.set("redis", redis::table(lua, shared, limit)?)?;
     native.set("math", super::math::functions(lua, shared)?)?;
     native.set("string", libraries::string_functions(lua, shared)?)?;
-    native.set("libraries", libraries::tables(lua, shared)?)?;
+    native.set("libraries", libraries::tables(lua, shared, limit.bytes)?)?;
     Ok(native)
 }
 

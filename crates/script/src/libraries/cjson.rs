@@ -1,11 +1,19 @@
 //! `cjson`: JSON, with the limits and the errors of the library of that name.
 
-use std::{cell::Cell, rc::Rc};
+mod level6;
+mod numbers;
+mod settings;
 
-use mlua::{LightUserData, Lua, MultiValue, Table, Value};
+use std::rc::Rc;
+
+use mlua::{Function, LightUserData, Lua, MultiValue, Table, Value};
 use quorate_data::number::format_g;
 
-use super::{number_arg, string_arg, type_name};
+use self::{
+    numbers::NoNumber,
+    settings::{DEPTH_MAX, InvalidNumbers, Settings, Store},
+};
+use super::{string_arg, type_name};
 use crate::{
     args::{function, function_of_any},
     budget::Shared,
@@ -13,171 +21,95 @@ use crate::{
     errors::error_here,
 };
 
-/// Deepest nesting, until a script sets it lower: what is asked for beyond it would not fit the stack (nor does it in Redis).
-const DEPTH_MAX: usize = 1000;
-const PRECISION_DEFAULT: usize = 14;
+/// A table is encoded as an array if this field of its metatable is true.
+const ARRAY_MARK: &str = "__is_cjson_array";
 
-/// How sparse a table may be and still be an array: its last key against the number of them, if it is beyond `SAFE`.
-const SPARSE_RATIO: usize = 2;
-const SPARSE_SAFE: usize = 10;
+/// What `cjson.new()` takes from the budget.
+const NEW_STEPS: u64 = 1000;
 
-/// The table `cjson`. Its settings hold for one run: the next one begins with the defaults.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+/// What all `cjson` tables of an interpreter have in common.
+struct Library {
+    shared: Rc<Shared>,
+    /// The memory limit of the interpreter, in bytes. No longer text can become a string.
+    text_bytes_max: usize,
+    /// Lua's `guard`, which makes a table read-only. From level 7 on.
+    guard: Option<Function>,
+}
+
+/// The table `cjson` of an interpreter that may hold `memory` bytes. Its settings hold for one run: the next one begins with the defaults.
+pub(super) fn table(lua: &Lua, shared: &Rc<Shared>, memory: usize) -> mlua::Result<Table> {
+    let guard = shared.level.follows_redis_8_8.then(|| lua.globals().get("guard")).transpose()?;
+    instance(lua, &Rc::new(Library { shared: shared.clone(), text_bytes_max: memory, guard }))
+}
+
+/// A `cjson` table with settings of its own.
+fn instance(lua: &Lua, library: &Rc<Library>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     table.set("_NAME", "cjson")?;
     table.set("_VERSION", "2.1.0")?;
     table.set("null", Value::NULL)?;
-    let settings = Rc::new(Settings::default());
-    let (state, own) = (shared.clone(), settings.clone());
+    let store = Store::new(&library.shared);
+    let (common, own) = (library.clone(), store.clone());
     table.set(
         "encode",
-        function_of_any(lua, move |lua, args: MultiValue| encode(lua, &args, own.now(&state), &state))?,
+        function_of_any(lua, move |lua, args: MultiValue| encode(lua, &args, own.get(), &common))?,
     )?;
-    let (state, own) = (shared.clone(), settings.clone());
-    table.set(
-        "decode",
-        function(lua, move |lua, args: MultiValue| decode(lua, &args, own.now(&state), &state))?,
-    )?;
-    settings_functions(lua, &table, shared, &settings)?;
+    let (common, own) = (library.clone(), store.clone());
+    table
+        .set("decode", function(lua, move |lua, args: MultiValue| decode(lua, &args, own.get(), &common))?)?;
+    if !library.shared.level.follows_redis_8_8 {
+        level6::add_functions(lua, &table, &store)?;
+        return Ok(table);
+    }
+    settings::add_functions(lua, &table, &store)?;
+    let library = library.clone();
+    let new = lua.create_function(move |lua, ()| {
+        library.shared.charge(NEW_STEPS)?;
+        instance(lua, &library)
+    })?;
+    table.set("new", new)?;
     Ok(table)
 }
 
-/// What scripts may set for themselves.
-#[derive(Debug)]
-struct Settings {
-    /// The run that they belong to.
-    run: Cell<u64>,
-    encode_depth: Cell<usize>,
-    decode_depth: Cell<usize>,
-    precision: Cell<usize>,
-    /// Sparse tables become objects instead of errors.
-    convert_sparse: Cell<bool>,
-    sparse_ratio: Cell<usize>,
-    sparse_safe: Cell<usize>,
-    encode_invalid: Cell<bool>,
-    decode_invalid: Cell<bool>,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        let settings = Self {
-            run: 0.into(),
-            encode_depth: 0.into(),
-            decode_depth: 0.into(),
-            precision: 0.into(),
-            convert_sparse: false.into(),
-            sparse_ratio: 0.into(),
-            sparse_safe: 0.into(),
-            encode_invalid: false.into(),
-            decode_invalid: false.into(),
-        };
-        settings.reset();
-        settings
-    }
-}
-
-impl Settings {
-    fn reset(&self) {
-        self.encode_depth.set(DEPTH_MAX);
-        self.decode_depth.set(DEPTH_MAX);
-        self.precision.set(PRECISION_DEFAULT);
-        self.convert_sparse.set(false);
-        self.sparse_ratio.set(SPARSE_RATIO);
-        self.sparse_safe.set(SPARSE_SAFE);
-        self.encode_invalid.set(false);
-        self.decode_invalid.set(true);
-    }
-
-    /// Those of this run.
-    fn now(&self, shared: &Shared) -> &Self {
-        if self.run.replace(shared.run()) != shared.run() {
-            self.reset();
-        }
-        self
-    }
-}
-
-fn settings_functions(
-    lua: &Lua,
-    table: &Table,
-    shared: &Rc<Shared>,
-    settings: &Rc<Settings>,
-) -> mlua::Result<()> {
-    let number = |name: &'static str, of: fn(&Settings) -> &Cell<usize>, min: usize, max: usize| {
-        let (state, own) = (shared.clone(), settings.clone());
-        let function = function(lua, move |lua, args: MultiValue| {
-            let place = of(own.now(&state));
-            if !matches!(args.front(), None | Some(Value::Nil)) {
-                let x = number_arg(lua, args.front(), 1, name)?;
-                if !(min as f64..=max as f64).contains(&x) {
-                    let text =
-                        format!("bad argument #1 to '{name}' (expected integer between {min} and {max})");
-                    return Err(error_here(lua, &text));
-                }
-                place.set(x as usize);
-            }
-            Ok(place.get() as f64)
-        })?;
-        table.set(name, function)
-    };
-    number("encode_max_depth", |s| &s.encode_depth, 1, i32::MAX as usize)?;
-    number("decode_max_depth", |s| &s.decode_depth, 1, i32::MAX as usize)?;
-    number("encode_number_precision", |s| &s.precision, 1, 14)?;
-    let flag = |name: &'static str, of: fn(&Settings) -> &Cell<bool>| {
-        let (state, own) = (shared.clone(), settings.clone());
-        let function = function(lua, move |_, args: MultiValue| {
-            let place = of(own.now(&state));
-            match args.front() {
-                None | Some(Value::Nil) => {}
-                Some(Value::Boolean(yes)) => place.set(*yes),
-                Some(Value::String(word)) => place.set(&*word.as_bytes() == b"on"),
-                Some(_) => {}
-            }
-            Ok(place.get())
-        })?;
-        table.set(name, function)
-    };
-    flag("encode_invalid_numbers", |s| &s.encode_invalid)?;
-    flag("decode_invalid_numbers", |s| &s.decode_invalid)?;
-    table.set("encode_keep_buffer", function(lua, |_, _: MultiValue| Ok(true))?)?;
-    let (state, own) = (shared.clone(), settings.clone());
-    table.set(
-        "encode_sparse_array",
-        lua.create_function(move |_, (convert, ratio, safe): (Option<bool>, Option<f64>, Option<f64>)| {
-            let own = own.now(&state);
-            if let Some(convert) = convert {
-                own.convert_sparse.set(convert);
-            }
-            if let Some(ratio) = ratio {
-                own.sparse_ratio.set(ratio.max(0.0) as usize);
-            }
-            if let Some(safe) = safe {
-                own.sparse_safe.set(safe.max(0.0) as usize);
-            }
-            let (ratio, safe) = (own.sparse_ratio.get(), own.sparse_safe.get());
-            Ok((own.convert_sparse.get(), ratio as f64, safe as f64))
-        })?,
-    )
-}
-
-fn encode(lua: &Lua, args: &MultiValue, settings: &Settings, shared: &Shared) -> mlua::Result<mlua::String> {
+fn encode(lua: &Lua, args: &MultiValue, settings: Settings, library: &Library) -> mlua::Result<mlua::String> {
     let (Some(value), 1) = (args.front(), args.len()) else {
         return Err(error_here(lua, "bad argument #1 to 'encode' (expected 1 argument)"));
     };
-    let mut encoder = Encoder { lua, settings, shared, out: Vec::new() };
+    let (shared, kept_max) = (&*library.shared, library.text_bytes_max);
+    let mut encoder = Encoder { lua, settings, shared, out: Vec::new(), kept_max, dropped: 0 };
     encoder.put(value, 0)?;
-    shared.charge(encoder.out.len() as u64 / 4)?;
+    shared.charge(encoder.steps())?;
     lua.create_string(&encoder.out)
 }
 
 struct Encoder<'a> {
     lua: &'a Lua,
-    settings: &'a Settings,
+    settings: Settings,
     shared: &'a Shared,
     out: Vec<u8>,
+    /// A text of this length does not fit the interpreter. Further bytes are only counted, in `dropped`.
+    kept_max: usize,
+    dropped: usize,
 }
 
 impl Encoder<'_> {
+    /// What the text takes from the budget.
+    fn steps(&self) -> u64 {
+        (self.out.len() + self.dropped) as u64 / 4
+    }
+
+    /// Bounds memory and time: a small table can describe a text of any length.
+    fn check_length(&mut self) -> mlua::Result<()> {
+        if self.out.len() > self.kept_max {
+            self.dropped += self.out.len() - self.kept_max;
+            self.out.truncate(self.kept_max);
+            if self.steps() > self.shared.left() {
+                self.shared.charge(self.steps())?;
+            }
+        }
+        Ok(())
+    }
+
     fn fail(&self, what: &Value, why: &str) -> mlua::Error {
         error_here(self.lua, &format!("Cannot serialise {}: {why}", type_name(what)))
     }
@@ -195,14 +127,17 @@ impl Encoder<'_> {
             Value::Table(table) => self.table(table, depth + 1)?,
             other => return Err(self.fail(other, "type not supported")),
         }
-        Ok(())
+        self.check_length()
     }
 
     fn number(&mut self, x: f64) -> mlua::Result<()> {
-        if !x.is_finite() && !self.settings.encode_invalid.get() {
-            return Err(self.fail(&Value::Number(x), "must not be NaN or Inf"));
-        }
-        let text = format_g(x, self.settings.precision.get());
+        let text = match self.settings.encode_invalid {
+            InvalidNumbers::Refused if !x.is_finite() => {
+                return Err(self.fail(&Value::Number(x), "must not be NaN or Inf"));
+            }
+            InvalidNumbers::Null if !x.is_finite() => "null".to_owned(),
+            _ => format_g(x, self.settings.precision),
+        };
         self.out.extend_from_slice(text.as_bytes());
         Ok(())
     }
@@ -225,7 +160,7 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        if depth > self.settings.encode_depth.get().min(DEPTH_MAX) {
+        if depth > self.settings.encode_depth.min(DEPTH_MAX) {
             let text = format!("Cannot serialise, excessive nesting ({depth})");
             return Err(error_here(self.lua, &text));
         }
@@ -248,13 +183,20 @@ impl Encoder<'_> {
 
     /// The last key, if the table is an array; an empty one is an object.
     fn array_len(&self, table: &Table) -> mlua::Result<Option<usize>> {
+        if self.shared.level.follows_redis_8_8
+            && let Some(metatable) = table.metatable()
+            && metatable.raw_get::<bool>(ARRAY_MARK)?
+        {
+            return Ok(Some(table.raw_len()));
+        }
         let Some((last, count)) = numbered(table)?.filter(|(last, _)| *last <= f64::from(i32::MAX)) else {
             return Ok(None);
         };
         let max = last as usize;
-        let (ratio, safe) = (self.settings.sparse_ratio.get(), self.settings.sparse_safe.get());
-        if ratio > 0 && max > count * ratio && max > safe {
-            if !self.settings.convert_sparse.get() {
+        let (ratio, safe) = (self.settings.sparse_ratio, self.settings.sparse_safe);
+        // Below level 7 a script can set any ratio.
+        if ratio > 0 && max > count.wrapping_mul(ratio) && max > safe {
+            if !self.settings.convert_sparse {
                 let table = Value::Table(table.clone());
                 return Err(self.fail(&table, "excessively sparse array"));
             }
@@ -267,9 +209,9 @@ impl Encoder<'_> {
         let len = ordered_len(table)?;
         self.shared.charge(len as u64)?;
         self.out.push(b'{');
-        let begin = self.out.len();
+        let mut is_first = true;
         table.for_each(|key: Value, value: Value| {
-            if self.out.len() > begin {
+            if !std::mem::take(&mut is_first) {
                 self.out.push(b',');
             }
             match &key {
@@ -289,14 +231,14 @@ impl Encoder<'_> {
     }
 }
 
-fn decode(lua: &Lua, args: &MultiValue, settings: &Settings, shared: &Shared) -> mlua::Result<Value> {
+fn decode(lua: &Lua, args: &MultiValue, settings: Settings, library: &Library) -> mlua::Result<Value> {
     if args.len() != 1 {
         return Err(error_here(lua, "bad argument #1 to 'decode' (expected 1 argument)"));
     }
     let text = string_arg(lua, args.front(), 1, "decode")?;
-    let text = text.as_bytes();
+    let (text, shared) = (text.as_bytes(), &*library.shared);
     shared.charge(text.len() as u64 / 2)?;
-    let mut decoder = Decoder { lua, settings, shared, text: &text, at: 0 };
+    let mut decoder = Decoder { lua, settings, shared, guard: library.guard.as_ref(), text: &text, at: 0 };
     let value = decoder.value(0)?;
     decoder.skip_blanks();
     if decoder.at < text.len() {
@@ -307,8 +249,9 @@ fn decode(lua: &Lua, args: &MultiValue, settings: &Settings, shared: &Shared) ->
 
 struct Decoder<'a> {
     lua: &'a Lua,
-    settings: &'a Settings,
+    settings: Settings,
     shared: &'a Shared,
+    guard: Option<&'a Function>,
     text: &'a [u8],
     at: usize,
 }
@@ -367,7 +310,7 @@ impl Decoder<'_> {
     fn enter(&mut self, depth: usize) -> mlua::Result<()> {
         self.at += 1;
         self.shared.charge(10)?;
-        if depth > self.settings.decode_depth.get().min(DEPTH_MAX) {
+        if depth > self.settings.decode_depth.min(DEPTH_MAX) {
             let text = format!("Found too many nested data structures ({depth}) at character {}", self.at);
             return Err(error_here(self.lua, &text));
         }
@@ -377,6 +320,12 @@ impl Decoder<'_> {
     fn array(&mut self, depth: usize) -> mlua::Result<Value> {
         self.enter(depth)?;
         let table = self.lua.create_table()?;
+        if let Some(guard) = self.guard.filter(|_| self.settings.marks_arrays) {
+            self.shared.charge(20)?;
+            let metatable = self.lua.create_table_from([(ARRAY_MARK, true)])?;
+            guard.call::<()>(("lock", &metatable))?;
+            table.set_metatable(Some(metatable))?;
+        }
         self.skip_blanks();
         if self.peek() == Some(b']') {
             self.at += 1;
@@ -427,6 +376,20 @@ impl Decoder<'_> {
     }
 
     fn number(&mut self) -> mlua::Result<Value> {
+        if !self.shared.level.follows_redis_8_8 {
+            return self.number_at_level_6();
+        }
+        match numbers::read(&self.text[self.at..], self.settings.decode_invalid) {
+            Ok((number, len)) => {
+                self.at += len;
+                Ok(Value::Number(number))
+            }
+            Err(NoNumber::Malformed) => Err(self.bad_string("invalid number")),
+            Err(NoNumber::OtherToken) => Err(self.bad_string("invalid token")),
+        }
+    }
+
+    fn number_at_level_6(&mut self) -> mlua::Result<Value> {
         let rest = &self.text[self.at..];
         let len =
             rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count();
@@ -440,7 +403,7 @@ impl Decoder<'_> {
         };
         let is_number = number.is_some() || word.starts_with(|c: char| c == '-' || c.is_ascii_digit());
         match number {
-            Some(x) if x.is_finite() || self.settings.decode_invalid.get() => {
+            Some(x) if x.is_finite() || self.settings.decode_invalid => {
                 self.at += len;
                 Ok(Value::Number(x))
             }
