@@ -416,7 +416,7 @@ INFO_FIELDS = """redis_version redis_mode os arch_bits process_id run_id tcp_por
     blocked_clients used_memory used_memory_human used_memory_rss used_memory_peak maxmemory maxmemory_policy mem_fragmentation_ratio mem_allocator
     loading rdb_changes_since_last_save rdb_bgsave_in_progress rdb_last_save_time rdb_last_bgsave_status aof_enabled aof_rewrite_in_progress
     aof_last_write_status total_connections_received total_commands_processed instantaneous_ops_per_sec total_net_input_bytes total_net_output_bytes
-    instantaneous_input_kbps instantaneous_output_kbps rejected_connections expired_keys evicted_keys keyspace_hits keyspace_misses pubsub_channels
+    instantaneous_input_kbps instantaneous_output_kbps rejected_connections expired_subkeys expired_keys evicted_keys keyspace_hits keyspace_misses pubsub_channels
     pubsub_patterns latest_fork_usec sync_full sync_partial_ok sync_partial_err role connected_slaves master_replid master_repl_offset
     repl_backlog_active repl_backlog_size used_cpu_sys used_cpu_user cluster_enabled total_error_replies lru_clock rdb_last_bgsave_time_sec
     aof_last_rewrite_time_sec aof_last_bgrewrite_status used_memory_lua
@@ -429,7 +429,7 @@ def test_info_has_what_dashboards_parse(node):
         text = c.call("INFO").text
         fields = dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
         assert [f for f in INFO_FIELDS if f not in fields] == []
-        assert re.fullmatch(r"keys=\d+,expires=\d+,avg_ttl=\d+", fields["db0"])
+        assert re.fullmatch(r"keys=\d+,expires=\d+,avg_ttl=\d+,subexpiry=\d+", fields["db0"])
         sections = re.findall(r"^# (\w+)", text, re.M)
         assert sections == ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Modules", "Errorstats", "Cluster", "Keyspace"]
         assert set(re.findall(r"^# (\w+)", c.call("INFO", "server", "CPU").text, re.M)) == {"Server", "CPU"}

@@ -452,6 +452,7 @@ impl Node {
         let usage = self.totals().usage;
         let mut since = self.since.get();
         (since.usage.expired, since.usage.evicted) = (usage.expired, usage.evicted);
+        since.usage.expired_members = usage.expired_members;
         self.since.set(since);
     }
 

@@ -47,6 +47,7 @@ impl Sub for Tally {
                 hits: usage.hits - then.hits,
                 misses: usage.misses - then.misses,
                 expired: usage.expired - then.expired,
+                expired_members: usage.expired_members - then.expired_members,
                 evicted: usage.evicted - then.evicted,
                 freed: usage.freed - then.freed,
                 repeated: usage.repeated - then.repeated,

@@ -11,6 +11,8 @@ pub struct Usage {
     pub misses: u64,
     /// Keys that went because their deadline had come.
     pub expired: u64,
+    /// Hash fields and members of sets and sorted sets that expired.
+    pub expired_members: u64,
     /// Keys that went because memory was short.
     pub evicted: u64,
     /// Keys and large values that were freed bit by bit, after they were dropped.
@@ -30,6 +32,7 @@ impl std::ops::Add for Usage {
             hits: self.hits + other.hits,
             misses: self.misses + other.misses,
             expired: self.expired + other.expired,
+            expired_members: self.expired_members + other.expired_members,
             evicted: self.evicted + other.evicted,
             freed: self.freed + other.freed,
             repeated: self.repeated + other.repeated,
@@ -44,6 +47,7 @@ pub(crate) struct Counters {
     hits: AtomicU64,
     misses: AtomicU64,
     expired: AtomicU64,
+    expired_members: AtomicU64,
     evicted: AtomicU64,
     freed: AtomicU64,
     repeated: AtomicU64,
@@ -66,6 +70,10 @@ impl Counters {
 
     pub(crate) fn expired(&self) {
         add(&self.expired, 1);
+    }
+
+    pub(crate) fn expired_members(&self, n: usize) {
+        add(&self.expired_members, n as u64);
     }
 
     pub(crate) fn met_expired(&self) {
@@ -98,6 +106,7 @@ impl Counters {
             hits: get(&self.hits),
             misses: get(&self.misses),
             expired: get(&self.expired),
+            expired_members: get(&self.expired_members),
             evicted: get(&self.evicted),
             freed: get(&self.freed),
             repeated: get(&self.repeated),
@@ -108,6 +117,7 @@ impl Counters {
     pub(crate) fn go_on_from(&self, usage: Usage) {
         self.looked_up(usage.hits, usage.misses);
         add(&self.expired, usage.expired);
+        add(&self.expired_members, usage.expired_members);
         add(&self.evicted, usage.evicted);
         add(&self.freed, usage.freed);
         add(&self.repeated, usage.repeated);

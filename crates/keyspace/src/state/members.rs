@@ -75,6 +75,22 @@ impl Keyspace {
         self.databases.iter().any(|database| !database.visits.is_empty())
     }
 
+    /// The number of keys of a database that have a member with a TTL, for INFO. Above 1,024 such keys it is estimated from a sample,
+    /// and replicas may differ.
+    #[must_use]
+    pub fn keys_with_expiring_members(&self, db: usize) -> usize {
+        const SAMPLE_MAX: usize = 1024;
+        let Some(database) = self.databases.get(db) else { return 0 };
+        // A visit stays planned after the last TTL of its key was removed.
+        let planned = &database.visits.by_hash;
+        let sample = planned.iter().take(SAMPLE_MAX).flat_map(|(hash, _)| database.same_hash(*hash));
+        let has_ttl = |record: &&Record| {
+            !self.is_expired(record)
+                && record.value.deadlines().is_some_and(|deadlines| deadlines.first().is_some())
+        };
+        sample.filter(has_ttl).count() * planned.len() / planned.len().clamp(1, SAMPLE_MAX)
+    }
+
     /// Whether a key has a member whose deadline is not later than `now_ms`.
     #[must_use]
     pub fn loses_members_by(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
@@ -144,6 +160,10 @@ impl Keyspace {
             _ => (Events::SORTED_SET, "zexpired"),
         };
         let count = deadlines.count_by(time_ms);
+        // A cross-shard transaction works on copies. The shard counts when it removes the same members.
+        if self.notebook.is_none() {
+            self.counters.expired_members(count);
+        }
         // As of a key that expires, its source does not hear of it.
         self.gazette.notes.is_fill = true;
         self.gazette.event(class, event, db, key);

@@ -50,6 +50,8 @@ pub(super) struct Guest {
     /// The snapshots that backups fetch there.
     pins: Vec<Weak<u64>>,
     figures: Figures,
+    /// See [`ToGuest::ExpiringMembers`](messages::ToGuest::ExpiringMembers).
+    expiring_members: BTreeMap<usize, usize>,
     /// Whether the leader was asked to tell of all keys that change.
     tracks: bool,
     /// How far the leader had told at the last sweep, and whether the own log has come so far since.
@@ -86,6 +88,16 @@ impl Replica {
         }
     }
 
+    /// The number of keys of a database that have a member with a TTL. Below level 7, a node without a copy of the shard reports 0.
+    #[must_use]
+    pub fn keys_with_expiring_members(&self, db: usize) -> usize {
+        let inner = self.shared.inner.borrow();
+        match &inner.guest {
+            Some(guest) => guest.expiring_members.get(&db).copied().unwrap_or(0),
+            None => inner.keyspace.keys_with_expiring_members(db),
+        }
+    }
+
     /// `own` is the state of this node's log from now on, and its clients are served by others.
     pub(super) fn be_guest(&self, own: Keyspace) {
         let mut inner = self.shared.inner.borrow_mut();
@@ -110,6 +122,7 @@ impl Replica {
             questions,
             pins,
             figures,
+            expiring_members: BTreeMap::new(),
             tracks,
             lately: (u64::MAX, false),
         }));

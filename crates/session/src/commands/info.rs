@@ -280,6 +280,7 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "sync_full": 0,
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
+        "expired_subkeys": c.usage.expired_members,
         "expired_keys": c.usage.expired,
         "expired_stale_perc": "0.00",
         "expired_time_cap_reached_count": 0,
@@ -438,7 +439,8 @@ fn keyspace(cx: &Cx<'_>, out: &mut String) {
         let stats = shards.iter().map(|shard| shard.stats_of(db));
         let (keys, expires) = stats.fold((0, 0), |sum, of| (sum.0 + of.keys, sum.1 + of.expires));
         if keys > 0 {
-            let _ = write!(out, "db{db}:keys={keys},expires={expires},avg_ttl=0\r\n");
+            let subexpiry: usize = shards.iter().map(|shard| shard.keys_with_expiring_members(db)).sum();
+            let _ = write!(out, "db{db}:keys={keys},expires={expires},avg_ttl=0,subexpiry={subexpiry}\r\n");
         }
     }
 }

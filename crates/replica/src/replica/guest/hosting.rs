@@ -206,6 +206,13 @@ impl Hosting {
             let databases =
                 (0..state.databases()).map(|db| (db, state.stats(db))).filter(|(_, stats)| stats.keys > 0);
             self.figures = Figures { databases: databases.collect(), ..Figures::of(state) };
+            // Nodes that know only level 6 cannot decode this message.
+            if state.level().follows_redis_8_8 {
+                let keys =
+                    self.figures.databases.keys().map(|db| (*db, state.keys_with_expiring_members(*db)));
+                let message = ToGuest::ExpiringMembers(keys.collect());
+                self.visits.values_mut().for_each(|visit| visit.tell(&message));
+            }
         }
         (self.pulses, self.figures.memory_is_short) = (self.pulses + 1, memory_is_short);
         for (guest, visit) in &mut self.visits {

@@ -49,6 +49,8 @@ pub(super) enum ToGuest {
         has_leftovers: bool,
     },
     Answer(u64, Bytes),
+    /// By database, the number of keys that have a member with a TTL. From level 7 on.
+    ExpiringMembers(BTreeMap<usize, usize>),
 }
 
 /// What a shard has.

@@ -123,6 +123,7 @@ impl Replica {
                 ToGuest::Called(waiter) => inner.waiting.call(waiter),
                 ToGuest::Met(..) if is_planted(Bug::GuestMissesNothing) => {}
                 ToGuest::Met(last, waiters) => inner.reconcile(last, &waiters),
+                ToGuest::ExpiringMembers(keys) => guest.expiring_members = keys,
                 ToGuest::Tracks => inner.desk.gap(),
                 ToGuest::At(at) => {
                     inner.keyspace.go_to(at);
