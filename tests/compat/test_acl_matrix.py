@@ -112,8 +112,8 @@ def servers(cluster, redis):
             ours.call("ACL", "DELUSER", f"m-{name}")
 
 
-# PFMERGE without a source: Redis overlooks that it writes a key. SMISMEMBER tells no more than SISMEMBER does, for which Redis asks for less.
-DIFFERENT = {"pfmerge", "smismember"}
+# PFMERGE without a source: Redis overlooks that it writes a key.
+DIFFERENT = {"pfmerge"}
 
 
 def lines_of(theirs, ours, firsts=("a1", "b1", "c1")):

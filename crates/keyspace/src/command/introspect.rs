@@ -1,7 +1,14 @@
 //! What `COMMAND` answers, all of it drawn from the table.
 
-use quorate_data::{error::CommandError, glob::Glob, level::Behaviour};
+mod key_flags;
 
+use quorate_data::{
+    error::CommandError,
+    glob::Glob,
+    level::{Behaviour, NEWEST, behaviour},
+};
+
+pub(crate) use self::key_flags::{declared_flags, flags_by_arguments};
 use super::{
     Argument, ArgumentFlags, Begin, Command, Find, Flags, KeyFlags, KeyPositions, KeySpec,
     lookup::{lookup, subcommand},
@@ -13,11 +20,16 @@ type Done = Result<(), CommandError>;
 
 const INVALID_COMMAND: CommandError = CommandError::fixed("ERR Invalid command specified");
 
+/// The level whose key flags are reported. Outside of the log it is the newest, which the session enforces.
+fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
+    if ctx.is_of_node() { behaviour(NEWEST) } else { ctx.keyspace.level() }
+}
+
 /// `COMMAND`
-pub(super) fn command(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
     reply.array(table::all().count());
     for command in table::all() {
-        info(Some(command), reply);
+        info(Some(command), reported_level(ctx), reply);
     }
     Ok(())
 }
@@ -35,7 +47,7 @@ pub(super) fn command_info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
     }
     reply.array(ctx.args.len() - 2);
     for name in &ctx.args[2..] {
-        info(by_full_name(name), reply);
+        info(by_full_name(name), reported_level(ctx), reply);
     }
     Ok(())
 }
@@ -91,7 +103,7 @@ pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
 /// `COMMAND GETKEYS command [arg ...]`
 pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
     let args = behind_once(&ctx.args[2..]);
-    let found = described_keys(described_command(args)?, args, ctx.keyspace.level())?;
+    let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, _) in found {
         reply.bulk(key);
@@ -102,48 +114,38 @@ pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done 
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
 pub(super) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
     let args = behind_once(&ctx.args[2..]);
-    let command = described_command(args)?;
-    let found = described_keys(command, args, ctx.keyspace.level())?;
+    let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, flags) in found {
         reply.array(2);
         reply.bulk(key);
-        key_flags(flags_by_arguments(command, args).unwrap_or(flags), reply);
+        key_flags(flags, reply);
     }
     Ok(())
 }
 
 /// The keys in a command line, and what becomes of them. One that can do without keys has none if they cannot be found.
 fn described_keys<'a>(
-    command: &Command,
     args: &[&'a [u8]],
     level: &Behaviour,
 ) -> Result<Vec<(&'a [u8], KeyFlags)>, CommandError> {
+    let command = described_command(args, level)?;
+    let by_arguments = flags_by_arguments(command, args, level);
     let mut found = Vec::new();
-    for spec in command.keys {
+    for (index, spec) in command.keys.iter().enumerate() {
         let mut positions = KeyPositions::new();
         match spec.positions(args, level, &mut positions) {
             Err(_) if command.flags.contains(Flags::NO_MANDATORY_KEYS) => return Ok(Vec::new()),
             result => result?,
         }
-        found.extend(positions.into_iter().map(|i| (args[i], spec.flags)));
+        let mut flags = by_arguments.unwrap_or_else(|| declared_flags(command, index, level));
+        if level.follows_redis_8_8 {
+            // It describes the specification, not a key that was found.
+            flags.remove(KeyFlags::INCOMPLETE);
+        }
+        found.extend(positions.into_iter().map(|i| (args[i], flags)));
     }
     Ok(found)
-}
-
-/// What becomes of the key, for commands where the arguments decide.
-pub(crate) fn flags_by_arguments(command: &Command, args: &[&[u8]]) -> Option<KeyFlags> {
-    let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
-    let reads_and_writes = KeyFlags::RW.union(KeyFlags::ACCESS).union(KeyFlags::UPDATE);
-    match command.name {
-        "set" if args[3..].iter().any(|option| is(option, "get")) => Some(reads_and_writes),
-        "set" => Some(KeyFlags::OW.union(KeyFlags::UPDATE)),
-        "bitfield" if args[2..].iter().any(|word| is(word, "set") || is(word, "incrby")) => {
-            Some(reads_and_writes)
-        }
-        "bitfield" => Some(KeyFlags::RO.union(KeyFlags::ACCESS)),
-        _ => None,
-    }
 }
 
 /// `COMMAND HELP`
@@ -205,7 +207,7 @@ fn behind_once<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
 }
 
 /// The command whose keys are asked for.
-fn described_command(args: &[&[u8]]) -> Result<&'static Command, CommandError> {
+fn described_command(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     const WRONG_ARITY: CommandError =
         CommandError::fixed("ERR Invalid number of arguments specified for command");
     const NO_KEYS: CommandError = CommandError::fixed("ERR The command has no key arguments");
@@ -213,7 +215,8 @@ fn described_command(args: &[&[u8]]) -> Result<&'static Command, CommandError> {
     if let (false, Some(word)) = (command.subcommands.is_empty(), args.get(1)) {
         command = subcommand(command, word).ok_or(INVALID_COMMAND)?;
     }
-    if command.keys.is_empty() {
+    let is_no_key = |spec: &KeySpec| level.follows_redis_8_8 && spec.flags.contains(KeyFlags::NOT_KEY);
+    if command.keys.iter().all(is_no_key) {
         return Err(NO_KEYS);
     }
     if command.takes(args.len()) { Ok(command) } else { Err(WRONG_ARITY) }
@@ -227,7 +230,7 @@ fn by_full_name(name: &[u8]) -> Option<&'static Command> {
     }
 }
 
-fn info(command: Option<&Command>, reply: &mut Reply<'_>) {
+fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
     let Some(command) = command else {
         reply.null();
         return;
@@ -251,12 +254,12 @@ fn info(command: Option<&Command>, reply: &mut Reply<'_>) {
         reply.bulk(tip.as_bytes());
     }
     reply.array(command.keys.len());
-    for spec in command.keys {
-        key_spec(spec, reply);
+    for (index, spec) in command.keys.iter().enumerate() {
+        key_spec(&KeySpec { flags: declared_flags(command, index, level), ..*spec }, reply);
     }
     reply.array(command.told_subcommands().len());
     for sub in command.told_subcommands() {
-        info(Some(sub), reply);
+        info(Some(sub), level, reply);
     }
 }
 

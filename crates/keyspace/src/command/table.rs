@@ -1,6 +1,7 @@
 //! The table of all commands.
 //!
-//! Names, arities, flags, key positions and access categories are those of Redis 7.2, which clients rely on.
+//! Names, arities, flags, key positions and access categories are those of Redis 7.2, which clients rely on. Key flags are those of
+//! Redis 8.8; `introspect/key_flags.rs` lists where earlier levels differ.
 
 mod acl;
 mod bitmaps;

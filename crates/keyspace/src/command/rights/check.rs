@@ -255,12 +255,15 @@ impl Selector {
 /// The places of the keys of a command line, and what becomes of them. What cannot be found, because the line makes no
 /// sense, the command refuses.
 fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> SmallVec<[(usize, KeyFlags); 4]> {
-    let by_arguments = flags_by_arguments(command, args);
+    let by_arguments = flags_by_arguments(command, args, level);
     let mut found = SmallVec::new();
-    for spec in command.keys.iter().filter(|spec| !spec.flags.contains(KeyFlags::NOT_KEY)) {
+    for (index, spec) in
+        command.keys.iter().enumerate().filter(|(_, spec)| !spec.flags.contains(KeyFlags::NOT_KEY))
+    {
         let mut positions = KeyPositions::new();
         if spec.positions(args, level, &mut positions).is_ok() {
-            let flags = by_arguments.unwrap_or(spec.flags);
+            let flags = by_arguments
+                .unwrap_or_else(|| crate::command::introspect::declared_flags(command, index, level));
             found.extend(positions.into_iter().map(|at| (at, flags)));
         }
     }

@@ -53,7 +53,7 @@ pub(super) static STREAMS: &[Command] = &[
         level: 6,
         arity: -6,
         flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE DELETE))],
         categories: categories!(STREAM),
         since: "8.2.0",
         complexity: "O(1) for each id",

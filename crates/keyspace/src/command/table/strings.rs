@@ -182,7 +182,7 @@ pub(super) static STRINGS: &[Command] = &[
         arity: -3,
         flags: flags!(WRITE DENYOOM BLOCKING),
         waits: Some(waiting::says_block),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS))],
+        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
         categories: categories!(STRING LOCK),
         since: "9.0.0",
         summary: "Returns a string, and if it is missing or old a token to one caller, who fills it.",
