@@ -106,8 +106,8 @@ fn repetitions_of_producers_add_nothing() {
         XADD s IDMPAUTO app * a b => "1000000-2"
         XADD s IDMPAUTO app * a b => "1000000-2"
         XADD s IDMPAUTO app * a c => "1000000-3"
-        XADD s IDMP app 2 5-5 a b => -ERR IDMP and IDMPAUTO can only be used with the ID *
-        XADD s IDMP "" 2 * a b => -ERR IDMP needs a producer and a number that are not empty
+        XADD s IDMP app 2 5-5 a b => -ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs
+        XADD s IDMP "" 2 * a b => -ERR syntax error, IDMP requires a non-empty producer ID
         XLEN s => 4
         @ 1100000
         XADD s IDMP app 1 * a b => "1100000-0"

@@ -379,7 +379,7 @@ fn consumers_take_over_what_others_have_had_for_too_long() {
         XREADGROUP GROUP g one CLAIM 1 STREAMS s 0 => [["s", []]]
         XREAD CLAIM 1 STREAMS s 0 => -ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.
         XREADGROUP GROUP g one CLAIM -1 STREAMS s > => -ERR min-idle-time must be a positive integer
-        XNACK s g NEVER IDS 1 3-0 => -ERR syntax error
+        XNACK s g NEVER IDS 1 3-0 => -ERR mode must be SILENT, FAIL, or FATAL
         XNACK s none FAIL IDS 1 3-0 => -NOGROUP No such key 's' or consumer group 'none'
         "#,
     );
@@ -397,7 +397,7 @@ fn trimming_regards_groups_if_it_is_asked_to() {
         XREADGROUP GROUP g one COUNT 3 STREAMS s > => [["s", [["1-0", ["a", "1"]], ["2-0", ["a", "2"]], ["3-0", ["a", "3"]]]]]
         XTRIM s MAXLEN 0 ACKED => 0
         XACK s g 1-0 3-0 => 2
-        XTRIM s MAXLEN 2 ACKED => 1
+        XTRIM s MAXLEN 3 ACKED => 1
         XTRIM s ACKED MAXLEN 0 => 1
         XRANGE s - + => [["2-0", ["a", "2"]], ["4-0", ["a", "4"]]]
         XADD s DELREF MAXLEN 1 5-0 a 5 => "5-0"

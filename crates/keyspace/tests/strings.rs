@@ -222,7 +222,7 @@ fn conditions_on_what_a_key_holds() {
         SET k d IFDEQ 9555E8555C62DCFD KEEPTTL => +OK
         TTL k => 100
         SET k e IFDNE 9555e8555c62dcfd => +OK
-        SET k e IFDEQ 95 => -ERR a digest has 16 hexadecimal characters, as DIGEST tells them
+        SET k e IFDEQ 95 => -ERR must be exactly 16 hexadecimal characters
         DELEX k IFEQ d => 0
         DELEX k IFDNE 9555e8555c62dcfd => 1
         DELEX k IFNE d => 0
@@ -230,8 +230,8 @@ fn conditions_on_what_a_key_holds() {
         RPUSH l a => 1
         SET l a IFEQ a => -WRONGTYPE Operation against a key holding the wrong kind of value
         DIGEST l => -WRONGTYPE Operation against a key holding the wrong kind of value
-        DELEX l IFNE a => -WRONGTYPE Operation against a key holding the wrong kind of value
-        DELEX l a => -ERR syntax error
+        DELEX l IFNE a => -ERR Key should be of string type if conditions are specified
+        DELEX l a => -ERR wrong number of arguments for 'delex' command
         DELEX l => 1
         "#,
     );
@@ -251,14 +251,14 @@ fn increx() {
         TTL k => 100
         INCREX k UBOUND 2 EX 50 => [2, 0]
         TTL k => 100
-        INCREX k UBOUND 1 SATURATE => [2, 0]
-        INCREX k PERSIST => [3, 1]
+        INCREX k UBOUND 1 SATURATE => [1, -1]
+        INCREX k PERSIST => [2, 1]
         TTL k => -1
         INCREX k ENX => -ERR ENX flag requires an expiration
         INCREX k PERSIST ENX => -ERR syntax error
         INCREX k BYINT 1 BYFLOAT 1 => -ERR syntax error
-        INCREX k LBOUND 3 UBOUND 2 => -ERR LBOUND must not be greater than UBOUND
-        INCREX k BYINT 1.5 => -ERR value is not an integer or out of range
+        INCREX k LBOUND 3 UBOUND 2 => -ERR LBOUND can't be greater than UBOUND
+        INCREX k BYINT 1.5 => -ERR Increment is not an integer or out of range
         SET k 9223372036854775807 => +OK
         INCREX k => [9223372036854775807, 0]
         INCREX k BYINT -9223372036854775808 => [-1, -9223372036854775808]

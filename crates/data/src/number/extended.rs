@@ -54,6 +54,9 @@ pub fn increment_by_float(value: &[u8], increment: &[u8]) -> Result<String, Incr
 }
 
 impl Extended {
+    /// The largest finite number.
+    pub const MAX: Self = Self::Finite { negative: false, mantissa: u64::MAX, exponent: 16320 };
+
     /// Reads what C's `strtold` reads, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf`,
     /// `infinity`.
     ///
@@ -120,7 +123,35 @@ impl Extended {
         Some(if negative && magnitude != "0" { format!("-{magnitude}") } else { magnitude })
     }
 
-    fn zero(negative: bool) -> Self {
+    /// The same number with the other sign.
+    #[must_use]
+    pub const fn negated(self) -> Self {
+        match self {
+            Self::Infinite { negative } => Self::Infinite { negative: !negative },
+            Self::Finite { negative, mantissa, exponent } => {
+                Self::Finite { negative: !negative, mantissa, exponent }
+            }
+        }
+    }
+
+    /// Compares the values. The two zeros are equal.
+    #[must_use]
+    pub fn compare(self, other: Self) -> std::cmp::Ordering {
+        let rank = |number: Self| {
+            let (negative, magnitude) = match number {
+                Self::Infinite { negative } => (negative, i128::MAX),
+                Self::Finite { negative, mantissa, exponent } => {
+                    (negative, (i128::from(exponent - EXTENDED80.exponent_min) << 64) + i128::from(mantissa))
+                }
+            };
+            if negative { -magnitude } else { magnitude }
+        };
+        rank(self).cmp(&rank(other))
+    }
+
+    /// Zero with a sign.
+    #[must_use]
+    pub const fn zero(negative: bool) -> Self {
         Self::Finite { negative, mantissa: 0, exponent: EXTENDED80.exponent_min }
     }
 }

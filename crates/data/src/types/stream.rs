@@ -17,6 +17,7 @@ mod parts;
 mod range;
 mod reads;
 mod trim;
+mod trim_entries;
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -28,6 +29,7 @@ pub use self::{
     node::Node,
     range::Entries,
     trim::{Trim, TrimTo},
+    trim_entries::{Removable, TrimPlan},
 };
 pub use self::{
     id::{StreamId, WantedId},

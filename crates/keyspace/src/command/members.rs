@@ -169,7 +169,8 @@ fn give(ctx: &mut WriteCtx<'_>, members: &[&[u8]], expiry: Expiry) {
 /// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]`
 pub(super) fn expire(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, family: &Family, time: Time) -> Outcome {
     family.judge(ctx.get(ctx.arg(1)))?;
-    let request = Request::parse(ctx.args, family.word, Grammar::Expire(time), ctx.time_ms())?;
+    let request =
+        Request::parse(ctx.args, family.word, Grammar::Expire(time), ctx.time_ms(), ctx.keyspace.level())?;
     family.change_and_count(ctx, &request, reply);
     Ok(())
 }
@@ -203,7 +204,11 @@ pub(super) fn ttl(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, family: &Family, tim
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS numfields field [field ...]`
 pub(super) fn hgetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     ctx.get_hash(ctx.arg(1))?;
-    get_and_change(ctx, &Request::parse(ctx.args, HASH.word, Grammar::Get, ctx.time_ms())?, reply);
+    get_and_change(
+        ctx,
+        &Request::parse(ctx.args, HASH.word, Grammar::Get, ctx.time_ms(), ctx.keyspace.level())?,
+        reply,
+    );
     Ok(())
 }
 
@@ -227,7 +232,8 @@ fn get_and_change(ctx: &mut WriteCtx<'_>, request: &Request<'_>, reply: &mut Rep
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields field value [field value ...]`
 pub(super) fn hsetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, rules) = (ctx.arg(1), ctx.rules());
-    let request = Request::parse(ctx.args, HASH.word, Grammar::Put { width: 2 }, ctx.time_ms())?;
+    let request =
+        Request::parse(ctx.args, HASH.word, Grammar::Put { width: 2 }, ctx.time_ms(), ctx.keyspace.level())?;
     let fields: Vec<&[u8]> = request.members.iter().step_by(2).copied().collect();
     let is_admitted = HASH.admits(ctx, &request, &fields)?;
     if is_admitted {
@@ -252,7 +258,8 @@ pub(super) fn hsetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// `SADDEX key [NX | XX] [MNX | MXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] MEMBERS nummembers member [member ...]`
 pub(super) fn saddex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, rules) = (ctx.arg(1), ctx.rules());
-    let request = Request::parse(ctx.args, SET.word, Grammar::Put { width: 1 }, ctx.time_ms())?;
+    let request =
+        Request::parse(ctx.args, SET.word, Grammar::Put { width: 1 }, ctx.time_ms(), ctx.keyspace.level())?;
     let members = request.members;
     if !SET.admits(ctx, &request, members)? {
         reply.int(0);

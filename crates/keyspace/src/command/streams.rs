@@ -5,6 +5,7 @@ pub(super) mod config;
 pub(super) mod delete;
 pub(super) mod groups;
 pub(super) mod info;
+mod producers;
 pub(super) mod read;
 pub(super) mod subscribe;
 
@@ -15,13 +16,11 @@ use quorate_data::{
     level::Behaviour,
     number::parse_i64,
     rules::Rules,
-    types::stream::{ENTRY_BYTES_MAX, Entry, Numbered, Stream, StreamId, Trim, TrimTo, WantedId},
+    types::stream::{ENTRY_BYTES_MAX, Entry, Removable, Stream, StreamId, Trim, TrimTo, WantedId},
     value::Value,
-    varint::put_bytes,
 };
-use xxhash_rust::xxh3::xxh3_128;
 
-use self::delete::Mode;
+use self::{delete::Mode, producers::Producer};
 use crate::{
     command::{
         context::{ReadCtx, WriteCtx},
@@ -119,8 +118,7 @@ fn reply_entries<'a>(reply: &mut Reply<'_>, entries: impl Iterator<Item = Entry<
 struct TrimArgs<'a> {
     trim: Option<Trim>,
     mode: Option<Mode>,
-    /// In whose name an entry is added, and its number there; without one it is the same if its contents are.
-    producer: Option<(&'a [u8], Option<&'a [u8]>)>,
+    producer: Option<Producer<'a>>,
     no_mkstream: bool,
     id: WantedId,
     /// The first argument behind.
@@ -146,6 +144,8 @@ impl<'a> TrimArgs<'a> {
             let option = args[i];
             let more = args.len() - 1 - i;
             let is = |word: &str| option.eq_ignore_ascii_case(word.as_bytes());
+            let takes_producer =
+                adds && level.knows_once && (level.follows_redis_8_8 || parsed.producer.is_none());
             if adds && option == b"*" {
                 parsed.rest = i + 1;
                 break;
@@ -167,14 +167,18 @@ impl<'a> TrimArgs<'a> {
                 parsed.no_mkstream = true;
             } else if level.knows_once && parsed.mode.is_none() && Mode::parse(option).is_some() {
                 parsed.mode = Mode::parse(option);
-            } else if adds && level.knows_once && parsed.producer.is_none() && is("idmpauto") && more > 0 {
-                i += 1;
-                parsed.producer = Some((args[i], None));
-            } else if adds && level.knows_once && parsed.producer.is_none() && is("idmp") && more > 1 {
-                i += 2;
-                parsed.producer = Some((args[i - 1], Some(args[i])));
+            } else if takes_producer && (is("idmpauto") && more > 0 || is("idmp") && more > 1) {
+                let producer = Producer { name: args[i + 1], number: is("idmp").then(|| args[i + 2]) };
+                if level.follows_redis_8_8 {
+                    producer.check(parsed.producer.is_some())?;
+                }
+                i += 1 + usize::from(producer.number.is_some());
+                parsed.producer = Some(producer);
             } else if adds {
                 parsed.id = StreamId::parse_wanted(option).ok_or(INVALID_ID)?;
+                if level.follows_redis_8_8 && parsed.producer.is_some() {
+                    return Err(Producer::explicit_id());
+                }
                 parsed.rest = i + 1;
                 break;
             } else {
@@ -244,24 +248,19 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         reply.null();
         return Ok(());
     }
-    let numbered = args.producer.map(|producer| numbered(producer, args.id, pairs)).transpose()?;
-    if let Some((producer, number)) = &numbered
-        && let Some(id) = old.and_then(|stream| stream.numbered(producer, number, now_ms))
-    {
+    let message = args.producer.map(|producer| producer.message(args.id, pairs, level)).transpose()?;
+    if let Some(id) = message.as_ref().zip(old).and_then(|(message, stream)| message.find(stream, now_ms)) {
         reply_id(reply, id);
         return Ok(());
     }
     let id = new_id(old, args.id, now_ms, pairs)?;
     let add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
-        if let Some((producer, number)) = &numbered {
-            stream.number(Numbered { producer: (*producer).into(), number: number[..].into(), id }, now_ms);
+        if let Some(message) = &message {
+            message.record(stream, id, now_ms);
         }
-        let trim = args.trim.map(|trim| match args.mode {
-            Some(Mode::Acked) if trim.limit == 0 => Trim { limit: LOOKED_AT_MAX, ..trim },
-            _ => trim,
-        });
-        let trimmed = trim.is_some_and(|trim| trim_now(stream, &trim, args.mode, level) > 0);
+        let trimmed =
+            args.trim.is_some_and(|trim| trim_now(stream, &trim, args.mode, LOOKED_AT_MAX, level) > 0);
         stream.keep_to_config(now_ms) || trimmed
     };
     // Its type is known: no need to look it up once more.
@@ -282,42 +281,38 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Who adds an entry, and its number there.
-fn numbered<'a>(
-    (producer, number): (&'a [u8], Option<&'a [u8]>),
-    id: WantedId,
-    pairs: &[&[u8]],
-) -> Result<(&'a [u8], Cow<'a, [u8]>), CommandError> {
-    const ONLY_NEXT: CommandError =
-        CommandError::fixed("ERR IDMP and IDMPAUTO can only be used with the ID *");
-    const EMPTY: CommandError =
-        CommandError::fixed("ERR IDMP needs a producer and a number that are not empty");
-    if id != WantedId::Next {
-        return Err(ONLY_NEXT);
-    }
-    if producer.is_empty() || number.is_some_and(<[u8]>::is_empty) {
-        return Err(EMPTY);
-    }
-    let number = number.map_or_else(
-        || {
-            let mut contents = Vec::new();
-            pairs.iter().for_each(|text| put_bytes(&mut contents, text));
-            Cow::Owned(xxh3_128(&contents).to_le_bytes().to_vec())
-        },
-        Cow::Borrowed,
-    );
-    Ok((producer, number))
-}
-
-/// So many entries are looked at when one is added, and those go that no group needs: a group that stands still must not make each XADD
-/// slower. XTRIM looks at all.
+/// The ACKED trim of an XADD skips at most this many pending entries (at level 6 it looks at this many entries), so that a stalled group
+/// does not slow down every XADD without bound. XTRIM has no such limit.
 const LOOKED_AT_MAX: u64 = 10_000;
 
-/// From level 6 on, subscribers hear of what they have missed.
-fn trim_now(stream: &mut Stream, trim: &Trim, mode: Option<Mode>, level: &Behaviour) -> u64 {
+/// Which entries a trim may remove, if it has to look at each of them.
+fn removable(mode: Option<Mode>, skipped_max: u64, level: &Behaviour) -> Option<Removable> {
+    match mode.filter(|_| level.follows_redis_8_8)? {
+        Mode::KeepRef => None,
+        Mode::DelRef => Some(Removable::All),
+        Mode::Acked => Some(Removable::Acknowledged { skipped_max }),
+    }
+}
+
+/// Trims, and returns the number of removed entries. From level 6 on, subscribers learn what they have missed.
+fn trim_now(
+    stream: &mut Stream,
+    trim: &Trim,
+    mode: Option<Mode>,
+    looked_at_max: u64,
+    level: &Behaviour,
+) -> u64 {
+    if let Some(removable) = removable(mode, looked_at_max, level) {
+        let plan = stream.plan_trim(trim, removable);
+        if mode == Some(Mode::DelRef) {
+            stream.remove_references(&plan.ids().collect::<Vec<_>>());
+        }
+        return stream.execute_trim(&plan);
+    }
     match mode {
         Some(Mode::Acked) => {
-            let ids = stream.surplus_not_needed(trim);
+            let limit = if trim.limit == 0 { looked_at_max } else { trim.limit };
+            let ids = stream.surplus_not_needed(&Trim { limit, ..*trim });
             stream.delete(&ids) as u64
         }
         Some(Mode::DelRef) => {
@@ -361,12 +356,13 @@ pub(super) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, level) = (ctx.arg(1), ctx.keyspace.level());
     let args = TrimArgs::parse(ctx.args, false, &ctx.rules(), level)?;
     let (trim, mode) = (args.trim.ok_or(CommandError::SYNTAX)?, args.mode);
-    let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match mode {
-        Some(Mode::Acked) => !stream.surplus_not_needed(&trim).is_empty(),
-        _ => stream.would_trim(&trim),
+    let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match removable(mode, u64::MAX, level) {
+        Some(removable) => !stream.plan_trim(&trim, removable).is_empty(),
+        None if mode == Some(Mode::Acked) => !stream.surplus_not_needed(&trim).is_empty(),
+        None => stream.would_trim(&trim),
     });
     let gone = match would_trim {
-        true => ctx.modify_stream(key)?.map_or(0, |stream| trim_now(stream, &trim, mode, level)),
+        true => ctx.modify_stream(key)?.map_or(0, |stream| trim_now(stream, &trim, mode, u64::MAX, level)),
         false => 0,
     };
     if gone > 0 {

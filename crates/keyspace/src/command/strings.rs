@@ -1,19 +1,22 @@
 //! Commands on strings.
 
 mod condition;
+mod increx;
 mod lcs;
-mod limits;
+mod throttle;
 
 use std::ops::Range;
 
 use condition::Condition;
+pub(super) use increx::increx;
 use lcs::Matches;
-pub(super) use limits::{increx, throttle};
 use quorate_data::{
     error::CommandError,
+    level::Behaviour,
     number::{I64_TEXT_BYTES_MAX, IncrementError, increment_by_float, parse_i64},
     types::string::{STRING_BYTES_MAX, Str},
 };
+pub(super) use throttle::throttle;
 
 use crate::{
     command::{
@@ -125,8 +128,8 @@ struct SetOptions<'a> {
 }
 
 impl<'a> SetOptions<'a> {
-    /// `compares`: whether values may be compared, at this level.
-    fn parse(args: &'a [&'a [u8]], compares: bool) -> Result<Self, CommandError> {
+    /// `compares`: whether the command takes conditions on the value.
+    fn parse(args: &'a [&'a [u8]], compares: bool, level: &Behaviour) -> Result<Self, CommandError> {
         let (get, lifetime) = (false, Lifetime::Unsaid);
         let mut options = Self {
             if_absent: false,
@@ -140,9 +143,15 @@ impl<'a> SetOptions<'a> {
         let mut i = 0;
         while let Some(option) = args.get(i) {
             let next = args.get(i + 1).copied();
-            let condition = if compares { Condition::parse(option, next)? } else { None };
+            let condition = if compares { Condition::parse(option, next, level)? } else { None };
             let takes_next = match condition {
-                Some(_) if options.condition.is_some() => return Err(CommandError::SYNTAX),
+                Some(new)
+                    if options
+                        .condition
+                        .is_some_and(|old| !(level.follows_redis_8_8 && old.is_same_option(&new))) =>
+                {
+                    return Err(CommandError::SYNTAX);
+                }
                 Some(_) => {
                     options.condition = condition;
                     true
@@ -183,8 +192,8 @@ impl<'a> SetOptions<'a> {
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [IFTOKEN token] [JITTER ms] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
-    let compares = ctx.keyspace.level().compares_strings;
-    let options = SetOptions::parse(ctx.args.get(3..).unwrap_or_default(), compares)?;
+    let level = ctx.keyspace.level();
+    let options = SetOptions::parse(ctx.args.get(3..).unwrap_or_default(), level.compares_strings, level)?;
     let expiry = match options.lifetime.expiry("set", ctx.time_ms())? {
         Expiry::At(deadline) if options.jitter_ms > 0 => {
             let less = ctx.random().below(options.jitter_ms + 1);
@@ -194,14 +203,14 @@ pub(super) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     };
     let db = ctx.db();
     let is_overtaken = options.token.is_some_and(|token| !ctx.keyspace.holds_lease(db, key, token));
+    let is_other = match &options.condition {
+        Some(condition) => !condition.holds(ctx.get_string(key)?)?,
+        None => false,
+    };
     if options.get {
         ctx.count_as_read(key);
         reply_string(ctx.get_string(key)?, reply);
     }
-    let is_other = match &options.condition {
-        Some(condition) => !condition.holds(ctx.get_string(key)?),
-        None => false,
-    };
     let refused = is_overtaken
         || is_other
         || (options.if_absent && ctx.exists(key))
@@ -227,7 +236,8 @@ pub(super) fn msetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const PAIRS: CommandError = CommandError::fixed("ERR wrong number of key-value pairs");
     let count = parse_i64(ctx.arg(1)).filter(|count| (1..=i32::MAX.into()).contains(count)).ok_or(NUMKEYS)?;
     let (pairs, options) = ctx.args[2..].split_at_checked(2 * count as usize).ok_or(PAIRS)?;
-    let (pairs, options) = (pairs.as_chunks::<2>().0, SetOptions::parse(options, false)?);
+    let (pairs, options) =
+        (pairs.as_chunks::<2>().0, SetOptions::parse(options, false, ctx.keyspace.level())?);
     if options.get {
         return Err(CommandError::SYNTAX);
     }
@@ -349,14 +359,24 @@ pub(super) fn getex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 pub(super) fn delex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    const NO_STRING: CommandError =
+        CommandError::fixed("ERR Key should be of string type if conditions are specified");
+    const NO_CONDITION: CommandError =
+        CommandError::fixed("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
     let key = ctx.arg(1);
+    let level = ctx.keyspace.level();
     let is_meant = match *ctx.args.get(2..).unwrap_or_default() {
         [] => true,
-        [option, value] => {
-            let condition = Condition::parse(option, Some(value))?.ok_or(CommandError::SYNTAX)?;
-            condition.holds(ctx.get_string(key)?)
+        [option, value] if !level.follows_redis_8_8 => {
+            let condition = Condition::parse(option, Some(value), level)?.ok_or(CommandError::SYNTAX)?;
+            condition.holds(ctx.get_string(key)?)?
         }
-        _ => return Err(CommandError::SYNTAX),
+        _ if !level.follows_redis_8_8 => return Err(CommandError::SYNTAX),
+        [option, value] => match ctx.get_string(key).map_err(|_| NO_STRING)? {
+            None => false,
+            held => Condition::parse(option, Some(value), level)?.ok_or(NO_CONDITION)?.holds(held)?,
+        },
+        _ => return Err(CommandError::wrong_arity("delex")),
     };
     reply.int((is_meant && ctx.delete(key)).into());
     Ok(())

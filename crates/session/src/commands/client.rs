@@ -246,7 +246,14 @@ impl Filter {
                     "no" => f.skip_me = false,
                     _ => return Err(CommandError::SYNTAX),
                 },
-                "maxage" => f.max_age = Some(count(value)?),
+                "maxage" => {
+                    let seconds = quorate_resp::parse_integer(value);
+                    let seconds =
+                        seconds.ok_or(CommandError::fixed("ERR maxage is not an integer or out of range"))?;
+                    let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0);
+                    f.max_age =
+                        Some(seconds.ok_or(CommandError::fixed("ERR maxage should be greater than 0"))?);
+                }
                 _ => return Err(CommandError::SYNTAX),
             }
         }

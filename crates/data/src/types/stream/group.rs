@@ -257,11 +257,11 @@ impl Group {
     }
 
     /// Notes that entries that a consumer has already are delivered to it once more.
-    pub fn deliver_again(&mut self, ids: &[StreamId], now_ms: u64) {
+    pub fn deliver_again(&mut self, ids: &[StreamId], now_ms: u64, deliveries_max: u64) {
         for &id in ids {
             self.modify_pending(id, |pending| {
                 pending.delivered_ms = now_ms;
-                pending.deliveries = pending.deliveries.wrapping_add(1);
+                pending.deliveries = pending.deliveries.wrapping_add(1).min(deliveries_max);
             });
         }
     }

@@ -74,7 +74,7 @@ impl Stream {
         self.groups().any(|group| group.last_id() < id || group.pending(id).is_some())
     }
 
-    /// Of the entries that are not to be left, those that no group needs.
+    /// Of the entries that are not to be left, those that no group needs: ACKED at level 6. See [`Self::plan_trim`].
     #[must_use]
     pub fn surplus_not_needed(&self, trim: &Trim) -> Vec<StreamId> {
         let read_to = self.groups().map(super::Group::last_id).min().unwrap_or(StreamId::MAX);
@@ -88,7 +88,7 @@ impl Stream {
         ids.take_while(is_surplus).filter(|id| !self.is_needed(*id)).collect()
     }
 
-    /// Groups forget what they have not acknowledged of entries that were trimmed away.
+    /// Groups forget what they have not acknowledged of entries that were trimmed away: DELREF at level 6.
     pub fn forget_trimmed(&mut self) {
         let first = if self.is_empty() { StreamId::MAX } else { self.first_id };
         let names: Vec<Vec<u8>> = self.groups().map(|group| group.name().to_vec()).collect();

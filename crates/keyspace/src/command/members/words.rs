@@ -1,6 +1,6 @@
 //! The arguments of commands on deadlines of members. Options stand before or behind the members; errors are those of Redis.
 
-use quorate_data::{error::CommandError, number::parse_i64};
+use quorate_data::{error::CommandError, level::Behaviour, number::parse_i64};
 
 use crate::state::keyspace::Expiry;
 
@@ -88,13 +88,23 @@ impl<'a> Request<'a> {
         word: &str,
         grammar: Grammar,
         now_ms: u64,
+        level: &Behaviour,
     ) -> Result<Self, CommandError> {
         use Grammar::{Expire, Get, Put};
         let (mut request, mut rest) = (Self::default(), &args[2..]);
         if let Expire(time) = grammar {
             (request.expiry, rest) = (Some(time.parse(args[2], args[0], now_ms)?), &args[3..]);
         }
+        // Redis reports conflicting conditions after all other errors.
+        let mut conditions = Ok(());
         while let Some(option) = rest.split_off_first() {
+            let mut set_condition = |condition| match request.set_condition(condition) {
+                Err(conflict) if level.follows_redis_8_8 => {
+                    conditions = Err(conflict);
+                    Ok(())
+                }
+                outcome => outcome,
+            };
             let mut until = |time: Time| {
                 time.parse(
                     rest.split_off_first().ok_or_else(|| error("missing expire time"))?,
@@ -103,10 +113,10 @@ impl<'a> Request<'a> {
                 )
             };
             match (option.to_ascii_uppercase().as_slice(), grammar) {
-                (b"NX", Expire(_) | Put { .. }) => request.set_condition(Condition::Nx),
-                (b"XX", Expire(_) | Put { .. }) => request.set_condition(Condition::Xx),
-                (b"GT", Expire(_)) => request.set_condition(Condition::Gt),
-                (b"LT", Expire(_)) => request.set_condition(Condition::Lt),
+                (b"NX", Expire(_) | Put { .. }) => set_condition(Condition::Nx),
+                (b"XX", Expire(_) | Put { .. }) => set_condition(Condition::Xx),
+                (b"GT", Expire(_)) => set_condition(Condition::Gt),
+                (b"LT", Expire(_)) => set_condition(Condition::Lt),
                 (b"EX", Get | Put { .. }) => request.set_expiry(until(SECONDS), grammar),
                 (b"PX", Get | Put { .. }) => request.set_expiry(until(MILLISECONDS), grammar),
                 (b"EXAT", Get | Put { .. }) => request.set_expiry(until(AT_SECONDS), grammar),
@@ -125,7 +135,11 @@ impl<'a> Request<'a> {
                 _ => Err(error(&format!("unknown argument: {}", shown(option)))),
             }?;
         }
-        if request.members.is_empty() { Err(error(&format!("missing {word} argument"))) } else { Ok(request) }
+        if request.members.is_empty() {
+            Err(error(&format!("missing {word} argument")))
+        } else {
+            conditions.map(|()| request)
+        }
     }
 
     fn set_condition(&mut self, condition: Condition) -> Result<(), CommandError> {

@@ -4,18 +4,22 @@ use std::collections::BTreeMap;
 
 use quorate_data::{
     error::CommandError,
+    level::Behaviour,
     number::parse_i64,
     types::stream::{Group, Pending, Stream, StreamId},
 };
 
 use super::{
     Outcome,
-    delete::parse_ids,
-    exact_id,
+    delete::{parse_ids, take_ids},
+    exact_id, exact_ids,
     groups::{idle_ms, no_such_key_or_group, tell_consumer},
-    interval_start, reply_entry, reply_id, shown,
+    integer, interval_start, reply_entry, reply_id, shown,
 };
 use crate::command::{context::WriteCtx, reply::Reply};
+
+/// The delivery count with which XNACK FATAL marks an entry.
+const FATAL: u64 = i64::MAX as u64;
 
 /// What `XCLAIM` is asked for.
 struct ClaimArgs {
@@ -122,6 +126,16 @@ impl Plan {
     }
 }
 
+/// The delivery count after a claim. JUSTID is no delivery.
+fn count_delivery(deliveries: u64, just_id: bool, level: &Behaviour) -> u64 {
+    deliveries.wrapping_add(u64::from(!just_id)).min(deliveries_max(level))
+}
+
+/// Delivery counts do not rise above this, so that the mark of XNACK FATAL stays.
+pub(super) fn deliveries_max(level: &Behaviour) -> u64 {
+    if level.follows_redis_8_8 { FATAL } else { u64::MAX }
+}
+
 /// One claimed entry in a reply.
 fn reply_claimed(reply: &mut Reply<'_>, stream: &Stream, id: StreamId, just_id: bool) {
     match stream.entry(id) {
@@ -134,6 +148,7 @@ fn reply_claimed(reply: &mut Reply<'_>, stream: &Stream, id: StreamId, just_id: 
 /// [JUSTID] [LASTID id]`
 pub(in crate::command) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, name, consumer, now_ms) = (ctx.arg(1), ctx.arg(2), ctx.arg(3), ctx.time_ms());
+    let level = ctx.keyspace.level();
     let (stream, group) = group_of(ctx)?;
     let args = ClaimArgs::parse(ctx.args, now_ms)?;
     let plan = plan_claim(stream, group, &args, now_ms);
@@ -143,7 +158,7 @@ pub(in crate::command) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         pending.delivered_ms = args.delivered_ms;
         pending.deliveries = match args.deliveries {
             Some(deliveries) => deliveries,
-            None => pending.deliveries.wrapping_add(u64::from(!args.just_id)),
+            None => count_delivery(pending.deliveries, args.just_id, level),
         };
     };
     let Some(stream) = ctx.modify_groups(key) else { return Ok(()) };
@@ -219,7 +234,7 @@ impl AutoclaimArgs {
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
 pub(in crate::command) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, name, consumer, now_ms) = (ctx.arg(1), ctx.arg(2), ctx.arg(3), ctx.time_ms());
-    let args = AutoclaimArgs::parse(ctx.args)?;
+    let (args, level) = (AutoclaimArgs::parse(ctx.args)?, ctx.keyspace.level());
     let (stream, group) = group_of(ctx)?;
     let (plan, next) = plan_autoclaim(stream, group, &args, now_ms);
     reply.array(3);
@@ -230,7 +245,7 @@ pub(in crate::command) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'
     plan.gone.iter().for_each(|&id| reply_id(reply, id));
     let change = |pending: &mut Pending| {
         pending.delivered_ms = now_ms;
-        pending.deliveries = pending.deliveries.wrapping_add(u64::from(!args.just_id));
+        pending.deliveries = count_delivery(pending.deliveries, args.just_id, level);
     };
     let Some(stream) = ctx.modify_groups(key) else { return Ok(()) };
     let is_new = stream.modify_group(name, |group| plan.carry_out(group, consumer, now_ms, change));
@@ -260,37 +275,81 @@ fn plan_autoclaim(stream: &Stream, group: &Group, args: &AutoclaimArgs, now_ms: 
     (plan, StreamId::MIN)
 }
 
+/// The arguments of `XNACK`.
+struct NackArgs {
+    /// The new delivery count, from the old one.
+    mode: fn(u64) -> u64,
+    ids: Vec<StreamId>,
+    retry_count: Option<u64>,
+    force: bool,
+}
+
+impl NackArgs {
+    fn mode(word: &[u8]) -> Option<fn(u64) -> u64> {
+        match word.to_ascii_lowercase().as_slice() {
+            b"silent" => Some(|deliveries| deliveries.saturating_sub(1)),
+            b"fail" => Some(|deliveries| deliveries),
+            b"fatal" => Some(|_| FATAL),
+            _ => None,
+        }
+    }
+
+    fn parse(args: &[&[u8]]) -> Result<Self, CommandError> {
+        const BAD_MODE: CommandError = CommandError::fixed("ERR mode must be SILENT, FAIL, or FATAL");
+        const BAD_COUNT: CommandError = CommandError::fixed("ERR Invalid RETRYCOUNT value, must be >= 0");
+        const NOT_POSITIVE: CommandError = CommandError::fixed("ERR numids must be a positive integer");
+        const TOO_FEW: CommandError = CommandError::fixed("ERR number of IDs doesn't match numids");
+        const NO_IDS: CommandError = CommandError::fixed("ERR syntax error, expected IDS keyword");
+        let mode = Self::mode(args[3]).ok_or(BAD_MODE)?;
+        let (mut rest, mut ids, mut retry_count, mut force) = (&args[4..], None, None, false);
+        while let Some(option) = rest.split_off_first() {
+            let is = |word: &str| option.eq_ignore_ascii_case(word.as_bytes());
+            if is("ids") && !rest.is_empty() {
+                ids = Some(take_ids(&mut rest, i32::MAX.into(), NOT_POSITIVE, TOO_FEW)?);
+            } else if is("force") {
+                force = true;
+            } else if is("retrycount")
+                && let Some(count) = rest.split_off_first()
+            {
+                retry_count = Some(u64::try_from(integer(count)?).map_err(|_| BAD_COUNT)?);
+            } else {
+                return Err(CommandError::new(format!("ERR Unrecognized XNACK option '{}'", shown(option))));
+            }
+        }
+        Ok(Self { mode, ids: exact_ids(ids.ok_or(NO_IDS)?)?, retry_count, force })
+    }
+
+    fn parse_at_level_6(args: &[&[u8]]) -> Result<Self, CommandError> {
+        const BAD_COUNT: CommandError =
+            CommandError::fixed("ERR RETRYCOUNT must be a number that is not negative");
+        let (mut retry_count, mut force) = (None, false);
+        let ids = parse_ids(&args[4..], |option, rest| {
+            if option.eq_ignore_ascii_case(b"force") {
+                force = true;
+                return Ok(());
+            }
+            let [count, behind @ ..] = *rest else { return Err(CommandError::SYNTAX) };
+            if !option.eq_ignore_ascii_case(b"retrycount") {
+                return Err(CommandError::SYNTAX);
+            }
+            retry_count = Some(parse_i64(count).and_then(|n| u64::try_from(n).ok()).ok_or(BAD_COUNT)?);
+            *rest = behind;
+            Ok(())
+        })?;
+        Ok(Self { mode: Self::mode(args[3]).ok_or(CommandError::SYNTAX)?, ids, retry_count, force })
+    }
+}
+
 /// `XNACK key group SILENT | FAIL | FATAL IDS numids id [id …] [RETRYCOUNT count] [FORCE]`: entries go back to the group.
 pub(in crate::command) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    const BAD_COUNT: CommandError =
-        CommandError::fixed("ERR RETRYCOUNT must be a number that is not negative");
-    /// Whoever looks for it knows that this entry cannot be done.
-    const HOPELESS: u64 = i64::MAX as u64;
     let (key, name) = (ctx.arg(1), ctx.arg(2));
-    let (mut retry_count, mut force) = (None, false);
-    let ids = parse_ids(&ctx.args[4..], |option, rest| {
-        if option.eq_ignore_ascii_case(b"force") {
-            force = true;
-            return Ok(());
-        }
-        let [count, behind @ ..] = *rest else { return Err(CommandError::SYNTAX) };
-        if !option.eq_ignore_ascii_case(b"retrycount") {
-            return Err(CommandError::SYNTAX);
-        }
-        retry_count = Some(parse_i64(count).and_then(|n| u64::try_from(n).ok()).ok_or(BAD_COUNT)?);
-        *rest = behind;
-        Ok(())
-    })?;
-    let mode = ctx.arg(3).to_ascii_lowercase();
-    let count = |deliveries: u64| match (retry_count, &mode[..]) {
-        (Some(count), _) => count,
-        (None, b"silent") => deliveries.saturating_sub(1),
-        (None, b"fatal") => HOPELESS,
-        _ => deliveries,
+    let NackArgs { mode, ids, retry_count, force } = if ctx.keyspace.level().follows_redis_8_8 {
+        group_of(ctx)?;
+        NackArgs::parse(ctx.args)?
+    } else {
+        NackArgs::parse_at_level_6(ctx.args)?
     };
-    if ![&b"silent"[..], b"fail", b"fatal"].contains(&&mode[..]) {
-        return Err(CommandError::SYNTAX);
-    }
+    let count = |deliveries: u64| retry_count.unwrap_or_else(|| mode(deliveries));
     let (stream, group) = group_of(ctx)?;
     let known: Vec<bool> = ids.iter().map(|id| force && stream.contains(*id)).collect();
     let mut given_back = 0;

@@ -63,6 +63,8 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     const MOST: u64 = i64::MAX as u64;
     const YEARS_MS: u64 = 100 * 366 * 24 * 3600 * 1000;
     let (db, key) = (ctx.db(), ctx.arg(1));
+    super::producers::check_settings(ctx)?;
+    let keeps_if_same = ctx.keyspace.level().follows_redis_8_8;
     let old = ctx.get_stream(key)?.map(|stream| stream.extra().map(|extra| extra.config).unwrap_or_default());
     let mut config = old.unwrap_or_default();
     let (mut forgets, mut is_limited, mut capture) = (false, config.most > 0 || config.age_ms > 0, None);
@@ -121,8 +123,10 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
             None => {}
         }
         let extra = stream.extra_mut();
+        let is_same =
+            (extra.config.numbers, extra.config.number_seconds) == (config.numbers, config.number_seconds);
         extra.config = config;
-        if forgets {
+        if forgets && !(keeps_if_same && is_same) {
             extra.made = Made::default();
         }
     }

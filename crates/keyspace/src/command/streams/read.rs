@@ -391,6 +391,7 @@ pub(in crate::command) fn read_in_group(
 ) -> Outcome {
     let Some(group) = args.group else { return Err(CommandError::SYNTAX) };
     let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
+    let most = super::claim::deliveries_max(ctx.keyspace.level());
     let open = reply.open();
     let (mut served, mut room) = (0, args.room);
     for (n, (key, &from)) in args.keys.iter().zip(&args.from).enumerate() {
@@ -407,7 +408,7 @@ pub(in crate::command) fn read_in_group(
                 From::Behind(id) => give_history(stream, group, id, args.count, &mut room, reply),
             };
         }
-        if ctx.modify_groups(key).is_some_and(|stream| given.note(stream, group, now_ms)) {
+        if ctx.modify_groups(key).is_some_and(|stream| given.note(stream, group, now_ms, most)) {
             tell_consumer(ctx, key);
         }
     }
@@ -443,17 +444,17 @@ struct Given {
 
 impl Given {
     /// Notes it in the group. Whether the consumer is new.
-    fn note(&self, stream: &mut Stream, args: GroupArgs<'_>, now_ms: u64) -> bool {
+    fn note(&self, stream: &mut Stream, args: GroupArgs<'_>, now_ms: u64, deliveries_max: u64) -> bool {
         let is_new = stream.modify_group(args.group, |group| {
             let is_new = group.see_consumer(args.consumer, now_ms);
-            group.deliver_again(&self.again, now_ms);
+            group.deliver_again(&self.again, now_ms, deliveries_max);
             if args.claim_ms.is_some() {
                 group.order_by_age();
             }
             for id in &self.claimed {
                 group.claim(args.consumer, *id, |pending| {
                     (pending.delivered_ms, pending.deliveries) =
-                        (now_ms, pending.deliveries.saturating_add(1));
+                        (now_ms, pending.deliveries.saturating_add(1).min(deliveries_max));
                 });
             }
             if !self.claimed.is_empty() {

@@ -1,10 +1,13 @@
 //! Conditions on the string that a key holds: IFEQ, IFNE, and the same by its digest.
 
-use quorate_data::{error::CommandError, types::string::Str};
+use std::mem::discriminant;
+
+use quorate_data::{error::CommandError, level::Behaviour, types::string::Str};
 use xxhash_rust::xxh3::xxh3_64;
 
 const NO_DIGEST: CommandError =
     CommandError::fixed("ERR a digest has 16 hexadecimal characters, as DIGEST tells them");
+const DIGEST_LENGTH: CommandError = CommandError::fixed("ERR must be exactly 16 hexadecimal characters");
 const DIGEST_CHARACTERS: usize = 16;
 
 /// See the module.
@@ -18,33 +21,44 @@ pub(super) struct Condition<'a> {
 #[derive(Clone, Copy, Debug)]
 enum Other<'a> {
     Value(&'a [u8]),
-    Digest(u64),
+    /// As the client sent it.
+    Digest(&'a [u8]),
 }
 
 impl<'a> Condition<'a> {
     /// Reads an option and the argument behind it; `None` if it is no condition.
-    pub(super) fn parse(option: &[u8], next: Option<&'a [u8]>) -> Result<Option<Self>, CommandError> {
+    pub(super) fn parse(
+        option: &[u8],
+        next: Option<&'a [u8]>,
+        level: &Behaviour,
+    ) -> Result<Option<Self>, CommandError> {
         let known =
             [("IFEQ", false, true), ("IFNE", false, false), ("IFDEQ", true, true), ("IFDNE", true, false)];
         let found = known.into_iter().find(|(name, ..)| option.eq_ignore_ascii_case(name.as_bytes()));
         let Some((_, by_digest, is_equal)) = found else { return Ok(None) };
         let next = next.ok_or(CommandError::SYNTAX)?;
-        let other =
-            if by_digest { Other::Digest(parse_digest(next).ok_or(NO_DIGEST)?) } else { Other::Value(next) };
+        if by_digest && !level.follows_redis_8_8 && parse_digest(next).is_none() {
+            return Err(NO_DIGEST);
+        }
+        let other = if by_digest { Other::Digest(next) } else { Other::Value(next) };
         Ok(Some(Self { other, is_equal }))
     }
 
-    /// Whether it is met. A key that is not there is like nothing else.
-    pub(super) fn holds(&self, held: Option<&Str>) -> bool {
-        let is_same = held.is_some_and(|held| {
-            let mut scratch = [0; _];
-            let bytes = held.bytes(&mut scratch);
-            match self.other {
-                Other::Value(value) => bytes == value,
-                Other::Digest(digest) => xxh3_64(bytes) == digest,
-            }
-        });
-        is_same == self.is_equal
+    /// Whether both conditions were given by the same option.
+    pub(super) fn is_same_option(&self, other: &Self) -> bool {
+        self.is_equal == other.is_equal && discriminant(&self.other) == discriminant(&other.other)
+    }
+
+    /// Whether it is met. A missing key equals nothing, and the length of a digest is checked only if the key exists.
+    pub(super) fn holds(&self, held: Option<&Str>) -> Result<bool, CommandError> {
+        let mut scratch = [0; _];
+        let is_same = match (held.map(|held| held.bytes(&mut scratch)), self.other) {
+            (None, _) => false,
+            (Some(bytes), Other::Value(value)) => bytes == value,
+            (_, Other::Digest(text)) if text.len() != DIGEST_CHARACTERS => return Err(DIGEST_LENGTH),
+            (Some(bytes), Other::Digest(text)) => parse_digest(text) == Some(xxh3_64(bytes)),
+        };
+        Ok(is_same == self.is_equal)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counters with bounds, and limits of how often something may happen.
+//! `INCREX` at level 6. Replicas of that level must agree, so nothing here changes.
 
 use quorate_data::{
     error::CommandError,
@@ -6,17 +6,14 @@ use quorate_data::{
     types::string::Str,
 };
 
-use super::{Lifetime, Outcome, is_over};
+use super::{ENX_ALONE, Lifetime, Outcome, store};
 use crate::{
     command::{context::WriteCtx, reply::Reply},
-    state::{keyspace::Expiry, news::Events},
+    state::keyspace::Expiry,
 };
 
-const ENX_ALONE: CommandError = CommandError::fixed("ERR ENX flag requires an expiration");
 const NO_ROOM: CommandError = CommandError::fixed("ERR LBOUND must not be greater than UBOUND");
 const NO_INCREMENT: CommandError = CommandError::fixed("ERR the difference to the bound would overflow");
-const NO_LIMIT: CommandError =
-    CommandError::fixed("ERR max_burst and quantity must not be negative; count and period must be positive");
 
 /// The options of INCREX.
 struct Options<'a> {
@@ -81,7 +78,7 @@ impl<'a> Options<'a> {
 }
 
 /// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST] [ENX]`
-pub(in crate::command) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+pub(super) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let options = Options::parse(ctx.args.get(2..).unwrap_or_default())?;
     let key = ctx.arg(1);
     let expiry = match options.lifetime {
@@ -165,65 +162,4 @@ fn step_float(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(String, Stri
     }
     let negated = value.strip_prefix('-').map_or_else(|| format!("-{value}"), str::to_owned);
     Ok((add(text, b"0")?, add(text, negated.as_bytes())?, true))
-}
-
-fn store(ctx: &mut WriteCtx<'_>, value: Str, expiry: Expiry, event: &'static str) {
-    let key = ctx.arg(1);
-    if is_over(expiry, ctx.time_ms()) {
-        ctx.remove(key);
-        return ctx.notify(Events::EXPIRED, "expired", key);
-    }
-    let persists = matches!(expiry, Expiry::Clear) && ctx.expire_at(key).flatten().is_some();
-    ctx.set(key, value, expiry);
-    ctx.notify(Events::STRING, event, key);
-    if persists {
-        ctx.notify(Events::GENERIC, "persist", key);
-    }
-    if matches!(expiry, Expiry::At(_)) {
-        ctx.notify(Events::GENERIC, "expire", key);
-    }
-}
-
-/// `CL.THROTTLE key max_burst count period [quantity]`: so many in a period of seconds, and a burst beyond.
-///
-/// The generic cell rate algorithm: the key holds when, in microseconds, all that was let through would have come evenly. What comes
-/// may be ahead of that by a burst.
-pub(in crate::command) fn throttle(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    if ctx.args.len() > 6 {
-        return Err(CommandError::wrong_arity("cl.throttle"));
-    }
-    let key = ctx.arg(1);
-    let number = |text: &[u8]| parse_i64(text).map(i128::from).ok_or(CommandError::NOT_AN_INTEGER);
-    let (burst, count, period) = (number(ctx.arg(2))?, number(ctx.arg(3))?, number(ctx.arg(4))?);
-    let quantity = ctx.args.get(5).map_or(Ok(1), |quantity| number(quantity))?;
-    if burst < 0 || quantity < 0 || count <= 0 || period <= 0 {
-        return Err(NO_LIMIT);
-    }
-    let now = i128::from(ctx.time_ms()) * 1000;
-    let interval = (period * 1_000_000 / count).max(1);
-    let (limit, tolerance) = (burst + 1, interval * (burst + 1));
-    let even = match ctx.get_string(key)? {
-        Some(string) => i128::from(string.as_i64().ok_or(CommandError::NOT_AN_INTEGER)?).max(now),
-        None => now,
-    };
-    let wanted = even + interval * quantity;
-    let wait = wanted - tolerance - now;
-    let even = if wait > 0 { even } else { wanted };
-    if wait <= 0 && quantity > 0 {
-        let deadline = u64::try_from((even + 999) / 1000).map_err(|_| CommandError::OVERFLOW)?;
-        let value = i64::try_from(even).map_err(|_| CommandError::OVERFLOW)?;
-        ctx.set(key, Str::from_i64(value), Expiry::At(deadline));
-        ctx.notify(Events::STRING, "set", key);
-    }
-    let seconds = |us: i128| i64::try_from((us + 999_999) / 1_000_000).unwrap_or(i64::MAX);
-    // More than ever fits is not worth a second try.
-    let retry = if wait > 0 && interval * quantity <= tolerance { seconds(wait) } else { -1 };
-    let left = (tolerance - (even - now)) / interval;
-    reply.array(5);
-    reply.int(i64::from(wait > 0));
-    reply.int(i64::try_from(limit).unwrap_or(i64::MAX));
-    reply.int(i64::try_from(left.clamp(0, limit)).unwrap_or(i64::MAX));
-    reply.int(retry);
-    reply.int(seconds(even - now));
-    Ok(())
 }
