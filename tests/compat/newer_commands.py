@@ -193,7 +193,7 @@ def scripts(r: Dice) -> Command:
     """A script that changes settings of a `cjson` of its own, and then encodes or decodes. Redis keeps those of the global one."""
     functions = "encode_max_depth decode_max_depth encode_number_precision encode_invalid_numbers decode_invalid_numbers encode_keep_buffer"
     functions += " encode_sparse_array decode_array_with_array_mt"
-    arguments = ["nil", "true", "false", "'on'", "'off'", "'null'", "'x'", "0", "1", "2", "3.9", "'4'", "14", "15", "-1", "2^31-1", "{}"]
+    arguments = ["nil", "true", "false", "'on'", "'off'", "'null'", "'x'", "0", "1", "2", "3.9", "'4'", "14", "15", "-1", "2^31", "{}"]
     values = ["{0/0,1/0,-1/0}", "math.pi", "{{{1}}}", "{[1]=1,[12]=2}", "{[3]=1}", "{[1/0]=1}", "{}", "setmetatable({a=1},{__is_cjson_array=true})"]
     texts = ["[]", '{"a":[[]]}', "[[[1]]]", "+1", "01", "-01", "0x1F", "0x1.8p1", "0x", "inf", "-Infinity", "infx"]
     texts += ["nan", "NaN(1)", "1e999", "1e", "1.", "-.5", "-", "+", "1.5.5", "i"]

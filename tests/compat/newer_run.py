@@ -130,6 +130,9 @@ class NewerRun(Run):
         # Redis 8.8 accepts NX and XX behind a condition on the value, against its documentation.
         if upper[0] == b"SET" and {b"NX", b"XX"} & set(upper) and {b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"} & set(upper):
             return True
+        # The portions of a scan are each server's own; only a whole scan is compared.
+        if upper[0] == b"HSCAN" and (upper[2] != b"0" or b"1000" not in upper):
+            return True
         idle = [after for word, after in zip(upper, upper[1:]) if word == b"CLAIM"] + (upper[4:5] if upper[0].endswith(b"CLAIM") else [])
         if any(word.isdigit() and 0 < int(word) < HOUR_MS for word in idle):
             return True
