@@ -70,6 +70,16 @@ def test_a_node_serves_the_keys_that_it_lacks(spread):
 
 
 @pytest.mark.xdist_group("spread")
+def test_info_counts_expiring_members_of_shards_that_the_node_lacks(spread):
+    node = spread.nodes[0]
+    keys = [f"{tag}online" for tag in tags(node)]
+    for key in keys:
+        node.call("SADDEX", key, "EX", 9000, "MEMBERS", 1, "ann")
+    eventually(lambda: node.info("keyspace").get("db0", "").endswith(",subexpiry=2"), "both keys are counted")
+    node.call("DEL", *keys)
+
+
+@pytest.mark.xdist_group("spread")
 def test_a_backup_has_the_shards_that_its_node_lacks(spread, make_cluster, tmp_path):
     node, keys = spread.nodes[3], [f"saved:{n}" for n in range(500)]
     node.call("MSET", *(word for key in keys for word in (key, key * 1000)))
