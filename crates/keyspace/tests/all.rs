@@ -42,6 +42,7 @@ mod once;
 #[cfg(feature = "planted")]
 mod planted;
 mod queues;
+mod redis_8_8;
 mod replica;
 mod scripting;
 mod sets;

@@ -1,9 +1,6 @@
 //! The state of a replica as a whole.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_data::level::{self, Behaviour};
 use quorate_script::{Library, LogLine, Scripts, Sha};

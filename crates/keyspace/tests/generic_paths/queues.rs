@@ -207,8 +207,7 @@ fn a_payload_that_breaks_an_invariant_is_refused() {
         }
         restore_key(&mut Replica::new(2), KEY, &sealed(&body))
     };
-    let (named, second, dead): ((usize, &[u8]), (usize, &[u8]), (usize, &[u8])) =
-        ((12, b"\x01n"), (0, &[2]), (6, &[3]));
+    let [named, second, dead]: [(usize, &[u8]); 3] = [(12, b"\x01n"), (0, &[2]), (6, &[3])];
     assert_eq!(restored(&[], &[&[named], &[second, named, (6, &[1])], &[(0, &[3]), dead]]), "+OK");
     assert_eq!(restored(&[], &[&[named, (14, SAGA)]]), "+OK");
     for at in 0..HEAD.len() {

@@ -144,7 +144,7 @@ impl<'a> PortableQueue<'a> {
             if !queue.can_append(&job) {
                 return Err(Refused::Format);
             }
-            overhead += JOB_OVERHEAD_BYTES + steps(&job).len() * size_of::<Step>();
+            overhead += JOB_OVERHEAD_BYTES + size_of_val(steps(&job));
             if overhead > OVERHEAD_BYTES_MAX {
                 return Err(Refused::TooLarge);
             }
