@@ -101,6 +101,12 @@ groups:
         annotations:
           summary: "the certificate of {{ $labels.instance }} ends in less than two weeks"
           runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/tls.md
+      - alert: QuorateCommandPanicked
+        expr: "increase(quorate_command_panics_total[1h]) > 0"
+        labels: {severity: ticket}
+        annotations:
+          summary: "an internal error has stopped a command on {{ $labels.instance }}"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/entry.md
       - alert: QuorateWarning
         expr: "quorate_warnings > 0"
         for: 15m

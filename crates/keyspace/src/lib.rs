@@ -18,7 +18,7 @@
 //! | folder | holds |
 //! |---|---|
 //! | `state` | the state, and the few ways in which it changes |
-//! | [`command`] | the table of all commands, their handlers, what they see and where they answer, and who may use them |
+//! | [`command`] | the table of all commands, their handlers, what they see and where they answer, and who may use them ([`command::admission`]) |
 //! | `entry` | what an entry of the log carries ([`batch`]), and how it is applied |
 //! | `restore` | the state out of a snapshot |
 //! | [`mirror`] | keys and their changes for a replica of Redis. The others call it only to have something noted |

@@ -27,6 +27,7 @@ says at the start which of its lines have no meaning here, and what there is ins
 
 - `appendfsync everysec` stands in the file that comes with Redis. It is taken at its word: remove the line for `always`, which loses
   nothing even if all machines lose their power at once.
+- `rename-command` also applies behind `ONCE`. From cluster version 7 on, scripts and jobs follow the lines of all nodes together.
 - `replicaof` is refused: a further node joins with `join HOST:PORT` and `cluster-secret-file FILE`.
 - `dir` becomes the data folder. Files of Redis that lie there are neither read nor changed.
 
