@@ -79,3 +79,17 @@ tests:
             exp_annotations:
               summary: "something begun in the queue food cannot be undone: QINFO … LIST stuck 0"
               runbook_url: https://github.com/quorate/quorate/blob/main/docs/patterns.md
+  - name: a command that panics
+    interval: 1m
+    input_series:
+      - {series: 'quorate_command_panics_total{instance="a"}', values: "0x10 1x90"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: QuorateCommandPanicked}
+      - eval_time: 15m
+        alertname: QuorateCommandPanicked
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: an internal error has stopped a command on a
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/entry.md
+      - {eval_time: 90m, alertname: QuorateCommandPanicked}

@@ -1,10 +1,11 @@
 //! Admission during apply: ONCE, scripts and jobs get the verdict of the direct path. Sessions and leases belong to their user.
 
 use quorate_keyspace::{
+    Bench, Division, Element,
     batch::{BatchBuilder, Header},
     command::{
         admission::{HIDES_INTERNAL_SETTING, RENAMES_PREFIX, Renames},
-        table,
+        resolve, table,
     },
 };
 
@@ -178,7 +179,7 @@ fn scripts_and_jobs_use_the_published_names() {
         assert_eq!(call(r, line), "-ERR Unknown Redis command called from script");
     }
     assert_eq!(call(r, "COUNT n"), "1");
-    assert!(call(r, "QADD q FLUSHALL CALL").starts_with("-ERR CALL needs"));
+    assert!(call(r, "QADD q FLUSHALL CALL").starts_with("-ERR unknown command 'FLUSHALL'"));
     assert_eq!(r.run_args(0, &[b"QADD", b"q", b"COUNT n", b"CALL", b"ID", b"j"]), "\"j\"");
     assert_eq!(r.run(0, "GET n"), "\"2\"");
 }
@@ -205,4 +206,41 @@ fn a_job_is_refused_for_what_it_contains_at_any_depth() {
     assert!(r.run_args(0, &[b"QADD", b"q", deep(8).as_bytes(), b"CALL"]).contains("8 levels deep"));
     assert_eq!(r.run(0, "EXISTS q"), "0");
     assert!(!r.run_args(0, &[b"QADD", b"q", deep(7).as_bytes(), b"CALL"]).starts_with('-'));
+}
+
+#[test]
+fn a_stored_job_outlives_the_renaming_of_its_command() {
+    let mut r = Replica::at_level(6, 1);
+    let renames = Renames::new(vec![("incr".into(), "count".into())]);
+    r.run_args(0, &[b"\0directory.set", format!("{RENAMES_PREFIX}1").as_bytes(), &renames.encode()]);
+    r.run_args(0, &[b"QADD", b"q", b"INCR n", b"CALL", b"DELAY", b"100"]);
+    (r.level, r.time_ms) = (7, r.time_ms + 100);
+    assert_eq!(r.run(0, "GET n"), "\"1\"");
+}
+
+#[test]
+fn a_retry_of_a_foreign_job_is_admitted_like_its_command() {
+    for (text, short_of) in [("DROP secret", "-del"), ("QADD app:q \"DROP secret\" CALL", "-qadd")] {
+        let mut r = Replica::new(1);
+        let renames = Renames::new(vec![("del".into(), "drop".into())]);
+        r.run_args(0, &[b"\0directory.set", format!("{RENAMES_PREFIX}1").as_bytes(), &renames.encode()]);
+        let (owner, app) = (
+            add_user(&mut r, &format!("owner on ~* +@all {short_of}")),
+            add_user(&mut r, "app on ~app:* +@all"),
+        );
+        let mut batch = BatchBuilder::new();
+        batch.command_by(owner, 0, &[b"QSAGA", b"app:q", b"j", b"STEP", text.as_bytes(), b"CALL"]);
+        r.apply(batch);
+        assert!(r.run(0, "QINFO app:q ID j").contains("paused"));
+        assert!(run_as(&mut r, app, "QJOB RETRY app:q j").starts_with("-NOPERM"), "{text}");
+    }
+}
+
+#[test]
+fn deeply_nested_once_takes_no_stack() {
+    let words = [b"ONCE".as_slice(), b"1", b"1"].repeat(300_000);
+    assert!(!resolve(&words).unwrap().may_wait(&words));
+    let element = Element::Command { user: 0, follows: false, db: 0, args: words.as_slice().into() };
+    Bench::new().begin(Division::even(2).into(), &[element]);
+    assert_eq!(Replica::new(1).run_args(0, &words), "-ERR ONCE names one command");
 }

@@ -58,7 +58,8 @@ impl Number {
 /// Whether the command that is to be carried out once may wait.
 pub(super) fn asks_to_wait(args: &[&[u8]]) -> bool {
     let line = args.get(3..).unwrap_or_default();
-    !line.is_empty() && command::resolve(line).is_ok_and(|command| command.may_wait(line))
+    !line.is_empty()
+        && command::resolve(line).is_ok_and(|command| command.name != "once" && command.may_wait(line))
 }
 
 /// `ONCE`: a new session. `ONCE session n command [arg ...]`: its reply, the first time and every time.

@@ -62,6 +62,14 @@ impl Keyspace {
         admit_job(&Applying { keyspace: self, user }, Route::Job, text)
     }
 
+    /// The words of a stored job, with the real names of its commands.
+    pub(crate) fn words_of_job(&self, text: &[u8]) -> Vec<Vec<u8>> {
+        let words = quorate_resp::words(text).unwrap_or_default();
+        let typed: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let applying = Applying { keyspace: self, user: self.caller };
+        applying.renames().stored_line(&typed).iter().map(|word| word.to_vec()).collect()
+    }
+
     /// Checks the text of a job that is being stored.
     pub(crate) fn check_new_job(&self, text: &[u8]) -> Result<(), CommandError> {
         match admit_job(&Applying { keyspace: self, user: self.caller }, Route::NewJob(1), text) {

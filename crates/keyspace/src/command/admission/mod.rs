@@ -187,11 +187,14 @@ fn admit_new_job(caller: &impl Caller, depth: u8, text: &[u8]) -> Result<(), Ref
     admit_job(caller, Route::NewJob(depth), text).map(drop)
 }
 
-/// Admits the text of a job, and returns its words with the real names of commands.
+/// Admits the text of a job, and returns its words with the real names of its commands.
 fn admit_job(caller: &impl Caller, route: Route, text: &[u8]) -> Result<Vec<Vec<u8>>, Refusal> {
     let words = quorate_resp::words(text).ok_or(NOT_A_JOB)?;
     let typed: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    let line = caller.renames().line(&typed).map_err(|_| NOT_A_JOB)?;
+    let line = match route {
+        Route::Job => caller.renames().stored_line(&typed),
+        _ => caller.renames().line(&typed)?,
+    };
     let command = resolve_at(caller.level(), &line).map_err(|_| NOT_A_JOB)?;
     admit(caller, route, command, &line)?;
     Ok(line.iter().map(|word| word.to_vec()).collect())

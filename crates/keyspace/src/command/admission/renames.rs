@@ -27,6 +27,11 @@ impl Renames {
         Ok(line)
     }
 
+    /// The same for a job that is stored already. It keeps running under the real name, which was valid when it was added.
+    pub(super) fn stored_line<'a>(&'a self, args: &'a [&'a [u8]]) -> Cow<'a, [&'a [u8]]> {
+        self.line(args).unwrap_or(Cow::Borrowed(args))
+    }
+
     fn restore_name<'a>(&'a self, line: &mut Cow<'a, [&'a [u8]]>, at: usize) -> Result<(), CommandError> {
         let name = line[at];
         let is = |other: &str| !other.is_empty() && name.eq_ignore_ascii_case(other.as_bytes());

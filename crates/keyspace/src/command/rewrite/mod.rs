@@ -170,9 +170,8 @@ impl Keyspace {
     /// Says whose command follows, if it keeps that or asks for it, or an operator may (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &Done<'_>) {
         let name = done.command.name;
-        if ["qadd", "qsaga", "qjob", "sort", "xcfgset", "flushall", "flushdb", "once", "getlease"]
-            .contains(&name)
-        {
+        let is_owned = self.level().owns_sessions && ["qjob", "once", "getlease"].contains(&name);
+        if is_owned || ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb"].contains(&name) {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
         }

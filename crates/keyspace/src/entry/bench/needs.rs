@@ -49,19 +49,29 @@ impl Needs {
         needs
     }
 
-    fn add(&mut self, args: &[&[u8]]) {
-        if let [name, session, n, line @ ..] = args
-            && name.eq_ignore_ascii_case(b"ONCE")
+    /// Adds a line, with the job that `\0call` names and the command behind ONCE. Nothing runs that is nested deeper.
+    fn add(&mut self, mut args: &[&[u8]]) {
+        if let [b"\0call", _, _, _, job @ ..] = args
+            && !job.is_empty()
         {
-            let first = self.keys.len();
-            if !line.is_empty() {
-                self.add(line);
-                if let Ok(number) = Number::parse(session, n) {
-                    self.numbers.insert(number.pair(), self.keys.get(first).cloned());
+            self.add_command(args);
+            args = job;
+        }
+        match args {
+            [name, session, n, line @ ..] if name.eq_ignore_ascii_case(b"ONCE") => {
+                let first = self.keys.len();
+                if !line.is_empty() {
+                    self.add_command(line);
+                    if let Ok(number) = Number::parse(session, n) {
+                        self.numbers.insert(number.pair(), self.keys.get(first).cloned());
+                    }
                 }
             }
-            return;
+            _ => self.add_command(args),
         }
+    }
+
+    fn add_command(&mut self, args: &[&[u8]]) {
         let Ok(command) = command::resolve_logged(args, behaviour(NEWEST)) else {
             // Some checks come before the one of its form.
             self.may_search = true;
@@ -71,9 +81,6 @@ impl Needs {
         self.has_scripts |= command.categories.contains(Categories::SCRIPTING) || command.name == "\0call";
         self.may_search |= positions.is_err() || may_search(command);
         self.keys.extend(positions.unwrap_or_default().iter().map(|at| Box::from(args[*at])));
-        if command.name == "\0call" && args.len() > 4 {
-            self.add(&args[4..]);
-        }
     }
 
     /// The shards that remember what was carried out once: those of its first keys, where it is looked for when it is sent again.

@@ -5,7 +5,7 @@
 
 use quorate_data::types::queue::{Called, Job, State};
 use quorate_planted::{Bug, is_planted};
-use quorate_resp::{Protocol, words};
+use quorate_resp::Protocol;
 
 use super::meter::JobMeter;
 use crate::{
@@ -86,7 +86,7 @@ impl Keyspace {
         let meter = JobMeter::new(self, user);
         match admitted {
             Some(Ok(line)) => (line, None, meter),
-            refused => (words(&job.task.text).unwrap_or_default(), refused.and_then(Result::err), meter),
+            refused => (self.words_of_job(&job.task.text), refused.and_then(Result::err), meter),
         }
     }
 

@@ -7,11 +7,13 @@ use quorate_data::{
     types::queue::{Called, Job, Queue},
     value::Value,
 };
-use quorate_resp::words;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    command::reach::{inner, is_script, named},
+    command::{
+        Command,
+        reach::{inner, is_script, named},
+    },
     state::{keyspace::Keyspace, users::NODE_USER},
 };
 
@@ -98,16 +100,13 @@ impl Keyspace {
         if !self.level().owns_jobs || job.task.caller.is_none_or(|owner| owner == self.caller) {
             return true;
         }
-        let words = words(&job.task.text).unwrap_or_default();
+        let Ok(words) = self.admit_due_job(self.caller, &job.task.text) else { return false };
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
-        let may_run = |args: &[&[u8]]| {
-            named(args).is_none_or(|command| {
-                // A script can use keys that it does not name.
-                self.judge(self.caller, command, args).is_ok()
-                    && (!is_script(command) || self.caller_has_all_keys())
-            })
+        // Scripts and further jobs can use keys that this line does not name.
+        let is_indirect = |command: &Command| {
+            is_script(command) || matches!(command.name, "qadd" | "qsaga" | "qjob" | "restore")
         };
-        args.is_empty() || may_run(&args) && may_run(inner(&args))
+        !named(inner(&args)).is_some_and(is_indirect) || self.caller_has_all_keys()
     }
 
     /// Whether the caller may move a queue to another database, where the commands of its jobs meet other keys.

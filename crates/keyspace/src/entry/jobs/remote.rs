@@ -8,8 +8,6 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use quorate_resp::words;
-
 use crate::state::{alarms::Place, keyspace::Keyspace};
 
 /// So many jobs of one user are noted. Beyond that, each further queue gets one.
@@ -90,10 +88,9 @@ impl Keyspace {
             vec![b"\0call".to_vec(), key.to_vec(), number.to_string().into(), due_ms.to_string().into()];
         // A transaction loads the ONCE sessions that its command line names.
         let job = self.queue(db, &key).and_then(|queue| queue.job(number));
-        let words =
-            job.map(|job| &*job.task.text).map_or_else(Vec::new, |text| words(text).unwrap_or_default());
+        let words = job.map(|job| self.words_of_job(&job.task.text)).unwrap_or_default();
         if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"ONCE")) {
-            line.extend(words.iter().map(|word| word.to_vec()));
+            line.extend(words);
         }
         Some((db, line))
     }
