@@ -2,11 +2,13 @@
 
 import contextlib
 import json
+import shutil
 import socket
 import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 
 import pytest
 from cluster import REPOSITORY, eventually
@@ -60,7 +62,7 @@ def test_redis_py_counts_once(cluster):
         count = db.register_script("return redis.call('INCR', KEYS[1])")
         assert [count(["calls"]) for _ in range(10)] == list(range(1, 11))
         # What is not known any more begins anew.
-        db._session = 5
+        db._sessions._open[0].token = 5
         assert db.incr("hits") == 51
     assert way.lost > 10
     way.listener.close()
@@ -96,14 +98,17 @@ db.disconnect();
 """
 
 
-def test_ioredis_counts_once(cluster, tmp_path):
+def beside_ioredis(directory, node_packages):
+    """Copies the JavaScript wrapper to a directory from which it can import ioredis."""
+    (directory / "node_modules").symlink_to(node_packages.parent / "node_modules")
+    return Path(shutil.copy(REPOSITORY / "clients" / "javascript" / "quorate.mjs", directory))
+
+
+def test_ioredis_counts_once(cluster, tmp_path, node_packages):
     way = LosesAnswers(cluster.nodes[0].port)
-    folder = REPOSITORY / "tests" / "clients"
-    wrapper = (REPOSITORY / "clients" / "javascript" / "quorate.mjs").read_text()
-    # Beside the library that it imports.
-    (folder / "node_modules" / ".quorate.mjs").write_text(wrapper)
-    line = ["node", "--input-type=module", "-e", SCRIPT % ((folder / "node_modules" / ".quorate.mjs").as_uri(), way.port)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=20, cwd=folder)
+    wrapper = beside_ioredis(tmp_path, node_packages)
+    line = ["node", "--input-type=module", "-e", SCRIPT % (wrapper.as_uri(), way.port)]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=20)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == list(range(1, 51)) and way.lost > 10
     way.listener.close()
