@@ -302,6 +302,12 @@ class Cluster:
         eventually(lambda: all(map(is_spread, self.nodes)), "leaders are spread")
         return self
 
+    def raise_level(self):
+        """QUORATE UPGRADE NOW. Returns when every node is at a higher level than before."""
+        before = self.running[0].status()["level"]
+        eventually(lambda: self.running[0].call("QUORATE", "UPGRADE", "NOW"), "the upgrade is accepted")
+        eventually(lambda: all(node.status()["level"] > before for node in self.running), "the level is raised")
+
     # Who is who.
 
     @property

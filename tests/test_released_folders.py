@@ -14,7 +14,8 @@ sys.path.insert(0, str(GOLDEN))
 
 from make import DISTANT, HOSTS, PORT, SETTINGS, look  # noqa: E402
 
-ARCHIVES = sorted(GOLDEN.glob("*/*.tar.xz"))
+# test_released_patterns.py opens the others.
+ARCHIVES = sorted([*GOLDEN.glob("*/one-*.tar.xz"), *GOLDEN.glob("*/three-*.tar.xz")])
 
 
 def lasting(keys):

@@ -204,7 +204,7 @@ def test_a_forgotten_session_is_replaced(db, relay):
 
 
 def test_an_error_of_a_script_is_no_reason_to_run_it_again(db):
-    for error in ("FORGOTTEN password", "NOPERM log in first"):
+    for error in ("FORGOTTEN password", "NOPERM the session of this user has expired"):
         with pytest.raises(redis.ResponseError):
             db.eval("redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])", 1, "hits", error)
     assert db.get("hits") == b"2"

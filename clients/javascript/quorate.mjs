@@ -22,7 +22,7 @@ const WINDOW = 256;
 /** A shard forgets a session that has not used it for an hour. The client replaces its session well before that. */
 const SESSION_MS = 30 * 60 * 1000;
 /** The server has rejected the session, and has not executed this attempt. */
-const REFUSAL = /^(FORGOTTEN this session|NOPERM .*\bsession\b.*\buser\b)/;
+const REFUSAL = /^(FORGOTTEN this session|NOPERM this ONCE session belongs to another user)/;
 
 const CHANGES_USER = new Set(["auth", "hello", "reset"]);
 /** These wait until all numbered commands are answered, because a refused command must be sent again in the state that it had. */

@@ -26,7 +26,6 @@ import dataclasses
 import enum
 import functools
 import os
-import re
 import threading
 import time
 import weakref
@@ -45,7 +44,8 @@ _SHARED_REQUEST_SECONDS = 5
 _CHANGES_USER = {"auth", "hello", "reset"}
 _CHANGES_CONNECTION = _CHANGES_USER | {"select", "multi", "exec", "discard", "watch", "unwatch", "client", "readonly", "readwrite", "quit"}
 _PUBLISHES = {"publish", "spublish"}
-_FOREIGN_SESSION = re.compile(r"(?!Command #).*\bsession\b.*\buser\b")
+# The code alone would also match the errors of scripts and of ACL rules. redis-py removes the word NOPERM from a message.
+_REFUSALS = ("FORGOTTEN this session", "this ONCE session belongs to another user")
 _LOCK_TYPES = {type(make()): make for make in (threading.Lock, threading.RLock)}
 
 _Command = tuple[Sequence[Any], dict[str, Any]]
@@ -69,11 +69,7 @@ def _name(args: Sequence[Any]) -> str:
 
 def _is_refusal(reply: object) -> bool:
     """Whether the server has rejected the session. It has not executed this attempt."""
-    if not isinstance(reply, redis.ResponseError):
-        return False
-    text = str(reply)
-    # redis-py removes the word NOPERM from the message.
-    return text.startswith("FORGOTTEN this session") or bool(_FOREIGN_SESSION.match(text) and isinstance(reply, redis.exceptions.NoPermissionError))
+    return isinstance(reply, redis.ResponseError) and str(reply).startswith(_REFUSALS)
 
 
 @contextlib.contextmanager

@@ -6,17 +6,27 @@
 Nodes are replaced one by one while clients write, with retries off, and taken back the same way. Random commands of every
 family go to every node of each mixture, so a command whose effect or reply (error texts, too) is another than in the
 released program shows as two digests that differ: such a change has to wait for its level, see docs/VERSIONS.md.
+
+With a released version of level 6 or later, the clusters have one shard or four, and the load includes queues, locks, ONCE and a capture.
 """
 
+import contextlib
 import os
 import random
+import sys
 import time
 
 import pytest
-from cluster import eventually
+from cluster import REPOSITORY, Cluster, eventually
 from load import Load
 from resp_client import ErrorReply, as_map
 from variety import contents, send
+from workers import Workers
+
+sys.path.insert(0, str(REPOSITORY / "tests" / "golden"))
+
+import edge_cases  # noqa: E402
+import patterns  # noqa: E402
 
 COMMANDS = 150  # of each family, on each node, after each step
 # Snapshots all the time, so that both programs write and read them. A machine that is slow makes no errors.
@@ -35,11 +45,38 @@ def released():
     return path
 
 
+@pytest.fixture(scope="session")
+def released_level(released, tmp_path_factory):
+    """The level at which the released binary begins a cluster. 9da9938 does not report it."""
+    with Cluster(tmp_path_factory.mktemp("level")) as cluster:
+        cluster.program = released
+        return cluster.start(1).nodes[0].status().get("level", 5)
+
+
+@pytest.fixture(params=[1, 4], ids=["one-shard", "four-shards"])
+def shards(request, released_level):
+    if request.param > 1 and released_level < 6:
+        pytest.skip("the released version has no shards")
+    return request.param
+
+
+def start_released(make_cluster, released, shards, *settings):
+    cluster = make_cluster([*SETTINGS, *settings, *[f"shards={shards}"] * (shards > 1)])
+    cluster.program = released
+    first = cluster.start(3).nodes[0]
+    eventually(lambda: shards == 1 or first.status()["slots-to-move"] == 0, "all shards have their slots")
+    return cluster
+
+
+def workers_for(cluster, released_level):
+    return Workers(cluster.nodes) if released_level >= 6 else contextlib.nullcontext()
+
+
 class Mixture:
     """A cluster whose nodes are replaced under load."""
 
-    def __init__(self, cluster, load):
-        self.cluster, self.load, self.step = cluster, load, 0
+    def __init__(self, cluster, load, workers=None):
+        self.cluster, self.load, self.workers, self.step = cluster, load, workers, 0
 
     def replace(self, node, program):
         """Stops a node cleanly, starts `program` (`None`: the one under test) on its folder, and has it lead."""
@@ -51,6 +88,8 @@ class Mixture:
         eventually(lambda: self.lead(node), f"{node} leads")
         again = time.monotonic()
         eventually(lambda: self.load.flowing(None, again), "all clients write")
+        if self.workers:
+            self.workers.wait_for_a_round()
         self.step += 1
         self.send_everything()
         errors = self.load.errors(self.cluster.others(node), since=began)
@@ -77,12 +116,10 @@ class Mixture:
         assert all(len(digests) == 1 for digests in seen.values()), seen
 
 
-def test_nodes_are_upgraded_one_by_one_and_taken_back(make_cluster, released, figures):
-    cluster = make_cluster(SETTINGS)
-    cluster.program = released
-    cluster.start(3)
-    with Load(cluster.nodes, clients=12, value=lambda n: f"{n}:" + "x" * 300) as load:
-        mixture = Mixture(cluster, load)
+def test_nodes_are_upgraded_one_by_one_and_taken_back(make_cluster, released, released_level, shards, figures):
+    cluster = start_released(make_cluster, released, shards)
+    with Load(cluster.nodes, clients=12, value=lambda n: f"{n}:" + "x" * 300) as load, workers_for(cluster, released_level) as workers:
+        mixture = Mixture(cluster, load, workers)
         for program in (None, released):
             for node in random.sample(cluster.nodes, 3):
                 mixture.replace(node, program)
@@ -93,29 +130,61 @@ def test_nodes_are_upgraded_one_by_one_and_taken_back(make_cluster, released, fi
     figures(acknowledged=load.acknowledged(), lost=0)
 
 
-def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster, released, figures):
-    cluster = make_cluster(SETTINGS)
-    cluster.program = released
-    first = cluster.start(3).nodes[0]
-    with Load(cluster.nodes, clients=12, value=lambda n: f"{n}:" + "x" * 300) as load:
-        mixture = Mixture(cluster, load)
+def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster, released, released_level, shards, figures):
+    cluster = start_released(make_cluster, released, shards)
+    first = cluster.nodes[0]
+    with Load(cluster.nodes, clients=12, value=lambda n: f"{n}:" + "x" * 300) as load, workers_for(cluster, released_level) as workers:
+        mixture = Mixture(cluster, load, workers)
         for node in cluster.nodes:
             mixture.replace(node, None)
-            with pytest.raises(ErrorReply, match="UPGRADE NOW"):
-                node.call("QUORATE", "SHARDS", 4)
+            if released_level < 6:
+                with pytest.raises(ErrorReply, match="UPGRADE NOW"):
+                    node.call("QUORATE", "SHARDS", 4)
+            if node is not cluster.nodes[-1]:
+                with pytest.raises(ErrorReply, match="must be started with a newer version"):
+                    node.call("QUORATE", "UPGRADE", "NOW")
         began = time.monotonic()
-        first.call("QUORATE", "UPGRADE", "NOW")
+        cluster.raise_level()
         eventually(lambda: first.call("QUORATE", "SHARDS", 4), "more shards are asked for")
         eventually(lambda: first.status()["slots-to-move"] == 0, "all shards have their slots", timeout=120)
         grown = time.monotonic()
         mixture.send_everything()
         eventually(lambda: load.flowing(None, grown), "all clients write")
+        if workers:
+            workers.wait_for_a_round()
         assert not load.errors(since=began)
     for node in cluster.nodes:
         load.assert_kept(node)
         assert [as_map(shard)["keys"] > 0 for shard in node.call("QUORATE", "SHARDS")] == [True] * 4
     mixture.compare()
     figures(acknowledged=load.acknowledged(), lost=0, growing_seconds=round(grown - began, 1))
+
+
+def test_sessions_leases_and_jobs_outlast_the_upgrade(make_cluster, released, released_level, shards):
+    if released_level < 6:
+        pytest.skip("the released version has none")
+    cluster = start_released(make_cluster, released, shards, "script-steps-max=2000000")
+    old, _, new = cluster.nodes
+    for line in patterns.USERS:
+        old.call(*line)
+    held = {name: patterns.fill(old, name) for name in ("mixed", "raised")}
+
+    def upgrade(node):
+        node.terminate()
+        node.program = None
+        node.restart()
+        cluster.wait_voters(3)
+
+    upgrade(new)
+    patterns.resume(new, "mixed", held["mixed"], is_recent=True)
+    # A released node admits what a new one refuses, and both must apply it alike.
+    edge_cases.send(old, is_sharded=shards > 1)
+    Mixture(cluster, None).compare()
+    for node in cluster.others(new):
+        upgrade(node)
+    cluster.raise_level()
+    patterns.resume(old, "raised", held["raised"], is_recent=True)
+    Mixture(cluster, None).compare()
 
 
 @pytest.mark.parametrize("sender", ["released", "this"])

@@ -102,7 +102,7 @@ await scenario("a forgotten session", async (db, relay) => {
     await assert.rejects(db.incr("{t}hits"), /FORGOTTEN/);
     assert.equal(await db.incr("{t}hits"), 402);
     assert.equal(relay.sessions.length, 4);
-    for (const error of ["FORGOTTEN password", "NOPERM log in first"]) {
+    for (const error of ["FORGOTTEN password", "NOPERM the session of this user has expired"]) {
         await assert.rejects(db.eval("redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])", 1, "runs", error));
     }
     assert.equal(await db.get("runs"), "2");
