@@ -117,6 +117,8 @@ def make_layout(name, subnet, target):
         held |= {each: patterns.fill(last, each) for each in SETS["log"]}
         # The replies to these depend on sessions, leases, producers and tokens that a later version has to read from the snapshot.
         patterns.resume(last, "resumed", held.pop("resumed"), is_recent=True)
+        # That set now has keys that expire.
+        last.call("DEL", *last.call("KEYS", f"{patterns.PREFIX}resumed:*"))
         if name != "spread":
             edge_cases.send(last, is_sharded=name != "one")
         facts = {**patterns.look(first), "held": held, "hosts": [node.host for node in cluster.nodes], "settings": settings}

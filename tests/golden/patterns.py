@@ -147,6 +147,7 @@ def resume_jobs(client, p, held):
     eventually(lambda: call("GET", f"{p}called") == b"1", "the job of the limited user runs")
     eventually(lambda: job(client, f"{p}calls", "forbidden")["state"] != "waiting", "the forbidden job is tried")
     assert job(client, f"{p}calls", "daily")["schedule"] == str(DAY_MS)
+    assert call("QJOB", "CANCEL", f"{p}calls", "daily") == 1
 
     call("QACK", f"{p}orders", held["kept"])
     call("RELEASE", f"{p}orders", held["cancelled"], "FATAL")
