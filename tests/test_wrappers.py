@@ -141,7 +141,7 @@ def test_a_fork_while_another_thread_holds_the_locks(db):
             is_forked.wait()
 
     threading.Thread(target=hold, daemon=True).start()
-    is_holding.wait()
+    assert is_holding.wait(30)
     succeeded = fork(lambda: db.incr("hits"))
     is_forked.set()
     assert succeeded() and db.incr("hits") == 3
