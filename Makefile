@@ -14,14 +14,24 @@ SECONDS ?= 10
 COVERAGE ?= target/coverage
 
 # Those that are looked at: all new ones. Tests need no types.
-PYTHON_SOURCES := bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/golden/make.py tests/links.py \
-	tests/compat/newer_commands.py tests/compat/newer_run.py tests/compat/test_newer.py tests/compat/test_newer_random.py tests/test_maintenance.py tests/test_members.py tests/store.py tests/test_backup.py tests/test_backup_store.py tests/test_configuration.py tests/test_cores.py tests/test_dashboard.py tests/test_day_two.py tests/test_distance.py tests/test_folders.py tests/test_health.py tests/test_helm.py tests/test_once.py tests/test_origins.py clients/python/quorate.py examples/*.py tests/test_examples.py tests/test_queues.py \
-	tests/test_other_versions.py tests/test_packages.py tests/test_released_folders.py tests/test_sentinel.py tests/test_shards.py tests/test_balancers.py tests/test_moving.py tests/test_pipeline_order.py tests/test_placement.py tests/test_proxy.py tests/test_spread.py tests/test_tls.py tests/test_traces.py \
-	tests/upgrade/test_rolling_upgrade.py tests/test_transfer.py tests/transfer.py tests/variety.py tests/log_arguments.py tests/test_http.py tests/test_parameters.py tests/upgrade/test_types_before_the_upgrade.py tests/test_generic_paths.py \
-	tests/matrix/*.py tests/test_admission.py
+PYTHON_SOURCES := \
+	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/load.py \
+	bench/moving.py bench/node_instructions.py bench/restart.py bench/servers.py bench/sharded.py bench/shards.py bench/stampede.py \
+	bench/tails.py bench/tls.py clients/python/quorate.py examples/*.py tests/clients/python/dramatiq_app.py \
+	tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/compat/newer_commands.py tests/compat/newer_run.py \
+	tests/compat/test_newer.py tests/compat/test_newer_random.py tests/golden/edge_cases.py tests/golden/make.py tests/golden/make_patterns.py \
+	tests/golden/patterns.py tests/links.py tests/log_arguments.py tests/matrix/*.py tests/store.py tests/test_admission.py tests/test_backup.py \
+	tests/test_backup_store.py tests/test_balancers.py tests/test_configuration.py tests/test_cores.py tests/test_dashboard.py \
+	tests/test_day_two.py tests/test_distance.py tests/test_examples.py tests/test_folders.py tests/test_generic_paths.py tests/test_health.py \
+	tests/test_helm.py tests/test_http.py tests/test_maintenance.py tests/test_members.py tests/test_moving.py tests/test_once.py \
+	tests/test_origins.py tests/test_other_versions.py tests/test_packages.py tests/test_parameters.py tests/test_pipeline_order.py \
+	tests/test_placement.py tests/test_proxy.py tests/test_queues.py tests/test_released_folders.py tests/test_released_patterns.py \
+	tests/test_sentinel.py tests/test_shards.py tests/test_spread.py tests/test_tls.py tests/test_traces.py tests/test_transfer.py \
+	tests/test_wrappers.py tests/transfer.py tests/upgrade/test_rolling_upgrade.py tests/upgrade/test_types_before_the_upgrade.py \
+	tests/upgrade/workers.py tests/variety.py
 
 # The newest released version, and its program, which is built if it is not given.
-RELEASED := 9da9938
+RELEASED := e05e00e
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo test build lint docs unit e2e sharded small transfer upgrade golden bench tools sim soak storms fuzzers fuzz coverage
@@ -41,6 +51,8 @@ lint: tools ## format, clippy, Python, documentation and its links
 	.venv/bin/ruff check --quiet $(PYTHON_SOURCES)
 	.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent tests/links.py tests/log_arguments.py clients/python/quorate.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py examples/*.py
 	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs crates/server/src/dashboard tests/dashboard/*.mjs clients/javascript examples bench/jobs.mjs
+	.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent tests/links.py clients/python/quorate.py tests/clients/python/dramatiq_app.py tests/clients/python/locks_and_limits.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/floor.py bench/importing.py bench/jobs.py bench/restart.py bench/servers.py bench/load.py bench/moving.py bench/node_instructions.py bench/sharded.py bench/shards.py bench/stampede.py bench/tails.py bench/tls.py examples/*.py
+	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs crates/server/src/dashboard tests/dashboard/*.mjs clients/javascript tests/clients/node/wrapper.mjs examples bench/jobs.mjs
 	tests/dashboard/node_modules/.bin/tsc -p tests/dashboard
 	cargo fmt --all --check && cargo fmt --check --manifest-path fuzz/Cargo.toml
 	cargo fmt --check --manifest-path tests/clients/rust/Cargo.toml
@@ -99,6 +111,7 @@ upgrade: build tools $(QUORATE_RELEASED) ## the released program and this one in
 
 golden: tools $(QUORATE_RELEASED) ## the folders of the released version that tests open: once for each version
 	QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/make.py $(RELEASED)
+	QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/make_patterns.py $(RELEASED)
 
 $(abspath target)/released/%/target/release/quorate:
 	test -d target/released/$* || { git worktree prune && git worktree add --detach target/released/$* $*; }
