@@ -15,7 +15,7 @@ def stored(node):
 def test_a_renamed_command_has_its_new_name_on_every_path(make_cluster, tmp_path):
     config = tmp_path / "redis.conf"
     config.write_text('rename-command FLUSHALL ""\nrename-command INCR COUNT\n')
-    node = launch(make_cluster(), "--config", config)
+    node = launch(make_cluster(), "--config", str(config))
     once = ["ONCE", node.call("ONCE"), 1]
     assert node.call(*once, "COUNT", "n") == 1
     assert node.call("EVAL", SCRIPT, 0, "COUNT", "n") == 2

@@ -84,7 +84,17 @@ class Path:
     run: Callable
     # The beginnings of the errors with which this path refuses whole kinds of commands.
     refuses: tuple = ()
+    # Whether it must execute a command with keys, by its flags and its line.
+    takes: Callable = lambda flags, line: True
     by_proxy: bool = False
+
+
+def script_takes(flags, _):
+    return "noscript" not in flags
+
+
+def job_takes(flags, line):
+    return "write" in flags and len(quoted(line)) < 1 << 20
 
 
 NOT_IN_MULTI = ("ERR Command not allowed inside a transaction", "ERR WATCH inside MULTI", "ERR a transaction belongs to one user")
@@ -101,8 +111,8 @@ PATHS = {
         in_transaction(lambda client: [client.once()]), (*NOT_IN_MULTI, "EXECABORT Transaction discarded because of: ONCE covers")
     ),
     "once": Path(wrapped(lambda client, line: [*client.once(), *line]), NOT_BEHIND_ONCE),
-    "script": Path(wrapped(lambda _, line: ["EVAL", SCRIPT, 0, *line]), NOT_IN_SCRIPTS),
-    "function": Path(wrapped(lambda _, line: ["FCALL", "run", 0, *line]), NOT_IN_SCRIPTS),
-    "job": Path(as_job(lambda queue, n, text: ["QADD", queue, text, "CALL", "ID", n]), NOT_A_JOB),
-    "saga": Path(as_job(lambda queue, n, text: ["QSAGA", queue, n, "STEP", text, "CALL"]), NOT_A_JOB),
+    "script": Path(wrapped(lambda _, line: ["EVAL", SCRIPT, 0, *line]), NOT_IN_SCRIPTS, script_takes),
+    "function": Path(wrapped(lambda _, line: ["FCALL", "run", 0, *line]), NOT_IN_SCRIPTS, script_takes),
+    "job": Path(as_job(lambda queue, n, text: ["QADD", queue, text, "CALL", "ID", n]), NOT_A_JOB, job_takes),
+    "saga": Path(as_job(lambda queue, n, text: ["QSAGA", queue, n, "STEP", text, "CALL"]), NOT_A_JOB, job_takes),
 }

@@ -39,6 +39,7 @@ DISRUPTIVE = re.compile(
 @dataclass
 class Case:
     name: str
+    flags: list
     line: list
     user: str
     # For each key, its area and its type.
@@ -123,10 +124,9 @@ class Error(str):
 
 def agrees(case, path, direct, other):
     (expected, _, effect), (reply, before, after) = direct, other
-    refusals = tuple(text.removeprefix("EXECABORT Transaction discarded because of: ") for text in path.refuses)
-    if isinstance(reply, Error) and reply.startswith(refusals) and refusals:
-        is_allowed = case.name not in MUST_RUN or path.refuses is PATHS["job"].refuses and len(str(case.line)) > MIB
-        return is_allowed and after == before
+    if isinstance(reply, Error) and reply.startswith(path.refuses):
+        # A malformed line is refused already when it is added as a job.
+        return after == before and (isinstance(expected, Error) or not path.takes(case.flags, case.line))
     if isinstance(expected, Error) or isinstance(reply, Error):
         is_arity = isinstance(reply, Error) and "rong number of arg" in reply and "rong number of arg" in str(expected)
         # A transaction checks its tokens before anything else.
@@ -135,10 +135,6 @@ def agrees(case, path, direct, other):
     if case.name not in VARYING_EFFECT and without_tokens(after) != without_tokens(effect):
         return False
     return reply is DONE or not case.is_exact or reply == expected
-
-
-# A path that refused everything would agree with anything.
-MUST_RUN = {"set", "lpush", "hset", "zadd", "xadd", "del", "rename", "lock", "qadd", "blpop"}
 
 
 def without_tokens(states):
@@ -152,7 +148,7 @@ def case_of(command, line, user, kind, rng):
     line = ["9-*" if word == "*" and command.name == "xadd" else word for word in line]
     kinds = [kind if n == 0 or rng.random() < 0.6 else rng.choice(list(TYPES)) for n in range(count)]
     is_exact = command.name not in VARYING and not any(b"nondeterministic" in tip for tip in command.tips)
-    return Case(command.name, line, user, [(rng.choice(areas), kind) for kind in kinds], is_exact)
+    return Case(command.name, command.flags, line, user, [(rng.choice(areas), kind) for kind in kinds], is_exact)
 
 
 def keyed_cases(matrix, rng, share):
@@ -178,7 +174,8 @@ def check_keyed_commands(matrix, rng, share):
 
 def check_limits(matrix):
     lines = [line for make, limit in LIMITS for line in (make(limit), make(limit + 1))] + BEYOND
-    cases = [Case(line[0].lower(), line, "full", [("app", "missing")], is_exact=False) for line in lines]
+    flags = {command.name.upper(): command.flags for command in matrix.commands}
+    cases = [Case(line[0].lower(), flags[line[0]], line, "full", [("app", "missing")], is_exact=False) for line in lines]
     refused = [isinstance(reply, Error) for reply in matrix.run(cases)]
     expected = [False, True] * len(LIMITS) + [True] * len(BEYOND)
     assert [str(line)[:60] for line, a, b in zip(lines, refused, expected, strict=True) if a != b] == []
@@ -232,7 +229,7 @@ def check_commands_without_keys(matrix, rng):
                 client.connection.close()
         is_refused = isinstance(outcomes["direct"], ErrorReply)
         for name, outcome in outcomes.items():
-            if not (isinstance(outcome, ErrorReply) and PATHS[name].refuses and str(outcome).startswith(PATHS[name].refuses)):
+            if not (isinstance(outcome, ErrorReply) and str(outcome).startswith(PATHS[name].refuses)):
                 assert isinstance(outcome, ErrorReply) == is_refused, f"{name}: {line}: {outcome}, directly {outcomes['direct']}"
 
 
