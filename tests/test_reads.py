@@ -135,8 +135,8 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     readonly, strict = follower.connect(), follower.connect()
     assert readonly.call("READONLY") == "OK"
     assert readonly.call("GET", "k") == b"v"
+    other.kill()  # first, or its vote may elect the follower
     leader.kill()
-    other.kill()
     time.sleep(0.5)  # if it leads the shard of the key, its lease ends
     assert readonly.call("GET", "k") == b"v"
     strict.send("GET", "k")

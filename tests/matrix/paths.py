@@ -104,7 +104,7 @@ NOT_A_JOB = ("ERR CALL needs a command line", "ERR a job and its name have at mo
 
 PATHS = {
     "direct": Path(Client.pipeline),
-    "proxy": Path(Client.pipeline, by_proxy=True),
+    "proxy": Path(Client.pipeline, ("ERR this is a proxy",), by_proxy=True),
     "multi": Path(in_transaction(lambda _: []), NOT_IN_MULTI),
     "cross-shard": Path(in_transaction(lambda _: [["MSET", *(word for key in OTHER_KEYS for word in (key, 1))]]), NOT_IN_MULTI),
     "multi-once": Path(
