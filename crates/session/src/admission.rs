@@ -1,4 +1,4 @@
-//! The gateway node's side of [admission](quorate_keyspace::command::admission): what it knows about a connection, and what it publishes so
+//! The gateway node's side of [`admission`]: what it knows about a connection, and what it publishes so
 //! that apply can decide for scripts and jobs.
 
 use std::rc::Rc;

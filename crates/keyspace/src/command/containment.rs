@@ -37,12 +37,23 @@ pub fn is_contained() -> bool {
     DEPTH.get() > 0 && is_enabled()
 }
 
+// Not generic, and not `LocalKey::set`: so each is a few instructions in every command.
+#[inline(always)]
+fn enter() {
+    DEPTH.with(|depth| depth.set(depth.get().wrapping_add(1)));
+}
+
+#[inline(always)]
+fn leave() {
+    DEPTH.with(|depth| depth.set(depth.get().wrapping_sub(1)));
+}
+
 /// Calls `run`. `None`: it has panicked.
 #[inline(always)]
 pub fn contain<T>(run: impl FnOnce() -> T) -> Option<T> {
-    DEPTH.set(DEPTH.get() + 1);
+    enter();
     let result = catch_unwind(AssertUnwindSafe(run));
-    DEPTH.set(DEPTH.get() - 1);
+    leave();
     match result {
         Ok(value) => Some(value),
         Err(_) if is_enabled() => None,

@@ -103,6 +103,8 @@ pub(crate) fn cut_off_follower(seed: u64) -> Vec<Violation> {
     lab.write(writer, "r");
     lab.isolate(follower);
     lab.write(writer, "r");
+    // A read that begins at the moment of the acknowledgement would be concurrent with the write.
+    lab.run_for(MS);
     lab.call(reader, Act::Get, "r");
     lab.heal();
     lab.run_for(SECOND);

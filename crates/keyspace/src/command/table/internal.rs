@@ -236,7 +236,12 @@ pub(super) static INTERNAL: &[Command] = &[
     of_shards("\0note", -4, internal::note, "Writes down a change of a key of another shard."),
     Command {
         keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        ..of_shards("\0call", -4, internal::call, "Carries out the command of a job over several shards.")
+        ..of_shards(
+            "\0call",
+            -4,
+            internal::call,
+            "Executes the command of a job in a cross-shard transaction.",
+        )
     },
     Command {
         keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
