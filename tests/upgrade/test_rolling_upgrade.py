@@ -160,6 +160,15 @@ def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster,
     figures(acknowledged=load.acknowledged(), lost=0, growing_seconds=round(grown - began, 1))
 
 
+def script_reaches_internal_command(node):
+    """No gateway node sees the text of a job that a script adds."""
+    node.call("SET", "{job}victim", 1)
+    job = f'ONCE {node.call("ONCE")} 1 "\\x00gone" {{job}}victim'
+    node.call("EVAL", "return redis.call('QADD', KEYS[1], ARGV[1], 'CALL')", 1, "{job}queue", job)
+    eventually(lambda: node.call("QINFO", "{job}queue")[1:4:2] == [0, 0], "the job has run")
+    return not node.call("EXISTS", "{job}victim")
+
+
 def test_sessions_leases_and_jobs_outlast_the_upgrade(make_cluster, released, released_level, shards):
     if released_level < 6:
         pytest.skip("the released version has none")
@@ -182,6 +191,7 @@ def test_sessions_leases_and_jobs_outlast_the_upgrade(make_cluster, released, re
     Mixture(cluster, None).compare()
     for node in cluster.others(new):
         upgrade(node)
+    eventually(lambda: not script_reaches_internal_command(new), "a cluster of upgraded nodes is protected at level 6")
     cluster.raise_level()
     patterns.resume(old, "raised", held["raised"], is_recent=True)
     Mixture(cluster, None).compare()

@@ -17,7 +17,7 @@ use crate::connection::Connection;
 use crate::node::Node;
 
 /// Between two attempts to publish.
-const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_millis(100);
 
 struct Gateway<'a> {
     node: &'a Node,
@@ -69,19 +69,43 @@ fn check_session(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), Refusal> 
 /// attempt before it serves.
 pub(crate) async fn publish(node: &Rc<Node>) {
     if !node.renamed.is_empty() {
-        write_settings(node).await;
+        write_renames(node).await;
     }
     let node = node.clone();
     tokio::task::spawn_local(async move {
-        while !write_settings(&node).await {
+        while !write_renames(&node).await {
+            clock::sleep(PAUSE).await;
+        }
+        while node.replica.with_keyspace(|k| !k.level().checks_nested_commands) {
+            hide_internal_commands(&node).await;
             clock::sleep(PAUSE).await;
         }
     });
 }
 
-/// Whether all of them are written.
-async fn write_settings(node: &Node) -> bool {
-    for line in missing_settings(node) {
+/// At level 6, the leader hides the internal commands from ONCE while all members run a version that does so. A replica of e05e00e
+/// would execute them.
+async fn hide_internal_commands(node: &Node) {
+    let (level, is_set) =
+        node.replica.with_keyspace(|k| (k.level().level, k.directory().contains_key(HIDES_INTERNAL_SETTING)));
+    if level != 6 || !node.replica.leads() {
+        return;
+    }
+    let identity = node.replica.consensus().identity();
+    let newest = |id| if id == identity.node_id() { identity.newest() } else { identity.newest_of(id) };
+    // A member that has not been heard of counts as level 5, and changes nothing here.
+    let known: Vec<u16> = node.cluster.view().members.into_keys().map(newest).collect();
+    let name = HIDES_INTERNAL_SETTING.as_bytes();
+    if !is_set && known.iter().all(|newest| *newest > level) {
+        node.replica.write_internal(&[b"\0directory.set", name, b"1"]).await;
+    } else if is_set && known.contains(&level) {
+        node.replica.write_internal(&[b"\0directory.remove", name]).await;
+    }
+}
+
+/// Publishes this node's renamed commands, and removes those of former members. False if a write has failed.
+async fn write_renames(node: &Node) -> bool {
+    for line in changes_of_renames(node) {
         let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
         if node.replica.write_internal(&line).await.starts_with(b"-") {
             return false;
@@ -90,21 +114,13 @@ async fn write_settings(node: &Node) -> bool {
     true
 }
 
-fn missing_settings(node: &Node) -> Vec<Vec<Vec<u8>>> {
-    let set = |name: &str, value: Vec<u8>| vec![b"\0directory.set".to_vec(), name.into(), value];
+fn changes_of_renames(node: &Node) -> Vec<Vec<Vec<u8>>> {
     let (id, members) = (node.cluster.node_id(), node.cluster.view().members);
-    let knows_level_7 = node.replica.consensus().identity().newest() >= 7;
     node.replica.with_keyspace(|k| {
         let (directory, mut lines) = (k.directory(), Vec::new());
-        if knows_level_7
-            && !k.level().checks_nested_commands
-            && !directory.contains_key(HIDES_INTERNAL_SETTING)
-        {
-            lines.push(set(HIDES_INTERNAL_SETTING, b"1".to_vec()));
-        }
         let (own, table) = (format!("{RENAMES_PREFIX}{id}"), node.renamed.encode());
         if !table.is_empty() && directory.get(&own) != Some(&table) {
-            lines.push(set(&own, table));
+            lines.push(vec![b"\0directory.set".to_vec(), own.into_bytes(), table]);
         }
         for name in directory.keys() {
             let Some(Ok(of)) = name.strip_prefix(RENAMES_PREFIX).map(str::parse) else { continue };

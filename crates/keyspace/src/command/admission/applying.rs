@@ -8,8 +8,8 @@ use crate::{
     state::keyspace::Keyspace,
 };
 
-/// The replicated setting that hides internal commands from ONCE before the level is raised to 7. An upgraded node sets it, because it
-/// cannot see the jobs that a script will build.
+/// The replicated setting that hides internal commands from ONCE before the level is raised to 7. The leader sets it when all members are upgraded,
+/// because a gateway node cannot see the jobs that a script will build.
 pub const HIDES_INTERNAL_SETTING: &str = "debug.hide-internal-commands";
 
 static NO_RENAMES: Renames = Renames::new(Vec::new());
