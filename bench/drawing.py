@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 WIDTH, HEIGHT, EDGE = 560, 300, 50
+# Additional room on the right for the names of the lines.
+NAMES_WIDTH = 40
 COLORS = ("#0a6", "#c33", "#36c", "#888", "#a5a", "#b80")
 
 Line = list[tuple[float, float]]
@@ -18,8 +20,8 @@ def draw(path: Path, title: str, across: str, up: str, lines: dict[str, Line]) -
         return EDGE + x / most_x * (WIDTH - 2 * EDGE), HEIGHT - EDGE - y / most_y * (HEIGHT - 2 * EDGE)
 
     out = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="12">',
-        f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/><text x="{EDGE}" y="20" font-size="14">{title}</text>',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH + NAMES_WIDTH} {HEIGHT}" font-family="sans-serif" font-size="12">',
+        f'<rect width="{WIDTH + NAMES_WIDTH}" height="{HEIGHT}" fill="white"/><text x="{EDGE}" y="20" font-size="14">{title}</text>',
         f'<path d="M{EDGE} {EDGE}V{HEIGHT - EDGE}H{WIDTH - EDGE}" fill="none" stroke="#888"/>',
         f'<text x="{WIDTH - EDGE}" y="{HEIGHT - 12}" text-anchor="end">{across}</text><text x="{EDGE}" y="{EDGE - 8}">{up}</text>',
         f'<text x="{EDGE - 6}" y="{EDGE + 4}" text-anchor="end">{most_y:.0f}</text>',

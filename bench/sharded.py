@@ -1,21 +1,17 @@
-"""Clusters with several shards for benchmarks: where their keys are, and what their threads spend."""
+"""Clusters with several shards for benchmarks: their leaders and the location of their keys."""
 
 import argparse
 import binascii
 import itertools
+import os
 import random
 import re
-import socket
-import tempfile
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from load import Request, encode
-from servers import Servers, command, wait
+from servers import More, Servers, call, command, nothing_more, wait, workspace
 
 KEYS = [f"key:{n}" for n in range(50_000)]
 VALUE = "x" * 16
@@ -24,29 +20,22 @@ SETTLING_SECONDS = 120
 PORTS = itertools.count(21_301)
 
 
-def reply(stream: BinaryIO) -> Any:
-    line = stream.readline().decode()
-    kind, text = line[:1], line[1:-2]
-    if kind in ("-", ""):
-        raise SystemExit(f"a node answers {line!r}")
-    if kind == "*":
-        return [reply(stream) for _ in range(int(text))]
-    if kind == "$":
-        return None if text == "-1" else stream.read(int(text) + 2)[:-2].decode()
-    return int(text) if kind == ":" else text
-
-
 class Cluster:
-    """It has all its shards, and their leaders are spread."""
+    """A cluster that has all its shards, with their leaders or advertised replicas spread over the nodes."""
 
-    def __init__(self, args: argparse.Namespace, nodes: int, shards: int, cores: int = 1, last_role: str = "data") -> None:
+    def __init__(
+        self, args: argparse.Namespace, nodes: int, shards: int, cores: int = 1, last_role: str = "data", logs: str = "separate", more: More = nothing_more
+    ) -> None:
+        """`more` returns additional options for the node with a given port."""
         self.ports, self.servers = [next(PORTS) for _ in range(nodes)], Servers()
         self.port = self.ports[0]
+        # A released binary ignores this variable, but would refuse the option.
+        os.environ["QUORATE_SHARD_LOGS"] = logs
         founds = ["--found", "--shards", str(shards), "--set", f"appendfsync={args.appendfsync}"]
         joins = ["--join", f"127.0.0.1:{self.port}", "--cluster-secret-file", f"{args.folder}/{self.port}/cluster-secret"]
         for number, port in enumerate(self.ports, 1):
             argv = [args.binary, "server", "--listen", f"127.0.0.1:{port}", "--data-dir", f"{args.folder}/{port}", "--node-id", str(number)]
-            argv += ["--cores", str(cores), "--role", last_role if number == nodes else "data"]
+            argv += ["--cores", str(cores), "--role", last_role if number == nodes else "data", *more(port)]
             self.servers.spawn([*argv, *(founds if number == 1 else joins)], f"{args.folder}/{port}.log")
             wait(port, "quorate", lambda s: b"PONG" in command(s, "PING"))
         wait(self.port, "the last voter", lambda s: b"quorate_voters:%d" % min(nodes, 3) in command(s, "INFO", "replication"))
@@ -63,8 +52,7 @@ class Cluster:
         deadline = time.monotonic() + SETTLING_SECONDS
         before: list[tuple[str, int]] = []
         while time.monotonic() < deadline:
-            rows = [dict(zip(row[::2], row[1::2], strict=True)) for row in self.call("QUORATE", "SHARDS")]
-            now = [(row["slots"], row["leader"]) for row in rows if row["slots"] and row["leader"]]
+            now = [(row["slots"], int(row.get("advertised") or row["leader"])) for row in self.shards() if row["slots"] and row["leader"]]
             led = [sum(leader == number + 1 for _, leader in now) for number in range(len(self.ports))]
             if len(now) == shards and max(led) - min(led) <= 1 and now == before:
                 return now
@@ -73,9 +61,14 @@ class Cluster:
         raise SystemExit(f"{shards} shards have not come to rest: {before}")
 
     def call(self, *words: str) -> Any:
-        with socket.create_connection(("127.0.0.1", self.port), 60) as line, line.makefile("rb") as stream:
-            line.sendall(encode(*words))
-            return reply(stream)
+        return call(self.port, *words)
+
+    def shards(self) -> list[dict[str, Any]]:
+        return [dict(zip(row[::2], row[1::2], strict=True)) for row in self.call("QUORATE", "SHARDS")]
+
+    def raft_leader(self) -> int:
+        """The port of the node that leads the first shard's log."""
+        return self.ports[int(self.shards()[0]["leader"]) - 1]
 
     def shard_of(self, key: str) -> int:
         return self.owners[binascii.crc_hqx(key.encode(), 0) % 16384]
@@ -95,29 +88,21 @@ class Cluster:
             requests.append(Request(parts, length * (2 if name == "GET" else 1)))
         return requests
 
-    def spent(self) -> Counter[tuple[str, str]]:
-        """Nanoseconds on a processor, by the name and the number of each thread."""
-        times = Counter[tuple[str, str]]()
-        for process in self.servers.processes:
-            for task in Path(f"/proc/{process.pid}/task").iterdir():
-                with suppress(OSError):  # It has ended meanwhile.
-                    times[(task / "comm").read_text().strip(), task.name] = int((task / "schedstat").read_text().split()[0])
-        return times
+
+def add_options(parser: argparse.ArgumentParser, rounds: int, seconds: float) -> None:
+    parser.add_argument("--rounds", type=int, default=rounds)
+    parser.add_argument("--seconds", type=float, default=seconds, help="of each cell in each round")
+    parser.add_argument("--appendfsync", choices=["always", "everysec"], default="always")
 
 
 def run_parts(parser: argparse.ArgumentParser, parts: Mapping[str, Callable[[argparse.Namespace], None]], usual: str, seconds: float) -> None:
     """Runs those that the command line names, each with servers of its own."""
     parser.add_argument("--parts", default=usual, help=f"some of {','.join(parts)} (default: {usual})")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=seconds, help="of each cell in each round")
-    parser.add_argument("--appendfsync", choices=["always", "everysec"], default="always")
+    add_options(parser, 3, seconds)
     parser.add_argument("--binary", default="target/release/quorate")
     args = parser.parse_args()
     if unknown := set(args.parts.split(",")) - set(parts):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     for name in args.parts.split(","):
-        with tempfile.TemporaryDirectory(prefix="quorate-bench-") as args.folder:
-            try:
-                parts[name](args)
-            finally:
-                Servers.stop_all()
+        with workspace() as args.folder:
+            parts[name](args)

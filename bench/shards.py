@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """What several shards (`--shards`) cost: three nodes with one core each. Medians, and their ratios within this run, as Markdown.
 
+    shared        4 shards in one log (the default) against 1 shard; the next three parts have a log for each shard
     transactions  one over two shards against one within a shard
     pipelines     16 random keys at once, with 1 and 4 shards, from plain clients and from cluster clients
     held          what others wait while transactions hold keys
-    idle          processor time and packets of 1 and of 100 shards that nobody asks anything (needs `ss`)
+    idle          CPU time and packets of 1 and of 100 shards that nobody asks anything (needs `ss`)
 
 Needs a release build, and about three minutes. For one node with several cores see cores.py.
 """
@@ -17,8 +18,9 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from generator import Load, fill, request
 from load import Group, Request, against, drive, encode, in_turn, row, table
-from servers import ask
+from servers import ask, cpu_time
 from sharded import REQUESTS, VALUE, Cluster, run_parts
 
 CLIENTS = 50
@@ -31,6 +33,31 @@ def pairs(cluster: Cluster, firsts: Sequence[str], seconds: Sequence[str]) -> li
     """Transactions that set one of the first keys and one of the second."""
     steps = (b"".join(encode("SET", random.choice(keys), VALUE) for keys in (firsts, seconds)) for _ in range(REQUESTS))
     return [Request({cluster.port: encode("MULTI") + two + encode("EXEC")}, 6) for two in steps]
+
+
+def at_leader(cluster: Cluster, load: Load, seconds: float) -> list[float]:
+    """Requests per second, and the CPU microseconds of all nodes per request."""
+    result, used = load.run_with_cpu(seconds, [cluster.servers], cluster.raft_leader())
+    cluster.servers.wait_until_idle()
+    return [result.rps, used.total / result.requests]
+
+
+def shared(args: argparse.Namespace) -> None:
+    clusters = {shards: Cluster(args, 3, shards, logs="shared") for shards in (1, 4)}
+    for cluster in clusters.values():
+        fill(cluster.raft_leader())
+    write = request("SET")
+    loads = {
+        "`SET`": Load(write, CLIENTS, PIPELINE),
+        "`GET`": Load(request("GET"), CLIENTS, PIPELINE),
+        "`SET`, Zipf keys": Load(write, CLIENTS, PIPELINE, zipf=True),
+        "`MULTI` with two `SET` of random keys": Load(["MULTI", ";", *write, ";", *write, ";", "EXEC"], CLIENTS),
+    }
+    table(f"One log, {CLIENTS} clients of the Raft leader:", ["request", "pipeline", "shards"], ["requests/s", "CPU µs per request"])
+    for name, load in loads.items():
+        found = in_turn(args.rounds, {shards: partial(at_leader, cluster, load, args.seconds) for shards, cluster in clusters.items()})
+        for shards, figures in found.items():
+            row(name, load.pipeline, shards, *against(figures, found[1]))
 
 
 def transactions(args: argparse.Namespace) -> None:
@@ -91,30 +118,30 @@ def sent(cluster: Cluster) -> list[int]:
 
 
 def at_rest(cluster: Cluster, seconds: float) -> list[float]:
-    """Percent of a processor, packets and kilobytes a second."""
-    before, spent, begun = sent(cluster), cluster.spent(), time.monotonic()
+    """Percent of a CPU, packets and kilobytes a second."""
+    before, spent, begun = sent(cluster), cpu_time(cluster.servers), time.monotonic()
     time.sleep(seconds)
     packets, size = (now - then for now, then in zip(sent(cluster), before, strict=True))
-    used = (cluster.spent() - spent).total()
-    return [amount / (time.monotonic() - begun) for amount in (used / 1e7, packets, size / 1000)]
+    used = cpu_time(cluster.servers).since(spent).total
+    return [amount / (time.monotonic() - begun) for amount in (used / 1e4, packets, size / 1000)]
 
 
 def idle(args: argparse.Namespace) -> None:
-    table("Three idle nodes together:", ["shards"], ["% of a processor", "packets/s", "kB/s"])
-    found: dict[int, list[float]] = {}
-    # One after the other: a processor that another cluster keeps awake is quicker.
-    for shards in (1, args.idle_shards):
-        cluster = Cluster(args, 3, shards)
+    table("Three idle nodes together:", ["shards", "logs"], ["% of a CPU", "packets/s", "kB/s"])
+    found: dict[tuple[int, str], list[float]] = {}
+    # One after the other: a CPU that another cluster keeps awake is quicker.
+    for kind in ((1, "shared"), (args.idle_shards, "shared"), (args.idle_shards, "separate")):
+        cluster = Cluster(args, 3, kind[0], logs=kind[1])
         time.sleep(2)
-        found |= in_turn(args.rounds, {shards: partial(at_rest, cluster, args.seconds)})
-        row(shards, *against(found[shards], found[1]))
+        found |= in_turn(args.rounds, {kind: partial(at_rest, cluster, args.seconds)})
+        row(*kind, *against(found[kind], found[1, "shared"]))
         cluster.servers.stop()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--idle-shards", type=int, default=100)
-    parts = {"transactions": transactions, "pipelines": pipelines, "held": held, "idle": idle}
+    parts = {"shared": shared, "transactions": transactions, "pipelines": pipelines, "held": held, "idle": idle}
     run_parts(parser, parts, ",".join(parts), 1.5)
 
 

@@ -1,27 +1,25 @@
 #!/usr/bin/env python3
-"""What each of a database's bad moments costs its clients: the slowest thousandth of SET at half load, with and without it.
+"""What each of a database's bad moments costs its clients: the p99.9 of SET at half load, with and without it.
 
     bench/tails.py [--only snapshot,expiry] [--nodes 3] [--rounds 3] [--disk 0.3] [--binary target/release/quorate]
 
 50 clients are offered half of what the nodes can do. All files are in memory, and each fsync takes as long as --disk says (0: the real disk),
-so that what is seen is the nodes' own. The leader is measured. With one node, nobody else takes the processors from it.
+so that what is seen is the nodes' own. The leader is measured. With one node, nobody else takes the CPUs from it.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import statistics
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from compare import IN_MEMORY, Cell, build_load, load
-from servers import QUORATE_PORT, Servers, leader_port, slow_disk, start_quorate
+from generator import Load, build_load, request
+from servers import QUORATE_PORT, Servers, leader_port, slow_disk, start_quorate, workspace
 from snapshot import Client, encode
 
 KEYS = 1_000_000
@@ -109,7 +107,7 @@ def stop_follower(cluster: Cluster) -> None:
 
 def start_follower(cluster: Cluster) -> None:
     n = cluster.missing + 1
-    # It would have a machine of its own, and does not take the processors from those that serve.
+    # It would have a machine of its own, and does not take the CPUs from those that serve.
     argv = ["nice", "-n", "19", *slow_disk(cluster.disk), cluster.binary, "server", "--listen", f"127.0.0.1:{QUORATE_PORT + n - 1}"]
     argv += ["--data-dir", f"{cluster.folder}/q{n}"]
     cluster.servers.spawn(argv, f"{cluster.folder}/q{n}.log")
@@ -137,11 +135,10 @@ MOMENTS = {
 
 @contextmanager
 def cluster(args: argparse.Namespace, moment: Moment) -> Iterator[Cluster]:
-    folder = tempfile.mkdtemp(prefix="quorate-bench-", dir=IN_MEMORY if args.disk else None)
     # To reserve room in memory means to write zeros: the less at once the better. A disk does it in no time.
     sets = [word for value in ("appendfsync=always", *(moment.sets or ("segment-size=8mb",))) for word in ("--set", value)]
-    found = Cluster(args.binary, folder, args.disk, sets)
-    try:
+    with workspace(in_memory=bool(args.disk)) as folder:
+        found = Cluster(args.binary, folder, args.disk, sets)
         found.servers = start_quorate(
             args.binary,
             folder,
@@ -150,23 +147,20 @@ def cluster(args: argparse.Namespace, moment: Moment) -> Iterator[Cluster]:
             before=lambda n: slow_disk(moment.slow_node if n == 3 and moment.slow_node else args.disk),
         )
         yield found
-    finally:
-        Servers.stop_all()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def measure(args: argparse.Namespace, moment: Moment, rate: int) -> tuple[float, float]:
-    """The slowest thousandth and the slowest of all."""
+    """The p99.9 and the slowest of all."""
     with cluster(args, moment) as nodes:
         moment.prepare(nodes)
-        address = f"127.0.0.1:{leader_port()}"
-        load(address, Cell("set", 1, 50, rate), 1)
+        load, port = Load(request("SET"), rate=rate), leader_port()
+        load.run(1, port)
         moment.wait(nodes)
         event = threading.Timer(SECONDS / 3, moment.happens, [nodes])
         event.start()
-        found = load(address, Cell("set", 1, 50, rate), SECONDS)
+        found = load.run(SECONDS, port)
         event.join()
-        return found["p999"], found["max"]
+        return found.p999, found.max
 
 
 def main() -> None:
@@ -180,7 +174,7 @@ def main() -> None:
     build_load()
     quiet = Moment("nothing")
     with cluster(args, quiet):
-        rate = round(load(f"127.0.0.1:{leader_port()}", Cell("set", 1, 50), 2)["rps"] / 2)
+        rate = round(Load(request("SET")).run(2, leader_port()).rps / 2)
     print(f"{rate} SET a second\n\n| while | p99.9 ms | slowest ms |\n|---|---:|---:|")
     alone = ("snapshot", "segment", "expiry", "del")
     names = args.only.split(",") if args.only else alone if args.nodes == 1 else MOMENTS

@@ -18,6 +18,7 @@ from servers import QUORATE_PORT, REDIS_PORT, Servers, leader_port, start_quorat
 TLS_OFFSET = 50
 CLIENTS = 50
 SIZE = 64
+FILES = {"cert-file": "localhost.crt", "key-file": "localhost.key", "ca-cert-file": "ca.crt"}
 CELLS = [("set", 1, 45_000), ("set", 16, 350_000), ("get", 1, 45_000), ("get", 16, 350_000)]
 
 
@@ -32,6 +33,19 @@ def run(port: int, test: str, pipeline: int, requests: int, more: tuple[str, ...
     return float(row[0].split(",")[1].strip('"'))
 
 
+def create_certificates(binary: str, folder: str) -> tuple[str, ...]:
+    """Returns the options with which redis-benchmark trusts them."""
+    subprocess.run([binary, "tls", "init", "--dir", f"{folder}/tls"], check=True, stdout=subprocess.DEVNULL)
+    return "--tls", "--cacert", f"{folder}/tls/ca.crt"
+
+
+def quorate_options(folder: str, port: int) -> list[str]:
+    """Adds a TLS port to the node that listens on `port`."""
+    given = [f"tls-{name}={folder}/tls/{file}" for name, file in FILES.items()]
+    given += [f"tls-port={port + TLS_OFFSET}", "tls-auth-clients=no"]
+    return [part for setting in given for part in ("--set", setting)]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
@@ -39,19 +53,15 @@ def main() -> None:
     parser.add_argument("--binary", default="target/release/quorate")
     args = parser.parse_args()
     folder = tempfile.mkdtemp(prefix="quorate-bench-")
-    subprocess.run([args.binary, "tls", "init", "--dir", f"{folder}/tls"], check=True, stdout=subprocess.DEVNULL)
-    files = {"cert-file": "localhost.crt", "key-file": "localhost.key", "ca-cert-file": "ca.crt"}
+    encrypted = create_certificates(args.binary, folder)
 
     def of_redis(n: int) -> list[str]:
-        given = [part for name, file in files.items() for part in (f"--tls-{name}", f"{folder}/tls/{file}")]
+        given = [part for name, file in FILES.items() for part in (f"--tls-{name}", f"{folder}/tls/{file}")]
         return ["--tls-port", str(REDIS_PORT + TLS_OFFSET + n), "--tls-auth-clients", "no", *given]
 
     def of_quorate(n: int) -> list[str]:
-        given = [f"tls-{name}={folder}/tls/{file}" for name, file in files.items()]
-        given += [f"tls-port={QUORATE_PORT + TLS_OFFSET + n - 1}", "tls-auth-clients=no", "tls-cluster=yes"]
-        return [part for setting in given for part in ("--set", setting)]
+        return [*quorate_options(folder, QUORATE_PORT + n - 1), "--set", "tls-cluster=yes"]
 
-    encrypted = ("--tls", "--cacert", f"{folder}/tls/ca.crt")
     try:
         start_redis(folder, of_redis)
         start_quorate(args.binary, folder, more=of_quorate)

@@ -1,11 +1,11 @@
-// News with a subscriber that goes away in the middle of its work, and comes back: it misses nothing, and counts nothing twice.
+// A durable subscription: the subscriber stops partway through a stream, resumes, and bills every entry exactly once.
 //
 //     node feed.mjs [port]
 import { Redis } from "ioredis";
 
 const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
 
-/** Works off what there is, or leaves after some answers. @param {number} patience */
+/** Bills the unread entries. Stops early after `patience` batches, as if it had crashed. @param {number} patience */
 async function bill(patience) {
     for (;;) {
         const news = await db.call("XSUB", "news", "billing", "COUNT", 10);
@@ -13,7 +13,7 @@ async function bill(patience) {
         const [first, last, entries] = news;
         const work = db.multi();
         for (const [, [, price]] of entries) work.incrby("billed", price);
-        // The effects and their end are one. If the answer is lost with a connection, XSUB knows whether this was billed.
+        // The writes and the acknowledgement commit atomically. If the reply is lost, the next XSUB still starts at the right entry.
         await work.call("XGROUP", "ACK", "news", "billing", first, last).exec().catch((error) => console.error(error.message));
     }
 }

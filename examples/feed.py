@@ -1,4 +1,4 @@
-"""News with a subscriber that goes away in the middle of its work, and comes back: it misses nothing, and counts nothing twice.
+"""A durable subscription: the subscriber stops partway through a stream, resumes, and bills every entry exactly once.
 
     python feed.py [port]
 """
@@ -11,7 +11,7 @@ db = redis.Redis(port=int(sys.argv[1]) if len(sys.argv) > 1 else 7001, decode_re
 
 
 def bill(patience: float) -> None:
-    """Works off what there is, or leaves after some answers."""
+    """Bills the unread entries. Stops early after `patience` batches, as if it had crashed."""
     while news := db.execute_command("XSUB", "news", "billing", "COUNT", 10):
         if patience == 0:
             return
@@ -20,12 +20,12 @@ def bill(patience: float) -> None:
         with db.pipeline() as work:
             for _, (_, price) in entries:
                 work.incrby("billed", price)
-            # The effects and their end are one.
+            # The writes and the acknowledgement commit atomically.
             work.execute_command("XGROUP", "ACK", "news", "billing", first, last)
             try:
                 work.execute()
             except redis.ResponseError as error:
-                # NOCLAIM: this was billed already, and the answer was lost with a connection. XSUB goes on behind it.
+                # NOCLAIM: an earlier attempt billed this batch, but its reply was lost. The next XSUB continues after the batch.
                 print(error, file=sys.stderr)
 
 

@@ -1,4 +1,4 @@
-// Mails that are sent later, each to be sent once; what fails is tried again, and given up at last.
+// A job queue of delayed mails. A job that fails is retried, and becomes a dead-letter job after its last attempt.
 //
 //     node mail_queue.mjs [port]
 import { Redis } from "ioredis";
@@ -9,7 +9,7 @@ const sent = new Map();
 /** @param {string} to @param {string} id */
 async function send(to, id) {
     if (to === "nobody") throw new Error("no such address");
-    // The other side tells a second one by its id: a worker may die between this and QACK.
+    // The mail service deduplicates by job ID, because a worker can crash between sending and QACK.
     sent.set(id, to);
 }
 
@@ -19,7 +19,7 @@ async function left() {
 }
 
 async function work() {
-    const own = db.duplicate(); // whoever waits needs a connection of its own
+    const own = db.duplicate(); // a blocking command needs its own connection
     while (await left()) {
         for (const [token, id, to] of (await own.call("QPOP", "mail", 10_000, "BLOCK", 1000)) ?? []) {
             const end = db.multi();
@@ -29,7 +29,7 @@ async function work() {
             } catch (error) {
                 end.call("RELEASE", "mail", token, "REASON", error.message);
             }
-            // Whatever goes wrong here, the database knows whether the job has ended, and gives it to the next one if not.
+            // An error is safe to ignore: if the job is not complete, it is redelivered after its visibility timeout.
             await end.exec().catch((error) => console.error(id, error.message));
         }
     }
@@ -39,7 +39,7 @@ async function work() {
 await db.del("mail");
 await db.call("QSET", "mail", "TRIES", 2, "BACKOFF", 100);
 for (const to of ["ann", "bob", "nobody"]) await db.call("QADD", "mail", to, "ID", `hello:${to}`, "DELAY", 200);
-// Said twice, sent once.
+// A job with this ID is already waiting, so this adds nothing.
 await db.call("QADD", "mail", "ann", "ID", "hello:ann", "DELAY", 200);
 await Promise.all([work(), work()]);
 for (const id of [...sent.keys()].sort()) console.log("sent", id);

@@ -1,4 +1,4 @@
-"""Mails that are sent later, each to be sent once; what fails is tried again, and given up at last.
+"""A job queue of delayed mails. A job that fails is retried, and becomes a dead-letter job after its last attempt.
 
     python mail_queue.py [port]
 """
@@ -15,7 +15,7 @@ sent: dict[str, str] = {}
 def send(to: str, name: str) -> None:
     if to == "nobody":
         raise ValueError("no such address")
-    # The other side tells a second one by its id: a worker may die between this and QACK.
+    # The mail service deduplicates by job ID, because a worker can crash between sending and QACK.
     sent[name] = to
 
 
@@ -37,7 +37,7 @@ def work() -> None:
                 try:
                     end.execute()
                 except redis.RedisError as error:
-                    # Whatever went wrong, the database knows whether the job has ended, and gives it to the next one if not.
+                    # Safe to ignore: if the job is not complete, it is redelivered after its visibility timeout.
                     print(name, error, file=sys.stderr)
 
 
@@ -45,7 +45,7 @@ db.delete("mail")
 db.execute_command("QSET", "mail", "TRIES", 2, "BACKOFF", 100)
 for to in ("ann", "bob", "nobody"):
     db.execute_command("QADD", "mail", to, "ID", f"hello:{to}", "DELAY", 200)
-# Said twice, sent once.
+# A job with this ID is already waiting, so this adds nothing.
 db.execute_command("QADD", "mail", "ann", "ID", "hello:ann", "DELAY", 200)
 workers = [threading.Thread(target=work) for _ in range(2)]
 for worker in workers:

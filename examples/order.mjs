@@ -1,4 +1,4 @@
-// An order: the money is frozen, the meal is cooked and delivered, and then it is paid. If anything fails, all of it is undone.
+// An order as a saga: reserve the money, cook, deliver, charge. If a step fails, the compensations run in reverse order.
 //
 //     node order.mjs [port]
 import { setTimeout as pause } from "node:timers/promises";
@@ -20,7 +20,10 @@ redis.register_function('charge', move('frozen', 'paid'))
 
 const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
 
-/** Null if it was ordered already: whoever is not sure may ask again. @param {string} name @param {string} account @param {number} price */
+/**
+ * Starts the saga. Resolves to null if the order already exists, so a retry is safe.
+ * @param {string} name @param {string} account @param {number} price
+ */
 const order = (name, account, price) =>
     db.call("QSAGA", "food", name, [
         ...["STEP", `FCALL freeze 1 ${account} ${price}`, "CALL", "UNDO", `FCALL thaw 1 ${account} ${price}`, "CALL"],
@@ -29,13 +32,16 @@ const order = (name, account, price) =>
         ...["STEP", `FCALL charge 1 ${account} ${price}`, "CALL"],
     ]);
 
-/** Takes the steps of one kind. Their ids tell what is done a second time. @param {string} group @param {(step: string, job: string) => boolean} canDo */
+/**
+ * Runs the steps of one group. A step can be delivered twice; its ID serves as the idempotency key.
+ * @param {string} group @param {(step: string, job: string) => boolean} canDo
+ */
 async function work(group, canDo) {
-    const own = db.duplicate(); // whoever waits needs a connection of its own
+    const own = db.duplicate(); // a blocking command needs its own connection
     for (;;) {
         for (const [token, step, job] of (await own.call("QPOP", "food", 10_000, "GROUP", group, "BLOCK", 2000)) ?? []) {
             const end = canDo(step, job) ? ["QACK", "food", token] : ["RELEASE", "food", token, "FATAL", "REASON", `cannot ${job}`];
-            // NOCLAIM: the step has ended, and its answer was lost with a connection; or it took too long, and is another worker's.
+            // NOCLAIM: an earlier attempt succeeded but its reply was lost, or another worker has claimed the step after a timeout.
             await db.call(...end).catch((error) => console.error(step, error.message));
         }
     }
@@ -54,7 +60,7 @@ await db.function("LOAD", "REPLACE", ACCOUNTS);
 await db.del("food", "account:7");
 await db.hset("account:7", { free: 120 });
 for (const name of ["order:1", "order:2", "order:3"]) await order(name, "account:7", 40);
-// There is no rice for the second one.
+// The kitchen fails the second order.
 work("kitchen", (step, job) => step !== "order:2/2" || job !== "cook");
 work("drivers", () => true);
 for (const name of ["order:1", "order:2", "order:3"]) console.log(await outcome(name));

@@ -1,4 +1,4 @@
-"""An order: the money is frozen, the meal is cooked and delivered, and then it is paid. If anything fails, all of it is undone.
+"""An order as a saga: reserve the money, cook, deliver, charge. If a step fails, the compensations run in reverse order.
 
     python order.py [port]
 """
@@ -28,7 +28,7 @@ db = redis.Redis(port=int(sys.argv[1]) if len(sys.argv) > 1 else 7001, decode_re
 
 
 def order(name: str, account: str, price: int) -> str | None:
-    """Null if it was ordered already: whoever is not sure may ask again."""
+    """Starts the saga. Returns None if the order already exists, so a retry is safe."""
     added: str | None = db.execute_command(
         *("QSAGA", "food", name),
         *("STEP", f"FCALL freeze 1 {account} {price}", "CALL", "UNDO", f"FCALL thaw 1 {account} {price}", "CALL"),
@@ -40,14 +40,14 @@ def order(name: str, account: str, price: int) -> str | None:
 
 
 def work(group: str, can_do: Callable[[str, str], bool]) -> None:
-    """Takes the steps of one kind. Their ids tell what is done a second time."""
+    """Runs the steps of one group. A step can be delivered twice; its ID serves as the idempotency key."""
     while True:
         for token, step, job, *_ in db.execute_command("QPOP", "food", 10_000, "GROUP", group, "BLOCK", 2000) or ():
             end = ("QACK", "food", token) if can_do(step, job) else ("RELEASE", "food", token, "FATAL", "REASON", f"cannot {job}")
             try:
                 db.execute_command(*end)
             except redis.ResponseError as error:
-                # NOCLAIM: the step has ended, and its answer was lost with a connection; or it took too long, and is another worker's.
+                # NOCLAIM: an earlier attempt succeeded but its reply was lost, or another worker has claimed the step after a timeout.
                 print(step, error, file=sys.stderr)
 
 
@@ -62,7 +62,7 @@ db.delete("food", "account:7")
 db.hset("account:7", mapping={"free": 120})
 for name in ("order:1", "order:2", "order:3"):
     order(name, "account:7", 40)
-# There is no rice for the second one.
+# The kitchen fails the second order.
 for worker in (("kitchen", lambda step, job: (step, job) != ("order:2/2", "cook")), ("drivers", lambda step, job: True)):
     threading.Thread(target=work, args=worker, daemon=True).start()
 for name in ("order:1", "order:2", "order:3"):

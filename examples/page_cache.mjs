@@ -1,4 +1,4 @@
-// A page that a hundred readers want at once, while its source takes half a second: it is asked once.
+// Cache stampede prevention: 100 readers request a missing page at once, and its origin, which takes 500 ms, is queried once.
 //
 //     node page_cache.mjs [port]
 import { setTimeout as pause } from "node:timers/promises";
@@ -19,11 +19,11 @@ async function page(name) {
     for (;;) {
         const found = await db.get(name);
         if (found !== null) return found;
-        // One gets a token, the others look again. Not with BLOCK: all share a connection, and would wait for each other.
+        // One reader gets the cache lease, and the others poll. BLOCK would stall the connection that all readers share.
         const [, token] = await db.call("GETLEASE", name, 5000);
         if (token !== null) {
             const value = await askTheSource(name);
-            // Not if the page was changed in the meantime, and deleted here.
+            // IFTOKEN rejects the value if the key was invalidated while the origin was being queried.
             await db.call("SET", name, value, "IFTOKEN", token, "PX", 60_000, "JITTER", 6000);
             return value;
         }

@@ -1,4 +1,4 @@
-"""A page that a hundred readers want at once, while its source takes half a second: it is asked once.
+"""Cache stampede prevention: 100 readers request a missing page at once, and its origin, which takes 500 ms, is queried once.
 
     python page_cache.py [port]
 """
@@ -22,12 +22,12 @@ def ask_the_source(name: str) -> str:
 def page(name: str) -> str | bytes:
     if (found := db.get(name)) is not None:
         return found
-    # One gets a token, the others wait for what it brings.
+    # One reader gets the cache lease. The others block until it has filled the key.
     value, token, _ = db.execute_command("GETLEASE", name, 5000, "BLOCK", 3000) or (None, None, 0)
     if value is None:
         value = ask_the_source(name)
         if token:
-            # Not if the page was changed in the meantime, and deleted here.
+            # IFTOKEN rejects the value if the key was invalidated while the origin was being queried.
             db.execute_command("SET", name, value, "IFTOKEN", token, "PX", 60_000, "JITTER", 6000)
     return value
 

@@ -1,4 +1,4 @@
-"""A phone call that is charged every second while it lasts, by the database itself: whoever began it may be gone.
+"""A recurring server-side job: the database charges a phone call every second, even if the client that started it has exited.
 
     python phone_call.py [port]
 """
@@ -8,7 +8,7 @@ import time
 
 import redis
 
-# For the time since it was last charged: what was missed while no node led is not lost.
+# Charges for the time since the last run, so runs that were missed while the cluster had no leader are still paid for.
 CHARGE = """#!lua name=calls
 redis.register_function('charge_call', function(keys, args)
     local now = redis.call('TIME')

@@ -32,6 +32,8 @@ PATIENCE = 30.0
 SLOW_ELECTIONS = ["heartbeat-interval=150", "election-timeout-min=1000", "election-timeout-max=1300"]
 # With QUORATE_SHARDS=4 in the environment, which nodes inherit, every cluster that a test founds has so many.
 SHARDS = int(os.environ.get("QUORATE_SHARDS", 1))
+# Most tests with shards are about several logs. A setting of a test wins over this, and None in its environment removes it.
+ENVIRONMENT = {"RUST_BACKTRACE": "1", "QUORATE_SHARD_LOGS": os.environ.get("QUORATE_SHARD_LOGS", "separate")}
 
 
 def binary():
@@ -121,7 +123,7 @@ class Node:
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env={**os.environ, "RUST_BACKTRACE": "1", **self.environment},
+                env={name: value for name, value in (os.environ | ENVIRONMENT | self.environment).items() if value is not None},
             )
         return self
 

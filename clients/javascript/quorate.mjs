@@ -11,7 +11,7 @@
 //   retries may execute them twice.
 // - A transaction that follows WATCH, or that contains anything but reads, writes, scripts and PUBLISH, is never sent again. It fails
 //   with an AbortError if its connection breaks.
-// - If the server has forgotten the session, or the session belongs to another user, the client begins a new one and sends the commands
+// - If the server has forgotten the session, or the session belongs to another user, the client opens a new one and sends the commands
 //   again. The caller gets the error if an earlier attempt may have been executed, or if a later write has been executed.
 // - `duplicate()` returns a plain Redis. Open another client instead.
 import { Buffer } from "node:buffer";
@@ -25,11 +25,11 @@ const SESSION_MS = 30 * 60 * 1000;
 const REFUSAL = /^(FORGOTTEN this session|NOPERM this ONCE session belongs to another user)/;
 
 const CHANGES_USER = new Set(["auth", "hello", "reset"]);
-/** These wait until all numbered commands are answered, because a refused command must be sent again in the state that it had. */
+/** These wait for the replies to all numbered commands, because a refused command must be resent in the same connection state. */
 const CHANGES_CONNECTION = new Set([...CHANGES_USER, "select", "multi", "watch", "subscribe", "psubscribe", "ssubscribe", "quit"]);
 const ENDS_TRANSACTION = new Set(["exec", "discard", "reset"]);
 const PUBLISHES = new Set(["publish", "spublish"]);
-/** What ioredis sends by itself while it connects, and when it restores the state of the previous connection. */
+/** Commands that ioredis sends itself while it connects, and when it restores the state of the previous connection. */
 const HANDSHAKE = new Set(["auth", "hello", "client", "readonly", "info"]);
 const RESTORES = new Set(["select", "subscribe", "psubscribe", "ssubscribe"]);
 
@@ -44,11 +44,11 @@ class Request {
     number = 0;
     /** How often it was written to a socket under this number. */
     sent = 0;
-    /** Whether it has been refused, and has got a new number. */
+    /** Whether it was refused and then given a new number. */
     isRenewed = false;
     isIntercepted = false;
     isSettled = false;
-    /** @type {(() => void) | undefined} Hands the reply that was held back to the caller. */
+    /** @type {(() => void) | undefined} Delivers the withheld reply to the caller. */
     deliver;
 
     constructor(command, stream) {
@@ -69,22 +69,22 @@ class Request {
 export class Quorate extends Redis {
     /** @type {Map<string, "write" | "read">} Empty until `open` has asked the server. */
     #kinds = new Map();
-    /** Empty if a session has to begin before the next write. */
+    /** Empty if a session must be opened before the next write. */
     #session = "";
     #expires = 0;
     #next = 1;
     #isBeginning = false;
 
-    /** @type {Request[]} Requests that ioredis has not been given yet, from `#head` on. */
+    /** @type {Request[]} Requests not yet passed to ioredis, starting at `#head`. */
     #waiting = [];
     #head = 0;
-    /** @type {Request | undefined} A transaction whose EXEC has not come yet. */
+    /** @type {Request | undefined} A transaction whose EXEC has not been queued yet. */
     #collecting;
     /** @type {Set<Request>} Numbered requests without a reply, oldest first. */
     #inFlight = new Set();
-    /** @type {Request[]} Refused writes and the reads behind them. They are sent again in the next session. */
+    /** @type {Request[]} Refused writes and the reads after them. They are sent again in the next session. */
     #refused = [];
-    /** @type {WeakMap<object, Request>} Commands that ioredis has been given. It passes them to `sendCommand` again after a reconnect. */
+    /** @type {WeakMap<object, Request>} Commands already passed to ioredis. It passes them to `sendCommand` again after a reconnect. */
     #dispatched = new WeakMap();
 
     #isWatching = false;
@@ -92,7 +92,7 @@ export class Quorate extends Redis {
     #isRestoring = false;
     #isScheduled = false;
 
-    /** Connects, and begins a session. @param {import("ioredis").RedisOptions} options */
+    /** Connects and opens a session. @param {import("ioredis").RedisOptions} options */
     static async open(options) {
         const db = new this(options);
         try {
@@ -108,7 +108,7 @@ export class Quorate extends Redis {
         }
         for (const name of ["eval", "evalsha", "fcall", "xgroup"]) db.#kinds.set(name, "write");
         for (const name of ["eval_ro", "evalsha_ro", "fcall_ro"]) db.#kinds.set(name, "read");
-        // A node answers the last two outside of the replicated log, where ONCE does not apply.
+        // A node executes the last two outside the Raft log, where ONCE does not apply.
         for (const name of ["once", "migrate", "lolwut"]) db.#kinds.delete(name);
         return db;
     }
@@ -153,7 +153,7 @@ export class Quorate extends Redis {
         this.#schedule();
     }
 
-    /** ioredis gives up on its queued commands. Those that wait here fail with them. @override */
+    /** When ioredis fails its queued commands, the requests queued here fail too. @override */
     flushQueue(error, options) {
         super.flushQueue(error, options);
         if (options?.offlineQueue === false) return;
@@ -179,7 +179,7 @@ export class Quorate extends Redis {
         });
     }
 
-    /** Gives the waiting requests to ioredis in order, up to the first one that has to wait. */
+    /** Passes the waiting requests to ioredis in order, up to the first one that has to wait. */
     #dispatchWaiting() {
         if (this.#refused.length > 0) return this.#begin();
         while (this.#head < this.#waiting.length) {
@@ -258,7 +258,7 @@ export class Quorate extends Redis {
         },
     };
 
-    /** Adds the number to what a request sends, and inspects its reply. The command keeps its name, by which ioredis decodes the reply. */
+    /** Adds the number to the encoded request, and inspects its reply. The command keeps its name, by which ioredis decodes the reply. */
     #intercept(request) {
         if (request.isIntercepted) return;
         request.isIntercepted = true;
@@ -311,7 +311,7 @@ export class Quorate extends Redis {
         for (const command of request.commands) command.reject(error);
     }
 
-    /** Begins a session. Its reply follows the replies to all commands in flight, so all refusals are known by then. */
+    /** Opens a session. Its reply follows the replies to all commands in flight, so all refusals are known by then. */
     #begin() {
         if (this.#isBeginning) return;
         this.#isBeginning = true;

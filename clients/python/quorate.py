@@ -16,7 +16,7 @@ The following are sent unchanged, so redis-py's own retries may execute them twi
 - transactions that follow WATCH, or that contain anything but reads, writes, scripts and PUBLISH;
 - pipelines that change the state of their connection, for example with SELECT or AUTH.
 
-If the server has forgotten a session, or the session belongs to another user, the client begins a new one and sends the command
+If the server has forgotten a session, or the session belongs to another user, the client opens a new one and sends the command
 again. The caller gets the error in two cases: an earlier attempt may have been executed, or a later write of the same pipeline has
 been executed.
 """
@@ -38,7 +38,7 @@ import redis
 _WINDOW = 256
 # A shard forgets a session that has not used it for an hour. The client replaces its sessions well before that.
 _SESSION_SECONDS = 1800
-# How long a thread waits for a request that another thread makes for all of them, before it makes the request itself.
+# How long a thread waits for another thread's shared request (ONCE or COMMAND) before it sends the request itself.
 _SHARED_REQUEST_SECONDS = 5
 
 _CHANGES_USER = {"auth", "hello", "reset"}
@@ -107,8 +107,8 @@ class _Reservation:
 class _Sessions:
     """The ONCE sessions of one client in one process.
 
-    A session gives out no number that would push a command in flight out of the server's window. If all sessions are in that
-    state, for example behind a long BLPOP, the client begins another one.
+    A session issues no number that would push a command in flight out of the server's window. If all sessions are in that
+    state, for example behind a long BLPOP, the client opens another one.
     """
 
     def __init__(self) -> None:
@@ -145,14 +145,14 @@ class _Sessions:
             reservation.session.in_flight.remove(reservation.first)
 
     def discard(self, refused: _Session | None = None) -> None:
-        """Stops using all sessions. What has invalidated one has usually invalidated the others, unless they have replaced it."""
+        """Discards all sessions, since they usually become invalid together. Does nothing if `refused` was already replaced."""
         with self._lock:
             if refused is None or refused in self._open:
                 self._open = []
 
 
 class _Call:
-    """The numbers of one call of the application. They outlast redis-py's retries."""
+    """The sequence numbers of one application call. They stay the same across redis-py's retries."""
 
     def __init__(self, sessions: _Sessions) -> None:
         self._sessions = sessions
@@ -193,7 +193,7 @@ class _Call:
 
 
 class Redis(redis.Redis):
-    """See the module."""
+    """A redis-py client whose retries are idempotent. The module docstring lists the exceptions."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self._sessions = _Sessions()
@@ -221,7 +221,7 @@ class Redis(redis.Redis):
         return _pipeline_class()(self, transaction, shard_hint)
 
     def _send_command_parse_response(self, conn: Any, command_name: str, *args: Any, **options: Any) -> Any:
-        """redis-py calls this for each attempt. A session begins on the command's own connection, so both have the same user."""
+        """redis-py calls this for each attempt. A session is opened on the command's connection, so both have the same user."""
         send = super()._send_command_parse_response
         call: _Call | None = options.pop("once", None)
         if call is None and (name := _name(args)) in ("multi", "exec", "discard", "reset"):
@@ -246,7 +246,7 @@ class Redis(redis.Redis):
         return self._sessions
 
     def _after_fork(self) -> None:
-        """Drops what the child must not share with its parent: sessions, a dedicated connection, and locks held by other threads."""
+        """Resets the state that a child must not inherit: sessions, a dedicated connection, and locks held by other threads."""
         pool = getattr(self, "connection_pool", None)
         for owner in (self, pool, getattr(self, "_event_dispatcher", None), getattr(pool, "_event_dispatcher", None)):
             for name, value in list(getattr(owner, "__dict__", {}).items()):
@@ -264,13 +264,13 @@ def _kinds_of(commands: dict[str, Any]) -> dict[str, _Kind]:
     kinds |= {name: _Kind.WRITE for name, about in commands.items() if "write" in about["flags"]}
     kinds |= dict.fromkeys(("eval_ro", "evalsha_ro", "fcall_ro"), _Kind.READ)
     kinds |= dict.fromkeys(("eval", "evalsha", "fcall", "xgroup"), _Kind.WRITE)
-    # A node answers the last two outside of the replicated log, where ONCE does not apply.
+    # A node executes the last two outside the Raft log, where ONCE does not apply.
     return kinds | dict.fromkeys(("once", "migrate", "lolwut"), _Kind.OTHER)
 
 
 @functools.cache
 def _pipeline_class() -> type:
-    """Defined on first use, so that importing this module needs nothing of redis-py but its client class."""
+    """Defined on first use, so that importing this module requires only redis-py's client class."""
 
     class Pipeline(redis.client.Pipeline):
         """A pipeline whose writes are numbered. redis-py calls one of the two `_execute` methods for each attempt."""
@@ -309,7 +309,7 @@ def _pipeline_class() -> type:
         def _execute_pipeline(self, connection: Any, commands: list[_Command], raise_on_error: bool) -> Any:
             if _Kind.WRITE not in self._kinds:
                 return super()._execute_pipeline(connection, commands, raise_on_error)
-            # A batch is answered before the next one is sent. A retry continues with the batch that was interrupted.
+            # All replies to a batch are read before the next batch is sent. A retry continues with the batch that was interrupted.
             while self._pending or self._next_batch():
                 self._send_pending(connection, commands)
             if raise_on_error:
@@ -340,7 +340,7 @@ def _pipeline_class() -> type:
                 except redis.ResponseError as error:
                     self._replies[at] = error
             refused = [at for at in writes if _is_refusal(self._replies[at])]
-            # Writes are sent again only if none has overtaken them. The reads behind them are repeated, to see their effects.
+            # Writes are sent again only if none has overtaken them. The reads after them are repeated, to see their effects.
             if refused and self._call.renew() and refused == writes[-len(refused) :]:
                 self._pending = [at for at in self._pending if at >= refused[0] and self._kinds[at] is not _Kind.OTHER]
             else:

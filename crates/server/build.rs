@@ -1,4 +1,4 @@
-//! Tells the program which commit it is of: from QUORATE_COMMIT, or from the checkout that it is built in.
+//! Embeds the commit hash in the version string. It comes from `QUORATE_COMMIT`, or else from the Git checkout.
 
 use std::process::Command;
 

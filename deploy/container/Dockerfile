@@ -5,14 +5,14 @@ COPY . .
 RUN cargo build --release --locked -p quorate && strip target/release/quorate
 
 FROM debian:bookworm-slim
-# CA certificates are for object stores. The Helm chart asks the Kubernetes API for the number of replicas with curl.
+# Backups to object stores need the CA certificates. The Helm chart uses curl to read the replica count from the Kubernetes API.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 COPY --from=build /source/target/release/quorate /usr/bin/quorate
 RUN mkdir /data && chown 6379:6379 /data
 USER 6379:6379
 WORKDIR /data
 VOLUME /data
-# Clients, HTTP, other nodes.
+# Client port, HTTP port, cluster bus.
 EXPOSE 6379 9379 16379
 ENTRYPOINT ["/usr/bin/quorate"]
 CMD ["server", "--listen", "0.0.0.0:6379", "--data-dir", "/data"]

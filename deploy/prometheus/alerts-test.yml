@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 10s
 tests:
-  - name: a cluster that is well says nothing
+  - name: a healthy cluster fires no alert
     interval: 10s
     input_series:
       - {series: 'quorate_failures_to_spare{instance="a"}', values: "1x200"}
@@ -17,7 +17,7 @@ tests:
       - {eval_time: 30m, alertname: QuorateNoFailureToSpare}
       - {eval_time: 30m, alertname: QuorateCertificateEnds}
       - {eval_time: 30m, alertname: QuorateMemoryNearLimit}
-  - name: two of three nodes are gone, one after the other
+  - name: two of three nodes fail, one after the other
     interval: 10s
     input_series:
       - {series: 'quorate_failures_to_spare{instance="a"}', values: "1x5 0x60 -1x60"}
@@ -29,15 +29,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
-              summary: the next failure stops the cluster of a
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/node-gone.md
+              summary: "The cluster of a loses its quorum if one more voter fails"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
       - eval_time: 15m
         alertname: QuorateNoMajority
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
-              summary: "a has no majority: reads and writes fail there"
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/majority-gone.md
+              summary: "a has no quorum or no leader: reads and writes fail on it"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/quorum-loss.md
   - name: backups that stop
     interval: 10s
     input_series:
@@ -49,9 +49,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: the last quarter of an hour is in no backup
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
-  - name: backups that never worked, that no node reports, that work, and that are not wanted
+              summary: "Backups are more than 15 minutes behind"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
+  - name: backups that never worked, that no node reports, that work, and that are disabled
     interval: 1m
     input_series:
       - {series: 'quorate_backups_enabled{job="never",instance="a"}', values: "1x60"}
@@ -67,11 +67,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: never}
             exp_annotations: &no_backup
-              summary: backup-to is set, but the present state cannot be restored from it
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
+              summary: "backup-to is set, but the current state cannot be restored from it"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
           - exp_labels: {severity: page, job: absent}
             exp_annotations: *no_backup
-  - name: a chain that breaks, and nodes that are not scraped any more
+  - name: a broken backup chain, and nodes that are no longer scraped
     interval: 1m
     input_series:
       - {series: 'quorate_backup_chain_breaks_total{instance="a"}', values: "0x10 1x10"}
@@ -84,15 +84,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: "an interval cannot be restored: quorate restore --verify names it"
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
+              summary: "The backup chain has a gap: quorate restore --verify shows the interval that cannot be restored"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
       - eval_time: 40m
         alertname: QuorateMetricsAbsent
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: no node of Quorate is scraped, so no other alert can fire
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
+              summary: "No Quorate node is being scraped, so no other alert can fire"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md
   - name: a certificate that is not renewed
     interval: 1m
     input_series:
@@ -104,8 +104,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: the certificate of a is due for renewal
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/tls.md
+              summary: "The TLS certificate of a is due for renewal"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/tls.md
   - name: a slow disk
     interval: 10s
     input_series:
@@ -117,9 +117,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: writes wait for the disk of a for more than 50 ms
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
-  - name: a saga that cannot be undone
+              summary: "Mean disk latency of Raft log writes on a is above 50 ms"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md
+  - name: a saga whose compensation fails
     interval: 1m
     input_series:
       - {series: 'quorate_jobs{instance="a",db="0",queue="food",state="stuck"}', values: "0x10 1x20"}
@@ -132,8 +132,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, db: "0", queue: food}
             exp_annotations:
-              summary: "something begun in the queue food cannot be undone: QINFO … LIST stuck 0"
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/patterns.md
+              summary: "A saga in queue food is stuck because its compensation fails: see QINFO … LIST stuck 0"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/guides/sagas.md
   - name: a command that panics
     interval: 1m
     input_series:
@@ -145,6 +145,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: an internal error has stopped a command on a
-              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/entry.md
+              summary: "A command panicked on a (internal error)"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/internal-error.md
       - {eval_time: 90m, alertname: QuorateCommandPanicked}

@@ -1,5 +1,5 @@
-# Alerts for Prometheus on what quorate's /metrics tells. `severity: page` wakes somebody, `ticket` can wait until morning.
-# The job that scrapes the nodes is called quorate. Rules on a whole cluster take the nodes of one job and namespace for one cluster.
+# Prometheus alerting rules for Quorate. `severity: page` needs immediate action; `ticket` can wait until working hours.
+# The scrape job must be named quorate. Cluster-wide rules treat the nodes with the same job and namespace as one cluster.
 groups:
   - name: quorate
     rules:
@@ -8,137 +8,137 @@ groups:
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has no majority: reads and writes fail there"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/majority-gone.md
+          summary: "{{ $labels.instance }} has no quorum or no leader: reads and writes fail on it"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/quorum-loss.md
       - alert: QuorateNotReady
         expr: "quorate_ready == 0"
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} does not serve"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/node-gone.md
+          summary: "{{ $labels.instance }} is not ready to serve clients"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
       - alert: QuorateDown
         expr: "up{job=\"quorate\"} == 0"
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/node-gone.md
+          summary: "{{ $labels.instance }} is down: Prometheus cannot scrape it"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
       - alert: QuorateMetricsAbsent
         expr: "absent(quorate_ready)"
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "no node of Quorate is scraped, so no other alert can fire"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
+          summary: "No Quorate node is being scraped, so no other alert can fire"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md
       - alert: QuorateProxyNotReady
         expr: "quorate_proxy_ready == 0"
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "the proxy {{ $labels.instance }} reaches no node that is ready"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/proxy.md
+          summary: "Proxy {{ $labels.instance }} cannot reach any ready node"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/proxy.md
       - alert: QuorateNoFailureToSpare
         expr: "quorate_failures_to_spare == 0 and quorate_voters >= 2"
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "the next failure stops the cluster of {{ $labels.instance }}"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/node-gone.md
+          summary: "The cluster of {{ $labels.instance }} loses its quorum if one more voter fails"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
       - alert: QuorateWritesRefused
         expr: "quorate_writes_refused == 1"
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "the disks are full: writes are refused"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/disk-full.md
+          summary: "Writes are refused because the disks are full"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/disk-full.md
       - alert: QuorateDiskFillsUp
         expr: "predict_linear(quorate_disk_free_bytes[1h], 4 * 3600) < 0"
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full within four hours"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/disk-full.md
+          summary: "The disk of {{ $labels.instance }} is predicted to be full within 4 hours"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/disk-full.md
       - alert: QuorateSlowDisk
         expr: "rate(quorate_log_disk_seconds_total[5m]) / rate(quorate_log_groups_total[5m]) > 0.05"
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "writes wait for the disk of {{ $labels.instance }} for more than 50 ms"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
+          summary: "Mean disk latency of Raft log writes on {{ $labels.instance }} is above 50 ms"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md
       - alert: QuorateLagging
         expr: "quorate_committed_index - quorate_applied_index > 100000"
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is far behind"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/node-gone.md
+          summary: "{{ $labels.instance }} is more than 100,000 entries behind in applying the Raft log"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
       - alert: QuorateManyElections
         expr: "increase(quorate_leader_changes_total[1h]) > 3"
         for: 0m
         labels: {severity: ticket}
         annotations:
-          summary: "the leader changes again and again: a slow disk or network"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/far-apart.md
+          summary: "More than 3 leader changes in the last hour: check disk and network latency"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/high-latency.md
       - alert: QuorateMemoryNearLimit
         expr: "quorate_maxmemory_bytes > 0 and quorate_used_memory_bytes / quorate_maxmemory_bytes > 0.9"
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} uses more than 90 % of maxmemory"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md
       - alert: QuorateBackupsBehind
         expr: "time() - quorate_backups_complete_seconds > 900"
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "the last quarter of an hour is in no backup"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
+          summary: "Backups are more than 15 minutes behind"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
       - alert: QuorateNoBackup
         expr: "max by (job, namespace) (quorate_backups_enabled) == 1 unless on (job, namespace) (quorate_backups_complete_seconds > 0)"
         for: 30m
         labels: {severity: page}
         annotations:
-          summary: "backup-to is set, but the present state cannot be restored from it"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
+          summary: "backup-to is set, but the current state cannot be restored from it"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
       - alert: QuorateBackupChainBroken
         expr: "increase(quorate_backup_chain_breaks_total[1h]) > 0"
         for: 0m
         labels: {severity: ticket}
         annotations:
-          summary: "an interval cannot be restored: quorate restore --verify names it"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/backup.md
+          summary: "The backup chain has a gap: quorate restore --verify shows the interval that cannot be restored"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
       - alert: QuorateSagaStuck
         expr: 'max by (db, queue) (quorate_jobs{state="stuck"}) > 0'
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "something begun in the queue {{ $labels.queue }} cannot be undone: QINFO … LIST stuck 0"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/patterns.md
+          summary: "A saga in queue {{ $labels.queue }} is stuck because its compensation fails: see QINFO … LIST stuck 0"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/guides/sagas.md
       - alert: QuorateJobsWait
         expr: "max by (db, queue) (quorate_jobs_oldest_seconds) > 900"
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "jobs of the queue {{ $labels.queue }} have waited for a worker for a quarter of an hour"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/patterns.md
+          summary: "Jobs in queue {{ $labels.queue }} have been waiting for a worker for more than 15 minutes"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/guides/job-queues.md
       - alert: QuorateCertificateEnds
         expr: "quorate_certificate_renewal_due_seconds < time()"
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "the certificate of {{ $labels.instance }} is due for renewal"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/tls.md
+          summary: "The TLS certificate of {{ $labels.instance }} is due for renewal"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/tls.md
       - alert: QuorateCommandPanicked
         expr: "increase(quorate_command_panics_total[1h]) > 0"
         labels: {severity: ticket}
         annotations:
-          summary: "an internal error has stopped a command on {{ $labels.instance }}"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/entry.md
+          summary: "A command panicked on {{ $labels.instance }} (internal error)"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/internal-error.md
       - alert: QuorateWarning
         expr: "quorate_warnings > 0"
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has something to say: quorate status"
-          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operate/README.md
+          summary: "{{ $labels.instance }} has active warnings: run quorate status"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/monitoring.md

@@ -1,5 +1,5 @@
-//! What an entry of the log carries: any bytes. Nothing panics, and two replicas (one of them the origin) come to the same
-//! outcome, digest and contents, and go on.
+//! Applies arbitrary bytes as the payload of a log entry. Nothing may panic. Two replicas, one of them the gateway node, must reach the
+//! same outcome, digest and contents, and must be able to apply the next entry.
 
 #![no_main]
 
@@ -11,9 +11,9 @@ use quorate_resp::Protocol;
 const TERM: u64 = 3;
 const TIME_MS: u64 = 1_700_000_000_000;
 
-struct Origin(Vec<u8>);
+struct Gateway(Vec<u8>);
 
-impl Host for Origin {
+impl Host for Gateway {
     fn reply(&mut self, _n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(&mut self.0, Protocol::Resp3));
     }
@@ -23,16 +23,16 @@ impl Host for Origin {
     }
 }
 
-fn header(origin_seq: u64) -> Header {
+fn header(gateway_seq: u64) -> Header {
     Header {
         semantics: SEMANTICS,
         time_ms: TIME_MS,
         seed: 5,
         term: TERM,
-        origin_node: 1,
-        origin_start: 1,
-        origin_epoch: 0,
-        origin_seq,
+        gateway_node: 1,
+        gateway_start: 1,
+        gateway_epoch: 0,
+        gateway_seq,
         memory_short: false,
         few_replicas: false,
         synced: false,
@@ -56,7 +56,7 @@ fn filled() -> Keyspace {
     keyspace
 }
 
-fn good() -> Vec<Vec<u8>> {
+fn seed_corpus() -> Vec<Vec<u8>> {
     let mut batch = BatchBuilder::new();
     batch.command(0, &[b"SET", b"text", b"value"]);
     batch.command(1, &[b"RPUSH", b"list", b"x", b"y"]);
@@ -71,13 +71,13 @@ fn good() -> Vec<Vec<u8>> {
     batch.command(0, &[b"BLMOVE", b"list2", b"queue", b"LEFT", b"LEFT", b"0"]);
     batch.command(0, &[b"RPUSH", b"list2", b"x"]);
     batch.command(0, &[b"XADD", b"stream", b"*", b"f", b"v"]);
-    let waiter = header(1).waiter(7).to_bytes();
+    let waiter = header(1).blocked_id(7).to_bytes();
     batch.command(0, &[b"\0unblock", &waiter, b"timeout"]);
     vec![one, batch.finish(&header(2))].into_iter().map(|payload| [vec![0], payload].concat()).collect()
 }
 
 libfuzzer_sys::fuzz_target!(
-    init: quorate_fuzz::seeds(good),
+    init: quorate_fuzz::seeds(seed_corpus),
     |data: &[u8]| {
         let mut input = Input(data);
         let choice = input.byte();
@@ -86,7 +86,7 @@ libfuzzer_sys::fuzz_target!(
             patch_header(&mut payload, &header(2));
         }
         let (mut a, mut b) = (filled(), filled());
-        let applied = a.apply(2, TERM, &payload, &mut Origin(Vec::new()));
+        let applied = a.apply(2, TERM, &payload, &mut Gateway(Vec::new()));
         assert_eq!(b.apply(2, TERM, &payload, &mut NoHost), applied);
         assert_eq!((a.index(), a.digest()), (b.index(), b.digest()));
         if applied.outcome == Outcome::Unsupported {

@@ -1,4 +1,4 @@
-//! What nodes send each other: any bytes, in any pieces, as frames, as messages and as a snapshot file on its way.
+//! Decodes arbitrary bytes, in arbitrary chunks, as cluster bus traffic: frames, messages and snapshot transfers.
 
 #![no_main]
 

@@ -1,11 +1,10 @@
-//! Commands: any arguments of every command of the table, in batches and transactions, with the time going on.
+//! Executes every command in the command table with arbitrary arguments, in batches and transactions, while time advances.
 //!
-//! An input is text, a command a line, so that what is found can be read. A backquote stands for a space within a word: scripts
-//! have some. The fuzzer has its own way to change a line: another command of the table, with words that mean something to some
-//! command, all options of the table among them.
+//! An input is text with one command per line, so that findings are readable. A backquote stands for a space within an argument, which
+//! scripts need. A custom mutator generates lines from the command table, with meaningful arguments and all documented options.
 //!
-//! Two replicas apply everything, one of them as the origin, and a third begins with a snapshot in between. They agree
-//! on everything, each reply is one well-formed value, what fails has changed nothing, and reads change nothing.
+//! Two replicas apply everything, one of them as the gateway node, and a third one starts from a snapshot on the way. They must agree on
+//! everything. Each reply must be one well-formed value, and neither failed commands nor reads may change anything.
 
 #![no_main]
 
@@ -21,8 +20,8 @@ const TERM: u64 = 3;
 const START_MS: u64 = 1_700_000_000_000;
 const LINES_MAX: usize = 40;
 
-/// What arguments are made of, beside what the fuzzer finds out and the options of the table: keys, first those that hold
-/// something in the seeds; numbers at the edges; small programs.
+/// The dictionary for arguments, besides the options in the command table: keys (first those that exist in the seed corpus), boundary
+/// numbers and small scripts.
 const WORDS: &str = "a b c d text number list list2 set hash zset stream group c1 hll geo missing 0 1 -1 2 3 7 100 -100 5000 \
     1.5 -0 1e400 0.1 nan inf +1 0x1 4294967295 9223372036854775807 -9223372036854775808 9223372036854775808 1700000000 \
     1700000001000 1800000000000 string # ( [ - + -inf +inf (1 [a $ > * = ~ 0-0 0-1 1700000000000-0 1-* u8 i64 u63 #1 ? [a- \\ a* \
@@ -35,11 +34,11 @@ const WORDS: &str = "a b c d text number list list2 set hash zset stream group c
 static NAMES: LazyLock<Vec<&'static Command>> = LazyLock::new(|| {
     let every =
         table::all().flat_map(|command: &Command| std::iter::once(command).chain(command.subcommands));
-    // It takes long, and no arguments.
+    // PFSELFTEST is slow and takes no arguments.
     every.filter(|command| command.name != "pfselftest").collect()
 });
 
-/// The words, and the options of all commands.
+/// The dictionary, followed by the options of all commands.
 static KNOWN: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     fn tokens(arguments: &'static [Argument], all: &mut Vec<&'static str>) {
         for argument in arguments {
@@ -54,37 +53,37 @@ static KNOWN: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     WORDS.split_ascii_whitespace().chain(options).collect()
 });
 
-/// How many of the words are keys.
+/// The number of leading dictionary words that are keys.
 const KEYS: usize = 15;
 
-/// The arguments of a line. Numbers that would make strings of hundreds of megabytes, which are allowed and slow, are
-/// taken for smaller ones.
+/// Splits a line into arguments. Shortens numbers that would create strings of hundreds of megabytes, which is valid but slow.
 fn args_of(line: &[u8]) -> Vec<Vec<u8>> {
-    let spaced =
-        |word: &[u8]| tame(word).iter().map(|byte| if *byte == b'`' { b' ' } else { *byte }).collect();
+    let spaced = |word: &[u8]| {
+        shorten_number(word).iter().map(|byte| if *byte == b'`' { b' ' } else { *byte }).collect()
+    };
     let mut args: Vec<Vec<u8>> = line.split(|byte| *byte == b' ').map(spaced).collect();
     let words: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     if resolve(&words).is_err() {
-        // Not a command: the fuzzer's bytes choose one, and are its arguments.
+        // Not a valid command: the first byte chooses one, and the remaining words are its arguments.
         let command = NAMES[line.first().map_or(0, |byte| usize::from(*byte)) % NAMES.len()];
         args.splice(..1, command.name.split('|').map(|word| word.as_bytes().to_vec()));
     }
     args
 }
 
-fn tame(word: &[u8]) -> &[u8] {
+fn shorten_number(word: &[u8]) -> &[u8] {
     let number = std::str::from_utf8(word).ok().and_then(|text| text.parse::<i64>().ok());
     let is_large = number.is_some_and(|number| (20_000..1 << 35).contains(&number.unsigned_abs()));
     if is_large { &word[word.len() - 4..] } else { word }
 }
 
-/// One whole reply.
+/// Decodes exactly one complete reply.
 fn value(reply: &[u8], what: &dyn Fn() -> String) -> Value {
-    // A script may nest its result deeper than a client's decoder takes when nobody says otherwise.
+    // A script may nest its result deeper than the default limit of the decoder.
     let mut decoder = ValueDecoder::new(ValueLimits { depth: 512, ..ValueLimits::default() });
     decoder.feed(reply);
     let value = decoder.next().unwrap_or_else(|error| panic!("{error}: {}", what()));
-    let value = value.unwrap_or_else(|| panic!("not a whole reply: {}", what()));
+    let value = value.unwrap_or_else(|| panic!("incomplete reply: {}", what()));
     assert!(decoder.is_idle(), "more than one reply: {}", what());
     value
 }
@@ -93,11 +92,11 @@ fn text(args: &[Vec<u8>]) -> String {
     args.iter().map(|arg| arg.escape_ascii().to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// The origin: takes all replies.
+/// The host of the gateway node, which collects all replies.
 #[derive(Default)]
-struct Origin(Vec<Vec<u8>>);
+struct Gateway(Vec<Vec<u8>>);
 
-impl Host for Origin {
+impl Host for Gateway {
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.0.resize(n + 1, Vec::new());
         run(&mut Reply::new(&mut self.0[n], Protocol::Resp2));
@@ -106,9 +105,9 @@ impl Host for Origin {
 
 /// The replicas, and the clock of the leader.
 struct Replicas {
-    origin: Keyspace,
+    gateway: Keyspace,
     follower: Keyspace,
-    /// Began with a snapshot of the follower.
+    /// A replica that started from a snapshot of the follower.
     restored: Option<Keyspace>,
     time_ms: u64,
     seed: u64,
@@ -116,8 +115,8 @@ struct Replicas {
 
 impl Replicas {
     fn new() -> Self {
-        let (origin, follower) = (Keyspace::new(2), Keyspace::new(2));
-        let mut all = Self { origin, follower, restored: None, time_ms: START_MS, seed: 0 };
+        let (gateway, follower) = (Keyspace::new(2), Keyspace::new(2));
+        let mut all = Self { gateway, follower, restored: None, time_ms: START_MS, seed: 0 };
         let mut batch = BatchBuilder::new();
         batch.command(0, &[b"\0bootstrap", &[9; 16], &[7; 16]]);
         all.apply(batch);
@@ -131,57 +130,57 @@ impl Replicas {
             time_ms: self.time_ms,
             seed: self.seed,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: 0,
-            origin_seq: self.seed,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: self.seed,
             memory_short: false,
             few_replicas: false,
             synced: false,
         });
-        let index = self.origin.index() + 1;
-        let mut origin = Origin::default();
-        let applied = self.origin.apply(index, TERM, &payload, &mut origin);
+        let index = self.gateway.index() + 1;
+        let mut gateway = Gateway::default();
+        let applied = self.gateway.apply(index, TERM, &payload, &mut gateway);
         assert_eq!(applied.outcome, Outcome::Applied);
         for other in [Some(&mut self.follower), self.restored.as_mut()].into_iter().flatten() {
             assert_eq!(other.apply(index, TERM, &payload, &mut NoHost), applied);
-            assert_eq!(other.digest(), self.origin.digest(), "of entry {index}");
-            other.take_garbage(3);
+            assert_eq!(other.digest(), self.gateway.digest(), "of entry {index}");
+            other.free_garbage(3);
         }
-        (applied, origin.0)
+        (applied, gateway.0)
     }
 
-    /// A command as an entry of its own, and before it as a read.
+    /// Executes a command first through the read path, and then as its own log entry.
     fn command(&mut self, db: usize, args: &[Vec<u8>]) {
         let words: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let Ok(command) = resolve(&words) else { return };
         let mut read = Vec::new();
         let (now_ms, seed) = (self.time_ms, self.seed);
-        self.origin.read(db, &words, now_ms, seed, &mut Reply::new(&mut read, Protocol::Resp3));
+        self.gateway.read(db, &words, now_ms, seed, &mut Reply::new(&mut read, Protocol::Resp3));
         if !read.is_empty() {
             value(&read, &|| format!("{} as a read: {}", text(args), read.escape_ascii()));
         }
 
-        let waiting = self.origin.waiting();
+        let waiting = self.gateway.blocked_count();
         let mut batch = BatchBuilder::new();
         batch.command(db, &words);
         let (applied, replies) = self.apply(batch);
         assert_eq!(replies.len(), 1, "{}", text(args));
-        if self.origin.waiting() > waiting {
-            assert!(replies[0].is_empty(), "who waits says nothing: {}", text(args));
+        if self.gateway.blocked_count() > waiting {
+            assert!(replies[0].is_empty(), "a blocked command must not reply: {}", text(args));
             return;
         }
         let reply = value(&replies[0], &|| format!("{} -> {}", text(args), replies[0].escape_ascii()));
-        // A script may change something and fail then.
+        // A script may write and then fail.
         let is_script = command.group == Group::Scripting;
         let may_change = command.is_write() && (is_script || reply.as_error().is_none());
         assert!(may_change || !applied.changed, "{} has changed something: {reply:?}", text(args));
     }
 
-    /// Commands as one transaction.
+    /// Executes commands as one transaction.
     fn transaction(&mut self, watched: Option<&[u8]>, steps: &[(usize, Vec<Vec<u8>>)]) {
         let watch = watched.map(|key| {
-            let (as_of_version, existed) = self.origin.watch_token(0, key, self.time_ms);
+            let (as_of_version, existed) = self.gateway.watch_token(0, key, self.time_ms);
             Watch { db: 0, key, as_of_version, existed }
         });
         let mut batch = BatchBuilder::new();
@@ -192,16 +191,16 @@ impl Replicas {
         }
         let (_, replies) = self.apply(batch);
         let reply = value(&replies[0], &|| replies[0].escape_ascii().to_string());
-        // Nothing came between, but time: what was watched may have expired.
+        // No other write intervened, but a watched key may have expired.
         let len = reply.as_array().map(<[Value]>::len);
-        // A token that is not valid, or a number of ONCE, refuses all of it.
+        // An invalid fencing token or ONCE sequence number rejects the whole transaction.
         let has_once = steps.iter().any(|(_, args)| args[0].eq_ignore_ascii_case(b"once"));
         let is_refused =
             reply.as_error().is_some_and(|text| has_once || text.contains("because of: NOCLAIM"));
         assert!(len == Some(steps.len()) || is_refused || watched.is_some() && reply.is_null(), "{reply:?}");
     }
 
-    /// A replica that begins with a snapshot is the same as one that was there all along.
+    /// Starts the third replica from a snapshot. It must stay identical to those that applied the whole log.
     fn snapshot(&mut self, slice: usize) {
         self.follower.snapshot_begin();
         let mut bytes = Vec::new();
@@ -214,7 +213,7 @@ impl Replicas {
     }
 
     fn check(&self) {
-        let digest = self.origin.content_digest();
+        let digest = self.gateway.content_digest();
         assert_eq!(self.follower.content_digest(), digest, "contents");
         assert!(
             self.restored.as_ref().is_none_or(|r| r.content_digest() == digest),
@@ -252,14 +251,14 @@ fn run(data: &[u8]) {
             }
         }
     }
-    // Without one in the middle, one at the end.
+    // If the input took no snapshot, take one at the end.
     if replicas.restored.is_none() {
         replicas.snapshot(50);
     }
     replicas.check();
 }
 
-/// A line as a client could mean it.
+/// Generates a plausible input line.
 fn any_line(random: &mut Random) -> Vec<u8> {
     let mut one_of = |n: usize| random.below(n as u64) as usize;
     match one_of(12) {
@@ -275,7 +274,7 @@ fn any_line(random: &mut Random) -> Vec<u8> {
     let least = (command.arity.unsigned_abs() as usize).saturating_sub(command.name.split('|').count());
     let more = if command.arity < 0 { one_of(4) } else { usize::from(one_of(20) == 0) };
     for n in 0..least + more {
-        // What comes first is a key, mostly.
+        // The first argument is usually a key.
         let range = if n == 0 && one_of(3) > 0 { KEYS } else { KNOWN.len() };
         line.push(' ');
         line.push_str(KNOWN[one_of(range)]);
@@ -295,7 +294,7 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, see
             0 if lines.len() > 1 => _ = lines.remove(at),
             1 => lines[at] = any_line(&mut random),
             2 => {
-                // One word of it.
+                // Replace one word.
                 let mut words: Vec<&[u8]> = lines[at].split(|byte| *byte == b' ').collect();
                 let word = random.below(words.len() as u64) as usize;
                 words[word] = KNOWN[random.below(KNOWN.len() as u64) as usize].as_bytes();

@@ -1,5 +1,5 @@
-//! Configuration: any file, and any value of any parameter, as the file, `--set`, CONFIG SET and the replicated directory
-//! have them. Nothing panics, what is refused changes nothing, and what is shown is accepted again.
+//! Parses arbitrary configuration files, and sets arbitrary parameter values through the file, `--set`, CONFIG SET and the replicated
+//! settings. Nothing may panic, a rejected value must change nothing, and a displayed value must be accepted again.
 
 #![no_main]
 
@@ -18,18 +18,18 @@ fn one_value(name: &str, value: &str) {
         let text = config.get(name).expect("it was just set");
         config.set_at_start(name, &text).unwrap_or_else(|error| panic!("{name} shows {text:?}: {error}"));
         assert_eq!(config.get(name).as_deref(), Some(&*text), "{name} = {value:?}");
-        let _whatever = config.check();
+        let _ignored = config.check();
     }
     let config = Config::default();
     if config.set(name, value).is_err() {
         assert_eq!(shown(&config), before, "{name} = {value:?}");
     }
     if config.apply_cluster(name, Some(value)).is_err() {
-        let _whatever = config.apply_cluster(name, None);
+        let _ignored = config.apply_cluster(name, None);
     }
-    let _whatever = config.set_pair(&format!("{name}={value}"));
-    let _whatever = config.get_matching(&[name, value]);
-    let _whatever = config.given_for_cluster();
+    let _ignored = config.set_pair(&format!("{name}={value}"));
+    let _ignored = config.get_matching(&[name, value]);
+    let _ignored = config.explicit_cluster_values();
 }
 
 libfuzzer_sys::fuzz_target!(
@@ -42,7 +42,7 @@ libfuzzer_sys::fuzz_target!(
     |data: &[u8]| {
         let Ok(text) = std::str::from_utf8(data) else { return };
         if let Ok(config) = Config::from_toml(text) {
-            let _whatever = config.check();
+            let _ignored = config.check();
             shown(&config);
         }
         let mut all = Vec::new();
@@ -54,7 +54,7 @@ libfuzzer_sys::fuzz_target!(
         let config = Config::default();
         let before = shown(&config);
         if config.set_all(&all).is_err() {
-            assert_eq!(shown(&config), before, "all of them or none");
+            assert_eq!(shown(&config), before, "setting several parameters is atomic");
         }
     }
 );

@@ -1,7 +1,8 @@
-//! The decoders of scripts (cjson, cmsgpack, struct) and the conversions around them: any bytes. They answer a value or an
-//! error, the same on two replicas; what they decode can be encoded and decoded again, and then has the same
-//! length. (The order of a table's entries may be another one: it follows how they came in. MessagePack leaves out what is
-//! more than 16 deep, as in Redis: that is so for what comes of it.)
+//! Feeds arbitrary bytes to the Lua libraries cjson, cmsgpack and struct, and to the conversions around them. Two replicas must agree on
+//! the value or error.
+//!
+//! A decoded value must survive a round trip with the same encoded length. Only lengths are compared, because the order of a table depends
+//! on insertion order. As in Redis, MessagePack drops values nested more than 16 deep, so those are compared from the second round trip on.
 
 #![no_main]
 
@@ -13,7 +14,7 @@ use quorate_resp::{Protocol, ValueDecoder, ValueLimits};
 const TERM: u64 = 3;
 const TIME_MS: u64 = 1_700_000_000_000;
 
-/// What is done with the bytes.
+/// The scripts that process the input.
 const SCRIPTS: [&str; 8] = [
     "return cjson.decode(ARGV[1])",
     "local a = cjson.encode(cjson.decode(ARGV[1])) local b = cjson.encode(cjson.decode(a)) assert(#a == #b, 'other json') return a",
@@ -30,9 +31,9 @@ const SCRIPTS: [&str; 8] = [
 ];
 
 #[derive(Default)]
-struct Origin(Vec<u8>);
+struct Gateway(Vec<u8>);
 
-impl Host for Origin {
+impl Host for Gateway {
     fn reply(&mut self, _n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(&mut self.0, Protocol::Resp3));
     }
@@ -45,10 +46,10 @@ fn apply(keyspace: &mut Keyspace, args: &[&[u8]], host: &mut dyn Host) {
         time_ms: TIME_MS,
         seed: index,
         term: TERM,
-        origin_node: 1,
-        origin_start: 1,
-        origin_epoch: 0,
-        origin_seq: index,
+        gateway_node: 1,
+        gateway_start: 1,
+        gateway_epoch: 0,
+        gateway_seq: index,
         memory_short: false,
         few_replicas: false,
         synced: false,
@@ -58,7 +59,7 @@ fn apply(keyspace: &mut Keyspace, args: &[&[u8]], host: &mut dyn Host) {
     keyspace.apply(index, TERM, &batch.finish(&header), host);
 }
 
-fn good() -> Vec<Vec<u8>> {
+fn seed_corpus() -> Vec<Vec<u8>> {
     let json: [&[u8]; 4] =
         [br#"{"a":[1,2.5,-3e10,null,true],"b":{"c":"\u20ac\n"}}"#, b"[]", b"[1,[2,[3,[4]]]]", br#""text""#];
     let packed: [&[u8]; 6] = [
@@ -81,7 +82,7 @@ fn good() -> Vec<Vec<u8>> {
 }
 
 libfuzzer_sys::fuzz_target!(
-    init: quorate_fuzz::seeds(good),
+    init: quorate_fuzz::seeds(seed_corpus),
     |data: &[u8]| {
         let mut input = Input(data);
         let script = SCRIPTS[usize::from(input.byte()) % SCRIPTS.len()];
@@ -92,15 +93,15 @@ libfuzzer_sys::fuzz_target!(
         for keyspace in [&mut one, &mut other] {
             apply(keyspace, &[b"\0bootstrap", &[9; 16], &[7; 16]], &mut NoHost);
         }
-        let mut origin = Origin::default();
-        apply(&mut one, &args, &mut origin);
+        let mut gateway = Gateway::default();
+        apply(&mut one, &args, &mut gateway);
         apply(&mut other, &args, &mut NoHost);
         assert_eq!(one.digest(), other.digest());
-        // A script may nest its result deeper than a client's decoder takes when nobody says otherwise.
+        // A script may nest its result deeper than the default limit of the decoder.
         let mut decoder = ValueDecoder::new(ValueLimits { depth: 512, ..ValueLimits::default() });
-        decoder.feed(&origin.0);
-        let reply = decoder.next().unwrap_or_else(|error| panic!("{error}: {}", origin.0.escape_ascii()));
-        let reply = reply.unwrap_or_else(|| panic!("not a whole reply: {}", origin.0.escape_ascii()));
+        decoder.feed(&gateway.0);
+        let reply = decoder.next().unwrap_or_else(|error| panic!("{error}: {}", gateway.0.escape_ascii()));
+        let reply = reply.unwrap_or_else(|| panic!("incomplete reply: {}", gateway.0.escape_ascii()));
         assert!(!reply.as_error().is_some_and(|error| error.contains("other ")), "{reply:?}");
     }
 );

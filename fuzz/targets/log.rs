@@ -1,9 +1,9 @@
-//! Recovery of a log whose files were damaged: it recovers or says what is wrong, never panics, and never gives an entry or
-//! a vote that was not written; what it acknowledges afterwards, it still has after the next start (R6).
+//! Recovers a write-ahead log from corrupted files. Recovery must succeed or report the damage, never panic, and never return an entry or a
+//! vote that was not written. Entries acknowledged afterwards must survive the next restart (R6).
 //!
-//! A real log is written on the disk in memory of `log`'s own tests, then changed as the input says. Most changes are
-//! those of failing hardware. If arbitrary bytes are among them, they may be a made-up record with a right checksum (the
-//! fuzzer sees what the checksum is compared with): then only panics count.
+//! A real log is written to the in-memory disk of the `log` crate's tests, and then corrupted as the input directs. Most changes model
+//! failing hardware. Arbitrary bytes may forge a record with a valid checksum, because the fuzzer traces comparisons. For inputs with such
+//! bytes, only panics count.
 
 #![no_main]
 
@@ -24,7 +24,7 @@ use quorate_log::{Durability, Entry, Log, Options, ShardId};
 const S: ShardId = ShardId(7);
 const DIR: &str = "log";
 const SEGMENT_BYTES: u64 = 4096;
-/// With more of them, the fuzzer could make up a record bit by bit.
+/// With more bit flips, the fuzzer could forge a record bit by bit.
 const FLIPS_MAX: usize = 12;
 
 fn options() -> Options {
@@ -35,19 +35,19 @@ fn ignored() -> Completion {
     Box::new(|_| ())
 }
 
-/// A folder as a real log left it, and everything that was ever written to it.
+/// The files of a real log, and all entries and votes that were ever written to it.
 struct Written {
     files: Vec<(PathBuf, Vec<u8>)>,
     entries: BTreeMap<(u64, u64), BTreeSet<Vec<u8>>>,
     votes: BTreeSet<Vec<u8>>,
 }
 
-static FOLDERS: LazyLock<Vec<Written>> = LazyLock::new(|| (0..8).map(write).collect());
+static DIRS: LazyLock<Vec<Written>> = LazyLock::new(|| (0..8).map(write).collect());
 
 fn write(seed: u64) -> Written {
     let rng = &mut Rng(seed);
     let disk = TestDisk::inline();
-    let (log, _) = Log::open(disk.clone(), Path::new(DIR), options()).expect("an empty folder");
+    let (log, _) = Log::open(disk.clone(), Path::new(DIR), options()).expect("an empty directory");
     let mut entries: BTreeMap<(u64, u64), BTreeSet<Vec<u8>>> = BTreeMap::new();
     let mut votes = BTreeSet::new();
     let (mut next, mut term) = (0, 1);
@@ -100,13 +100,13 @@ fn disk_with(files: &[(PathBuf, Vec<u8>)]) -> Arc<TestDisk> {
     disk
 }
 
-/// Changes the files. Whether the changes are such that no record can be made up of them.
+/// Corrupts the files. Returns true if the changes cannot have forged a record.
 fn damage(files: &mut Vec<(PathBuf, Vec<u8>)>, input: &mut Input<'_>) -> bool {
-    let (mut flips, mut honest) = (0, true);
+    let (mut flips, mut is_unforged) = (0, true);
     while !input.is_empty() && !files.is_empty() {
         let kind = input.byte();
         let n = input.below(files.len());
-        // Most of a file is room for later: what is written is what matters.
+        // Most of a file is preallocated space, so half of the changes aim at the written part.
         let used = files[n].1.iter().rposition(|byte| *byte != 0).map_or(1, |at| at + 1);
         let end = if kind & 64 == 0 { used } else { files[n].1.len().max(1) };
         let at = input.below(end).min(files[n].1.len());
@@ -125,7 +125,7 @@ fn damage(files: &mut Vec<(PathBuf, Vec<u8>)>, input: &mut Input<'_>) -> bool {
             }
             3 => content.truncate(at),
             4 => {
-                // A misdirected write, or an older state of a sector.
+                // A misdirected write, or a stale sector.
                 let from = input.below(files.len());
                 let other = &files[from].1;
                 let begin = input.below(other.len().max(1)).min(other.len());
@@ -138,12 +138,12 @@ fn damage(files: &mut Vec<(PathBuf, Vec<u8>)>, input: &mut Input<'_>) -> bool {
             5 => {
                 let len = input.byte();
                 let bytes = input.take(usize::from(len % 16)).to_vec();
-                honest = honest && bytes.is_empty();
+                is_unforged = is_unforged && bytes.is_empty();
                 let end = (at + bytes.len()).min(content.len());
                 content[at..end].copy_from_slice(&bytes[..end - at]);
             }
             6 => {
-                // Two files with each other's content.
+                // Swap the contents of two files.
                 let other = input.below(files.len());
                 let (a, b) = (files[n].1.clone(), files[other].1.clone());
                 (files[n].1, files[other].1) = (b, a);
@@ -155,15 +155,15 @@ fn damage(files: &mut Vec<(PathBuf, Vec<u8>)>, input: &mut Input<'_>) -> bool {
             }
         }
     }
-    honest
+    is_unforged
 }
 
-/// Everything that the log shows was written.
+/// Checks that every entry and vote in the log was actually written.
 fn check(log: &Log, written: &Written, added: &[Entry]) {
     let state = log.state(S);
     let end = state.last.map_or(0, |(index, _)| index + 1);
     let first = state.purged.map_or(0, |(index, _)| index + 1);
-    // A read may say that the disk has damaged it since; it never makes up an entry.
+    // A read may report corruption, but must never invent an entry.
     let Ok(entries) = log.read(S, first..end, usize::MAX) else { return };
     for entry in &entries {
         let old = written.entries.get(&(entry.index, entry.term));
@@ -180,10 +180,10 @@ fn check(log: &Log, written: &Written, added: &[Entry]) {
     }
 }
 
-/// Appends, and what was acknowledged is there after the next start.
-fn go_on(disk: &Arc<TestDisk>, log: Log, written: &Written, honest: bool) {
+/// Appends entries, and checks that they survive a restart if they were acknowledged.
+fn append_and_reopen(disk: &Arc<TestDisk>, log: Log, written: &Written, is_unforged: bool) {
     let end = log.state(S).last.map_or(0, |(index, _)| index + 1);
-    // An index of billions would be made up.
+    // Such a large index can only come from a forged record.
     if end > 1 << 40 {
         return;
     }
@@ -191,23 +191,23 @@ fn go_on(disk: &Arc<TestDisk>, log: Log, written: &Written, honest: bool) {
         .map(|index| Entry { index, term: 99, kind: 1, payload: vec![9; 300].into() })
         .collect();
     let acknowledged = Arc::new(AtomicBool::new(false));
-    let told = acknowledged.clone();
-    let done = move |result: std::io::Result<()>| told.store(result.is_ok(), Ordering::Relaxed);
+    let flag = acknowledged.clone();
+    let done = move |result: std::io::Result<()>| flag.store(result.is_ok(), Ordering::Relaxed);
     log.append(S, entries.clone(), Box::new(done));
     drop(log);
     if !acknowledged.load(Ordering::Relaxed) {
         return;
     }
     let Ok((log, recovery)) = Log::open(disk.clone(), Path::new(DIR), options()) else {
-        assert!(!honest, "a log that worked does not open again");
+        assert!(!is_unforged, "a working log cannot be reopened");
         return;
     };
-    if honest {
+    if is_unforged {
         assert!(
             recovery.damage.is_none_or(|damage| !damage.below_durable),
-            "damage that the start before did not see"
+            "damage that the previous start did not detect"
         );
-        assert_eq!(log.state(S).last, Some((end + 2, 99)), "what was acknowledged");
+        assert_eq!(log.state(S).last, Some((end + 2, 99)), "acknowledged entries survive");
         assert_eq!(log.read(S, end..end + 3, usize::MAX).expect("just written"), entries);
         check(&log, written, &entries);
     }
@@ -215,38 +215,38 @@ fn go_on(disk: &Arc<TestDisk>, log: Log, written: &Written, honest: bool) {
 
 libfuzzer_sys::fuzz_target!(
     init: quorate_fuzz::seeds(|| {
-        // Each kind of change, in folders of each sort.
+        // Each kind of corruption, on each of the prepared logs.
         (0..32u8).map(|n| vec![n, n.wrapping_mul(9), n * 4, n, 0, n, 3, n * 7, 1, n, n]).collect()
     }),
     |data: &[u8]| {
         let mut input = Input(data);
         let choice = input.byte();
-        let written = &FOLDERS[usize::from(choice) % FOLDERS.len()];
+        let written = &DIRS[usize::from(choice) % DIRS.len()];
         let mut files = written.files.clone();
-        let honest = damage(&mut files, &mut input);
+        let is_unforged = damage(&mut files, &mut input);
         let disk = disk_with(&files);
         if choice & 128 != 0 {
-            // The operating system has crashed, too; all that was written was synced.
+            // The operating system crashes too. Everything written so far was synced.
             disk.crash(&mut Rng(1));
         }
-        if choice & 64 != 0 && let Ok((log, _)) = Log::look(disk.clone(), Path::new(DIR), options()) {
-            if honest {
+        if choice & 64 != 0 && let Ok((log, _)) = Log::open_read_only(disk.clone(), Path::new(DIR), options()) {
+            if is_unforged {
                 check(&log, written, &[]);
             }
             log.append(S, vec![Entry { index: 0, term: 1, kind: 1, payload: Bytes::new() }], ignored());
         }
         let Ok((log, recovery)) = Log::open(disk.clone(), Path::new(DIR), options()) else { return };
-        if honest {
+        if is_unforged {
             check(&log, written, &[]);
         }
         if recovery.damage.as_ref().is_some_and(|damage| damage.below_durable) {
             log.discard_damaged(ignored());
             let Ok((log, _)) = Log::open(disk.clone(), Path::new(DIR), options()) else { return };
-            if honest {
+            if is_unforged {
                 check(&log, written, &[]);
             }
-            return go_on(&disk, log, written, honest);
+            return append_and_reopen(&disk, log, written, is_unforged);
         }
-        go_on(&disk, log, written, honest);
+        append_and_reopen(&disk, log, written, is_unforged);
     }
 );

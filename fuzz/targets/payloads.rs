@@ -1,7 +1,7 @@
-//! Payloads of DUMP: any bytes for RESTORE. They are refused, alike on every replica and without a trace, or what they make is
-//! a value like any other: it can be used, dumped and restored again, and goes through a snapshot.
+//! Passes arbitrary bytes to RESTORE. All replicas must either reject them without side effects, or create an ordinary value that can be
+//! used, dumped, restored again and included in a snapshot.
 //!
-//! A checksum at the end would keep the fuzzer out, so half of the inputs get a right one.
+//! The trailing checksum would block the fuzzer, so half of the inputs get a valid one.
 
 #![no_main]
 
@@ -13,12 +13,12 @@ use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
 
 const TERM: u64 = 3;
 const TIME_MS: u64 = 1_700_000_000_000;
-/// The version of the serialization, and the checksum.
+/// The size of the RDB version and the checksum.
 const FOOTER_LEN: usize = 10;
 const VERSION: u16 = 11;
 const SUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// What anybody may do with a value of unknown type.
+/// Commands that exercise a value of any type.
 const USES: [&[&[u8]]; 20] = [
     &[b"OBJECT", b"ENCODING", b"key"],
     &[b"GETRANGE", b"key", b"0", b"-1"],
@@ -43,9 +43,9 @@ const USES: [&[&[u8]]; 20] = [
 ];
 
 #[derive(Default)]
-struct Origin(Vec<u8>);
+struct Gateway(Vec<u8>);
 
-impl Host for Origin {
+impl Host for Gateway {
     fn reply(&mut self, _n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(&mut self.0, Protocol::Resp2));
     }
@@ -64,7 +64,7 @@ impl Pair {
         pair
     }
 
-    /// A command on both; its reply, and whether it has changed something.
+    /// Executes a command on both replicas. Returns the reply, and whether anything changed.
     fn run(&mut self, args: &[&[u8]]) -> (Value, bool) {
         let index = self.one.index() + 1;
         let header = Header {
@@ -72,10 +72,10 @@ impl Pair {
             time_ms: TIME_MS,
             seed: index,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: 0,
-            origin_seq: index,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: index,
             memory_short: false,
             few_replicas: false,
             synced: false,
@@ -83,31 +83,31 @@ impl Pair {
         let mut batch = BatchBuilder::new();
         batch.command(0, args);
         let payload = batch.finish(&header);
-        let mut origin = Origin::default();
-        let applied = self.one.apply(index, TERM, &payload, &mut origin);
+        let mut gateway = Gateway::default();
+        let applied = self.one.apply(index, TERM, &payload, &mut gateway);
         assert_eq!(self.other.apply(index, TERM, &payload, &mut NoHost), applied);
         assert_eq!(self.one.digest(), self.other.digest());
         let mut decoder = ValueDecoder::new(ValueLimits::default());
-        decoder.feed(&origin.0);
+        decoder.feed(&gateway.0);
         let value = decoder.next().expect("RESP").expect("a whole reply");
         assert!(decoder.is_idle(), "one reply");
         (value, applied.changed)
     }
 
-    /// One of the two goes on from a snapshot.
+    /// Replaces one replica by a restore of its own snapshot.
     fn restore_one(&mut self) {
         self.other.snapshot_begin();
         let mut bytes = Vec::new();
         while !self.other.snapshot_slice(&mut bytes, 500) {}
         let mut restore = Restore::new();
-        restore.push(&bytes).expect("a snapshot of its own");
-        self.other = restore.finish().expect("a whole snapshot of its own");
+        restore.push(&bytes).expect("a replica's own snapshot is valid");
+        self.other = restore.finish().expect("a replica's own snapshot is complete");
         assert_eq!(self.one.content_digest(), self.other.content_digest());
     }
 }
 
-/// Values of every kind, as DUMP writes them.
-fn good() -> Vec<Vec<u8>> {
+/// The seed corpus: DUMP payloads of every type.
+fn seed_corpus() -> Vec<Vec<u8>> {
     let mut pair = Pair::new();
     let long = [b'x'; 300];
     let numbers: Vec<Vec<u8>> = (0..700).map(|n: u32| n.to_string().into_bytes()).collect();
@@ -161,7 +161,7 @@ fn good() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Gives a payload the version and the checksum that it should have.
+/// Writes a valid version and checksum into a payload.
 fn seal(payload: &mut [u8]) {
     if let Some(at) = payload.len().checked_sub(FOOTER_LEN) {
         payload[at..at + 2].copy_from_slice(&VERSION.to_le_bytes());
@@ -171,7 +171,7 @@ fn seal(payload: &mut [u8]) {
 }
 
 libfuzzer_sys::fuzz_target!(
-    init: quorate_fuzz::seeds(good),
+    init: quorate_fuzz::seeds(seed_corpus),
     |data: &[u8]| {
         let mut input = Input(data);
         let choice = input.byte();

@@ -1,5 +1,5 @@
-//! What clients send: any bytes, in any pieces, with any limits. The same requests come out, and memory stays in
-//! proportion to what was sent.
+//! Decodes arbitrary bytes as RESP requests, under several limits. The result must not depend on how the input is split into chunks, and
+//! memory use must stay proportional to the input.
 
 #![no_main]
 
@@ -8,7 +8,7 @@ use quorate_resp::{Decoder, Limits, ProtocolError, encode_command};
 
 type Requests = Vec<Vec<Vec<u8>>>;
 
-/// Small enough for short inputs to run into each of them.
+/// Limits that even short inputs can reach.
 const SMALL: Limits =
     Limits { bulk_bytes: 40, args: 12, inline_bytes: 30, query_bytes: 100, authenticated: true };
 
@@ -36,14 +36,14 @@ fn decode(stream: &[u8], cuts: &[usize], limits: Limits) -> (Requests, Option<Pr
             }
         }
         assert!(decoder.allocated_bytes() <= 4 * stream.len() + (64 << 10), "{}", decoder.allocated_bytes());
-        // A line that announces a length is judged when it is whole.
+        // A line that declares a length is checked only once it is complete.
         let announced_max = limits.query_bytes + limits.inline_bytes;
         assert!(decoder.announced_bytes() <= announced_max, "{}", decoder.announced_bytes());
     }
     (requests, None)
 }
 
-/// As a session that is short of memory does it: what is announced as large is passed over, and the connection goes on.
+/// Decodes like a session that is low on memory: it skips requests that declare a large size, and keeps the connection open.
 fn skip(stream: &[u8], cuts: &[usize], above: usize) {
     let mut decoder = Decoder::new(Limits::default());
     for piece in cuts.windows(2) {
@@ -77,7 +77,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         skip(stream, &cuts, 30);
     }
 
-    // What was understood is understood again.
+    // The decoded requests must survive a round trip.
     let mut again = Vec::new();
     for request in &whole.0 {
         encode_command(&mut again, request);

@@ -1,8 +1,8 @@
-//! Snapshots: any bytes, in any pieces. They are refused, or what they restore can be used as any other state, and its
-//! own snapshot restores the same again.
+//! Restores arbitrary bytes, in arbitrary chunks, as a snapshot. They must either be rejected, or yield a usable state that survives
+//! another snapshot and restore.
 //!
-//! A checksum at the end would keep the fuzzer out, so half of the inputs get a right one. What is then restored is what
-//! an attacker may have made up, not what was written: only memory and panics are at stake.
+//! The trailing checksum would block the fuzzer, so half of the inputs get a valid one. Such an input is a forged snapshot with arbitrary
+//! contents, so the concern is memory use and panics.
 
 #![no_main]
 
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 const TERM: u64 = 3;
 const TIME_MS: u64 = 1_700_000_000_000;
-/// The frame at the end, the head of a frame, and its checksum.
+/// The type of the final frame, which holds the checksum. The next constant is the size of a frame header.
 const END: u8 = 9;
 const HEAD_LEN: usize = 5;
 
@@ -24,16 +24,16 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, lines: &[&str]) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         batch.command(0, &args);
     }
-    let origin_seq = keyspace.origin(1).map_or(1, |origin| origin.seq.wrapping_add(1));
+    let gateway_seq = keyspace.gateway_cursor(1).map_or(1, |origin| origin.seq.wrapping_add(1));
     let header = Header {
         semantics: SEMANTICS,
         time_ms,
         seed: 5,
         term: TERM,
-        origin_node: 1,
-        origin_start: 1,
-        origin_epoch: 0,
-        origin_seq,
+        gateway_node: 1,
+        gateway_start: 1,
+        gateway_epoch: 0,
+        gateway_seq,
         memory_short: false,
         few_replicas: false,
         synced: false,
@@ -57,7 +57,7 @@ fn restore(bytes: &[u8], cuts: &[usize]) -> Result<Keyspace, RestoreError> {
     restore.finish()
 }
 
-/// Gives the last frame the checksum of all before it.
+/// Writes the checksum of all preceding frames into the final frame.
 fn seal(bytes: &mut [u8]) {
     let mut at = 0;
     let mut sum = Xxh3::new();
@@ -78,7 +78,7 @@ fn seal(bytes: &mut [u8]) {
     }
 }
 
-fn good() -> Vec<Vec<u8>> {
+fn seed_corpus() -> Vec<Vec<u8>> {
     let mut keyspace = Keyspace::new(2);
     let mut batch = BatchBuilder::new();
     batch.command(0, &[b"\0bootstrap", &[9; 16], &[7; 16]]);
@@ -125,8 +125,8 @@ fn good() -> Vec<Vec<u8>> {
     seeds.into_iter().map(|bytes| [vec![0, 0, 0], bytes].concat()).collect()
 }
 
-/// What anybody may do with a state.
-fn used(keyspace: &mut Keyspace) {
+/// Exercises a state with reads and writes of every type.
+fn exercise(keyspace: &mut Keyspace) {
     let mut out = Vec::new();
     for db in 0..2 {
         let mut keys = Vec::new();
@@ -179,11 +179,11 @@ fn used(keyspace: &mut Keyspace) {
             apply(keyspace, time_ms, &[line]);
         }
     }
-    while keyspace.take_garbage(100) {}
+    while keyspace.free_garbage(100) {}
 }
 
 libfuzzer_sys::fuzz_target!(
-    init: quorate_fuzz::seeds(good),
+    init: quorate_fuzz::seeds(seed_corpus),
     |data: &[u8]| {
         let mut input = Input(data);
         let (choice, seed) = (input.byte(), input.word() as u64);
@@ -197,11 +197,11 @@ libfuzzer_sys::fuzz_target!(
         let (Ok(mut keyspace), Ok(mut other)) = (whole, pieces) else { return };
         assert_eq!(keyspace.content_digest(), other.content_digest());
         let again = snapshot(&mut keyspace, 100);
-        let mut again = restore(&again, &[0, again.len()]).expect("a snapshot of its own");
-        assert_eq!(keyspace.content_digest(), again.content_digest(), "of its own snapshot");
-        used(&mut keyspace);
-        used(&mut again);
-        used(&mut other);
+        let mut again = restore(&again, &[0, again.len()]).expect("a replica's own snapshot is valid");
+        assert_eq!(keyspace.content_digest(), again.content_digest(), "after restoring its own snapshot");
+        exercise(&mut keyspace);
+        exercise(&mut again);
+        exercise(&mut other);
         assert_eq!(keyspace.digest(), other.digest());
         assert_eq!(keyspace.digest(), again.digest());
     }

@@ -1,11 +1,12 @@
-//! What servers answer: any bytes, in any pieces. The same values come out, and what is written again is the same value.
+//! Decodes arbitrary bytes as RESP replies. The values must not depend on how the input is split into chunks, and must survive a round
+//! trip.
 
 #![no_main]
 
 use quorate_fuzz::{Input, cuts};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueError, ValueLimits};
 
-/// Small enough for short inputs to run into each of them.
+/// Limits that even short inputs can reach.
 const SMALL: ValueLimits =
     ValueLimits { bulk_bytes: 40, line_bytes: 30, elements: 20, depth: 5, reply_bytes: 200 };
 
@@ -31,7 +32,7 @@ fn encode(values: &[Value]) -> Vec<u8> {
     bytes
 }
 
-/// NaN is not equal to itself; its text is.
+/// Compares the `Debug` output, because NaN is not equal to itself.
 fn same(a: &impl std::fmt::Debug, b: &impl std::fmt::Debug, what: &str) {
     let (a, b) = (format!("{a:?}"), format!("{b:?}"));
     assert!(a == b, "{what}: {a} is not {b}");
@@ -46,7 +47,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let cuts = cuts(seed, stream.len());
     same(&decode(stream, &cuts, limits), &whole, "in pieces");
 
-    // RESP3 has one null where RESP2 has two: what is written again is the same from the second time on.
+    // RESP3 has one null where RESP2 has two, so the encoding is stable only from the second round trip on.
     let written = encode(&whole.0);
     let (again, error) = decode(&written, &[0, written.len()], ValueLimits::default());
     assert_eq!(error, None, "{}", written.escape_ascii());

@@ -1,6 +1,6 @@
 """Sends the commands of `newer_commands.py` to Redis 8.8 and to Quorate, and compares replies, notifications and the resulting state.
 
-Every exception below is listed in docs/COMPATIBILITY.md.
+Every exception below is listed in docs/reference/redis-commands.md.
 """
 
 import re

@@ -10,7 +10,7 @@ from servers import LONG, Cluster, wait_for
 
 STEPS = {"strings": 600, "hashes": 500, "sorted_sets": 100, "streams": 700, "scripts": 150, "clients": 20}
 SEEDS = range(1, 21 if LONG else 3)
-# What Redis has added to commands that Quorate has, and Quorate refuses. docs/COMPATIBILITY.md lists them.
+# What Redis has added to commands that Quorate has, and Quorate refuses. docs/reference/redis-commands.md lists them.
 MISSING = {(b"BITOP", option) for option in (b"DIFF", b"DIFF1", b"ANDOR", b"ONE")}
 
 

@@ -1,6 +1,6 @@
 """Commands that wait for a key, with several clients in lock step, beside redis-server: who is served, with what, and in
 which order. Every step of the one is over when the other one's is: so all must be the same, at whichever node the clients are. All of
-them are at one: between nodes an element can be seen and taken before who waits elsewhere has fetched it, and tests/test_blocking.py
+them are at one: between nodes an element can be seen and taken before who waits elsewhere has fetched it, and tests/commands/test_blocking.py
 counts.
 
 If several keys of one command become ready at once, Redis 7.0 serves it from the first that did, 7.2 and Quorate from the
@@ -15,7 +15,7 @@ from cluster import SHARDS
 from resp import Incomplete, Raw, encode, parse
 from servers import LONG, wait_for
 
-# Who waits for keys of several shards is served in another order: docs/SHARDS.md.
+# Who waits for keys of several shards is served in another order: docs/guides/sharding.md.
 TAG = "{t}" if SHARDS > 1 else ""
 LISTS, SETS, STREAMS = ([TAG + key for key in keys] for keys in (["l1", "l2", "l3"], ["z1", "z2"], ["s1", "s2"]))
 WAITERS, WRITERS = 6, 2

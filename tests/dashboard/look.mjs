@@ -1,4 +1,4 @@
-// Opens the page of a node as people do, and tells what it shows: node look.mjs BROWSER URL SCREENSHOT [USER:PASSWORD]
+// Opens a node's dashboard in a browser, and prints its contents as JSON: node look.mjs BROWSER URL SCREENSHOT [USER:PASSWORD]
 import { chromium } from "playwright-core";
 
 const [executablePath, url, screenshot, login] = process.argv.slice(2);
@@ -15,7 +15,7 @@ try {
     const problems = [];
     page.on("pageerror", (error) => problems.push(String(error)));
     page.on("console", (message) => {
-        // The browser says so itself of each answer that is an error.
+        // The browser logs every HTTP error response, which is not a problem of the page.
         if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) problems.push(message.text());
     });
     await page.goto(url);

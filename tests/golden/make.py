@@ -1,4 +1,4 @@
-"""Makes the data folders of a released version that tests/test_released_folders.py opens.
+"""Makes the data folders of a released version that tests/upgrade/test_released_folders.py opens.
 
     make golden                                     # builds the released program first, which takes minutes
     QUORATE_RELEASED=/path/to/that/quorate .venv/bin/python tests/golden/make.py 9da9938

@@ -1,4 +1,4 @@
-"""Makes the archives of a released version (level 6 or later) that tests/test_released_patterns.py opens. `make golden` runs it.
+"""Makes the archives of a released version (level 6 or later) that tests/upgrade/test_released_patterns.py opens. `make golden` runs it.
 
     QUORATE_RELEASED=/path/to/that/quorate .venv/bin/python tests/golden/make_patterns.py e05e00e [one|four|spread|xreadgroup|origin ...]
 
@@ -29,7 +29,10 @@ import edge_cases
 import patterns
 from cluster import PATIENCE, Cluster, eventually
 from resp_client import as_map
-from test_backup import last_entry
+
+sys.path += [str(HERE.parent / subject) for subject in ("backup", "sharding")]
+
+from test_backup import last_entry  # noqa: E402
 
 SETTINGS = ["segment-size=1mb", "write-timeout=60000", "script-steps-max=2000000"]
 # Name: archive, number of nodes, settings.

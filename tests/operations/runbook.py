@@ -1,20 +1,20 @@
-"""Executes a page of docs/operate as printed, against real nodes.
+"""Executes a page of the manual as printed, against real nodes.
 
 A scenario in test_runbooks.py creates the situation that a page describes, executes the page's commands in order, and asserts the outcome:
 
-    @scenario("node-gone.md")
-    def node_gone(page):
+    @scenario("operations/runbooks/node-failure.md")
+    def node_failure(page):
         one, two, three = page.start_local_cluster()
         two.kill()
         page.step("quorate status")                 # the next command, which must contain this text
-        page.section("It can come back")            # all commands under the next heading
-        page.skip("dmesg", "needs the kernel's log")
+        page.section("Restart the node")            # all commands under the next heading
+        page.skip("dmesg", "needs the kernel log")
 
 A command must exit with 0. In a console block its output must match the printed one, apart from numbers, times and IDs. In an sh block it
 must not print an error reply. The test fails if the scenario leaves a command out. runbook_hosts.py maps addresses and paths.
 
 For anything else that a page assumes, a scenario has `page.placeholders` (printed text and its replacement), `page.hosts.environment`,
-`page.hosts.add_shim` (a program), and `page.hosts.launch` or `execute` (a command that the page does not print).
+`page.hosts.add_shim` (an executable), and `page.hosts.launch` or `execute` (a command that the page does not print).
 """
 
 import re
@@ -27,7 +27,7 @@ from cluster import PATIENCE, REPOSITORY, Cluster
 from runbook_hosts import DATA_DIRECTORY, Hosts, Server
 from runbook_page import Command
 
-PAGES = Path(REPOSITORY) / "docs" / "operate"
+PAGES = Path(REPOSITORY) / "docs"
 SERVER = re.compile(r"(sudo (-u \w+ )?)?quorate (server|proxy)\b")
 # An operator repeats these until they show the expected state.
 QUERY = re.compile(r"quorate (status|check)\b|curl |redis-cli .*\b(INFO|QUORATE NODE LIST)\b")
@@ -61,7 +61,7 @@ class Runbook:
         return nodes
 
     def start_local_cluster(self) -> list[Server]:
-        """The three nodes of docs/START.md: 127.0.0.1:7001 to 7003, with the data directories node1 to node3."""
+        """The three nodes of docs/getting-started.md: 127.0.0.1:7001 to 7003, with the data directories node1 to node3."""
         nodes: list[Server] = []
         for n in (1, 2, 3):
             options = "--join 127.0.0.1:7001 --cluster-secret-file node1/cluster-secret" if nodes else "--found"

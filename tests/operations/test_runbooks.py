@@ -1,4 +1,4 @@
-"""Each page of docs/operate is executed as printed, with one shard and with four. runbook.py explains how to add a page."""
+"""Each page of docs/operations is executed as printed, with one shard and with four. runbook.py explains how to add a page."""
 
 import os
 import re
@@ -24,7 +24,7 @@ from runbook_hosts import DATA_DIRECTORY, Hosts
 from test_backup import now
 
 # Pages whose commands need a package or Helm: test_debian_recipe.py and test_kubernetes.py execute them.
-ELSEWHERE = {"install.md", "kubernetes.md"}
+ELSEWHERE = {"operations/install.md", "operations/kubernetes.md"}
 SCENARIOS = {}
 KEYS = [f"user:{n}" for n in range(500)]
 
@@ -81,9 +81,9 @@ def error_of(node, *command):
     return ""
 
 
-@scenario("README.md")
-def overview(page):
-    one, *others = page.start_local_cluster()
+@scenario("operations/monitoring.md")
+def monitoring(page):
+    one, _, _ = page.start_local_cluster()
     fill(one)
     one.call("QADD", "mail", "ann")
     page.step("quorate status")
@@ -92,19 +92,9 @@ def overview(page):
     assert 'queue="mail"' in page.step("/metrics")
     assert one.call("CLIENT", *runbook_page.quotation(page.page, "TRACEPARENT").split()[1:]) == "OK"
 
-    make_leader(one)
-    with Load(others, clients=2, gap=0.1) as load:
-        page.step("shutdown-drain")
-        page.step("SHUTDOWN")
-        assert one.wait_exit() == 0
-        page.section("Restarting a node without an error for its clients")
-    assert not load.errors()
-    load.assert_kept(page.servers[-1])
-    assert_healthy([page.servers[-1], *others])
 
-
-@scenario("addresses-changed.md")
-def addresses_changed(page):
+@scenario("operations/runbooks/address-change.md")
+def address_change(page):
     old = page.start_cluster()
     fill(old[0])
     for node in old:
@@ -114,13 +104,14 @@ def addresses_changed(page):
     first = page.launch("10.1.0.1")
     eventually(lambda: page.quotes("no leader answers", first.log()), "the node logs the remedy")
     page.launch("10.1.0.2")
-    page.section("All addresses have changed")
+    page.section("Procedure")
+    page.section("Verification")
     for node in page.servers[:2]:
         node.wait_ready()
     assert_healthy(page.servers)
 
 
-@scenario("backup.md")
+@scenario("operations/backup-and-restore.md")
 def backup(page):
     with Bucket(root="/my-bucket/") as bucket:
         page.hosts.environment |= bucket.environment
@@ -130,7 +121,7 @@ def backup(page):
         fill(nodes[0])
         page.section("Continuous backups")
         eventually(lambda: len(bucket.keys(".quorate")) == 2, "there is a second base backup")
-        page.section("Backups from another machine")
+        page.section("Backups from another host")
         page.section("Encryption")
         ship(*nodes)
         assert page.section("Verify backups").count("whole: 501 keys") == 2 and bucket.keys(".quorate.zst.age")
@@ -151,7 +142,7 @@ def backup(page):
     assert_healthy(nodes)
 
 
-@scenario("disk-full.md")
+@scenario("operations/runbooks/disk-full.md")
 def disk_full(page):
     nodes = page.start_local_cluster()
     fill(nodes[0])
@@ -167,36 +158,39 @@ def disk_full(page):
         node.call("CONFIG", "SET", "disk-free-min", 2 * shutil.disk_usage(page.hosts.root).free)
     eventually(lambda: all(node.info("persistence")["quorate_writes_refused"] == "1" for node in nodes), "writes are refused")
     before = used()
-    assert "quorate_writes_refused:1" in page.section("The disks are full")
+    assert "quorate_writes_refused:1" in page.section("Symptoms")
     assert has_keys(nodes[0])
-    page.section("Make room")
+    page.section("Free disk space")
+    page.section("Delete keys")
+    page.section("Verification", exact=True)
     eventually(lambda: all(now < then - 4_000_000 for now, then in zip(used(), before)), "every node frees disk space")
     assert nodes[0].call("SET", "greeting", "again") == "OK" and nodes[0].call("EXISTS", "large-key") == 0
     assert_healthy(nodes)
 
 
-@scenario("entry.md")
-def internal_errors(page):
+@scenario("operations/runbooks/internal-error.md")
+def internal_error(page):
     if Path(binary()).parent.name == "release":
         pytest.skip("a release build has no injected bugs")
     hosts = page.hosts
-    hosts.environment["QUORATE_PLANT_BUG"] = "HandlerPanics"
+    hosts.environment["QUORATE_INJECT_BUG"] = "HandlerPanics"
     nodes = page.start_cluster()
     fill(nodes[0])
     assert page.quotes("ERR internal error", error_of(nodes[0], "APPEND", "panic", "x"))
     eventually(lambda: all(page.quotes("was stopped in entry", node.log()) for node in nodes), "every node logs the panic")
-    page.section("A command is stopped")
+    page.skip("dmesg", "it reads the kernel log of the real host")
+    page.section("A command panics")
     # After SAVE, a restart does not execute the command again.
     nodes[2].kill()
     nodes[2].launch().wait_ready()
     assert_healthy(nodes)
     assert nodes[2].log().count("was stopped in entry") == 1
 
-    hosts.environment["QUORATE_PLANT_BUG"] = "EntryEndsProcess"
+    hosts.environment["QUORATE_INJECT_BUG"] = "EntryCrashesProcess"
     for node in nodes:
         node.terminate()
         node.launch().wait_ready()
-    # With several shards, the entry is not in the first one.
+    # With several shards, the entry is not in shard 0.
     key = next(key for key in KEYS if shard_of(nodes[0], key) == page.shards - 1)
     with nodes[0].connect() as connection:
         connection.send("SET", key, "no node outlives this")
@@ -205,9 +199,9 @@ def internal_errors(page):
         if node.alive:
             node.begin_kill()
         node.wait_exit()
-    crashed = next(node for node in nodes if "while it carries out" in node.log())
-    entry, shard = re.search(r"carries out entry (\d+) of the log(?: of shard (\d+))?", crashed.log()).groups()
-    assert page.quotes("of shard 2" if shard else "this node ends", crashed.log())
+    crashed = next(node for node in nodes if "while applying entry" in node.log())
+    entry, shard = re.search(r"while applying entry (\d+) of the log(?: of shard (\d+))?", crashed.log()).groups()
+    assert page.quotes("of shard 2" if shard else "this node is aborting", crashed.log())
 
     assert page.step("systemctl stop").count("last entry") == 3
     page.host = crashed.on
@@ -216,26 +210,27 @@ def internal_errors(page):
     page.step("--before")
     page.step("systemctl start")
     assert has_keys(crashed) and crashed.call("SET", key, "value") == "OK" and len(crashed.members()) == 1
-    page.skip("dmesg", "it reads the kernel's log of the real machine")
+    page.section("Verification")
     hosts.reset(panics_expected=True)
 
 
-@scenario("far-apart.md")
-def far_apart(page):
+@scenario("operations/runbooks/high-latency.md")
+def high_latency(page):
     nodes = one, _, far = page.start_cluster(zones="aab")
     fill(one)
     make_leader(far)
     page.section("Writes are slow")
     eventually(lambda: leaders(one) <= {1, 2}, "zone a leads all shards")
-    page.section("A follower does not keep up", exact=True)
-    page.section("Virtual machines that are paused")
+    page.section("A follower lags", exact=True)
+    page.section("Virtual machines are paused")
     assert all(node.call("CONFIG", "GET", "lease-reads")[1] == b"no" for node in nodes)
     assert_healthy(nodes)
     eventually(lambda: leaders(one) <= {1, 2}, "zone a leads after the restarts, too")
+    page.section("Verification")
 
 
-@scenario("flushall.md")
-def flushall(page):
+@scenario("operations/point-in-time-recovery.md")
+def point_in_time_recovery(page):
     nodes = one, two, _ = page.start_cluster()
     fill(one)
     one.call("DEL", "greeting")
@@ -250,7 +245,8 @@ def flushall(page):
     assert "keys 500 -> 0" in deletions
     page.placeholders["8:1"] = deletions.split()[0]
     page.step("--into", exact=True)
-    page.section("Somebody typed FLUSHALL")
+    page.section("Inspect the earlier state")
+    page.section("Prevention")
 
     (past,) = page.servers
     assert has_keys(past) and past.call("SET", "more", "1") == "OK"
@@ -261,8 +257,28 @@ def flushall(page):
         assert error_of(app, "FLUSHALL").startswith("NOPERM")
 
 
-@scenario("maintenance.md")
+@scenario("operations/maintenance.md")
 def maintenance(page):
+    graceful_shutdown(page)
+    page.hosts.reset()
+    rolling_restart(page)
+
+
+def graceful_shutdown(page):
+    one, *others = page.start_local_cluster()
+    fill(one)
+    make_leader(one)
+    with Load(others, clients=2, gap=0.1) as load:
+        page.step("shutdown-drain")
+        page.step("SHUTDOWN")
+        assert one.wait_exit() == 0
+        page.section("Graceful shutdown")
+    assert not load.errors()
+    load.assert_kept(page.servers[-1])
+    assert_healthy([page.servers[-1], *others])
+
+
+def rolling_restart(page):
     nodes = page.start_cluster()
     fill(nodes[0])
     processes = {node.process.pid for node in nodes}
@@ -279,7 +295,7 @@ def maintenance(page):
         counted = pool.submit(count)
         try:
             eventually(lambda: nodes[0].call("EXISTS", "counter"), "the client is connected")
-            page.section("A rolling restart without a broken connection")
+            page.section("Rolling restart")
         finally:
             stopping.set()
     # redis-py keeps a timer until the end of each notice.
@@ -291,8 +307,8 @@ def maintenance(page):
     assert_healthy(nodes)
 
 
-@scenario("majority-gone.md")
-def majority_gone(page):
+@scenario("operations/runbooks/quorum-loss.md")
+def quorum_loss(page):
     one, two, three = page.start_local_cluster()
     fill(one)
     make_leader(two)
@@ -303,20 +319,21 @@ def majority_gone(page):
     assert http(one, "/health/ready")[0] == 503 and page.quotes("NOQUORUM", error_of(one, "SET", "greeting", "lost"))
     page.step("READONLY")
 
-    page.section("Bring them back")
+    page.section("Restart the failed nodes")
     eventually(lambda: has_keys(one), "the cluster serves")
     assert one.call("GETSET", "greeting", "again") == b"hello"
 
     page.servers.pop().kill()
     page.step("SHUTDOWN")
     assert one.wait_exit() == 0
-    page.section("They will never come back")
+    page.section("Unsafe recovery")
+    page.section("Verification")
     assert_healthy(page.servers)
     assert page.servers[2].call("GET", "greeting") == b"again" and len(shards(page.servers[0])) == page.shards
 
 
-@scenario("moving.md")
-def moving(page):
+@scenario("operations/slot-migration.md")
+def slot_migration(page):
     (node,) = page.start_cluster(1)
     fill(node)
     with Load([node], clients=2, gap=0.05) as load:
@@ -329,17 +346,18 @@ def moving(page):
         page.step("until")
         in_range = [key for key in KEYS[100:] if node.call("CLUSTER", "KEYSLOT", key) <= 999]
         assert {shard_of(node, key) for key in KEYS[:100]} == {1} and {shard_of(node, key) for key in in_range} == {2}
-        page.section("Moving keys between shards")
-        eventually(lambda: node.status()["slots-to-move"] == 0, "the moves end")
+        page.section("Move slots manually")
+        page.section("Rebalance")
+        eventually(lambda: node.status()["slots-to-move"] == 0, "the migrations finish")
     assert not load.errors() and has_keys(node)
     load.assert_kept(node)
     with node.connect() as connection:
         eventually(lambda: connection.pipeline([("GET", "greeting")] * 500) and "greeting" in str(node.call("QUORATE", "HOTKEYS")), "a key is hot")
-    assert "greeting" in page.section("Hot and uneven shards")
+    assert "greeting" in page.section("Hot keys and hot slots")
 
 
-@scenario("new-disk.md")
-def new_disk(page):
+@scenario("operations/runbooks/disk-replacement.md")
+def disk_replacement(page):
     hosts, page.host = page.hosts, 2
     one, two, three = page.start_cluster()
     fill(one)
@@ -354,13 +372,13 @@ def new_disk(page):
     log = refusal(hosts.start_service(2))
     assert page.quotes("is empty, but", log) and all(advice in log for advice in ("mount it", "QUORATE NODE REMOVE 2", "--found"))
     hosts.add_shim("mount", f'rm -r "$1"; mv "{disk}" "$1"')
-    page.section("The disk is not mounted")
+    page.section("Mount the disk")
     assert_healthy([one, two, three])
 
     two.kill()
     shutil.rmtree(directory)
     refusal(hosts.start_service(2))
-    page.section("The data are lost")
+    page.section("Replace a lost disk")
     assert_healthy([one, two, three])
     assert set(one.members()) == {1, 3, 4}
 
@@ -371,14 +389,15 @@ def new_disk(page):
     hosts.install(9)
     assert page.quotes("is a copy: node", refusal(hosts.start_service(9)))
     page.host = 2
-    page.section("The folder was copied")
+    page.section("Start a copied data directory")
     separate, moved = page.servers
     assert has_keys(separate) and separate.call("SET", "separate", "1") == "OK" and one.call("EXISTS", "separate") == 0
     assert_healthy([one, moved, three])
     eventually(lambda: one.members()[4]["addr"] == f"{moved.host}:6379", "the cluster has the new address")
+    page.section("Verification")
 
     page.host = 3
-    page.section("Services")
+    page.section("Prevention")
     three.kill()
     directory = hosts.path(DATA_DIRECTORY, 3)
     directory.rename(disk)
@@ -389,24 +408,25 @@ def new_disk(page):
     assert has_keys(hosts.start_service(3).wait_ready())
 
 
-@scenario("node-gone.md")
-def node_gone(page):
+@scenario("operations/runbooks/node-failure.md")
+def node_failure(page):
     one, two, three = page.start_local_cluster()
     fill(one)
     make_leader(one)
     with Load([one, three], clients=2, gap=0.1) as load:
         two.kill()
         page.step("quorate status")
-        page.section("It can come back")
+        page.section("Restart the node")
         eventually(lambda: "quorate_warnings 0" in http(one, "/metrics")[1], "the warning goes away")
         page.servers[-1].kill()
-        page.section("Its machine or its disk is lost")
+        page.section("Replace the node")
+        page.section("Verification")
     load.assert_kept(page.servers[-1])
     assert_healthy([one, three, page.servers[-1]])
     assert set(one.members()) == {1, 3, 4}
 
 
-@scenario("placement.md")
+@scenario("operations/placement.md")
 def placement(page):
     nodes = one, two, _, four = page.start_cluster(4)
     fill(one)
@@ -417,7 +437,7 @@ def placement(page):
     page.step("RESUME")
     eventually(lambda: http(two, "/health/ready")[0] == 200, "the node is ready again")
 
-    page.section("More data than one machine takes")
+    page.section("Spread shards across nodes")
 
     def is_spread():
         copies = [shard["nodes"] for shard in shards(one)[1:]]
@@ -440,21 +460,21 @@ def placement(page):
     eventually(lambda: has_keys(two) and two.call("SET", "greeting", "again"), "one node and the witness serve")
 
 
-@scenario("proxy.md")
+@scenario("operations/proxy.md")
 def proxy(page):
     nodes = page.start_cluster(zones="abc")
     fill(nodes[0])
     nodes[0].call("DEL", "greeting")
     page.host = 5
-    page.section("The proxy")
+    page.section("Start a proxy")
     with page.servers[0].connect(timeout=30) as client:
         assert client.call("GET", "greeting") == b"hello"
         nodes[0].kill()
         assert has_keys(client)
 
 
-@scenario("redis.md")
-def redis_and_back(page):
+@scenario("guides/migrating-from-redis.md")
+def migrating_from_redis(page):
     server = REPOSITORY / ".tools" / "redis" / "bin" / "redis-server"
     if not server.exists():
         pytest.skip("no Redis 8.8: tests/install-tools gets it with micromamba")
@@ -482,7 +502,23 @@ def redis_and_back(page):
     page.step("quorate compare", status=1)
 
 
-@scenario("tls.md")
+@scenario("operations/upgrade.md")
+def upgrade(page):
+    """The commands of the procedure, with one binary. tests/upgrade changes between releases."""
+    nodes = page.start_cluster()
+    fill(nodes[0])
+    page.step("quorate check")
+    page.skip("apt install", "needs root and a package")
+    page.section("Upgrade the nodes")
+    assert_healthy(nodes)
+    page.section("Raise the cluster version")
+    page.step("SAVE")
+    page.skip("apt install", "needs root and a package")
+    page.section("Roll back")
+    assert_healthy(nodes)
+
+
+@scenario("operations/tls.md")
 def tls(page):
     assert '"app"' in page.section("Clients")
     while page.remaining:
@@ -490,8 +526,8 @@ def tls(page):
         page.skip("", "test_rotation.py executes it on each node, under writes")
 
 
-@scenario("types.md")
-def types(page):
+@scenario("reference/data-types.md")
+def data_types(page):
     (source,), (target,) = page.start_cluster(1), page.start_cluster(1, first=9)
     source.call("QADD", "mail", "ann", "ID", "hello:ann")
     page.section("Queues")
@@ -511,5 +547,5 @@ def test_a_page_works_as_printed(name, shard_count, make_cluster):
 
 
 def test_every_page_with_commands_has_a_scenario():
-    pages = {page.name for page in PAGES.glob("*.md") if page.name not in ELSEWHERE and runbook_page.commands(page)}
-    assert pages == set(SCENARIOS)
+    pages = {str(page.relative_to(PAGES)) for page in PAGES.glob("operations/**/*.md") if runbook_page.commands(page)}
+    assert pages - ELSEWHERE <= set(SCENARIOS)

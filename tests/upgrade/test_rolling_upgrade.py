@@ -5,7 +5,7 @@
 
 Nodes are replaced one by one while clients write, with retries off, and taken back the same way. Random commands of every
 family go to every node of each mixture, so a command whose effect or reply (error texts, too) is another than in the
-released program shows as two digests that differ: such a change has to wait for its level, see docs/VERSIONS.md.
+released program shows as two digests that differ: such a change has to wait for its level, see docs/reference/versions.md.
 
 With a released version of level 6 or later, the clusters have one shard or four, and the load includes queues, locks, ONCE and a capture.
 """

@@ -1,31 +1,31 @@
-//! Pauses of acknowledged writes (`fast-failover`).
+//! Measures pauses between acknowledged writes (`fast-failover`).
 
 use std::time::Duration;
 
-/// When writes were acknowledged, measured.
+/// Write availability over a period of time.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Availability {
     /// The longest time without an acknowledged write.
     pub longest_pause: Duration,
-    /// Pauses that count: longer than the given grain.
+    /// The number of gaps that are longer than the threshold.
     pub pauses: usize,
-    /// What they add up to.
+    /// The total duration of those pauses.
     pub down: Duration,
-    /// The part of the time in which writes went on, 0 to 1.
+    /// The fraction of the time outside of pauses, from 0 to 1.
     pub available: f64,
 }
 
 impl Availability {
-    /// Measures the time from `from` to `to`. `times` are those of the acknowledgements, in order. A gap between two of
-    /// them counts as a pause if it is longer than `grain`.
+    /// Measures the period from `from` to `to`. `times` are the sorted times of the acknowledgements. A gap between two of them counts as a
+    /// pause if it is longer than `threshold`.
     #[must_use]
-    pub fn measure(times: &[Duration], from: Duration, to: Duration, grain: Duration) -> Self {
+    pub fn measure(times: &[Duration], from: Duration, to: Duration, threshold: Duration) -> Self {
         let inside = times.iter().copied().filter(|time| (from..to).contains(time));
         let (mut last, mut longest, mut pauses, mut down) = (from, Duration::ZERO, 0, Duration::ZERO);
         for time in inside.chain([to]) {
             let gap = time.saturating_sub(last);
             longest = longest.max(gap);
-            if gap > grain {
+            if gap > threshold {
                 pauses += 1;
                 down += gap;
             }
@@ -36,7 +36,7 @@ impl Availability {
         Self { longest_pause: longest, pauses, down, available }
     }
 
-    /// How many nines that is: 0.99 has two. At most nine.
+    /// The availability in nines: 0.99 has two. The result is capped at nine.
     #[must_use]
     pub fn nines(&self) -> f64 {
         (-(1.0 - self.available).log10()).clamp(0.0, 9.0)

@@ -1,47 +1,46 @@
-//! Clients that keep copies of values and are told when those change (`fresh-caches`).
+//! Client-side caching with invalidation messages (`fresh-caches`).
 //!
-//! Each change of a key that is looked at takes the next number of one counter, in the same step of the log, and a value is the number
-//! of the change that wrote it. So a value says of which state it is: whoever was shown the number 70, of whatever key, looks at a state
-//! that holds all changes up to the 70th.
+//! Each change of a tested key increments one shared counter in the same log entry, and writes the new count as the value. A value thus
+//! identifies a state: a client that has read 70 from any key has seen a state with all changes up to number 70.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::{Promise, Violation};
 
-/// What a client held to be the value of a key, and for how long.
+/// A value that a client had in its cache, and the range of changes over which it had it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
-    /// Which client.
+pub struct CachedValue {
+    /// The client ID.
     pub client: u64,
-    /// Which key.
+    /// The cached key.
     pub key: String,
-    /// The value; `None`: there is none.
+    /// The cached value, or `None` for a missing key.
     pub value: Option<u64>,
-    /// The state that it was read from holds all changes up to this one.
+    /// The value was read from a state that includes all changes up to this one.
     pub since: u64,
-    /// The newest state that the connection has told of while the client held it: of every change up to this one, the client
-    /// had been told what concerns it.
+    /// The newest change that the connection revealed while the value was cached. The client must have received the invalidations for all
+    /// changes up to this one.
     pub upto: u64,
-    /// When that was.
+    /// When the client saw that change.
     pub at: Duration,
 }
 
-/// The changes of each key that certainly took place, and the value that each has left; `None` if it has removed the key.
+/// The changes of each key that are known to have taken effect, with the resulting value. `None` stands for a deletion.
 pub type Changes = BTreeMap<String, BTreeMap<u64, Option<u64>>>;
 
-/// No client held a value that a change had replaced of which its connection had told it, or of whose time it knew something else.
+/// Checks that no client kept a cached value after it had seen a state in which that value was replaced.
 ///
 /// # Errors
-/// The first value that was too old.
-pub fn check_held(held: &[Held], changes: &Changes) -> Result<(), Violation> {
-    for one in held.iter().filter(|one| one.since < one.upto) {
+/// The first stale value.
+pub fn check_cached(cached: &[CachedValue], changes: &Changes) -> Result<(), Violation> {
+    for one in cached.iter().filter(|one| one.since < one.upto) {
         let behind = changes.get(&one.key).map(|changes| changes.range(one.since + 1..=one.upto));
-        // To remove what is not there changes nothing.
+        // Deleting a missing key changes nothing.
         let newer = behind.and_then(|mut behind| behind.find(|(_, left)| **left != one.value));
         if let Some((newer, _)) = newer {
             let what = format!(
-                "change {newer} of the key had replaced this, and the client knew of later ones: {one:?}"
+                "change {newer} had replaced this cached value, and the client had seen that change or a later one: {one:?}"
             );
             return Err(Violation::new(Promise::FreshCaches, what));
         }
@@ -53,8 +52,8 @@ pub fn check_held(held: &[Held], changes: &Changes) -> Result<(), Violation> {
 mod tests {
     use super::*;
 
-    fn held(value: Option<u64>, since: u64, upto: u64) -> Held {
-        Held { client: 1, key: "k".to_owned(), value, since, upto, at: Duration::ZERO }
+    fn cached(value: Option<u64>, since: u64, upto: u64) -> CachedValue {
+        CachedValue { client: 1, key: "k".to_owned(), value, since, upto, at: Duration::ZERO }
     }
 
     #[test]
@@ -63,15 +62,17 @@ mod tests {
         let of_j = BTreeMap::from([(5, Some(5))]);
         let changes = Changes::from([("k".to_owned(), of_k), ("j".to_owned(), of_j)]);
         let fine = [
-            held(Some(3), 3, 6),
-            held(Some(7), 7, 8),
-            held(None, 9, 20),
-            held(None, 0, 2),
-            held(Some(3), 3, 3),
+            cached(Some(3), 3, 6),
+            cached(Some(7), 7, 8),
+            cached(None, 9, 20),
+            cached(None, 0, 2),
+            cached(Some(3), 3, 3),
         ];
-        check_held(&fine, &changes).unwrap();
-        for wrong in [held(Some(3), 3, 7), held(Some(3), 3, 50), held(Some(7), 7, 9), held(None, 5, 8)] {
-            let violation = check_held(std::slice::from_ref(&wrong), &changes).unwrap_err();
+        check_cached(&fine, &changes).unwrap();
+        for wrong in
+            [cached(Some(3), 3, 7), cached(Some(3), 3, 50), cached(Some(7), 7, 9), cached(None, 5, 8)]
+        {
+            let violation = check_cached(std::slice::from_ref(&wrong), &changes).unwrap_err();
             assert_eq!(violation.promise, Promise::FreshCaches, "{wrong:?}");
         }
     }

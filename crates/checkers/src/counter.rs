@@ -1,35 +1,36 @@
-//! Counters (`linearizable`): keys that are only ever incremented by one.
+//! Linearizability of counters: keys that are only ever incremented by one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// An answered operation on a counter that only grows.
+/// A completed operation on a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Count {
-    /// When it was called.
+pub struct CounterOp {
+    /// When the operation was invoked.
     pub begin: Duration,
-    /// When it was answered.
+    /// When the reply arrived.
     pub end: Duration,
-    /// Whether it was an increment by one, and not a read.
+    /// True for an increment, false for a read.
     pub increments: bool,
-    /// What it answered.
+    /// The value in the reply.
     pub value: u64,
 }
 
-/// Checks that no two increments answered the same, and that nothing answered less than what had been answered
-/// before it began.
-pub fn check_counter(ops: &[Count]) -> Result<(), String> {
-    let mut increments: BTreeMap<u64, &Count> = BTreeMap::new();
+/// Checks that no two increments returned the same value, and that no operation returned an older value than one that completed before it
+/// started.
+pub fn check_counter(ops: &[CounterOp]) -> Result<(), String> {
+    let mut increments: BTreeMap<u64, &CounterOp> = BTreeMap::new();
     for op in ops.iter().filter(|op| op.increments) {
         if let Some(other) = increments.insert(op.value, op) {
-            return Err(format!("two increments answered the same: {other:?} and {op:?}"));
+            return Err(format!("two increments returned the same value: {other:?} and {op:?}"));
         }
     }
-    let (mut by_begin, mut by_end): (Vec<&Count>, Vec<&Count>) = (ops.iter().collect(), ops.iter().collect());
+    let (mut by_begin, mut by_end): (Vec<&CounterOp>, Vec<&CounterOp>) =
+        (ops.iter().collect(), ops.iter().collect());
     by_begin.sort_by_key(|op| op.begin);
     by_end.sort_by_key(|op| op.end);
     let mut over = by_end.into_iter().peekable();
-    let mut largest: Option<&Count> = None;
+    let mut largest: Option<&CounterOp> = None;
     for op in by_begin {
         while let Some(before) = over.next_if(|other| other.end < op.begin) {
             if largest.is_none_or(|l| l.value < before.value) {
@@ -40,7 +41,7 @@ pub fn check_counter(ops: &[Count]) -> Result<(), String> {
             && (op.value < before.value || (op.increments && op.value == before.value))
         {
             return Err(format!(
-                "{op:?} answered an older value than {before:?}, which was over when it began"
+                "{op:?} returned an older value than {before:?}, which completed before it started"
             ));
         }
     }
@@ -53,7 +54,7 @@ mod tests {
 
     #[test]
     fn counters_only_grow() {
-        let count = |begin, end, increments, value| Count {
+        let count = |begin, end, increments, value| CounterOp {
             begin: Duration::from_millis(begin),
             end: Duration::from_millis(end),
             increments,

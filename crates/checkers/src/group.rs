@@ -1,89 +1,89 @@
-//! Groups of consumers of a stream (`no-lost-ack`, `linearizable`): each entry is delivered to one of them, belongs to it until
-//! another one claims it, and is pending until it is acknowledged.
+//! Consumer groups of a stream (`no-lost-ack`, `linearizable`). Each entry is delivered to one consumer, belongs to it until another one
+//! claims it, and is pending until it is acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::{Fate, Promise, Violation, check_unique};
+use crate::{OpOutcome, Promise, Violation, check_unique};
 
-/// What an operation on a group is.
+/// The action of an operation on a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GroupAct {
-    /// Adds an entry that nobody else adds (XADD).
+pub enum GroupAction {
+    /// XADD of a unique entry.
     Add(u64),
-    /// New entries for a consumer (XREADGROUP with `>`): those it got.
+    /// XREADGROUP with `>`: the consumer, and the new entries that it received.
     Deliver(usize, Vec<u64>),
-    /// Entries of others for a consumer (XAUTOCLAIM, XCLAIM): those it got.
+    /// XAUTOCLAIM or XCLAIM: the consumer, and the entries that it claimed.
     Claim(usize, Vec<u64>),
-    /// Acknowledges an entry (XACK); whether it was pending.
+    /// XACK: the entry, and whether it was pending.
     Acknowledge(u64, bool),
 }
 
-/// An operation on a group. What it got counts only if it is acknowledged.
+/// An operation on a consumer group. Its results count only if the operation was acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupOp {
-    /// When it was called.
+    /// When the operation was invoked.
     pub begin: Duration,
-    /// When it was answered; of no meaning if its outcome is unknown.
+    /// When the reply arrived. Ignored if the outcome is unknown.
     pub end: Duration,
-    /// What its client was told.
-    pub fate: Fate,
-    /// What it does.
-    pub act: GroupAct,
+    /// The outcome that the client saw.
+    pub outcome: OpOutcome,
+    /// The action and its result.
+    pub action: GroupAction,
 }
 
-/// What a group is like in the end.
+/// The final state of a consumer group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupEnd {
-    /// The entries of the stream, from which nobody deletes.
+pub struct GroupFinalState {
+    /// The entries of the stream. The workload deletes none.
     pub entries: Vec<u64>,
-    /// Those that are pending, and at which consumer.
+    /// The pending entries, each with its consumer.
     pub pending: Vec<(u64, usize)>,
-    /// Those that were not delivered to anybody yet.
+    /// The entries that have not been delivered yet.
     pub undelivered: Vec<u64>,
 }
 
-/// What clients know of one entry.
+/// The operations that involved one entry.
 #[derive(Debug, Default)]
-struct Story<'a> {
+struct EntryHistory<'a> {
     delivered: Vec<&'a GroupOp>,
     claimed: Vec<&'a GroupOp>,
     acknowledged: Vec<&'a GroupOp>,
-    /// Answers that said it was not pending.
+    /// The XACKs that reported the entry as not pending.
     denied: Vec<&'a GroupOp>,
     may_be_acknowledged: bool,
 }
 
-/// Checks what clients saw of a group against what it is in the end.
+/// Checks the operations on a consumer group against its final state.
 #[must_use]
-pub fn check_group(ops: &[GroupOp], end: &GroupEnd) -> Vec<Violation> {
+pub fn check_group(ops: &[GroupOp], end: &GroupFinalState) -> Vec<Violation> {
     let mut violations = Vec::new();
     let entries: BTreeSet<u64> = end.entries.iter().copied().collect();
     if entries.len() != end.entries.len() {
-        violations.push(wrong(format!("an entry is there twice: {:?}", end.entries)));
+        violations.push(wrong(format!("the stream has a duplicate entry: {:?}", end.entries)));
     }
     let mut added = BTreeSet::new();
     for op in ops {
-        let GroupAct::Add(value) = op.act else { continue };
+        let GroupAction::Add(value) = op.action else { continue };
         assert!(added.insert(value), "{value} is added twice");
-        violations.extend(check_unique(format!("the entry {value}"), op.fate, entries.contains(&value)));
+        violations.extend(check_unique(format!("the entry {value}"), op.outcome, entries.contains(&value)));
     }
-    let stories = stories(ops);
+    let histories = histories(ops);
     let strange = |value: &&u64| !added.contains(value);
-    for value in entries.iter().chain(stories.keys()).filter(strange) {
-        let what = format!("nobody added the entry {value}");
+    for value in entries.iter().chain(histories.keys()).filter(strange) {
+        let what = format!("no client added the entry {value}");
         violations.push(Violation::new(Promise::NoSilentCorruption, what));
     }
-    let unsure: BTreeSet<usize> = ops.iter().filter_map(may_have_got).collect();
+    let maybe_received: BTreeSet<usize> = ops.iter().filter_map(may_have_received).collect();
     let pending: BTreeMap<u64, usize> = end.pending.iter().copied().collect();
     let undelivered: BTreeSet<u64> = end.undelivered.iter().copied().collect();
     for value in &entries {
-        let none = Story::default();
-        let story = stories.get(value).unwrap_or(&none);
+        let none = EntryHistory::default();
+        let history = histories.get(value).unwrap_or(&none);
         let last = (pending.get(value).copied(), undelivered.contains(value));
-        violations.extend(check_entry(*value, story, last, &unsure).err().map(|(promise, why)| {
+        violations.extend(check_entry(*value, history, last, &maybe_received).err().map(|(promise, why)| {
             let at = last.0.map_or(String::new(), |consumer| format!(", pending at {consumer}"));
-            Violation::new(promise, format!("the entry {value}{at}: {why}; {story:?}"))
+            Violation::new(promise, format!("the entry {value}{at}: {why}; {history:?}"))
         }));
     }
     violations
@@ -93,100 +93,100 @@ fn wrong(what: String) -> Violation {
     Violation::new(Promise::Linearizable, what)
 }
 
-fn stories(ops: &[GroupOp]) -> BTreeMap<u64, Story<'_>> {
-    let mut stories: BTreeMap<u64, Story<'_>> = BTreeMap::new();
+fn histories(ops: &[GroupOp]) -> BTreeMap<u64, EntryHistory<'_>> {
+    let mut histories: BTreeMap<u64, EntryHistory<'_>> = BTreeMap::new();
     for op in ops {
-        let is_certain = op.fate == Fate::Acknowledged;
-        match &op.act {
-            GroupAct::Deliver(_, got) if is_certain => {
-                got.iter().for_each(|value| stories.entry(*value).or_default().delivered.push(op));
+        let is_certain = op.outcome == OpOutcome::Acknowledged;
+        match &op.action {
+            GroupAction::Deliver(_, returned) if is_certain => {
+                returned.iter().for_each(|value| histories.entry(*value).or_default().delivered.push(op));
             }
-            GroupAct::Claim(_, got) if is_certain => {
-                got.iter().for_each(|value| stories.entry(*value).or_default().claimed.push(op));
+            GroupAction::Claim(_, returned) if is_certain => {
+                returned.iter().for_each(|value| histories.entry(*value).or_default().claimed.push(op));
             }
-            GroupAct::Acknowledge(value, was_pending) => {
-                let story = stories.entry(*value).or_default();
+            GroupAction::Acknowledge(value, was_pending) => {
+                let history = histories.entry(*value).or_default();
                 match (is_certain, was_pending) {
-                    (true, true) => story.acknowledged.push(op),
-                    (true, false) => story.denied.push(op),
-                    (false, _) => story.may_be_acknowledged |= op.fate == Fate::Unknown,
+                    (true, true) => history.acknowledged.push(op),
+                    (true, false) => history.denied.push(op),
+                    (false, _) => history.may_be_acknowledged |= op.outcome == OpOutcome::Unknown,
                 }
             }
             _ => {}
         }
     }
-    stories
+    histories
 }
 
-/// The consumer of an operation that may have got something without anybody being told.
-fn may_have_got(op: &GroupOp) -> Option<usize> {
-    match op.act {
-        GroupAct::Deliver(consumer, _) | GroupAct::Claim(consumer, _) => {
-            (op.fate == Fate::Unknown).then_some(consumer)
+/// Returns the consumer of an operation with an unknown outcome, which may have received entries.
+fn may_have_received(op: &GroupOp) -> Option<usize> {
+    match op.action {
+        GroupAction::Deliver(consumer, _) | GroupAction::Claim(consumer, _) => {
+            (op.outcome == OpOutcome::Unknown).then_some(consumer)
         }
         _ => None,
     }
 }
 
 fn consumer(op: &GroupOp) -> Option<usize> {
-    match op.act {
-        GroupAct::Deliver(consumer, _) | GroupAct::Claim(consumer, _) => Some(consumer),
+    match op.action {
+        GroupAction::Deliver(consumer, _) | GroupAction::Claim(consumer, _) => Some(consumer),
         _ => None,
     }
 }
 
-/// Checks one entry that is there in the end, pending at a consumer or not delivered at all or neither.
+/// Checks one entry of the final stream. It is pending at a consumer, undelivered, or neither.
 fn check_entry(
     value: u64,
-    story: &Story<'_>,
+    history: &EntryHistory<'_>,
     (pending, is_undelivered): (Option<usize>, bool),
-    unsure: &BTreeSet<usize>,
+    maybe_received: &BTreeSet<usize>,
 ) -> Result<(), (Promise, String)> {
     let linearizable = |why: &str| Err((Promise::Linearizable, why.to_owned()));
-    if story.delivered.len() > 1 {
-        return linearizable("it was delivered as a new one twice");
+    if history.delivered.len() > 1 {
+        return linearizable("it was delivered as a new entry twice");
     }
-    if story.acknowledged.len() > 1 {
+    if history.acknowledged.len() > 1 {
         return linearizable("it was acknowledged twice");
     }
-    let was_taken = !story.delivered.is_empty() || !story.claimed.is_empty();
-    let is_done = !story.acknowledged.is_empty();
+    let was_taken = !history.delivered.is_empty() || !history.claimed.is_empty();
+    let is_done = !history.acknowledged.is_empty();
     if is_undelivered && (pending.is_some() || was_taken || is_done) {
-        return linearizable("it was delivered already, and then again as a new one");
+        return linearizable("it was delivered, but is undelivered again");
     }
     if pending.is_some() && is_done {
         return linearizable("it was acknowledged, and is pending again");
     }
-    if !is_undelivered && pending.is_none() && !is_done && !story.may_be_acknowledged {
+    if !is_undelivered && pending.is_none() && !is_done && !history.may_be_acknowledged {
         return Err((
             Promise::NoLostAck,
-            "it is not new, not pending, and nobody has acknowledged it".to_owned(),
+            "it is neither undelivered nor pending, and no client acknowledged it".to_owned(),
         ));
     }
-    check_denials(story)?;
-    let takers = || story.delivered.iter().chain(&story.claimed);
+    check_denials(history)?;
+    let takers = || history.delivered.iter().chain(&history.claimed);
     let Some(owner) = pending else { return Ok(()) };
-    if !takers().any(|op| consumer(op) == Some(owner)) && !unsure.contains(&owner) {
-        return linearizable("it is pending at a consumer that never got it");
+    if !takers().any(|op| consumer(op) == Some(owner)) && !maybe_received.contains(&owner) {
+        return linearizable("it is pending at a consumer that never received it");
     }
-    // Of those that certainly got it, the one after whom nobody else did has it, unless somebody else may have.
+    // The last consumer known to have received the entry must own it, unless the owner had an operation with an unknown outcome.
     let last = takers().find(|op| takers().all(|other| std::ptr::eq(*op, other) || other.end < op.begin));
     match last {
-        Some(op) if consumer(op) != Some(owner) && !unsure.contains(&owner) => {
-            Err((Promise::Linearizable, format!("the last who got {value} is another consumer: {op:?}")))
+        Some(op) if consumer(op) != Some(owner) && !maybe_received.contains(&owner) => {
+            Err((Promise::Linearizable, format!("another consumer received {value} last: {op:?}")))
         }
         _ => Ok(()),
     }
 }
 
-/// Who acknowledges an entry that it has got is told that it was pending, unless somebody else may have acknowledged it.
-fn check_denials(story: &Story<'_>) -> Result<(), (Promise, String)> {
-    let Some(delivery) = story.delivered.first() else { return Ok(()) };
+/// Checks that XACK reports a delivered entry as pending, unless another XACK may have come first.
+fn check_denials(history: &EntryHistory<'_>) -> Result<(), (Promise, String)> {
+    let Some(delivery) = history.delivered.first() else { return Ok(()) };
     let explained = |denial: &GroupOp| {
-        story.may_be_acknowledged || story.acknowledged.iter().any(|op| op.begin < denial.end)
+        history.may_be_acknowledged || history.acknowledged.iter().any(|op| op.begin < denial.end)
     };
-    match story.denied.iter().find(|denial| denial.begin > delivery.end && !explained(denial)) {
-        Some(denial) => Err((Promise::NoLostAck, format!("it was not pending when {denial:?}"))),
+    match history.denied.iter().find(|denial| denial.begin > delivery.end && !explained(denial)) {
+        Some(denial) => Err((Promise::NoLostAck, format!("it was not pending at {denial:?}"))),
         None => Ok(()),
     }
 }
@@ -194,16 +194,16 @@ fn check_denials(story: &Story<'_>) -> Result<(), (Promise, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Fate::{Acknowledged, Unknown};
-    use GroupAct::{Acknowledge, Add, Claim, Deliver};
+    use GroupAction::{Acknowledge, Add, Claim, Deliver};
+    use OpOutcome::{Acknowledged, Unknown};
 
-    fn op(begin: u64, fate: Fate, act: GroupAct) -> GroupOp {
+    fn op(begin: u64, outcome: OpOutcome, action: GroupAction) -> GroupOp {
         let (begin, end) = (Duration::from_millis(begin), Duration::from_millis(begin + 1));
-        GroupOp { begin, end, fate, act }
+        GroupOp { begin, end, outcome, action }
     }
 
-    fn yes(begin: u64, act: GroupAct) -> GroupOp {
-        op(begin, Acknowledged, act)
+    fn yes(begin: u64, action: GroupAction) -> GroupOp {
+        op(begin, Acknowledged, action)
     }
 
     fn promises(
@@ -213,7 +213,7 @@ mod tests {
         undelivered: &[u64],
     ) -> Vec<Promise> {
         let (entries, undelivered) = (entries.to_vec(), undelivered.to_vec());
-        let end = GroupEnd { entries, pending: pending.to_vec(), undelivered };
+        let end = GroupFinalState { entries, pending: pending.to_vec(), undelivered };
         check_group(ops, &end).into_iter().map(|violation| violation.promise).collect()
     }
 
@@ -242,9 +242,9 @@ mod tests {
         let and = |more: GroupOp| [&delivered[..], &[more]].concat();
         assert_eq!(promises(&delivered[..1], &[], &[], &[]), [NoLostAck]);
         assert_eq!(promises(&delivered[..1], &[1, 7], &[], &[1, 7]), [NoSilentCorruption]);
-        assert_eq!(promises(&delivered, &[1], &[], &[]), [NoLostAck], "pending no more");
+        assert_eq!(promises(&delivered, &[1], &[], &[]), [NoLostAck], "no longer pending");
         assert_eq!(promises(&delivered, &[1], &[], &[1]), [Linearizable], "new again");
-        assert_eq!(promises(&delivered, &[1], &[(1, 2)], &[]), [Linearizable], "at somebody else");
+        assert_eq!(promises(&delivered, &[1], &[(1, 2)], &[]), [Linearizable], "pending at another consumer");
         assert_eq!(promises(&and(yes(4, Deliver(2, vec![1]))), &[1], &[(1, 2)], &[]), [Linearizable]);
         assert_eq!(promises(&and(yes(4, Acknowledge(1, true))), &[1], &[(1, 1)], &[]), [Linearizable]);
         assert_eq!(promises(&and(yes(4, Acknowledge(1, false))), &[1], &[(1, 1)], &[]), [NoLostAck]);

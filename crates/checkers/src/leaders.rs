@@ -1,17 +1,17 @@
-//! Who said that it leads (`one-leader`).
+//! Election safety: at most one leader per term (`one-leader`).
 
 use std::collections::BTreeMap;
 
 use crate::{Promise, Violation};
 
-/// The leaders that were seen, by their terms.
+/// The observed leader of each term.
 #[derive(Debug, Default)]
 pub struct Leaders {
     by_term: BTreeMap<u64, u64>,
 }
 
 impl Leaders {
-    /// A node says that it leads in a term. The error: another one had said so.
+    /// Records that a node claims to be the leader in a term. Fails if another node has claimed the same term.
     pub fn claim(&mut self, term: u64, node: u64) -> Result<(), Violation> {
         let leader = *self.by_term.entry(term).or_insert(node);
         if leader == node {
@@ -19,11 +19,11 @@ impl Leaders {
         }
         Err(Violation::new(
             Promise::OneLeader,
-            format!("nodes {leader} and {node} both say that they lead in term {term}"),
+            format!("nodes {leader} and {node} both claim to be the leader in term {term}"),
         ))
     }
 
-    /// Terms in which somebody led.
+    /// The number of terms with an observed leader.
     #[must_use]
     pub fn terms(&self) -> usize {
         self.by_term.len()

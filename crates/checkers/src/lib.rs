@@ -1,27 +1,30 @@
-//! Checkers for what clients of a database have seen.
+//! Consistency checkers for client histories, shared by the simulator and `quorate torture`.
 //!
-//! Each takes what clients did and were told, with the times of call and answer by one clock, and looks for what no
-//! execution that keeps the promises can explain. An operation that never ended, or ended with UNKNOWN, may take
-//! effect at any time after it began, or never. The simulator and `quorate torture` use the same ones.
+//! Each checker takes the operations of clients, with their replies and with invocation and completion times from one clock. It reports a
+//! [`Violation`] if no correct execution can explain them. An operation that never completed, or that failed with UNKNOWN, may take effect
+//! at any time after its invocation, or never. The names in brackets are those of each [`Promise`].
 //!
-//! - [`check_register`]: keys that are written and read (`linearizable`).
-//! - [`check_cell`]: members of sets, fields of hashes and the like, which are set, taken away and asked for (`linearizable`).
-//! - [`check_counter`]: keys that are only incremented (`linearizable`).
-//! - [`check_list`]: lists that are only appended to (`linearizable`, `no-lost-ack`, `honest-errors`).
-//! - [`check_queue`]: elements that are pushed and popped, with and without waiting (`no-lost-ack`, `linearizable`).
-//! - [`check_group`]: entries of a stream that a group of consumers takes and acknowledges (the same).
-//! - [`check_bank`]: MULTI/EXEC with WATCH (`linearizable`: strict serializability).
-//! - [`check_pipeline`]: commands that one connection sent together (`linearizable`: program order).
-//! - [`check_expiry`]: keys that expire (`linearizable`).
-//! - [`check_unique`]: what is there in the end (`no-lost-ack`, `honest-errors`).
-//! - [`check_held`]: values that clients keep and are told of (`fresh-caches`).
-//! - [`check_order`], [`check_unbroken`], [`check_complete`]: published messages (`messages`).
-//! - [`check_notices`]: keyspace notifications (`messages`).
-//! - [`check_journal`], [`check_shown`], [`check_let_in`], [`check_heard`]: what users did, saw and heard whose rights were taken away
-//!   (`users`).
-//! - [`check_session`]: followers' answers on one connection (`session-reads`).
-//! - [`Leaders`]: who said that it leads (`one-leader`).
-//! - [`Availability`]: pauses of writes (`fast-failover`).
+//! | module | checker | checks |
+//! |---|---|---|
+//! | `register` | [`check_register`] | keys that are written and read (`linearizable`) |
+//! | `cell` | [`check_cell`] | set members, hash fields and bits (`linearizable`) |
+//! | `counter` | [`check_counter`] | keys that are only incremented (`linearizable`) |
+//! | `list` | [`check_list`] | append-only lists (`linearizable`, `no-lost-ack`, `honest-errors`) |
+//! | `queue` | [`check_queue`] | pushes, and blocking and non-blocking pops (`no-lost-ack`, `linearizable`) |
+//! | `group` | [`check_group`] | consumer groups of streams (`no-lost-ack`, `linearizable`) |
+//! | `bank` | [`check_bank`] | strict serializability of MULTI/EXEC with WATCH (`linearizable`) |
+//! | `pipeline` | [`check_pipeline`] | program order within a pipeline (`linearizable`) |
+//! | `expiry` | [`check_expiry`] | keys with a TTL (`linearizable`) |
+//! | `unique` | [`check_unique`] | unique writes against the final state (`no-lost-ack`, `honest-errors`) |
+//! | `caches` | [`check_cached`] | client-side caching (`fresh-caches`) |
+//! | `messages` | [`check_order`], [`check_no_gaps`], [`check_complete`] | Pub/Sub delivery (`messages`) |
+//! | `notifications` | [`check_notifications`] | keyspace notifications (`messages`) |
+//! | `permissions` | [`check_journal`], [`check_journal_read`], [`check_authentication`], [`check_channel_access`] | ACL changes (`users`) |
+//! | `session` | [`check_session`] | follower reads on one connection (`session-reads`) |
+//! | `leaders` | [`Leaders`] | at most one leader per term (`one-leader`) |
+//! | `availability` | [`Availability`] | write pauses (`fast-failover`) |
+//!
+//! `linearization` has the linearizability search, and `promise` the types that all checkers share.
 
 mod availability;
 mod bank;
@@ -31,33 +34,35 @@ mod counter;
 mod expiry;
 mod group;
 mod leaders;
+pub(crate) mod linearization;
 mod list;
 mod messages;
-mod notices;
+pub(crate) mod notifications;
+pub(crate) mod permissions;
 mod pipeline;
 mod promise;
 mod queue;
 mod register;
-mod rights;
-mod search;
 mod session;
 mod unique;
 
 pub use availability::Availability;
 pub use bank::{Audit, Transfer, check_bank};
-pub use caches::{Changes, Held, check_held};
-pub use cell::{CellAct, CellOp, Told, check_cell};
-pub use counter::{Count, check_counter};
-pub use expiry::{Mortal, Sighting, check_expiry};
-pub use group::{GroupAct, GroupEnd, GroupOp, check_group};
+pub use caches::{CachedValue, Changes, check_cached};
+pub use cell::{CellAction, CellOp, CellReply, check_cell};
+pub use counter::{CounterOp, check_counter};
+pub use expiry::{ExpiringRead, ExpiringWrite, check_expiry};
+pub use group::{GroupAction, GroupFinalState, GroupOp, check_group};
 pub use leaders::Leaders;
-pub use list::{Append, Listing, check_list};
-pub use messages::{Message, check_complete, check_order, check_unbroken};
-pub use notices::{Did, Notice, check_notices};
+pub use list::{Append, ListRead, check_list};
+pub use messages::{Message, check_complete, check_no_gaps, check_order};
+pub use notifications::{KeyEffect, Notice, check_notifications};
+pub use permissions::{
+    Line as JournalLine, check_authentication, check_channel_access, check_journal, check_journal_read, mutes,
+};
 pub use pipeline::{Step as PipelineStep, check_pipeline};
-pub use promise::{Fate, Promise, Violation};
-pub use queue::{Queue, QueueAct, QueueOp, check_queue};
+pub use promise::{OpOutcome, Promise, Violation};
+pub use queue::{Queue, QueueAction, QueueOp, check_queue};
 pub use register::{Action, Op, check_register, has_order};
-pub use rights::{Line as JournalLine, check_heard, check_journal, check_let_in, check_shown, mutes};
 pub use session::{Step as SessionStep, check_session};
 pub use unique::check_unique;

@@ -1,17 +1,17 @@
-//! What subscribers have heard (`messages`): R18.
+//! Pub/Sub delivery (`messages`, R18).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Promise, Violation};
 
-/// A message that one connection has published, or that one connection was told.
+/// A message that was published or received.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Message {
-    /// On which channel, and by what kind of subscription if there are several.
+    /// The channel, including the kind of subscription if there are several.
     pub channel: String,
-    /// Which connection has published it.
+    /// The ID of the publishing connection.
     pub publisher: u64,
-    /// Its number: each message of a publisher has a larger one.
+    /// A sequence number that increases with each message of the publisher.
     pub number: u64,
 }
 
@@ -19,44 +19,45 @@ fn violation(what: String) -> Violation {
     Violation::new(Promise::Messages, what)
 }
 
-/// Checks what one subscriber has heard, in the order in which it has: the messages of each publisher on each channel in the order in
-/// which it has sent them, and none twice. Some may be missing.
+/// Checks the messages that one subscriber received, in order of arrival. For each publisher and channel they must be in publishing order,
+/// without duplicates. Messages may be missing.
 ///
 /// # Errors
-/// The first message that is wrong.
-pub fn check_order(heard: &[Message]) -> Result<(), Violation> {
+/// The first duplicate or reordered message.
+pub fn check_order(received: &[Message]) -> Result<(), Violation> {
     let mut last: BTreeMap<(&str, u64), u64> = BTreeMap::new();
-    for message in heard {
+    for message in received {
         let before = last.insert((&message.channel, message.publisher), message.number);
         if let Some(before) = before.filter(|before| *before >= message.number) {
-            let what = if before == message.number { "twice" } else { "behind a later one" };
-            return Err(violation(format!("{message:?} was heard {what} ({before})")));
+            let what = if before == message.number { "twice" } else { "after a later one" };
+            return Err(violation(format!("{message:?} was received {what} ({before})")));
         }
     }
     Ok(())
 }
 
-/// Checks what one subscriber has heard of messages that stand in the log, where each has the next number: from the first one on that
-/// it has heard, none is missing.
+/// Checks the numbers that one subscriber received of messages that are published through the log and numbered consecutively. After the
+/// first one, none may be missing.
 ///
 /// # Errors
-/// The first one that is missing, or comes out of order.
-pub fn check_unbroken(numbers: &[u64]) -> Result<(), Violation> {
+/// The first missing or reordered message.
+pub fn check_no_gaps(numbers: &[u64]) -> Result<(), Violation> {
     match numbers.windows(2).find(|pair| pair[1] != pair[0] + 1) {
-        Some(pair) => {
-            Err(violation(format!("of the log's messages, {} was heard behind {}", pair[1], pair[0])))
-        }
+        Some(pair) => Err(violation(format!(
+            "message {} from the log was received directly after {}",
+            pair[1], pair[0]
+        ))),
         None => Ok(()),
     }
 }
 
-/// Checks that one subscriber has heard all of these messages.
+/// Checks that one subscriber received all messages in `sent`.
 ///
 /// # Errors
-/// One that is missing.
-pub fn check_complete(heard: &[Message], sent: &[Message]) -> Result<(), Violation> {
-    let heard: BTreeSet<&Message> = heard.iter().collect();
-    match sent.iter().find(|message| !heard.contains(message)) {
+/// A missing message.
+pub fn check_complete(received: &[Message], sent: &[Message]) -> Result<(), Violation> {
+    let received: BTreeSet<&Message> = received.iter().collect();
+    match sent.iter().find(|message| !received.contains(message)) {
         Some(missing) => Err(violation(format!("{missing:?} did not arrive"))),
         None => Ok(()),
     }
@@ -81,17 +82,17 @@ mod tests {
         ];
         check_order(&fine).unwrap();
         for wrong in [[1, 1], [2, 1]] {
-            let heard = wrong.map(|number| message("a", 1, number));
-            assert_eq!(check_order(&heard).unwrap_err().promise, Promise::Messages, "{wrong:?}");
+            let received = wrong.map(|number| message("a", 1, number));
+            assert_eq!(check_order(&received).unwrap_err().promise, Promise::Messages, "{wrong:?}");
         }
     }
 
     #[test]
     fn messages_of_the_log_have_no_gap() {
-        check_unbroken(&[]).unwrap();
-        check_unbroken(&[7, 8, 9]).unwrap();
+        check_no_gaps(&[]).unwrap();
+        check_no_gaps(&[7, 8, 9]).unwrap();
         for wrong in [[7, 9], [7, 7], [8, 7]] {
-            assert_eq!(check_unbroken(&wrong).unwrap_err().promise, Promise::Messages, "{wrong:?}");
+            assert_eq!(check_no_gaps(&wrong).unwrap_err().promise, Promise::Messages, "{wrong:?}");
         }
     }
 

@@ -1,28 +1,28 @@
-//! Commands that one connection sent together, about keys of its own (program order, a part of `linearizable`).
+//! Program order within a pipeline, on a key that only that connection uses (part of `linearizable`).
 
 use std::collections::BTreeSet;
 
-use crate::Fate;
+use crate::OpOutcome;
 
-/// One command of a pipeline about one key.
+/// One command of a pipeline on a single key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Wrote a value that nothing else writes.
-    Write(u64, Fate),
-    /// Read a value, or that there is none. A read that failed is no step.
+    /// A write of a unique value.
+    Write(u64, OpOutcome),
+    /// A read, with `None` for a missing key. Failed reads are omitted.
     Read(Option<u64>),
 }
 
-/// Checks that each read answers what the writes before it, in the order sent, left. Nobody else writes the key, which
-/// does not exist at first.
+/// Checks that each read returns the result of the writes sent before it. The key must not exist initially, and no other client may write
+/// it.
 pub fn check_pipeline(steps: &[Step]) -> Result<(), String> {
     // A write of unknown outcome may take effect now, later or never.
     let (mut present, mut floating) = (None, BTreeSet::new());
     for (at, step) in steps.iter().enumerate() {
         match *step {
-            Step::Write(value, Fate::Acknowledged) => present = Some(value),
-            Step::Write(_, Fate::Refused) => {}
-            Step::Write(value, Fate::Unknown) => {
+            Step::Write(value, OpOutcome::Acknowledged) => present = Some(value),
+            Step::Write(_, OpOutcome::Refused) => {}
+            Step::Write(value, OpOutcome::Unknown) => {
                 floating.insert(value);
             }
             Step::Read(value) if value == present => {}
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn reads_see_the_writes_before_them() {
-        let (yes, no, unknown) = (Fate::Acknowledged, Fate::Refused, Fate::Unknown);
+        let (yes, no, unknown) = (OpOutcome::Acknowledged, OpOutcome::Refused, OpOutcome::Unknown);
         check_pipeline(&[Read(None), Write(1, yes), Read(Some(1)), Write(2, yes), Read(Some(2))]).unwrap();
         check_pipeline(&[Write(1, unknown), Read(None), Read(Some(1)), Write(2, no), Read(Some(1))]).unwrap();
         for wrong in [

@@ -1,38 +1,38 @@
-//! The promises, and what a broken one looks like.
+//! The promises (consistency guarantees), violations of them, and the outcome of an operation.
 
 use std::fmt;
 
-/// A promise of Quorate's design, by the name that tests and documentation use.
+/// A guarantee of Quorate. Tests and documentation refer to it by [`Self::name`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Promise {
-    /// An acknowledged write survives.
+    /// An acknowledged write is never lost.
     NoLostAck,
-    /// Everything takes effect at one moment between its call and its answer; transactions at one moment as a whole.
+    /// Every command and every transaction takes effect atomically at one point between its invocation and its reply.
     Linearizable,
     /// Two nodes never acknowledge conflicting writes.
     OneLeader,
-    /// What was answered as not applied never was, and never will be.
+    /// A command that was reported as not applied never takes effect.
     HonestErrors,
-    /// A read from a follower is never older than what its connection has written or read.
+    /// A follower read is never older than what its connection has written or read before.
     SessionReads,
-    /// Replicas that are at the same entry hold the same.
+    /// Replicas at the same log index have the same data.
     EqualDigests,
-    /// After faults end, the cluster is whole again by itself.
+    /// After the faults end, the cluster recovers without intervention.
     Heals,
-    /// What a disk has damaged is refused or repaired, and never shown: nobody sees a value that nobody wrote.
+    /// Data that a disk has corrupted is rejected or repaired. No client reads a value that was never written.
     NoSilentCorruption,
-    /// A client that caches values and is told of changes never holds one that is older than what it was told.
+    /// With client-side caching, a cached value is invalidated before its connection sees any later state.
     FreshCaches,
-    /// Published messages come in the order of their publisher, and at most once (R18).
+    /// Published messages arrive in publishing order, and at most once (R18).
     Messages,
-    /// Users' rights hold on every node from one entry of the log on.
+    /// An ACL change takes effect at the same log entry on every node.
     Users,
-    /// A node's memory stays below what its settings and its data explain.
+    /// The memory use of a node stays within what its settings and its data account for.
     Bounded,
 }
 
 impl Promise {
-    /// Its name.
+    /// The name in reports and documentation, such as `no-lost-ack`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,17 +58,17 @@ impl fmt::Display for Promise {
     }
 }
 
-/// Something that no execution that keeps the promise can explain.
+/// An observation that no execution which keeps the promise can explain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The promise.
+    /// The violated promise.
     pub promise: Promise,
-    /// What was seen, for people.
+    /// A human-readable description.
     pub what: String,
 }
 
 impl Violation {
-    /// A violation of `promise`.
+    /// Creates a violation of `promise`.
     #[must_use]
     pub fn new(promise: Promise, what: impl Into<String>) -> Self {
         Self { promise, what: what.into() }
@@ -81,13 +81,13 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a client was told of a write.
+/// The outcome of an operation, as the client saw it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    /// It is applied.
+pub enum OpOutcome {
+    /// The operation was applied.
     Acknowledged,
-    /// It is not applied and never will be.
+    /// The operation was not applied, and never will be.
     Refused,
-    /// It may be applied, now or later; or nobody answered.
+    /// The operation may be applied, now or later. This includes operations without a reply.
     Unknown,
 }

@@ -1,32 +1,32 @@
-//! Registers (`linearizable`): keys that are written and read.
+//! Linearizability of registers: keys that are written and read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::search::{Timed, explain};
+use crate::linearization::{Timed, linearize};
 
 /// What an operation on a register did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Wrote a value. No two writes of a register write the same.
+    /// A write. Each write of a register has a unique value.
     Write(u64),
-    /// Read a value, or that there is none.
+    /// A read, with `None` for a missing key.
     Read(Option<u64>),
 }
 
 /// An operation on a register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Op {
-    /// When it was called.
+    /// When the operation was invoked.
     pub begin: Duration,
-    /// When it was answered; `None` if its outcome is unknown.
+    /// When the reply arrived, or `None` if the outcome is unknown.
     pub end: Option<Duration>,
-    /// What it did.
+    /// The action and its value.
     pub action: Action,
 }
 
 impl Op {
-    /// Whether it was over when `other` began.
+    /// Whether this operation completed before `other` was invoked.
     fn is_before(&self, other: &Self) -> bool {
         self.end.is_some_and(|end| end < other.begin)
     }
@@ -42,11 +42,10 @@ impl Timed for Op {
     }
 }
 
-/// Looks for an order of all operations that explains every answer: each takes effect at one moment between its
-/// call and its answer. The register has no value at first. The error says how far an explanation reaches.
+/// Checks that the operations on an initially empty register are linearizable. The error shows how far the search got.
 pub fn check_register(ops: &[Op]) -> Result<(), String> {
     let read: BTreeSet<u64> = ops.iter().filter_map(read_value).collect();
-    // What nobody has seen of an unknown outcome explains nothing and contradicts nothing.
+    // An operation with an unknown outcome is irrelevant unless a read saw its value.
     let matters = |op: &&Op| match op.action {
         Action::Write(value) => op.end.is_some() || read.contains(&value),
         Action::Read(_) => op.end.is_some(),
@@ -60,9 +59,9 @@ pub fn check_register(ops: &[Op]) -> Result<(), String> {
         }
     }
     if let Some(op) = ops.iter().find(|op| read_value(op).is_some_and(|value| !writes.contains(&value))) {
-        return Err(format!("{op:?} read what nobody can have written"));
+        return Err(format!("{op:?} read a value that was never written"));
     }
-    explain(&ops, None, |value, op| match op.action {
+    linearize(&ops, None, |value, op| match op.action {
         Action::Write(written) => Some(Some(written)),
         Action::Read(read) => (read == *value).then_some(*value),
     })
@@ -75,8 +74,7 @@ fn read_value(op: &Op) -> Option<u64> {
     }
 }
 
-/// Whether some operation of a register was over before another began: a history without such pairs proves
-/// nothing.
+/// Whether some operation completed before another one was invoked. A history without such a pair proves nothing.
 pub fn has_order(ops: &[Op]) -> bool {
     ops.iter().any(|op| ops.iter().any(|other| op.is_before(other)))
 }
@@ -93,7 +91,7 @@ mod tests {
     use Action::{Read, Write};
 
     #[test]
-    fn what_can_be_explained_is_accepted() {
+    fn linearizable_histories_are_accepted() {
         let concurrent =
             [op(0, 10, Write(1)), op(1, 9, Write(2)), op(11, 12, Read(Some(1))), op(2, 5, Read(None))];
         check_register(&concurrent).unwrap();
@@ -104,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_found() {
+    fn non_linearizable_histories_are_rejected() {
         let stale = [op(0, 1, Write(1)), op(2, 3, Write(2)), op(4, 5, Read(Some(1)))];
         let lost = [op(0, 1, Write(1)), op(2, 3, Read(None))];
         let invented = [op(0, 1, Write(1)), op(2, 3, Read(Some(7)))];
@@ -121,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Random histories that were made from an order are accepted; with one read falsified they mostly are not.
+    /// Random histories generated from a linearization are accepted. With one falsified read, most are rejected.
     #[test]
     fn made_from_an_order_is_accepted() {
         let mut rng = fastrand::Rng::with_seed(1);

@@ -1,21 +1,21 @@
-//! What one connection to a follower wrote and read (`session-reads`).
+//! Monotonic reads and read-your-writes on one connection to a follower (`session-reads`).
 
 use std::time::Duration;
 
 use crate::{Promise, Violation};
 
-/// An answer about a counter that only grows, on a connection that lets a follower answer.
+/// A completed operation on a counter, over a READONLY connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// When it was answered.
+    /// When the reply arrived.
     pub at: Duration,
-    /// Whether it was an increment by one, and not a read.
+    /// True for an increment, false for a read.
     pub increments: bool,
-    /// The counter's value in the answer.
+    /// The value in the reply.
     pub value: u64,
 }
 
-/// Checks the answers about one counter on one connection, in their order: none is older than one before it.
+/// Checks the operations of one connection on one counter, in order. None may return an older value than its predecessor.
 pub fn check_session(steps: &[Step]) -> Result<(), Violation> {
     for pair in steps.windows(2) {
         let (before, after) = (pair[0], pair[1]);

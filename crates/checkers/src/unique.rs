@@ -1,19 +1,19 @@
-//! Writes that are made once, each of something that no other write makes (`no-lost-ack`, `honest-errors`).
+//! Unique writes, whose effect can be identified in the final state (`no-lost-ack`, `honest-errors`).
 
 use std::fmt;
 
-use crate::{Fate, Promise, Violation};
+use crate::{OpOutcome, Promise, Violation};
 
-/// Compares what a client was told of a write with whether it is there in the end: none if both fit.
-pub fn check_unique(write: impl fmt::Display, fate: Fate, is_there: bool) -> Option<Violation> {
-    match (fate, is_there) {
-        (Fate::Acknowledged, false) => Some(Violation::new(
+/// Compares the outcome of a write with its presence in the final state. Returns `None` if they are consistent.
+pub fn check_unique(write: impl fmt::Display, outcome: OpOutcome, is_there: bool) -> Option<Violation> {
+    match (outcome, is_there) {
+        (OpOutcome::Acknowledged, false) => Some(Violation::new(
             Promise::NoLostAck,
-            format!("{write} was acknowledged, and is not there any more"),
+            format!("{write} was acknowledged, but is missing from the final state"),
         )),
-        (Fate::Refused, true) => Some(Violation::new(
+        (OpOutcome::Refused, true) => Some(Violation::new(
             Promise::HonestErrors,
-            format!("{write} was answered as not applied, and is there"),
+            format!("{write} was reported as not applied, but took effect"),
         )),
         _ => None,
     }
@@ -24,12 +24,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_must_hold() {
-        let promise = |fate, there| check_unique("w", fate, there).map(|violation| violation.promise);
-        assert_eq!(promise(Fate::Acknowledged, true), None);
-        assert_eq!(promise(Fate::Acknowledged, false), Some(Promise::NoLostAck));
-        assert_eq!(promise(Fate::Refused, true), Some(Promise::HonestErrors));
-        assert_eq!(promise(Fate::Refused, false), None);
-        assert_eq!((promise(Fate::Unknown, true), promise(Fate::Unknown, false)), (None, None));
+    fn the_outcome_must_match_the_final_state() {
+        let promise = |outcome, there| check_unique("w", outcome, there).map(|violation| violation.promise);
+        assert_eq!(promise(OpOutcome::Acknowledged, true), None);
+        assert_eq!(promise(OpOutcome::Acknowledged, false), Some(Promise::NoLostAck));
+        assert_eq!(promise(OpOutcome::Refused, true), Some(Promise::HonestErrors));
+        assert_eq!(promise(OpOutcome::Refused, false), None);
+        assert_eq!((promise(OpOutcome::Unknown, true), promise(OpOutcome::Unknown, false)), (None, None));
     }
 }

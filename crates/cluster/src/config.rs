@@ -1,11 +1,15 @@
-//! Configuration: one table of [parameters](PARAMETERS), and the values that a node runs with.
+//! Configuration: the table of [parameters](PARAMETERS) and a node's current values.
 //!
-//! A value comes from, in rising order: the table's default, the configuration file ([`Config::read_file`]), the environment
-//! ([`Config::set_from_environment`]), the command line ([`Config::set_at_start`]), CONFIG SET ([`Config::set`]); for a
-//! parameter of the cluster, the replicated directory ([`Config::apply_cluster`]) above all.
+//! In order of increasing precedence, a value comes from the default, the configuration file ([`Config::read_file`]), the environment
+//! ([`Config::set_from_environment`]), the command line ([`Config::set_at_start`]) and CONFIG SET ([`Config::set`]). For a cluster-wide
+//! parameter, the replicated settings ([`Config::apply_cluster`]) override all of these.
 //!
-//! [`Config`] is a handle: clones share their values, and may be used from any thread. Typed getters cost an
-//! atomic load (numbers) or a short lock (texts).
+//! - `parameters`: the table.
+//! - `kind`: parsing and formatting of values.
+//! - `getters`: typed accessors.
+//! - `file`, `environment`: the configuration file and environment variables.
+//! - `origins`, `output_limits`, `users`: the values of `origin`, `client-output-buffer-limit` and `user`.
+//! - `markdown`: generates the parameter reference.
 
 mod environment;
 mod file;
@@ -21,22 +25,23 @@ use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
-use quorate_keyspace::command::{lookup, lookup_of_session};
-use quorate_keyspace::glob::{Glob, TooHard};
+use quorate_keyspace::command::{lookup, lookup_session_only};
+use quorate_keyspace::glob::{Glob, TooComplex};
+use quorate_replica::NodeId;
 
 use kind::Setting;
 
 pub use environment::{PREFIX, is_service_link};
-pub use file::{FileError, Files, NoFiles, Present, has_passwords, locate, rewrite};
+pub use file::{FileError, Files, NoFiles, RunningConfig, has_passwords, locate, rewrite};
 pub use getters::{
-    AnnounceRole, Appendfsync, BytesOrPercent, Certificates, DebugAccess, Encryption, LogLevel,
+    AnnounceRole, Appendfsync, BusTlsMode, BytesOrPercent, ClientCertMode, DebugAccess, LogLevel,
 };
 pub use kind::{Kind, Unit};
 pub use markdown::markdown;
-pub use origins::{Origin, Writes};
+pub use origins::{Origin, WritePolicy};
 pub use output_limits::{OutputLimit, OutputLimits};
-pub use parameters::{Changes, PARAMETERS, Parameter, Scope, find, nearest};
-pub use users::{UserLine, hash_of};
+pub use parameters::{Mutability, PARAMETERS, Parameter, Scope, find, nearest};
+pub use users::{UserLine, password_hash};
 
 /// CONFIG HELP, line by line.
 pub const HELP: &[&str] = &[
@@ -53,7 +58,8 @@ pub const HELP: &[&str] = &[
     "    This help.",
 ];
 
-/// The configuration of a node. See the [module](self).
+/// The configuration of a node. Clones share their values and may be used from any thread. A typed getter costs an atomic load for a number
+/// and a short lock for a string.
 #[derive(Clone)]
 pub struct Config {
     shared: Arc<Shared>,
@@ -61,56 +67,56 @@ pub struct Config {
 
 struct Shared {
     slots: Box<[Slot]>,
-    /// One CONFIG SET at a time, so that its values appear in one order; also guards `sources`.
-    writer: Mutex<Writer>,
+    /// Serializes CONFIG SET, so that concurrent calls do not interleave.
+    writer: Mutex<StartupState>,
     listeners: RwLock<Vec<Listener>>,
-    judges: RwLock<Vec<Judge>>,
-    locator: OnceLock<Locator>,
+    validators: RwLock<Vec<Validator>>,
+    path_resolver: OnceLock<PathResolver>,
 }
 
-/// Resolves a relative path that CONFIG SET gives.
-type Locator = Box<dyn Fn(&str) -> String + Send + Sync>;
+/// Resolves a relative path given to CONFIG SET.
+type PathResolver = Box<dyn Fn(&str) -> String + Send + Sync>;
 
 type Listener = Box<dyn Fn(&Change) + Send + Sync>;
 
-/// Says why changes cannot be made, and because of which parameter.
-type Judge = Box<dyn Fn(&[Change]) -> Result<(), (&'static str, String)> + Send + Sync>;
+/// Checks a set of changes. The error has the offending parameter and the reason.
+type Validator = Box<dyn Fn(&[Change]) -> Result<(), (&'static str, String)> + Send + Sync>;
 
-/// The present value of one parameter; which half counts depends on its kind.
+/// The current value of one parameter. Its kind determines which field is used.
 struct Slot {
     number: AtomicI64,
     text: RwLock<Arc<str>>,
 }
 
-struct Writer {
-    /// Per parameter, the value that this node was started with, in the form that is shown.
-    own: Vec<String>,
-    /// Per parameter, where that came from.
+struct StartupState {
+    /// The startup value of each parameter, as CONFIG GET shows it.
+    values: Vec<String>,
+    /// The source of each startup value.
     sources: Vec<Source>,
-    /// Users that the file names.
+    /// The users defined in the configuration file.
     users: Vec<UserLine>,
-    /// Commands that the file gives other names, or none.
+    /// The commands renamed or disabled by `rename-command`.
     renamed: Vec<(String, String)>,
 }
 
-/// Where the value came from that a node was started with.
+/// The source of a parameter's startup value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// Nothing gave one.
+    /// The parameter was not set.
     Default,
-    /// A file in the syntax of Redis, whose paths and addresses mean what they mean to Redis.
+    /// A file in Redis syntax, whose paths and addresses are interpreted as Redis does.
     RedisFile,
     /// A TOML file, the environment or the command line.
     Other,
 }
 
-/// A value that CONFIG SET asks for, valid and in the form that CONFIG GET shows.
+/// A validated change from CONFIG SET, with the value as CONFIG GET shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// The parameter.
     pub name: &'static str,
-    /// [`Scope::Node`]: it is in force. [`Scope::Cluster`]: it is only checked; the caller proposes it to the
-    /// directory, and it is in force when the directory's [`Config::apply_cluster`] comes back.
+    /// A [`Scope::Node`] change takes effect immediately. A [`Scope::Cluster`] change is only validated: the caller proposes it to the
+    /// replicated settings, and it takes effect through [`Config::apply_cluster`].
     pub scope: Scope,
     /// The value.
     pub value: String,
@@ -126,25 +132,25 @@ impl Change {
 /// Why a node cannot start with a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file is not TOML.
+    /// The file is not valid TOML.
     #[error("{0}")]
     Syntax(Box<toml::de::Error>),
-    /// Nothing has this name.
+    /// No parameter has this name.
     #[error("unknown parameter '{name}'{}", hint(.nearest))]
     Unknown {
         /// The name.
         name: String,
-        /// What was probably meant.
+        /// The closest known name.
         nearest: Option<&'static str>,
     },
-    /// The value does not fit.
+    /// The value is invalid.
     #[error("{name} = {value:?}: {reason}")]
     Value {
         /// The parameter.
         name: &'static str,
         /// The value as it was given; `***` for a secret.
         value: String,
-        /// What would fit.
+        /// Why it was rejected.
         reason: String,
     },
     /// A value in the file is a table or a date.
@@ -153,10 +159,10 @@ pub enum ConfigError {
         /// The parameter.
         name: String,
     },
-    /// A user of the file is none.
+    /// A `user` line is invalid.
     #[error("{0}")]
     User(String),
-    /// Two values do not go together.
+    /// Two values conflict.
     #[error("{0}")]
     Conflict(&'static str),
 }
@@ -165,7 +171,7 @@ fn hint(nearest: &Option<&'static str>) -> String {
     nearest.map(|name| format!(": did you mean '{name}'?")).unwrap_or_default()
 }
 
-/// The reply's text when CONFIG SET cannot set a parameter.
+/// The error reply for a parameter that CONFIG SET cannot set.
 fn set_failed(at: usize, reason: &str) -> String {
     let name = PARAMETERS[at].name;
     format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}")
@@ -177,14 +183,15 @@ impl Default for Config {
             PARAMETERS.iter().map(|parameter| Slot::new(&default_setting(parameter))).collect();
         let own = PARAMETERS.iter().zip(&slots).map(|(parameter, slot)| slot.show(parameter)).collect();
         let sources = vec![Source::Default; PARAMETERS.len()];
-        let writer = Mutex::new(Writer { own, sources, users: Vec::new(), renamed: Vec::new() });
+        let writer =
+            Mutex::new(StartupState { values: own, sources, users: Vec::new(), renamed: Vec::new() });
         Self {
             shared: Arc::new(Shared {
                 slots,
                 writer,
                 listeners: RwLock::default(),
-                judges: RwLock::default(),
-                locator: OnceLock::new(),
+                validators: RwLock::default(),
+                path_resolver: OnceLock::new(),
             }),
         }
     }
@@ -197,16 +204,16 @@ fn default_setting(parameter: &Parameter) -> Setting {
         .unwrap_or_else(|error| panic!("the default of {} is not valid: {error}", parameter.name))
 }
 
-/// Not a parameter but two: `bind` and `port` together, as `--listen` has them.
+/// A pseudo-parameter that sets both `bind` and `port`, like `--listen`.
 const LISTEN: &str = "listen";
 
 impl Config {
-    /// Sets a parameter before the node runs: every one may be set now, but those that never change.
+    /// Sets a parameter at startup. All parameters except fixed ones can be set then.
     pub fn set_at_start(&self, name: &str, value: &str) -> Result<(), ConfigError> {
         self.set_from(Source::Other, name, value)
     }
 
-    /// Where the value came from that this node was started with.
+    /// The source of a parameter's startup value.
     #[must_use]
     pub fn source(&self, name: &str) -> Source {
         parameters::position_of(name).map_or(Source::Default, |at| self.lock().sources[at])
@@ -225,7 +232,7 @@ impl Config {
             self.set_from(source, "bind", host)?;
             return self.set_from(source, "port", &port.parse::<u16>().map_err(|_| wrong())?.to_string());
         }
-        // As on the command line.
+        // An alias that matches the command-line flag.
         let name = if name.eq_ignore_ascii_case("data-dir") { "dir" } else { name };
         let at = parameters::position_of(name)
             .ok_or_else(|| ConfigError::Unknown { name: name.to_owned(), nearest: nearest(name) })?;
@@ -236,19 +243,19 @@ impl Config {
             value: if parameter.kind == Kind::Secret { "***".into() } else { value.to_owned() },
             reason,
         })?;
-        writer.own[at] = parameter.kind.show(&setting);
+        writer.values[at] = parameter.kind.show(&setting);
         writer.sources[at] = source;
         self.shared.slots[at].store(setting);
         Ok(())
     }
 
-    /// What a value is in the form that is shown, whether or not the parameter at `at` may change.
-    fn valid(&self, at: usize, value: &str) -> Result<String, String> {
+    /// Validates a value for the parameter at `at` and returns its canonical form, even if the parameter is fixed.
+    fn canonical_value(&self, at: usize, value: &str) -> Result<String, String> {
         let kind = PARAMETERS[at].kind;
         kind.parse(value, &self.shared.slots[at].load(&PARAMETERS[at])).map(|setting| kind.show(&setting))
     }
 
-    /// A user that the cluster begins with.
+    /// Adds an initial user of the cluster.
     fn add_user(&self, user: UserLine) -> Result<(), ConfigError> {
         let mut writer = self.lock();
         if writer.users.iter().any(|other| other.name == user.name) {
@@ -259,13 +266,13 @@ impl Config {
         Ok(())
     }
 
-    /// The users that the file names.
+    /// The users defined in the configuration file.
     #[must_use]
     pub fn users(&self) -> Vec<UserLine> {
         self.lock().users.clone()
     }
 
-    /// Gives a command another name, or with an empty one none. False: no command has the name `old` now.
+    /// Renames a command, or disables it if `new` is empty. Returns false if no command is currently named `old`.
     fn rename(&self, old: &str, new: &str) -> Result<bool, String> {
         let (old, new) = (old.to_ascii_lowercase(), new.to_ascii_lowercase());
         let renamed = &mut self.lock().renamed;
@@ -274,7 +281,7 @@ impl Config {
                 Some((real, _)) => Some(real.clone()),
                 None if renamed.iter().any(|(real, _)| real == name) => None,
                 None => lookup(name.as_bytes())
-                    .or_else(|| lookup_of_session(name.as_bytes()))
+                    .or_else(|| lookup_session_only(name.as_bytes()))
                     .map(|_| name.to_owned()),
             };
         let Some(real) = real_name(&old) else { return Ok(false) };
@@ -288,13 +295,13 @@ impl Config {
         Ok(true)
     }
 
-    /// Commands that have another name for clients of this node, or with an empty one none: old name, new name, in small letters.
+    /// The commands renamed for this node's clients, as lowercase (original, new) pairs. An empty new name disables the command.
     #[must_use]
     pub fn renamed_commands(&self) -> Vec<(String, String)> {
         self.lock().renamed.clone()
     }
 
-    /// Sets a parameter from `NAME=VALUE`, as `--set` has it; see [`Self::set_at_start`].
+    /// Sets a parameter from the `NAME=VALUE` argument of `--set`. See [`Self::set_at_start`].
     pub fn set_pair(&self, pair: &str) -> Result<(), ConfigError> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         if !pair.contains('=') && find(name).is_some() {
@@ -303,7 +310,7 @@ impl Config {
         self.set_at_start(name.trim(), value.trim())
     }
 
-    /// Whether the values go together; the error says which do not. Call it once all of them are set.
+    /// Checks that the values are consistent with each other. Call it after all of them are set.
     pub fn check(&self) -> Result<(), ConfigError> {
         if self.election_timeout_min() >= self.election_timeout_max() {
             return Err(ConfigError::Conflict("election-timeout-min must be less than election-timeout-max"));
@@ -327,14 +334,14 @@ impl Config {
         parameters::position_of(name).map(|at| self.shared.slots[at].show(&PARAMETERS[at]))
     }
 
-    /// CONFIG GET: each parameter that matches at least one of the patterns, once, in the table's order.
+    /// CONFIG GET: returns each parameter that matches at least one pattern, once, in table order.
     ///
     /// # Errors
-    /// If that takes too long to find out.
+    /// If a pattern is too expensive to match.
     pub fn get_matching<P: AsRef<[u8]>>(
         &self,
         patterns: &[P],
-    ) -> Result<Vec<(&'static str, String)>, TooHard> {
+    ) -> Result<Vec<(&'static str, String)>, TooComplex> {
         let patterns = patterns.iter().map(AsRef::as_ref);
         let patterns: Vec<(&[u8], Glob<'_>)> = patterns.map(|p: &[u8]| (p, Glob::ignoring_case(p))).collect();
         let matches = |name: &str| {
@@ -364,62 +371,63 @@ impl Config {
         Ok(found)
     }
 
-    /// CONFIG SET of one parameter; the error is the reply's text.
+    /// CONFIG SET for one parameter. The error is the reply text.
     pub fn set(&self, name: &str, value: &str) -> Result<Change, String> {
         let mut changes = self.set_all(&[name, value])?;
         Ok(changes.remove(0))
     }
 
-    /// CONFIG SET name value [name value …]: all of them or, after an error, none. The error is the reply's text.
+    /// CONFIG SET name value [name value …]: sets all parameters, or none on error. The error is the reply text.
     ///
-    /// Changes of the [cluster](Scope::Cluster) are checked and handed back, to be proposed; if proposing them
-    /// fails, those of the node stay in force.
+    /// [Cluster-wide](Scope::Cluster) changes are only validated and returned for the caller to propose. If that proposal fails, the
+    /// node-local changes remain in effect.
     pub fn set_all<A: AsRef<[u8]>>(&self, args: &[A]) -> Result<Vec<Change>, String> {
         let guard = self.lock();
-        let accepted = self.accept_all(args)?;
-        self.judge(&accepted)?;
-        let changes: Vec<Change> = accepted.into_iter().map(|(at, setting)| self.put(at, setting)).collect();
+        let accepted = self.parse_all_for_set(args)?;
+        self.validate(&accepted)?;
+        let changes: Vec<Change> =
+            accepted.into_iter().map(|(at, setting)| self.store_if_local(at, setting)).collect();
         drop(guard);
         for change in changes.iter().filter(|change| change.scope == Scope::Node) {
-            self.announce(change);
+            self.notify_listeners(change);
         }
         Ok(changes)
     }
 
-    /// What [`Self::set_all`] would change, which is not changed yet.
+    /// A dry run of [`Self::set_all`]: returns the changes without making them.
     ///
     /// # Errors
-    /// The reply's text.
+    /// The reply text.
     pub fn check_all<A: AsRef<[u8]>>(&self, args: &[A]) -> Result<Vec<Change>, String> {
-        let accepted = self.accept_all(args)?;
-        self.judge(&accepted)?;
+        let accepted = self.parse_all_for_set(args)?;
+        self.validate(&accepted)?;
         Ok(accepted.iter().map(|(at, setting)| Change::of(*at, setting)).collect())
     }
 
-    /// Asks `judge` before values change by CONFIG SET: a value may be right in itself, and not fit what is there.
-    pub fn judge_with(
+    /// Registers a check that runs before each CONFIG SET, for values that are valid in isolation but may conflict with the node's state.
+    pub fn add_validator(
         &self,
-        judge: impl Fn(&[Change]) -> Result<(), (&'static str, String)> + Send + Sync + 'static,
+        validator: impl Fn(&[Change]) -> Result<(), (&'static str, String)> + Send + Sync + 'static,
     ) {
-        self.shared.judges.write().unwrap_or_else(PoisonError::into_inner).push(Box::new(judge));
+        self.shared.validators.write().unwrap_or_else(PoisonError::into_inner).push(Box::new(validator));
     }
 
-    fn judge(&self, accepted: &[(usize, Setting)]) -> Result<(), String> {
+    fn validate(&self, accepted: &[(usize, Setting)]) -> Result<(), String> {
         let changes: Vec<Change> = accepted.iter().map(|(at, setting)| Change::of(*at, setting)).collect();
-        for judge in self.shared.judges.read().unwrap_or_else(PoisonError::into_inner).iter() {
-            judge(&changes).map_err(|(name, why)| set_failed(getters::position(name), &why))?;
+        for validator in self.shared.validators.read().unwrap_or_else(PoisonError::into_inner).iter() {
+            validator(&changes).map_err(|(name, why)| set_failed(getters::position(name), &why))?;
         }
         Ok(())
     }
 
-    fn accept_all<A: AsRef<[u8]>>(&self, args: &[A]) -> Result<Vec<(usize, Setting)>, String> {
+    fn parse_all_for_set<A: AsRef<[u8]>>(&self, args: &[A]) -> Result<Vec<(usize, Setting)>, String> {
         if args.is_empty() {
             return Err("ERR wrong number of arguments for 'config|set' command".into());
         }
         if !args.len().is_multiple_of(2) {
             return Err("ERR syntax error".into());
         }
-        // All names are judged before the first value, as in Redis.
+        // As in Redis, all names are checked before any value.
         let mut found = Vec::with_capacity(args.len() / 2);
         for pair in args.chunks_exact(2) {
             let at = self.find_changeable(pair[0].as_ref(), pair[1].as_ref())?;
@@ -429,18 +437,19 @@ impl Config {
             found.push(at);
         }
         let values = args.chunks_exact(2).map(|pair| pair[1].as_ref());
-        found.into_iter().zip(values).map(|(at, value)| Ok((at, self.accept(at, value)?))).collect()
+        found.into_iter().zip(values).map(|(at, value)| Ok((at, self.parse_for_set(at, value)?))).collect()
     }
 
-    /// The parameter that CONFIG SET names, or the reply's text.
+    /// Looks up a parameter for CONFIG SET. The error is the reply text.
     fn find_changeable(&self, name: &[u8], value: &[u8]) -> Result<usize, String> {
         let name = String::from_utf8_lossy(name);
         let at = parameters::position_of(&name)
             .ok_or_else(|| format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))?;
         let parameter = &PARAMETERS[at];
-        // What Redis lets change and Quorate does not may still be set to what it is: tools write back what they have read.
-        let is_already = || self.accept(at, value) == Ok(self.shared.slots[at].load(parameter));
-        if parameter.changes == Changes::AtStart
+        // A parameter that only Redis can change at run time may still be set to its current value, because tools write back what they
+        // read.
+        let is_already = || self.parse_for_set(at, value) == Ok(self.shared.slots[at].load(parameter));
+        if parameter.mutability == Mutability::AtStart
             && (parameters::IMMUTABLE.contains(&parameter.name) || !is_already())
         {
             return Err(set_failed(at, "can't set immutable config"));
@@ -448,20 +457,21 @@ impl Config {
         Ok(at)
     }
 
-    /// A value for CONFIG SET, or the reply's text.
-    fn accept(&self, at: usize, value: &[u8]) -> Result<Setting, String> {
+    /// Parses a value for CONFIG SET. The error is the reply text.
+    fn parse_for_set(&self, at: usize, value: &[u8]) -> Result<Setting, String> {
         let value = str::from_utf8(value).map_err(|_| set_failed(at, "argument must be UTF-8 text"))?;
-        let locator = self.shared.locator.get().filter(|_| file::TLS_PATHS.contains(&PARAMETERS[at].name));
+        let locator =
+            self.shared.path_resolver.get().filter(|_| file::TLS_PATHS.contains(&PARAMETERS[at].name));
         let located = locator.map(|locate| locate(value));
         self.parse(at, located.as_deref().unwrap_or(value)).map_err(|reason| set_failed(at, &reason))
     }
 
-    /// Has CONFIG SET pass the paths of certificates and keys through `locate`. Only the first call counts.
-    pub fn locate_with(&self, locate: impl Fn(&str) -> String + Send + Sync + 'static) {
-        self.shared.locator.get_or_init(|| Box::new(locate));
+    /// Makes CONFIG SET resolve certificate and key paths with `locate`. Only the first call has an effect.
+    pub fn set_path_resolver(&self, locate: impl Fn(&str) -> String + Send + Sync + 'static) {
+        self.shared.path_resolver.get_or_init(|| Box::new(locate));
     }
 
-    fn put(&self, at: usize, setting: Setting) -> Change {
+    fn store_if_local(&self, at: usize, setting: Setting) -> Change {
         let change = Change::of(at, &setting);
         if change.scope == Scope::Node {
             self.shared.slots[at].store(setting);
@@ -469,11 +479,10 @@ impl Config {
         change
     }
 
-    /// Takes over what the replicated directory says of a parameter of the cluster; `None` when it says nothing:
-    /// then the default is in force, whatever this node was started with, because it is on all other nodes too.
+    /// Applies the replicated value of a cluster-wide parameter. `None` selects the default regardless of this node's startup value, so
+    /// that all nodes agree.
     ///
-    /// An error (an unknown name, a value out of range) changes nothing: the directory was written by a node of
-    /// another version.
+    /// An unknown name or invalid value is an error and changes nothing. It means that a node of another version wrote the setting.
     pub fn apply_cluster(&self, name: &str, value: Option<&str>) -> Result<(), String> {
         let at = parameters::position_of(name)
             .filter(|at| PARAMETERS[*at].scope == Scope::Cluster)
@@ -487,19 +496,19 @@ impl Config {
         self.shared.slots[at].store(setting);
         drop(guard);
         if changed {
-            self.announce(&Change { name: parameter.name, scope: Scope::Cluster, value: shown });
+            self.notify_listeners(&Change { name: parameter.name, scope: Scope::Cluster, value: shown });
         }
         Ok(())
     }
 
-    /// The parameters of the cluster that the file or the command line gave: what the first node of a new
-    /// cluster puts into its directory.
+    /// The cluster-wide parameters that were set explicitly at startup. The node that bootstraps a cluster writes them to the replicated
+    /// settings.
     #[must_use]
-    pub fn given_for_cluster(&self) -> Vec<(&'static str, String)> {
+    pub fn explicit_cluster_values(&self) -> Vec<(&'static str, String)> {
         let writer = self.lock();
         PARAMETERS
             .iter()
-            .zip(writer.sources.iter().zip(&writer.own))
+            .zip(writer.sources.iter().zip(&writer.values))
             .filter(|(parameter, (source, _))| {
                 **source != Source::Default && parameter.scope == Scope::Cluster
             })
@@ -507,36 +516,36 @@ impl Config {
             .collect()
     }
 
-    /// Calls `listener` after each change that is in force, on the thread that made it.
+    /// Calls `listener` after each change takes effect, on the thread that made it.
     pub fn on_change(&self, listener: impl Fn(&Change) + Send + Sync + 'static) {
         let mut listeners = self.shared.listeners.write().unwrap_or_else(PoisonError::into_inner);
         listeners.push(Box::new(listener));
     }
 
-    fn announce(&self, change: &Change) {
+    fn notify_listeners(&self, change: &Change) {
         for listener in self.shared.listeners.read().unwrap_or_else(PoisonError::into_inner).iter() {
             listener(change);
         }
     }
 
-    /// A value of the parameter at `at`, which a fixed parameter accepts only if it is the default.
+    /// Parses a value for the parameter at `at`. A fixed parameter accepts only its default.
     fn parse(&self, at: usize, value: &str) -> Result<Setting, String> {
         let parameter = &PARAMETERS[at];
         let setting = parameter.kind.parse(value, &self.shared.slots[at].load(parameter));
-        match parameter.changes {
-            Changes::Never(reason) if setting != Ok(default_setting(parameter)) => Err(reason.to_owned()),
+        match parameter.mutability {
+            Mutability::Never(reason) if setting != Ok(default_setting(parameter)) => Err(reason.to_owned()),
             _ => setting,
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Writer> {
-        // Nothing panics with the lock held, and every step leaves it whole.
+    fn lock(&self) -> std::sync::MutexGuard<'_, StartupState> {
+        // Nothing panics while holding the lock, and every step leaves the state consistent.
         self.shared.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl fmt::Debug for Config {
-    /// The values that differ from their defaults; secrets hidden.
+    /// Shows the values that differ from their defaults, with secrets masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("Config");
         for (parameter, slot) in PARAMETERS.iter().zip(&self.shared.slots) {
@@ -559,7 +568,7 @@ impl Slot {
         slot
     }
 
-    /// Each value stands alone: no order with other memory is needed.
+    /// Values are independent of each other, so relaxed ordering is enough.
     fn number(&self) -> i64 {
         self.number.load(Ordering::Relaxed)
     }
@@ -598,3 +607,6 @@ impl Slot {
         parameter.kind.show(&self.load(parameter))
     }
 }
+
+/// The largest node ID. Client IDs have their node's ID as a prefix.
+pub const NODE_ID_MAX: NodeId = u16::MAX as NodeId;

@@ -1,7 +1,7 @@
-//! What a node says of itself: whether it is ready, and what its operator should know (R108).
+//! A node's readiness and its warnings for the operator (R108).
 //!
-//! Ready is who could answer a linearizable read now. An ordinary failover does not show: patience with what lasts longer
-//! is the business of whoever asks.
+//! A node is ready if it could serve a linearizable read now. An ordinary failover is too short to affect readiness. Tolerating longer
+//! outages is up to the caller, such as a load balancer's failure threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,133 +9,136 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use quorate_env::clock;
-use quorate_planted::{Bug, is_planted};
-use quorate_replica::{Consensus, DiskRoom, Role};
+use quorate_inject::{Bug, is_injected};
+use quorate_replica::{Consensus, DiskSpace, Role};
 use tokio::sync::Notify;
 
-use crate::census::{Census, SILENCE_MAX};
+use crate::failure_detector::{Liveness, MEMBER_TIMEOUT};
 use crate::membership::Cluster;
-use crate::places::list;
+use crate::placement::replicas::list;
 
-/// A node is ready if it has answered a read that was asked for within this time, or within twice the longest election
-/// timeout if that is longer.
+/// A node is ready if it has completed a linearizable read that began within this time, or within twice the maximum election timeout if
+/// that is longer.
 const READ_AGE_MAX: Duration = Duration::from_millis(750);
-/// A node that members do not know any more, and that has answered no read for so long, was removed.
-const EXPELLED_FOR: Duration = Duration::from_secs(2);
-/// How often that is looked at.
-const LOOK: Duration = Duration::from_millis(250);
+/// A node has been removed if members reject it as unknown and it has completed no read for this long.
+const REMOVAL_CONFIRM_TIME: Duration = Duration::from_secs(2);
+/// How often the node checks whether it has been removed.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why a node ends by itself though nothing has failed.
+/// The error with which a node exits after it was removed from the cluster.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members do not know it any more. Its folder is kept \
-     as it was. To take part again it joins as a new node: empty the folder, or choose another one, and start it with --join"
+    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. Its data directory is \
+     unchanged. To add it again as a new node, empty the directory or choose another one, and start it with --join"
 )]
 pub struct Removed(pub u64);
 
-/// What a node knows of the backups of its cluster.
+/// The backup status of the cluster, as far as this node knows it.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Backups {
+pub struct BackupState {
     /// Whether `backup-to` is set.
     pub is_enabled: bool,
-    /// Everything acknowledged before this time, in milliseconds since 1970, can be restored. Only the node that ships them knows.
+    /// Everything acknowledged before this Unix time in milliseconds can be restored. Known only on the node that ships the backups.
     pub complete_ms: Option<u64>,
 }
 
-/// Where a node is in its life.
+/// The lifecycle phase and warnings of a node.
 #[derive(Default)]
 pub(crate) struct Health {
-    /// What the process itself has to say, by what it is about.
-    of_process: Mutex<BTreeMap<&'static str, String>>,
-    backups: Mutex<Backups>,
+    /// Warnings about this process, by topic.
+    process_warnings: Mutex<BTreeMap<&'static str, String>>,
+    backups: Mutex<BackupState>,
     phase: AtomicU8,
-    hurry: Notify,
-    /// Too few voters have room on their disks.
+    skip_drain: Notify,
+    /// Too few voters have free disk space.
     is_full: AtomicBool,
 }
 
-const SERVES: u8 = 1;
-const STOPS: u8 = 2;
+const SERVING: u8 = 1;
+const STOPPING: u8 = 2;
 
 impl Health {
-    /// Whether the node has started, and does not stop yet.
-    pub(crate) fn serves(&self) -> bool {
-        self.phase.load(Ordering::Relaxed) == SERVES
+    /// Whether the node has started and is not stopping.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.phase.load(Ordering::Relaxed) == SERVING
     }
 }
 
 impl Cluster {
-    /// Whether others should lead: this node stops, is drained or a witness, or its disk is nearly full.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.health().phase.load(Ordering::Relaxed) == STOPS
+    /// Whether this node should give up leadership: it is stopping, drained, a witness, or low on disk space.
+    pub(crate) fn should_step_down(&self) -> bool {
+        self.health().phase.load(Ordering::Relaxed) == STOPPING
             || self.is_drained(self.node_id())
             || self.is_witness()
-            || self.consensus().room().is_some_and(|room| room.is_short)
+            || self.consensus().disk_space().is_some_and(|room| room.is_short)
     }
 
-    /// Whether this node holds no data.
+    /// Whether this node is a witness, which votes but stores no data.
     #[must_use]
     pub fn is_witness(&self) -> bool {
         self.consensus().identity().is_witness()
     }
 
-    /// This node has applied what was committed before it was started: clients are served.
+    /// Marks the node as serving. Call it once the node has applied everything committed before it started.
     pub fn set_serving(&self) {
-        let _stops = self.health().phase.compare_exchange(0, SERVES, Ordering::Relaxed, Ordering::Relaxed);
+        let _stops = self.health().phase.compare_exchange(0, SERVING, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// This node is about to stop: clients should go elsewhere, though they are served still.
+    /// Marks the node as stopping. It reports not ready but still serves clients.
     pub fn set_stopping(&self) {
-        self.health().phase.store(STOPS, Ordering::Relaxed);
+        self.health().phase.store(STOPPING, Ordering::Relaxed);
     }
 
-    /// Waits before a stop, so that clients and their balancers notice; not after [`Cluster::hurry`].
+    /// Waits before shutdown, so that clients and load balancers notice that the node is not ready. [`Cluster::skip_drain`] ends the wait.
     pub async fn drain(&self, time: Duration) {
         if !time.is_zero() {
-            tracing::info!(seconds = time.as_secs(), "not ready any more; everybody is served until then");
-            let _hurried = quorate_env::timeout(time, self.health().hurry.notified()).await;
+            tracing::info!(
+                seconds = time.as_secs(),
+                "draining before shutdown: reporting not ready but still serving clients"
+            );
+            let _hurried = quorate_env::timeout(time, self.health().skip_drain.notified()).await;
         }
     }
 
-    /// Ends that wait, if it is under way or to come.
-    pub fn hurry(&self) {
-        self.health().hurry.notify_one();
+    /// Ends the current or next wait in [`Cluster::drain`].
+    pub fn skip_drain(&self) {
+        self.health().skip_drain.notify_one();
     }
 
-    /// Why clients should not come to this node now; `None`: it is ready.
+    /// The reason that this node is not ready for clients, or `None` if it is ready.
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         match self.health().phase.load(Ordering::Relaxed) {
-            SERVES if self.is_drained(self.node_id()) => {
+            SERVING if self.is_drained(self.node_id()) => {
                 return Some(format!("the node is drained, until QUORATE NODE RESUME {}", self.node_id()));
             }
-            SERVES => {}
-            STOPS => return Some("the node is stopping".to_owned()),
+            SERVING => {}
+            STOPPING => return Some("the node is stopping".to_owned()),
             _ => return Some("the node is starting".to_owned()),
         }
-        if is_planted(Bug::ReadyWhileLeaderIsKnown) {
+        if is_injected(Bug::ReadyWhileLeaderIsKnown) {
             return self.view().leader.is_none().then(|| "no leader is known".to_owned());
         }
-        self.unanswered()
+        self.read_failure()
     }
 
-    /// Whether this node can answer linearizable reads, by those that it has answered. Cheap.
+    /// Whether this node has recently completed a linearizable read in shard 0. Cheap.
     #[must_use]
-    pub fn answers_reads(&self) -> bool {
+    pub fn can_serve_reads(&self) -> bool {
         let consensus = self.consensus();
         let age_max = READ_AGE_MAX.max(consensus.timing().election.1 * 2);
         consensus.read_age().is_some_and(|age| age <= age_max)
     }
 
-    /// Why this node could answer no linearizable read now, if so.
-    fn unanswered(&self) -> Option<String> {
-        if self.answers_reads() {
-            return self.unanswered_shard();
+    /// The reason that this node could not serve a linearizable read now, if any.
+    fn read_failure(&self) -> Option<String> {
+        if self.can_serve_reads() {
+            return self.shard_read_failure();
         }
         let consensus = self.consensus();
         let age = consensus.read_age();
         if consensus.identity().expelled().is_some() {
-            return Some("the other members say that this node was removed".to_owned());
+            return Some("the other members report that this node was removed".to_owned());
         }
         let since = age.map_or_else(String::new, |age| format!(" for {:.1} s", age.as_secs_f64()));
         let view = self.view();
@@ -143,15 +146,15 @@ impl Cluster {
             None => format!("no read could be answered{since}: no leader is known"),
             Some(_) if view.is_leader => {
                 format!(
-                    "no read could be answered{since}: this node leads, but no majority of the voters answers it"
+                    "no read could be answered{since}: this node is the leader, but cannot reach a majority of the voters"
                 )
             }
             Some(id) => format!("no read could be answered{since}: the leader, node {id}, does not answer"),
         })
     }
 
-    /// The same of the shards behind the first one.
-    fn unanswered_shard(&self) -> Option<String> {
+    /// The same check for the shards other than shard 0.
+    fn shard_read_failure(&self) -> Option<String> {
         let is_silent = |shard: &Consensus| {
             let age_max = READ_AGE_MAX.max(shard.timing().election.1 * 2);
             shard.read_age().is_none_or(|age| age > age_max)
@@ -166,65 +169,66 @@ impl Cluster {
         })
     }
 
-    /// The leader, if it is known and this node has been answered by it of late.
+    /// The leader, if it is known and this node's recent reads have succeeded.
     #[must_use]
-    pub fn answering_leader(&self) -> Option<u64> {
-        self.view().leader.filter(|_| self.unanswered().is_none())
+    pub fn reachable_leader(&self) -> Option<u64> {
+        self.view().leader.filter(|_| self.read_failure().is_none())
     }
 
-    /// The leader of a shard, unless it has answered no read of this node for long. Raft keeps naming a leader that has failed.
+    /// The leader of a shard, unless this node's reads there have been failing for long. Raft keeps naming a leader that has failed.
     #[must_use]
     pub fn leader_of(&self, shard: &Consensus) -> Option<u64> {
-        let age_max = SILENCE_MAX.max(shard.timing().election.1 * 2);
+        let age_max = MEMBER_TIMEOUT.max(shard.timing().election.1 * 2);
         shard.view().leader.filter(|_| shard.read_age().is_none_or(|age| age <= age_max))
     }
 
-    /// How long ago every shard had answered a linearizable read of this node. A shard that is still starting does not count.
+    /// The age of this node's last linearizable read in the shard where that is oldest. Shards that are still starting are ignored.
     #[must_use]
     pub fn read_age(&self) -> Option<Duration> {
         let further = self.shards().open().iter().filter_map(Consensus::read_age).max();
         self.consensus().read_age().map(|first| first.max(further.unwrap_or_default()))
     }
 
-    /// Whether every shard answers linearizable reads of this node.
+    /// Whether this node can serve linearizable reads in every shard.
     #[must_use]
-    pub fn answers_all_reads(&self) -> bool {
-        self.unanswered().is_none()
+    pub fn can_serve_all_reads(&self) -> bool {
+        self.read_failure().is_none()
     }
 
-    /// Who is there.
+    /// The failure detector's current status of all members.
     #[must_use]
-    pub fn census(&self) -> Census {
-        self.census_with(self.consensus().room())
+    pub fn liveness(&self) -> Liveness {
+        self.liveness_with(self.consensus().disk_space())
     }
 
-    /// The same, with what this node has just learned of its own disk.
-    pub(crate) fn census_with(&self, room: Option<DiskRoom>) -> Census {
-        self.register().census(&self.view(), self.node_id(), room)
+    /// Like `liveness`, with a fresh measurement of this node's disk.
+    pub(crate) fn liveness_with(&self, room: Option<DiskSpace>) -> Liveness {
+        self.failure_detector().liveness(&self.view(), self.node_id(), room)
     }
 
     pub(crate) fn set_full(&self, is_full: bool) {
         self.health().is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Whether clients should write nothing, because too few voters have room on their disks for it. Cheap.
+    /// Whether client writes must be rejected because too few voters have free disk space. Cheap.
     #[must_use]
-    pub fn is_out_of_room(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         self.health().is_full.load(Ordering::Relaxed)
     }
 
-    /// Why [`Cluster::is_out_of_room`].
+    /// The reason for [`Cluster::is_out_of_space`]. Clients get this text in the error reply.
     #[must_use]
-    pub fn warning_of_disks(&self) -> Option<String> {
-        self.census().warnings_of_disks(true).pop()
+    pub fn disk_warning(&self) -> Option<String> {
+        self.liveness().disk_warnings(true).pop()
     }
 
-    /// A cluster that has lost voters for good has no silent member, but fewer copies than it should.
-    fn warning_of_voters(&self, census: &Census) -> Option<String> {
+    /// Warns of under-replication. After voters are removed, no member is down, but there are fewer replicas than configured.
+    fn voter_count_warning(&self, liveness: &Liveness) -> Option<String> {
         let factor = self.inner.replication_factor();
         // An even number of voters survives no more failures than one fewer.
         let wanted = factor.saturating_sub(1) | 1;
-        let candidates = census.members.values().filter(|seen| seen.member.role != Role::Reader).count();
+        let candidates =
+            liveness.members.values().filter(|status| status.member.role != Role::Reader).count();
         let counts = (0..).zip(self.groups()).map(|(shard, group)| (shard, group.view().voters.len()));
         let short: Vec<(u64, usize)> = counts.filter(|(_, voters)| (1..wanted).contains(voters)).collect();
         let fewest = short.iter().map(|(_, voters)| *voters).min().filter(|_| candidates > 1)?;
@@ -239,29 +243,34 @@ impl Cluster {
         ))
     }
 
-    /// What an operator should look at. Each warning names its node or its shard.
+    /// All current warnings for the operator. Each names its node or shard.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let census = self.census();
-        let clocks = self.consensus().clock().far_away(self.node_id());
-        let of_process = self.health().of_process.lock().expect("not poisoned").clone();
-        // It answers for the first shard, so the census does not miss it. Only the leader of the other one knows.
-        let lacking = self.shards().open().iter().find_map(|shard| shard.identity().lacking(SILENCE_MAX));
-        census
+        let liveness = self.liveness();
+        let clocks = self.consensus().clock().skewed_members(self.node_id());
+        let of_process = self.health().process_warnings.lock().expect("not poisoned").clone();
+        // A member that lacks only another shard still responds for shard 0, so the failure detector sees it as up. Only that shard's
+        // leader knows.
+        let lacking = self
+            .shards()
+            .open()
+            .iter()
+            .find_map(|shard| shard.identity().recent_log_rejection(MEMBER_TIMEOUT));
+        liveness
             .warning()
             .into_iter()
-            .chain(self.warning_of_copies(&census))
-            .chain(self.warning_of_voters(&census))
+            .chain(self.replica_warning(&liveness))
+            .chain(self.voter_count_warning(&liveness))
             .chain(lacking)
-            .chain(census.warnings_of_disks(self.is_out_of_room()))
-            .chain(census.warnings_of_clocks(&clocks))
+            .chain(liveness.disk_warnings(self.is_out_of_space()))
+            .chain(liveness.clock_warnings(&clocks))
             .chain(of_process.into_values().map(|text| format!("node {}: {text}", self.node_id())))
             .collect()
     }
 
-    /// What else is to be said of this node's process; none takes back what was said about this.
-    pub fn warn_of_process(&self, about: &'static str, warning: Option<String>) {
-        let mut warnings = self.health().of_process.lock().expect("not poisoned");
+    /// Sets this process's warning on a topic, or clears it with `None`.
+    pub fn set_process_warning(&self, about: &'static str, warning: Option<String>) {
+        let mut warnings = self.health().process_warnings.lock().expect("not poisoned");
         match warning {
             // It may quote a parameter or another server, and INFO prints it as one line.
             Some(warning) => {
@@ -272,25 +281,26 @@ impl Cluster {
     }
 
     /// Sets what [`Cluster::backups`] returns.
-    pub fn set_backups(&self, backups: Backups) {
+    pub fn set_backups(&self, backups: BackupState) {
         *self.health().backups.lock().expect("not poisoned") = backups;
     }
 
-    /// See the type.
+    /// The backup status, as far as this node knows it.
     #[must_use]
-    pub fn backups(&self) -> Backups {
+    pub fn backups(&self) -> BackupState {
         *self.health().backups.lock().expect("not poisoned")
     }
 
     /// Returns when it is certain that this node was removed from the cluster.
     pub async fn removed(&self) -> Removed {
         loop {
-            clock::sleep(LOOK).await;
+            clock::sleep(POLL_INTERVAL).await;
             let consensus = self.consensus();
             let Some((first, last)) = consensus.identity().expelled() else { continue };
-            let answers = consensus.read_age().is_some_and(|age| age < EXPELLED_FOR);
-            // Who says so may be behind, or ahead of what is committed: a member is answered again by then.
-            if first >= EXPELLED_FOR && last < EXPELLED_FOR && !answers {
+            let answers = consensus.read_age().is_some_and(|age| age < REMOVAL_CONFIRM_TIME);
+            // The rejecting member's view may be stale or uncommitted. If this node were still a member, its reads would have succeeded by
+            // now.
+            if first >= REMOVAL_CONFIRM_TIME && last < REMOVAL_CONFIRM_TIME && !answers {
                 return Removed(self.node_id());
             }
         }

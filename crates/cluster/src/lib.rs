@@ -1,32 +1,33 @@
-//! A node in its cluster: how it starts, who the members are, and what its operator may change.
+//! Cluster management: node startup, Raft membership, placement, health and configuration. [`Cluster`] is the main handle.
 //!
-//! - [`start()`] opens a data folder, joins or founds a cluster and starts consensus.
-//! - [`Cluster`] is the handle on it: the members, joins, promotions, removals, transfers of leadership (R19).
-//! - [`Census`] says who of them is there, [`Cluster::not_ready`] whether this node is ready for clients.
-//! - [`Wishes`] say where votes and leaders belong, [`Places`] which nodes hold which shards.
-//! - [`config`] is the one table of parameters.
+//! - `start`: [`start()`] opens a data directory, joins or bootstraps a cluster, and starts Raft.
+//! - `membership`: joins, promotions, removals and leadership transfers (R19).
+//! - `failure_detector`: which members are up ([`Liveness`]).
+//! - `health`: readiness ([`Cluster::not_ready`]) and warnings.
+//! - `disk_space`: rejects writes before the disks fill up.
+//! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards ([`ReplicaPlacement`]).
+//! - [`shards`]: the Raft groups and replicas of a node's shards.
+//! - `upgrade`: raises the cluster version.
+//! - `hot_keys`: hot-key sampling.
+//! - [`config`]: parameters, configuration files and CONFIG.
 
-mod bootstrap;
-mod census;
 pub mod config;
-mod folder;
+pub(crate) mod disk_space;
+pub(crate) mod failure_detector;
 mod health;
-mod heat;
-mod leaders;
+pub(crate) mod hot_keys;
 mod membership;
-mod placement;
-mod places;
-mod room;
-mod shards;
-mod spreading;
+pub(crate) mod placement;
+pub mod shards;
 mod start;
 mod upgrade;
 
-pub use census::{Census, SILENCE_MAX, Seen, role};
-pub use folder::Founding;
-pub use health::{Backups, Removed};
-pub use heat::HEAT_SECONDS;
-pub use membership::{Cluster, NODE_ID_MAX};
-pub use placement::{DRAINED_PREFIX, Wishes};
-pub use places::{PLACES_SETTING, Places, Sizes};
-pub use start::{Keep, StartArgs, member, start};
+pub use config::NODE_ID_MAX;
+pub use failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness, role};
+pub use health::{BackupState, Removed};
+pub use hot_keys::HOT_KEY_WINDOW_SECONDS;
+pub use membership::Cluster;
+pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
+pub use placement::voters::{DRAINED_PREFIX, PlacementPrefs};
+pub use start::data_directory::BootstrapMode;
+pub use start::{Keep, StartArgs, start};

@@ -1,9 +1,11 @@
-//! Who is a member, who votes (R19).
+//! Raft membership: which nodes are members, and which of them vote (R19).
 //!
-//! The second node stays a learner: two voters would be less available than one, and no safer to lose. When a
-//! third has caught up, both become voters in one joint change. Further nodes are learners until voters are
-//! removed, or `replication-factor` is raised; where it is lowered, voters become learners. One change at a time, begun
-//! only when the last one is committed and a majority of the new voters is caught up and reachable, in all shards.
+//! The second node stays a learner, because two voters are less available than one and tolerate no more failures. When a third has caught
+//! up, both become voters in one joint-consensus change. Additional nodes are learners until a voter is removed or `replication-factor` is
+//! raised. Lowering it demotes voters.
+//!
+//! Changes happen one at a time. A change starts only when the previous one is committed and a majority of the new voters is reachable and
+//! caught up in all shards.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,36 +17,34 @@ use quorate_env::net::BoxFuture;
 use quorate_keyspace::level::OLDEST;
 use quorate_log::Durability;
 use quorate_replica::{
-    Admin, Consensus, Handler, Member, NOT_LEADING, NodeId, Outcome, Pace, Role, Sample, View, WITNESS_LEVEL,
+    Admin, ClusterHandler, Consensus, HotKeySample, Member, NOT_LEADING, NodeId, Outcome, RaftView, Role,
+    SharedTiming, WITNESS_LEVEL,
 };
 
-use crate::census::{Register, Seen};
-use crate::config::Appendfsync;
+use crate::config::{Appendfsync, NODE_ID_MAX};
+use crate::failure_detector::{FailureDetector, MemberLiveness};
 use crate::health::Health;
-use crate::heat::Heat;
-use crate::placement::{Candidate, Swap, Wishes};
-use crate::shards::Shards;
+use crate::hot_keys::KeySamples;
+use crate::placement::voters::{Candidate, PlacementPrefs, VoterSwap};
+use crate::shards::RaftGroups;
 use crate::upgrade::Upgrade;
 
-/// How often the leader looks whether the voters are those that there should be.
-const LOOK: Duration = Duration::from_millis(250);
-/// Every so many of those looks it compares the timing of all members.
-const LOOKS_PER_TIMING: u32 = 20;
-/// A learner this many entries behind is caught up: it gets the rest while the change commits.
+/// How often the leader checks whether the voters need to change.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Once per this many checks, the leader compares the members' timing parameters and checks for an upgrade.
+const POLLS_PER_TIMING_CHECK: u32 = 20;
+/// A learner at most this many entries behind counts as caught up. It gets the rest while the change commits.
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 200;
 
 /// Whether a member has nearly the whole log, as its leader sees it.
-pub(crate) fn has_caught_up(view: &View, id: NodeId) -> bool {
+pub(crate) fn has_caught_up(view: &RaftView, id: NodeId) -> bool {
     view.matched.get(&id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
 }
 
-/// Whether whatever these voters commit is on a node with data.
-fn has_data_in_each_majority(view: &View, voters: &[NodeId]) -> bool {
+/// Whether every majority of these voters includes a node with data, so that witnesses alone cannot commit.
+fn has_data_in_each_majority(view: &RaftView, voters: &[NodeId]) -> bool {
     voters.iter().filter(|id| view.is_witness(**id)).count() * 2 <= voters.len()
 }
-
-/// The greatest number of a node: the ids of its clients begin with it.
-pub const NODE_ID_MAX: NodeId = u16::MAX as NodeId;
 
 /// A handle on the cluster from one of its nodes. Cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -54,19 +54,19 @@ pub struct Cluster {
 
 pub(crate) struct Inner {
     consensus: OnceLock<Consensus>,
-    /// How many voters there should be.
+    /// The target number of voters.
     replication_factor: AtomicUsize,
-    /// One change at a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    /// Serializes membership changes.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
     everysec: Arc<AtomicBool>,
     health: Health,
-    register: Register,
+    failure_detector: FailureDetector,
     pub(crate) upgrade: Upgrade,
-    pub(crate) shards: Shards,
-    pub(crate) heat: Heat,
-    pub(crate) sizes: Mutex<crate::Sizes>,
-    wishes: Mutex<Arc<Wishes>>,
-    /// The member that was last to be removed here, and when.
+    pub(crate) shards: RaftGroups,
+    pub(crate) key_samples: KeySamples,
+    pub(crate) sizes: Mutex<crate::placement::replicas::ShardSizes>,
+    prefs: Mutex<Arc<PlacementPrefs>>,
+    /// The member whose removal this node started most recently, and when.
     pub(crate) leaving: Mutex<Option<(NodeId, quorate_env::Instant)>>,
 }
 
@@ -75,15 +75,15 @@ impl Cluster {
         let inner = Inner {
             consensus: OnceLock::new(),
             replication_factor: AtomicUsize::new(0),
-            changing: tokio::sync::Mutex::new(()),
+            change_lock: tokio::sync::Mutex::new(()),
             everysec: Arc::default(),
             health: Health::default(),
-            register: Register::default(),
+            failure_detector: FailureDetector::default(),
             upgrade: Upgrade::default(),
-            shards: Shards::default(),
-            heat: Heat::default(),
+            shards: RaftGroups::default(),
+            key_samples: KeySamples::default(),
             sizes: Mutex::default(),
-            wishes: Mutex::default(),
+            prefs: Mutex::default(),
             leaving: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
@@ -93,25 +93,25 @@ impl Cluster {
         &self.inner.health
     }
 
-    pub(crate) fn shards(&self) -> &Shards {
+    pub(crate) fn shards(&self) -> &RaftGroups {
         &self.inner.shards
     }
 
-    pub(crate) fn register(&self) -> &Register {
-        &self.inner.register
+    pub(crate) fn failure_detector(&self) -> &FailureDetector {
+        &self.inner.failure_detector
     }
 
-    /// Hands leadership over to a voter.
+    /// Transfers leadership to a voter.
     pub(crate) async fn transfer(&self, to: NodeId) -> Outcome {
         self.inner.transfer(Some(to)).await
     }
 
-    /// Asks the members whether they are there, for as long as the node runs.
-    pub(crate) async fn keep_register(self) {
-        self.inner.register.keep(self.consensus()).await;
+    /// Runs the failure detector for as long as the node runs.
+    pub(crate) async fn run_failure_detector(self) {
+        self.inner.failure_detector.run(self.consensus()).await;
     }
 
-    pub(crate) fn handler(&self) -> Arc<dyn Handler> {
+    pub(crate) fn handler(&self) -> Arc<dyn ClusterHandler> {
         self.inner.clone()
     }
 
@@ -119,9 +119,9 @@ impl Cluster {
         self.inner.everysec.clone()
     }
 
-    /// Changes when a write counts as being on this node (R8). Called when the log says so.
+    /// Sets this node's fsync policy (R8). Called when the replicated setting changes.
     pub fn set_appendfsync(&self, mode: Appendfsync) {
-        // A witness would hear late that it is `always` again.
+        // A witness always fsyncs, because it would learn too late of a switch back to `always`.
         let everysec = mode == Appendfsync::Everysec && !self.is_witness();
         if self.inner.everysec.swap(everysec, Ordering::Relaxed) != everysec {
             let durability = if everysec { Durability::EverySecond } else { Durability::Always };
@@ -130,36 +130,37 @@ impl Cluster {
         }
     }
 
-    /// Changes when a newer level comes into force by itself; None: never. Called when the log says so.
+    /// Sets the delay before the cluster version is raised automatically; `None` disables that. Called when the replicated setting changes.
     pub fn set_upgrade_after(&self, after: Option<Duration>) {
         *self.inner.upgrade.after.lock().expect("not poisoned") = after;
     }
 
-    /// Changes where votes and leaders belong. Called when the log says so.
-    pub fn set_wishes(&self, wishes: Wishes) {
-        *self.inner.wishes.lock().expect("not poisoned") = Arc::new(wishes);
+    /// Sets the placement preferences. Called when the replicated settings change.
+    pub fn set_placement_prefs(&self, prefs: PlacementPrefs) {
+        *self.inner.prefs.lock().expect("not poisoned") = Arc::new(prefs);
     }
 
     /// Whether a member is drained.
     #[must_use]
     pub fn is_drained(&self, id: NodeId) -> bool {
-        self.inner.wishes().drained.contains(&id)
+        self.inner.prefs().drained.contains(&id)
     }
 
-    /// Whether a member could stop without anybody noticing: it leads nothing, and has no vote that another one could take.
+    /// Whether a member can stop without impact: it leads no shard, and has no vote or replica that another node could take over.
     #[must_use]
-    pub fn is_relieved(&self, id: NodeId) -> bool {
+    pub fn is_safe_to_stop(&self, id: NodeId) -> bool {
         let view = self.view();
         let is_led_elsewhere = |shard: &Consensus| shard.view().leader.is_some_and(|leader| leader != id);
-        // A learner that has just joined may turn out to be able.
-        let is_census_complete = || self.census().members.values().all(|seen| seen.is_up() || seen.is_gone);
+        // A learner that has just joined may turn out to be eligible.
+        let is_liveness_complete =
+            || self.liveness().members.values().all(|status| status.is_up() || status.is_down);
         self.groups().iter().all(is_led_elsewhere)
-            && self.copy_in_the_way(id).is_none()
+            && self.drain_blocker(id).is_none()
             && !view.joint
-            && (!view.voters.contains(&id) || is_census_complete() && self.inner.next_swap(&view).is_none())
+            && (!view.voters.contains(&id) || is_liveness_complete() && self.inner.next_swap(&view).is_none())
     }
 
-    /// Changes how many voters there should be. Called when the log says so.
+    /// Sets the target number of voters. Called when the replicated setting changes.
     pub fn set_replication_factor(&self, voters: usize) {
         if self.inner.replication_factor.swap(voters, Ordering::Relaxed) == voters {
             return;
@@ -167,8 +168,8 @@ impl Cluster {
         tracing::info!(voters, "replication-factor");
         if voters.is_multiple_of(2) {
             tracing::warn!(
-                "replication-factor {voters} is even: one voter more than {} survives no failure more, so there will be \
-                 {} voters, or {} if there are so many already",
+                "replication-factor {voters} is even, which tolerates no more failures than {}: the cluster will have {} voters, or \
+                 {} if it already has that many",
                 voters - 1,
                 voters - 1,
                 voters + 1
@@ -180,27 +181,28 @@ impl Cluster {
         assert!(self.inner.consensus.set(consensus).is_ok(), "attached once");
     }
 
-    /// Sees to it that those vote who should, and that all keep the same time, for as long as the node runs.
-    pub(crate) async fn tend(self) {
-        let mut said = BTreeMap::new();
-        let mut said_why = String::new();
+    /// Maintains the voter set, the leader of shard 0 and the cluster version, and checks the members' timing parameters. Runs as long as
+    /// the node.
+    pub(crate) async fn maintain_membership(self) {
+        let mut reported = BTreeMap::new();
+        let mut reported_error = String::new();
         let mut due = quorate_env::Instant::now();
-        for look in 1u32.. {
-            clock::sleep(LOOK).await;
+        for tick in 1u32.. {
+            clock::sleep(POLL_INTERVAL).await;
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
-            if !why.is_empty() && why != said_why {
+            if !why.is_empty() && why != reported_error {
                 tracing::warn!("cannot change the voters: {why}");
             }
-            said_why = why;
-            self.place_first_leader(&mut due).await;
-            if look.is_multiple_of(LOOKS_PER_TIMING) {
-                self.inner.compare_timing(&mut said).await;
-                self.inner.look_for_upgrade().await;
+            reported_error = why;
+            self.place_shard_zero_leader(&mut due).await;
+            if tick.is_multiple_of(POLLS_PER_TIMING_CHECK) {
+                self.inner.compare_timing(&mut reported).await;
+                self.inner.check_upgrade().await;
             }
         }
     }
 
-    /// The consensus of this node.
+    /// This node's Raft instance for shard 0.
     ///
     /// # Panics
     /// Before the node has started.
@@ -209,33 +211,34 @@ impl Cluster {
         self.inner.consensus()
     }
 
-    /// The cluster as this node sees it: the first shard, but a change of the voters is under way until all shards have made it.
+    /// This node's view of the cluster. It is the view of shard 0, except that a voter change counts as in progress until all shards have
+    /// made it.
     #[must_use]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> RaftView {
         let mut view = self.consensus().view();
-        if let Some(voters) = self.shards().voters_other_than(&view.voters, &self.inner.wishes()) {
+        if let Some(voters) = self.shards().voters_other_than(&view.voters, &self.inner.prefs()) {
             (view.voters, view.joint) = (voters, true);
         }
         view
     }
 
-    /// This node's number.
+    /// This node's ID.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.consensus().identity().node_id()
     }
 
-    /// Carries out an operator's request, here or on the leader.
+    /// Executes an administrative request, forwarding it to the leader if necessary.
     pub fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             for _ in 0..20 {
                 let leader = self.view().leader;
                 let outcome = match leader {
-                    Some(id) if id == self.node_id() => self.inner.carry_out(request.clone()).await,
-                    // It would close the connection, heartbeats and all, at a request that it does not know (R86).
+                    Some(id) if id == self.node_id() => self.inner.handle_admin(request.clone()).await,
+                    // An older leader would close the connection, heartbeats included, on a request that it does not know (R86).
                     Some(id)
                         if matches!(request, Admin::Upgrade { .. })
-                            && self.consensus().identity().newest_of(id) == OLDEST =>
+                            && self.consensus().identity().max_level_of(id) == OLDEST =>
                     {
                         return Outcome::Failed(format!(
                             "node {id}, which leads, must be started with a newer version first"
@@ -253,19 +256,19 @@ impl Cluster {
         })
     }
 
-    /// Hands leadership over, of each shard that this node leads and somebody else can. Before a clean stop.
-    pub fn step_aside(&self) -> BoxFuture<'_, ()> {
+    /// Transfers the leadership of every shard that this node leads, where another voter can take it. Called before a clean shutdown.
+    pub fn transfer_all_leaderships(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            futures_util::future::join(self.hand_on_shards(), self.hand_on_first()).await;
+            futures_util::future::join(self.transfer_other_shards(), self.transfer_shard_zero()).await;
         })
     }
 
-    async fn hand_on_first(&self) {
+    async fn transfer_shard_zero(&self) {
         let view = self.consensus().view();
         if view.is_leader && view.voters.len() > 1 {
             match self.inner.transfer(None).await {
                 Outcome::Done(text) => tracing::info!("{text}"),
-                other => tracing::warn!("leadership was not handed over: {other:?}"),
+                other => tracing::warn!("leadership transfer failed: {other:?}"),
             }
         }
     }
@@ -273,29 +276,29 @@ impl Cluster {
 
 impl Inner {
     pub(crate) fn consensus(&self) -> &Consensus {
-        self.consensus.get().expect("attached at the start")
+        self.consensus.get().expect("Raft is attached at startup")
     }
 
     pub(crate) fn replication_factor(&self) -> usize {
         self.replication_factor.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn wishes(&self) -> Arc<Wishes> {
-        self.wishes.lock().expect("not poisoned").clone()
+    pub(crate) fn prefs(&self) -> Arc<PlacementPrefs> {
+        self.prefs.lock().expect("not poisoned").clone()
     }
 
-    pub(crate) fn not_leader(view: &View) -> Outcome {
+    pub(crate) fn not_leader(view: &RaftView) -> Outcome {
         Outcome::NotLeader(view.leader.and_then(|id| view.members.get(&id).map(|m| (id, m.clone()))))
     }
 
-    async fn take_in(&self, id: NodeId, member: Member, pace: Pace, newest: u16) -> Outcome {
-        let _one = self.changing.lock().await;
+    async fn handle_join(&self, id: NodeId, member: Member, pace: SharedTiming, newest: u16) -> Outcome {
+        let _one = self.change_lock.lock().await;
         let view = match self.catch_up().await {
             Ok(view) => view,
             Err(outcome) => return outcome,
         };
-        // It was let in at the door, and waited here while the level was raised.
-        if let Err(why) = self.consensus().check_newest(newest) {
+        // The cluster version may have been raised after the handshake, while this request waited for the lock.
+        if let Err(why) = self.consensus().check_max_level(newest) {
             return Outcome::Refused(why);
         }
         if self.consensus().identity().is_witness() {
@@ -303,42 +306,42 @@ impl Inner {
         }
         if member.role == Role::Witness && self.consensus().level() < WITNESS_LEVEL {
             return Outcome::Failed(
-                "a witness needs a newer level than the one in force: see QUORATE UPGRADE".to_owned(),
+                "a witness needs a newer cluster version: see QUORATE UPGRADE".to_owned(),
             );
         }
         let cluster = self.consensus().identity().cluster();
         if let Some((&known, _)) = view.members.iter().find(|(_, m)| m.incarnation == member.incarnation) {
             if view.is_witness(known) != (member.role == Role::Witness) {
                 return Outcome::Refused(format!(
-                    "this folder has joined as node {known} with another --role"
+                    "this data directory has already joined as node {known} with a different --role"
                 ));
             }
             return Outcome::Joined { id: known, cluster };
         }
-        let ours = self.consensus().timing().pace();
+        let ours = self.consensus().timing().shared();
         if pace != ours {
             return Outcome::Refused(format!(
                 "the node has {}, which would make leases and elections unsafe: start it with {ours}",
                 ours.differences(&pace)
             ));
         }
-        // A number that was in use once stays used: what is remembered of it is of another data folder.
+        // Node IDs are never reused, because the cluster's records for an old ID belong to another data directory.
         let used = self.consensus().identity().used_ids();
         if view.members.contains_key(&id) {
             return Outcome::Refused(format!(
-                "node {id} is a member with another data folder: if its disk is lost, run QUORATE NODE REMOVE {id} and \
-                 join again without --node-id; otherwise choose another --node-id"
+                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE REMOVE {id} and join \
+                 again without --node-id; otherwise choose another --node-id"
             ));
         }
         if id != 0 && used.contains(&id) {
             return Outcome::Refused(format!(
-                "the number {id} belonged to a node that was removed: join without --node-id, or choose another one"
+                "node ID {id} belonged to a node that was removed: join without --node-id, or choose another one"
             ));
         }
         let id = if id == 0 { used.iter().max().map_or(1, |m| m + 1) } else { id };
         if id > NODE_ID_MAX {
             return Outcome::Refused(format!(
-                "{id} is no number for a node: choose a --node-id from 1 to {NODE_ID_MAX}"
+                "{id} is not a valid node ID: choose a --node-id from 1 to {NODE_ID_MAX}"
             ));
         }
         match self.consensus().add_learner(id, member.clone()).await {
@@ -356,17 +359,17 @@ impl Inner {
                 }
                 Outcome::Joined { id, cluster }
             }
-            Ok(()) => Outcome::Failed(format!("the number {id} was given to another node meanwhile")),
+            Ok(()) => Outcome::Failed(format!("node ID {id} was assigned to another node in the meantime")),
             Err(why) => Outcome::Failed(format!("the node could not be added: {why}")),
         }
     }
 
-    async fn carry_out(&self, request: Admin) -> Outcome {
+    async fn handle_admin(&self, request: Admin) -> Outcome {
         let view = self.consensus().view();
         if !view.is_leader {
             return Self::not_leader(&view);
         }
-        // It leads only until a node with data has its log (R50).
+        // A witness leads only until a node with data has its log (R50).
         if self.consensus().identity().is_witness() && !matches!(request, Admin::Readdress(..)) {
             return Outcome::NotLeader(None);
         }
@@ -383,7 +386,7 @@ impl Inner {
         }
     }
 
-    async fn promote(&self, view: &View, id: NodeId) -> Outcome {
+    async fn promote(&self, view: &RaftView, id: NodeId) -> Outcome {
         let Some(member) = view.members.get(&id) else {
             return Outcome::Failed(format!("node {id} is not a member"));
         };
@@ -410,7 +413,7 @@ impl Inner {
         self.change_voters(with, &format!("node {id} votes now")).await
     }
 
-    async fn remove(&self, view: &View, id: NodeId) -> Outcome {
+    async fn remove(&self, view: &RaftView, id: NodeId) -> Outcome {
         if !view.members.contains_key(&id) {
             return Outcome::Failed(format!("node {id} is not a member"));
         }
@@ -419,14 +422,14 @@ impl Inner {
         }
         if id == self.consensus().identity().node_id() {
             return match self.transfer(None).await {
-                // The new leader takes it from there.
+                // The new leader performs the removal.
                 Outcome::Done(_) => Self::not_leader(&self.consensus().view()),
                 other => other,
             };
         }
-        // Held to the end: as a learner it would be promoted again.
-        let one = self.changing.lock().await;
-        // Until then it does not know all shards.
+        // Hold the lock throughout, or the demoted node would be promoted again.
+        let one = self.change_lock.lock().await;
+        // A new leader does not know all shards until it has applied its log.
         if self.consensus().log().shards().len() > 1
             && let Err(outcome) = self.catch_up().await
         {
@@ -437,7 +440,7 @@ impl Inner {
         }
         if self.consensus().view().voters.contains(&id) {
             let without = |voters: &[NodeId]| voters.iter().copied().filter(|v| *v != id).collect();
-            match self.change_voters_under(&one, without, "").await {
+            match self.change_voters_locked(&one, without, "").await {
                 Outcome::Done(_) => {}
                 other => return other,
             }
@@ -456,7 +459,7 @@ impl Inner {
         if to == Some(me) {
             return Outcome::Done(format!("node {me} leads already"));
         }
-        let wanted = self.wishes().leaders(&view);
+        let wanted = self.prefs().leaders(&view);
         let is_wanted = |id: &NodeId| {
             wanted.len() < view.voters.len()
                 && wanted.contains(id)
@@ -476,13 +479,13 @@ impl Inner {
         if !view.voters.contains(&to) {
             return Outcome::Failed(format!("node {to} does not vote: QUORATE NODE LIST shows who does"));
         }
-        match self.consensus().transfer(to).await {
+        match self.consensus().transfer_leadership(to).await {
             Ok(()) => Outcome::Done(format!("node {to} leads now")),
             Err(why) => Outcome::Failed(why),
         }
     }
 
-    /// Brings the voters to what `replication-factor` says, if this node leads.
+    /// If this node is the leader, adjusts the voters to `replication-factor` and the placement preferences.
     async fn adjust_voters(&self) -> Result<(), String> {
         let view = self.consensus().view();
         if !view.is_leader {
@@ -491,94 +494,97 @@ impl Inner {
         if view.joint {
             return self.finish_change().await;
         }
-        // Until then it may know an old replication-factor.
-        if !self.knows_its_log(&view) || self.consensus().identity().is_witness() {
+        // Until the leader has applied its log, it may have a stale replication-factor.
+        if !self.has_applied_earlier_terms(&view) || self.consensus().identity().is_witness() {
             return Ok(());
         }
-        let surplus = self.surplus(&view).await;
+        let surplus = self.surplus_voters(&view).await;
         if !surplus.is_empty() {
             return self.demote(&surplus).await;
         }
         self.promote_learners(&view).await?;
-        self.place_vote().await
+        self.replace_voter().await
     }
 
-    /// Which vote should go where, as this node sees the members.
-    fn next_swap(&self, view: &View) -> Option<Swap> {
-        self.wishes().swap(&self.candidates(view), view.leader?)
+    /// The next voter replacement, based on this node's view of the members.
+    fn next_swap(&self, view: &RaftView) -> Option<VoterSwap> {
+        self.prefs().swap(&self.candidates(view), view.leader?)
     }
 
-    pub(crate) fn candidates(&self, view: &View) -> Vec<Candidate> {
-        let census =
-            self.register.census(view, self.consensus().identity().node_id(), self.consensus().room());
-        let candidate = |seen: Seen| Candidate {
-            id: seen.id,
-            votes: seen.votes,
-            role: seen.member.role,
-            silent: seen.is_gone.then_some(seen.silent),
-            is_able: seen.member.role == Role::Data
-                && seen.is_up()
-                && !seen.is_short()
-                && (!view.is_leader || has_caught_up(view, seen.id)),
-            zone: seen.member.zone,
+    pub(crate) fn candidates(&self, view: &RaftView) -> Vec<Candidate> {
+        let liveness = self.failure_detector.liveness(
+            view,
+            self.consensus().identity().node_id(),
+            self.consensus().disk_space(),
+        );
+        let candidate = |status: MemberLiveness| Candidate {
+            id: status.id,
+            is_voter: status.is_voter,
+            role: status.member.role,
+            down_for: status.is_down.then_some(status.silent_for),
+            is_eligible: status.member.role == Role::Data
+                && status.is_up()
+                && !status.is_low_on_disk()
+                && (!view.is_leader || has_caught_up(view, status.id)),
+            zone: status.member.zone,
         };
-        census.members.into_values().map(candidate).collect()
+        liveness.members.into_values().map(candidate).collect()
     }
 
-    /// Gives one vote to the member that should have it.
-    async fn place_vote(&self) -> Result<(), String> {
-        let Ok(one) = self.changing.try_lock() else { return Ok(()) };
+    /// Replaces one voter with a better-placed learner, if there is one.
+    async fn replace_voter(&self) -> Result<(), String> {
+        let Ok(one) = self.change_lock.try_lock() else { return Ok(()) };
         let view = self.consensus().view();
-        let Some(Swap { from, to, why, .. }) = self.next_swap(&view).filter(|_| view.is_leader) else {
+        let Some(VoterSwap { from, to, why, .. }) = self.next_swap(&view).filter(|_| view.is_leader) else {
             return Ok(());
         };
-        // A leader that is drained hands over first.
-        if view.leader == Some(from) || self.there(&view, &[to]).await.is_empty() {
+        // A drained leader transfers leadership first.
+        if view.leader == Some(from) || self.caught_up_nodes(&view, &[to]).await.is_empty() {
             return Ok(());
         }
         let swapped =
             |voters: &[NodeId]| voters.iter().map(|id| if *id == from { to } else { *id }).collect();
-        match self.change_voters_under(&one, swapped, "").await {
+        match self.change_voters_locked(&one, swapped, "").await {
             Outcome::Failed(why) => return Err(why),
-            _ => tracing::info!("node {to} votes in place of node {from}: {why}"),
+            _ => tracing::info!("node {to} replaces node {from} as a voter: {why}"),
         }
         Ok(())
     }
 
-    /// Ends a change that a leader before this one has begun and not lived to end.
+    /// Completes a joint-consensus change that a previous leader left unfinished.
     async fn finish_change(&self) -> Result<(), String> {
-        // Held: the change is this leader's own.
-        let Ok(_one) = self.changing.try_lock() else { return Ok(()) };
+        // If the lock is held, the change is this leader's own.
+        let Ok(_one) = self.change_lock.try_lock() else { return Ok(()) };
         let view = self.consensus().view();
         if !view.is_leader || !view.joint {
             return Ok(());
         }
-        tracing::info!(voters = ?view.voters, "finishing the change of the voters that an earlier leader began");
+        tracing::info!(voters = ?view.voters, "completing a membership change that a previous leader started");
         self.consensus().finish_change().await
     }
 
-    /// The voters that should not be: those beyond `replication-factor`, who is furthest behind first, and readers. Never
-    /// the leader, which hands leadership over first if it is a reader.
-    async fn surplus(&self, view: &View) -> Vec<NodeId> {
+    /// The voters to demote: readers, and those beyond `replication-factor`, furthest behind first. Never includes the leader, which first
+    /// transfers leadership if it is a reader.
+    async fn surplus_voters(&self, view: &RaftView) -> Vec<NodeId> {
         let me = self.consensus().identity().node_id();
         let is_reader = |id: &NodeId| view.members.get(id).is_some_and(|m| m.role == Role::Reader);
         if is_reader(&me) && view.voters.len() > 1 {
             let outcome = self.transfer(None).await;
-            tracing::debug!(?outcome, "a reader does not lead");
+            tracing::debug!(?outcome, "this node is a reader: tried to transfer leadership");
             return Vec::new();
         }
         let wanted = self.replication_factor();
-        // As many as are wanted, or one more, lest their number become even.
+        // Allow one more than an even replication-factor, to keep the number of voters odd.
         let most = wanted + usize::from(wanted.is_multiple_of(2));
         let beyond = if wanted == 0 || view.voters.len() <= most { 0 } else { view.voters.len() - most };
         let mut others: Vec<NodeId> = view.voters.iter().copied().filter(|id| *id != me).collect();
         if beyond == 0 && !others.iter().any(is_reader) {
             return Vec::new();
         }
-        let there = self.there(view, &others).await;
+        let caught_up = self.caught_up_nodes(view, &others).await;
         others.sort_by_key(|id| {
             let matched = view.matched.get(id).copied();
-            (!is_reader(id), !view.is_witness(*id), there.contains(id), matched, std::cmp::Reverse(*id))
+            (!is_reader(id), !view.is_witness(*id), caught_up.contains(id), matched, std::cmp::Reverse(*id))
         });
         let readers = others.iter().filter(|id| is_reader(id)).count();
         others.truncate(beyond.max(readers));
@@ -595,22 +601,22 @@ impl Inner {
         Ok(())
     }
 
-    /// Says whose timing differs from the leader's, once for each. `said`: what was said.
-    async fn compare_timing(&self, said: &mut BTreeMap<NodeId, Pace>) {
+    /// Logs an error, once each, for members whose timing parameters differ from the leader's. `said` has the values last seen.
+    async fn compare_timing(&self, reported: &mut BTreeMap<NodeId, SharedTiming>) {
         let view = self.consensus().view();
-        let (me, ours) = (self.consensus().identity().node_id(), self.consensus().timing().pace());
+        let (me, ours) = (self.consensus().identity().node_id(), self.consensus().timing().shared());
         for &id in view.members.keys().filter(|id| view.is_leader && **id != me) {
             let Ok(probe) = self.consensus().probe(id).await else { continue };
-            if said.insert(id, probe.pace).is_none_or(|last| last != probe.pace) && probe.pace != ours {
+            if reported.insert(id, probe.pace).is_none_or(|last| last != probe.pace) && probe.pace != ours {
                 tracing::error!(
-                    "node {id} has {}: leases and elections are unsafe until all nodes have the same; restart it with {ours}",
+                    "node {id} has {}: leases and elections are unsafe until all nodes have the same values; restart it with {ours}",
                     ours.differences(&probe.pace)
                 );
             }
         }
     }
 
-    async fn readdress(&self, view: &View, id: NodeId, member: Member) -> Outcome {
+    async fn readdress(&self, view: &RaftView, id: NodeId, member: Member) -> Outcome {
         match view.members.get(&id) {
             None => Outcome::Failed(format!("node {id} is not a member")),
             Some(known) if known.incarnation != member.incarnation => {
@@ -618,7 +624,7 @@ impl Inner {
             }
             Some(known) if *known == member => Outcome::Done("nothing has changed".to_owned()),
             Some(_) => {
-                let _one = self.changing.lock().await;
+                let _one = self.change_lock.lock().await;
                 match self.consensus().set_member(id, member).await {
                     Ok(()) => Outcome::Done(format!("node {id} has new addresses")),
                     Err(why) => Outcome::Failed(why),
@@ -627,13 +633,14 @@ impl Inner {
         }
     }
 
-    /// Changes the voters if a majority of the new ones is there.
+    /// Changes the voters if a majority of the new set is reachable and caught up.
     async fn change_voters(&self, change: impl Fn(&[NodeId]) -> Vec<NodeId>, done: &str) -> Outcome {
-        self.change_voters_under(&self.changing.lock().await, change, done).await
+        self.change_voters_locked(&self.change_lock.lock().await, change, done).await
     }
 
-    /// The same for who has the lock. It begins when all shards have made the last change, and is done when they have made this one.
-    async fn change_voters_under(
+    /// Like `change_voters`, for a caller that holds the lock. Starts once all shards have made the previous change, and returns once they
+    /// have made this one.
+    async fn change_voters_locked(
         &self,
         _one: &tokio::sync::MutexGuard<'_, ()>,
         change: impl Fn(&[NodeId]) -> Vec<NodeId>,
@@ -658,11 +665,11 @@ impl Inner {
                 "nothing was changed: witnesses alone would be a majority of the voters".to_owned(),
             );
         }
-        let there = self.there(&view, &voters).await;
-        if there.len() * 2 <= voters.len() {
+        let caught_up = self.caught_up_nodes(&view, &voters).await;
+        if caught_up.len() * 2 <= voters.len() {
             return Outcome::Failed(format!(
                 "only {} of the {} voters that this would leave are reachable and caught up: a majority is needed",
-                there.len(),
+                caught_up.len(),
                 voters.len()
             ));
         }
@@ -675,30 +682,30 @@ impl Inner {
         }
     }
 
-    /// Those of `nodes` that answer and have nearly the whole log of each shard.
-    async fn there(&self, view: &View, nodes: &[NodeId]) -> Vec<NodeId> {
+    /// The subset of `nodes` that is reachable and caught up in every shard.
+    async fn caught_up_nodes(&self, view: &RaftView, nodes: &[NodeId]) -> Vec<NodeId> {
         let me = self.consensus().identity().node_id();
-        let mut there = Vec::new();
+        let mut caught_up = Vec::new();
         for &id in nodes {
             if id == me
                 || (has_caught_up(view, id)
                     && self.consensus().probe(id).await.is_ok()
-                    && self.shards_are_at(id).await)
+                    && self.is_caught_up_in_shards(id).await)
             {
-                there.push(id);
+                caught_up.push(id);
             }
         }
-        there
+        caught_up
     }
 
-    /// Brings the number of voters up to the replication factor, by an odd number if it can.
-    async fn promote_learners(&self, view: &View) -> Result<(), String> {
+    /// Promotes learners up to the replication factor, keeping the number of voters odd.
+    async fn promote_learners(&self, view: &RaftView) -> Result<(), String> {
         let wanted = self.replication_factor();
         if view.voters.len() >= wanted {
             return Ok(());
         }
         let eligible = |m: &BTreeMap<NodeId, Member>, id: &NodeId| {
-            m.get(id).is_some_and(|m| m.role != Role::Reader) && !self.wishes().drained.contains(id)
+            m.get(id).is_some_and(|m| m.role != Role::Reader) && !self.prefs().drained.contains(id)
         };
         let learners: Vec<NodeId> = view
             .members
@@ -710,13 +717,13 @@ impl Inner {
         if learners.is_empty() || (view.voters.len() == 1 && learners.len() < wanted.min(2)) {
             return Ok(());
         }
-        let mut ready = self.there(view, &learners).await;
+        let mut ready = self.caught_up_nodes(view, &learners).await;
         ready.sort_by_key(|id| view.is_witness(*id));
         ready.truncate(wanted);
         while !has_data_in_each_majority(view, &[&view.voters[..], &ready].concat()) && ready.pop().is_some()
         {
         }
-        // From one voter to two would be a step back.
+        // An even number of voters tolerates no more failures, and two are less available than one.
         if (view.voters.len() + ready.len()).is_multiple_of(2) {
             ready.pop();
         }
@@ -735,23 +742,23 @@ impl Inner {
     }
 }
 
-impl Handler for Inner {
-    fn join(&self, id: NodeId, member: Member, pace: Pace, newest: u16) -> BoxFuture<'_, Outcome> {
-        Box::pin(self.take_in(id, member, pace, newest))
+impl ClusterHandler for Inner {
+    fn join(&self, id: NodeId, member: Member, pace: SharedTiming, newest: u16) -> BoxFuture<'_, Outcome> {
+        Box::pin(self.handle_join(id, member, pace, newest))
     }
 
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome> {
-        Box::pin(self.carry_out(request))
+        Box::pin(self.handle_admin(request))
     }
 
-    fn heat(&self) -> Vec<Sample> {
-        self.heat.samples()
+    fn hot_key_samples(&self) -> Vec<HotKeySample> {
+        self.key_samples.samples()
     }
 
     fn would_lead(&self) -> bool {
-        self.health.serves()
+        self.health.is_serving()
             && !self.consensus().identity().is_witness()
-            && !self.wishes().drained.contains(&self.consensus().identity().node_id())
-            && !self.consensus().room().is_some_and(|room| room.is_short)
+            && !self.prefs().drained.contains(&self.consensus().identity().node_id())
+            && !self.consensus().disk_space().is_some_and(|room| room.is_short)
     }
 }

@@ -1,37 +1,37 @@
-//! The level of the cluster (`quorate_keyspace::level`): raised once the software of every member knows a newer one.
+//! Rolling upgrades: the cluster version (`level` in the code) is raised once every member's binary supports a newer one.
 //!
-//! Until then nothing is written that the older software could not read, and each node may go back to it. A member that is
-//! down keeps the level where it is: nobody knows with which software it will return.
+//! Until then, nothing is written that the older release cannot read, so each node can be downgraded. A member that is down blocks the
+//! upgrade, because its version on return is unknown.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_planted::{Bug, is_planted};
-use quorate_replica::{NodeId, Outcome, View};
+use quorate_inject::{Bug, is_injected};
+use quorate_replica::{NodeId, Outcome, RaftView};
 
 use crate::membership::Inner;
 
-/// How long a leader may take to apply what was in its log, or the raise itself.
-const APPLIED_WITHIN: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(10);
+/// How long a request waits for a new leader to apply its log.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the leader knows of an upgrade.
+/// The leader's state of a pending upgrade.
 #[derive(Default)]
 pub(crate) struct Upgrade {
-    /// How long all members must have known a newer level. None: an operator says when.
+    /// How long all members must support a newer cluster version first. `None` waits for an operator.
     pub(crate) after: Mutex<Option<Duration>>,
-    /// Since when they have, as far as this leader knows.
+    /// Since when they have supported it, as far as this leader knows.
     since: Mutex<Option<Instant>>,
-    /// A term, and where the log ended when its leader first looked: before that is applied here, the leader knows neither the
-    /// level nor who may join (R88).
-    begun: Mutex<Option<(u64, u64)>>,
+    /// A term, and the last log index when its leader first checked. Until that index is applied, the leader does not know the cluster
+    /// version or which nodes may join (R88).
+    term_start: Mutex<Option<(u64, u64)>>,
 }
 
 impl Inner {
-    /// Whether this leader has applied what was in its log when its term began.
-    pub(crate) fn knows_its_log(&self, view: &View) -> bool {
-        let mut begun = self.upgrade.begun.lock().expect("not poisoned");
+    /// Whether this leader has applied all entries that were in its log when its term began.
+    pub(crate) fn has_applied_earlier_terms(&self, view: &RaftView) -> bool {
+        let mut begun = self.upgrade.term_start.lock().expect("not poisoned");
         let end = match *begun {
             Some((term, end)) if term == view.term => end,
             _ => begun.insert((view.term, view.last)).1,
@@ -39,40 +39,40 @@ impl Inner {
         self.consensus().own_probe().applied >= end
     }
 
-    /// Waits until it has.
-    pub(crate) async fn catch_up(&self) -> Result<View, Outcome> {
+    /// Waits until this leader has applied the entries of earlier terms.
+    pub(crate) async fn catch_up(&self) -> Result<RaftView, Outcome> {
         let began = Instant::now();
         loop {
             let view = self.consensus().view();
             if !view.is_leader {
                 return Err(Self::not_leader(&view));
             }
-            if self.knows_its_log(&view) {
+            if self.has_applied_earlier_terms(&view) {
                 return Ok(view);
             }
-            if began.elapsed() > APPLIED_WITHIN {
+            if began.elapsed() > APPLY_TIMEOUT {
                 return Err(Outcome::Failed(
                     "the leader still reads its log: try again in a moment".to_owned(),
                 ));
             }
-            clock::sleep(LOOK).await;
+            clock::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The level that could be in force. Err: why none newer than the present one.
-    async fn next_level(&self, view: &View) -> Result<u16, String> {
+    /// The highest cluster version that all members support. The error explains why it is not newer than the current one.
+    async fn next_level(&self, view: &RaftView) -> Result<u16, String> {
         let (consensus, identity) = (self.consensus(), self.consensus().identity());
-        let (level, newest) = (consensus.level(), identity.newest());
+        let (level, newest) = (consensus.level(), identity.max_level());
         if newest <= level {
             return Err("the newest that the leader's version knows".to_owned());
         }
         let (mut next, mut older, mut silent) = (newest, Vec::new(), Vec::new());
         for &id in view.members.keys().filter(|id| **id != identity.node_id()) {
-            if consensus.probe(id).await.is_err() && !is_planted(Bug::RaiseWithoutAsking) {
+            if consensus.probe(id).await.is_err() && !is_injected(Bug::UpgradeWithoutAllMembers) {
                 silent.push(id);
                 continue;
             }
-            let knows = identity.newest_of(id);
+            let knows = identity.max_level_of(id);
             next = next.min(knows);
             if knows <= level {
                 older.push(id);
@@ -84,17 +84,21 @@ impl Inner {
                 nodes(&silent)
             ));
         }
-        if !older.is_empty() && !is_planted(Bug::RaiseWithoutAsking) {
+        if !older.is_empty() && !is_injected(Bug::UpgradeWithoutAllMembers) {
             return Err(format!("{} must be started with a newer version first", nodes(&older)));
         }
-        Ok(if is_planted(Bug::RaiseWithoutAsking) { newest } else { next })
+        Ok(if is_injected(Bug::UpgradeWithoutAllMembers) { newest } else { next })
     }
 
-    /// Raises the level when all have known a newer one for long enough.
-    pub(crate) async fn look_for_upgrade(&self) {
+    /// Raises the cluster version once all members have supported a newer one for `upgrade-after`.
+    pub(crate) async fn check_upgrade(&self) {
         let view = self.consensus().view();
-        let waits = view.is_leader && self.consensus().level() < self.consensus().identity().newest();
-        let next = if waits && self.knows_its_log(&view) { self.next_level(&view).await.ok() } else { None };
+        let waits = view.is_leader && self.consensus().level() < self.consensus().identity().max_level();
+        let next = if waits && self.has_applied_earlier_terms(&view) {
+            self.next_level(&view).await.ok()
+        } else {
+            None
+        };
         let Some(next) = next else {
             *self.upgrade.since.lock().expect("not poisoned") = None;
             return;
@@ -103,9 +107,9 @@ impl Inner {
             Some(Duration::ZERO) => match self.raise().await {
                 Ok(level) => tracing::info!(
                     level,
-                    "upgraded: no node can go back to a version that does not know this level"
+                    "upgraded the cluster version: nodes can no longer be downgraded to a release that does not support it"
                 ),
-                Err(why) => tracing::warn!("not upgraded yet: {why:?}"),
+                Err(why) => tracing::warn!("could not upgrade the cluster version yet: {why:?}"),
             },
             left => {
                 let mut since = self.upgrade.since.lock().expect("not poisoned");
@@ -114,29 +118,30 @@ impl Inner {
                     tracing::info!(
                         next,
                         ?left,
-                        "all nodes know a newer level: QUORATE UPGRADE tells when it comes into force"
+                        "all nodes support a newer cluster version: QUORATE UPGRADE shows when it will be activated"
                     );
                 }
             }
         }
     }
 
-    /// How long until the level is raised by itself. None: never.
+    /// The time until the cluster version is raised automatically, or `None` if that is disabled.
     fn time_left(&self) -> Option<Duration> {
         let after = (*self.upgrade.after.lock().expect("not poisoned"))?;
         let since = *self.upgrade.since.lock().expect("not poisoned");
         Some(after.saturating_sub(since.map_or(Duration::ZERO, |since| since.elapsed())))
     }
 
-    /// Asking, raising and joining share one lock: nobody comes in between who could not read on (R88).
+    /// Raises the cluster version. Holds the membership lock while it checks and raises, so that no node with an older binary can join in
+    /// between (R88).
     async fn raise(&self) -> Result<u16, Outcome> {
-        let _one = self.changing.lock().await;
+        let _one = self.change_lock.lock().await;
         let view = self.catch_up().await?;
         let next = self.next_level(&view).await.map_err(Outcome::Failed)?;
-        self.consensus().raise(next).await;
-        // Who wants to join waits for it, or for another leader, which first applies all that it found.
+        self.consensus().raise_level(next).await;
+        // Keep the lock until the entry is applied. A joining node waits for that, or for a new leader, which first applies its whole log.
         while self.consensus().level() < next {
-            clock::sleep(LOOK).await;
+            clock::sleep(POLL_INTERVAL).await;
             let now = self.consensus().view();
             if !now.is_leader || now.term != view.term {
                 return Err(Self::not_leader(&now));
@@ -145,7 +150,7 @@ impl Inner {
         Ok(next)
     }
 
-    /// `QUORATE UPGRADE`: what is in force and what comes; with `now`, it comes at once.
+    /// `QUORATE UPGRADE`: reports the current and pending cluster version. With `now`, raises it immediately.
     pub(crate) async fn upgrade(&self, now: bool) -> Outcome {
         let view = match self.catch_up().await {
             Ok(view) => view,
@@ -154,7 +159,7 @@ impl Inner {
         let level = self.consensus().level();
         let next = match self.next_level(&view).await {
             Ok(next) => next,
-            Err(why) if now && level < self.consensus().identity().newest() => {
+            Err(why) if now && level < self.consensus().identity().max_level() => {
                 return Outcome::Failed(format!("the cluster stays at level {level}: {why}"));
             }
             Err(why) => return Outcome::Done(format!("level {level}: {why}")),

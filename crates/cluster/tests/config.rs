@@ -1,11 +1,11 @@
-//! The configuration as its users meet it: the file, the command line, CONFIG GET and CONFIG SET.
+//! Tests of the configuration through its interfaces: the file, the command line, CONFIG GET and CONFIG SET.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_cluster::config::{
-    Appendfsync, Change, Changes, Config, LogLevel, NoFiles, PARAMETERS, Scope, find, nearest,
+    Appendfsync, Change, Config, LogLevel, Mutability, NoFiles, PARAMETERS, Scope, find, nearest,
 };
 use quorate_keyspace::Settings;
 
@@ -21,7 +21,7 @@ fn every_row_is_complete_and_its_default_is_valid() {
             parameter.name
         );
         assert!(parameter.doc.ends_with('.') && !parameter.doc.contains('|'), "{}", parameter.name);
-        // What CONFIG GET shows can be read again and is the same.
+        // The value that CONFIG GET shows round-trips.
         let shown = config.get(parameter.name).unwrap();
         config.set_at_start(parameter.name, &shown).unwrap();
         assert_eq!(config.get(parameter.name).unwrap(), shown);
@@ -29,15 +29,15 @@ fn every_row_is_complete_and_its_default_is_valid() {
     config.check().unwrap();
 }
 
-/// Those that the configuration shows hold for a state in which nobody has set any.
+/// The defaults in the parameter table match those of a keyspace without settings.
 #[test]
-fn how_values_are_kept_has_one_set_of_defaults() {
+fn encoding_defaults_match_the_keyspace() {
     let config = Config::default();
     for (name, default) in Settings::defaults() {
         assert_eq!(find(name).unwrap().scope, Scope::Cluster, "{name}");
         assert_eq!(config.get(name).unwrap(), default.to_string(), "{name}");
     }
-    // As the documentation of Redis 7.2 has them.
+    // The defaults documented for Redis 7.2.
     let documented = [512, 64, 512, 128, 64, 128, 64, -2, 4096, 100, 3000];
     let ours: Vec<i64> = Settings::defaults().map(|(_, default)| default).collect();
     assert_eq!(ours[..documented.len()], documented);
@@ -163,7 +163,7 @@ loadmodule /usr/lib/search.so
     assert!(config.get("client-output-buffer-limit").unwrap().starts_with("normal 1 2 3 slave "));
     assert_eq!(config.users().len(), 1);
     assert_eq!(config.renamed_commands(), [("flushall".to_owned(), String::new())]);
-    // What is worth a word, once.
+    // Each note appears once.
     let beginnings = [
         "line 4: daemonize",
         "line 5: pidfile",
@@ -302,7 +302,7 @@ fn config_set_answers_as_redis_does() {
 fn fixed_parameters_accept_what_they_are() {
     let config = Config::default();
     for parameter in PARAMETERS {
-        if let Changes::Never(_) = parameter.changes {
+        if let Mutability::Never(_) = parameter.mutability {
             config.set(parameter.name, parameter.default).unwrap();
         }
     }
@@ -318,9 +318,9 @@ fn fixed_parameters_accept_what_they_are() {
     }
 }
 
-/// Tools read the configuration, and write back what they have read.
+/// Tools read the configuration and write the same values back.
 #[test]
-fn what_is_in_force_can_be_set_again() {
+fn current_values_can_be_set_again() {
     let config = Config::default();
     for (name, value) in config.get_matching(&["*"]).unwrap() {
         let is_taken = config.set(name, &value).is_ok();
@@ -346,7 +346,7 @@ fn save_points_come_in_pairs() {
 }
 
 #[test]
-fn names_are_judged_before_values() {
+fn names_are_checked_before_values() {
     let config = Config::default();
     let error = |args: &[&str]| config.set_all(args).unwrap_err();
     assert!(error(&["maxclients", "x", "maxclients", "2"]).ends_with("duplicate parameter"));
@@ -364,30 +364,34 @@ fn config_set_is_all_or_nothing() {
 }
 
 #[test]
-fn the_clusters_values_change_through_the_directory_only() {
+fn cluster_values_change_only_through_replicated_settings() {
     let config = Config::from_toml("requirepass = 'first'").unwrap();
-    assert_eq!(config.given_for_cluster(), [("requirepass", "first".to_owned())]);
+    assert_eq!(config.explicit_cluster_values(), [("requirepass", "first".to_owned())]);
     let change = config.set("requirepass", "second").unwrap();
     assert_eq!(change, Change { name: "requirepass", scope: Scope::Cluster, value: "second".into() });
     assert_eq!(&*config.requirepass(), "first", "only proposed so far");
     config.apply_cluster("requirepass", Some("second")).unwrap();
     assert_eq!(&*config.requirepass(), "second");
     config.apply_cluster("requirepass", None).unwrap();
-    assert_eq!(&*config.requirepass(), "", "a node's own file has no say in a cluster that exists");
-    assert_eq!(config.given_for_cluster(), [("requirepass", "first".to_owned())]);
+    assert_eq!(
+        &*config.requirepass(),
+        "",
+        "a node's file does not override the settings of an existing cluster"
+    );
+    assert_eq!(config.explicit_cluster_values(), [("requirepass", "first".to_owned())]);
 }
 
 #[test]
-fn a_directory_of_another_version_changes_nothing() {
+fn settings_of_another_version_change_nothing() {
     let config = Config::default();
     assert!(config.apply_cluster("from-the-future", Some("1")).is_err());
-    assert!(config.apply_cluster("maxclients", Some("1")).is_err(), "not the cluster's");
+    assert!(config.apply_cluster("maxclients", Some("1")).is_err(), "not a cluster-wide parameter");
     assert!(config.apply_cluster("appendfsync", Some("sometimes")).is_err());
     assert_eq!(config.appendfsync(), Appendfsync::Always);
 }
 
 #[test]
-fn listeners_hear_of_values_in_force() {
+fn listeners_are_notified_of_applied_values() {
     let config = Config::default();
     let heard = Arc::new(Mutex::new(Vec::new()));
     let ears = Arc::clone(&heard);
@@ -419,7 +423,7 @@ fn read(text: &str) -> (Config, String) {
 }
 
 #[test]
-fn a_replaced_value_is_named_with_the_one_in_force() {
+fn a_replaced_value_is_reported_with_its_replacement() {
     for (name, given, used) in [
         ("appendfsync", "no", "everysec"),
         ("loglevel", "NOTHING", "warning"),
@@ -436,7 +440,7 @@ fn a_replaced_value_is_named_with_the_one_in_force() {
         let (config, notes) = read(&format!("{name} \"{given}\""));
         assert_eq!(config.get(name).as_deref(), Some(used));
         assert!(
-            notes.contains(&format!("line 1: {name} {given} is not supported: \"{used}\" is in force")),
+            notes.contains(&format!("line 1: {name} {given} is not supported: using \"{used}\"")),
             "{notes}"
         );
     }
@@ -500,7 +504,7 @@ fn renames_apply_in_order() {
 }
 
 #[test]
-fn a_user_gets_no_right_that_its_line_denies() {
+fn a_user_gets_no_permission_that_its_line_denies() {
     for (given, used, named) in [
         ("~* alldbs +@all -@array -vadd -json.set -keys", "~* +@all -keys", "alldbs -@array -vadd -json.set"),
         ("~* db=1,2 +@all", "~* +@all -@all", "db=1,2 cannot be enforced"),

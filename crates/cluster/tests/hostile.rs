@@ -1,9 +1,9 @@
-//! Nothing in a configuration file or in CONFIG SET makes a node panic, and what is refused changes nothing.
+//! No configuration file or CONFIG SET value makes a node panic, and a rejected value changes nothing.
 
 use proptest::prelude::*;
 use quorate_cluster::config::{Config, PARAMETERS};
 
-/// Values as people and programs write them.
+/// Plausible and implausible parameter values.
 fn any_value() -> impl Strategy<Value = String> {
     prop_oneof![
         "[a-z0-9 .:-]{0,12}",
@@ -31,7 +31,7 @@ proptest! {
             if config.set_at_start(parameter.name, &value).is_err() {
                 prop_assert_eq!(shown(&config), before.clone(), "{}", parameter.name);
             } else {
-                // What it shows is what it takes.
+                // The displayed value round-trips.
                 let text = config.get(parameter.name).unwrap();
                 prop_assert!(config.set_at_start(parameter.name, &text).is_ok(), "{} = {:?}", parameter.name, text);
                 prop_assert_eq!(config.get(parameter.name).unwrap(), text);

@@ -1,5 +1,4 @@
-//! What operators ask of a cluster, and what clients rely on meanwhile: members, leadership, transactions, large values.
-//! Whole clusters in the simulator.
+//! Simulator tests of administrative commands and client guarantees: membership, leadership, transactions and large values.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ fn call(c: &mut SimCluster, client: &mut SimClient, line: &str) -> Value {
     c.call(client, &args, 20 * SECOND).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-/// One command on a connection of its own.
+/// Runs one command on a new connection.
 fn ask(c: &mut SimCluster, n: usize, line: &str) -> Value {
     let mut client = c.connect(n);
     call(c, &mut client, line)
@@ -56,7 +55,7 @@ fn members_are_promoted_and_removed_and_leadership_is_handed_over() {
     let learner = c.numbers().find(|n| !voting.contains(&(*n as u64))).expect("the fourth");
     let other = c.numbers().find(|n| *n != first && *n != learner).expect("a follower");
 
-    // From any node, and each refusal says why.
+    // Any node accepts the commands, and each error gives a reason.
     refused(&ask(&mut c, other, &format!("QUORATE NODE PROMOTE {learner}")), "replication-factor is 3");
     refused(&ask(&mut c, other, "QUORATE NODE PROMOTE 9"), "node 9 is not a member");
     refused(&ask(&mut c, first, "QUORATE NODE REMOVE 9"), "node 9 is not a member");
@@ -66,13 +65,13 @@ fn members_are_promoted_and_removed_and_leadership_is_handed_over() {
     assert_eq!(c.leader(), Some(first));
     assert_eq!(voters(&c), voting, "nothing has changed");
 
-    // Leadership goes where it is sent, and nothing that was acknowledged is lost on the way.
+    // Leadership moves to the requested node, and no acknowledged write is lost.
     let reply = ask(&mut c, learner, &format!("QUORATE FAILOVER TO {other}"));
     assert!(reply.as_error().is_none(), "{reply:?}");
     assert!(c.run_until(|c| c.leader() == Some(other), 5 * SECOND), "{}", c.describe());
     assert_eq!(ask(&mut c, first, "INCR kept"), Value::Int(2));
 
-    // A leader that is removed hands over first; the learner takes the place of the voter that is gone.
+    // A leader that is removed transfers leadership first. The learner replaces it as a voter.
     let mut reply = ask(&mut c, first, &format!("QUORATE NODE REMOVE {other}"));
     for _ in 0..20 {
         if reply.as_error().is_none() {
@@ -89,8 +88,8 @@ fn members_are_promoted_and_removed_and_leadership_is_handed_over() {
     assert!(voters(&c).contains(&(learner as u64)), "{}", c.describe());
     assert_eq!(ask(&mut c, learner, "INCR kept"), Value::Int(3));
 
-    // Its number is never given again: what is remembered of it is of another folder.
-    c.join_anew(other);
+    // Its node ID is never reused.
+    c.rejoin_as_new_member(other);
     assert!(c.run_until(|c| c.member_id(other).is_some_and(|id| id > 4), 20 * SECOND), "{}", c.describe());
     c.run_for(SECOND);
     assert!(c.wait_until_equal_digests(10 * SECOND), "{}", c.describe());
@@ -99,7 +98,7 @@ fn members_are_promoted_and_removed_and_leadership_is_handed_over() {
 }
 
 #[test]
-fn the_second_node_has_no_say_until_it_is_promoted() {
+fn the_second_node_does_not_vote_until_promoted() {
     let mut c = SimCluster::down(3, 2, Settings::default().with("replication-factor", "3"));
     c.start(1);
     leader(&mut c);
@@ -110,11 +109,11 @@ fn the_second_node_has_no_say_until_it_is_promoted() {
     c.run_for(SECOND);
     assert_eq!(ask(&mut c, 2, "SET k v"), ok());
     assert!(c.wait_until_equal_digests(5 * SECOND), "{}", c.describe());
-    // Without it everything goes on.
+    // The cluster works without the learner.
     c.crash(2);
     assert_eq!(ask(&mut c, 1, "SET k w"), ok());
     assert_eq!(voters(&c), [1]);
-    // It cannot vote while nobody reaches it.
+    // An unreachable learner cannot be promoted.
     refused(&ask(&mut c, 1, "QUORATE NODE PROMOTE 2"), "reachable and caught up");
     c.start(2);
     c.run_for(SECOND);
@@ -122,7 +121,7 @@ fn the_second_node_has_no_say_until_it_is_promoted() {
     let reply = ask(&mut c, 2, "QUORATE NODE PROMOTE 2");
     assert!(reply.as_error().is_none(), "{reply:?}");
     assert!(c.run_until(|c| voters(c) == [1, 2], 5 * SECOND), "{}", c.describe());
-    // Now it does: alone, the first one acknowledges nothing.
+    // Now that it votes, node 1 alone has no quorum.
     c.crash(2);
     assert!(ask(&mut c, 1, "SET k x").as_error().is_some());
     c.start(2);
@@ -131,7 +130,7 @@ fn the_second_node_has_no_say_until_it_is_promoted() {
     assert_eq!(ask(&mut c, 2, "SET k y"), ok());
 }
 
-/// R16: what was watched counts on every node, and across a change of leader.
+/// WATCH works on every node and across a leader change (R16).
 #[test]
 fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
     let mut c = SimCluster::new(21, 3);
@@ -140,7 +139,7 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
     for (at, by) in [(first, other), (other, first), (other, other)] {
         let mut watching = c.connect(at);
         assert_eq!(call(&mut c, &mut watching, "SET balance 10"), ok());
-        // Nobody interferes: all of it, what only the session can answer among it.
+        // Without interference, the whole transaction executes, including commands that the session handles locally.
         assert_eq!(call(&mut c, &mut watching, "WATCH balance missing"), ok());
         assert_eq!(call(&mut c, &mut watching, "MULTI"), ok());
         for line in ["INCRBY balance 5", "GET balance", "PING", "SELECT 0"] {
@@ -148,7 +147,7 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
         }
         let all = vec![Value::Int(15), Value::Bulk("15".into()), Value::Simple("PONG".into()), ok()];
         assert_eq!(call(&mut c, &mut watching, "EXEC"), Value::Array(all), "at {at}");
-        // Somebody does: nothing of it, whichever way they came.
+        // With interference through any node, none of it executes.
         for (key, interference) in
             [("balance", "INCR balance"), ("missing", "SET missing 1"), ("missing", "DEL missing")]
         {
@@ -161,7 +160,7 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
         assert_eq!(call(&mut c, &mut watching, "GET balance"), Value::Bulk("16".into()));
     }
 
-    // The leader goes between WATCH and EXEC.
+    // The leader crashes between WATCH and EXEC.
     let (mut broken, mut whole) = (c.connect(other), c.connect(other));
     assert_eq!(call(&mut c, &mut broken, "WATCH balance"), ok());
     assert_eq!(call(&mut c, &mut whole, "WATCH missing"), ok());
@@ -178,8 +177,8 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
     assert_eq!(ask(&mut c, first, "GET done"), Value::Bulk("1".into()));
 }
 
-/// R20, R21: a value of several megabytes takes another way at each step: copied in pieces, a batch of its own, shared
-/// with the bus and the log, cut into frames while it is written.
+/// A value of several megabytes takes a special path at each step: it is copied in chunks, gets its own batch, is shared between the bus
+/// and the log, and is split into frames (R20, R21).
 #[test]
 fn large_values_come_whole_to_every_node_and_leave_nothing_behind() {
     let mut c = SimCluster::new(31, 3);
@@ -199,7 +198,7 @@ fn large_values_come_whole_to_every_node_and_leave_nothing_behind() {
             assert!(got.as_bytes() == Some(&value[..]), "large-{n} at {reader}");
         }
     }
-    // And after a start from the log.
+    // It also survives a restart that replays the log.
     c.restart(first);
     assert!(c.wait_until_equal_digests(20 * SECOND), "{}", c.describe());
     let got = ask(&mut c, first, &format!("GET large-{first}"));

@@ -1,50 +1,53 @@
-//! What all values made of several parts have in common: how a snapshot writes them, and how they are freed.
+//! The interface that all aggregate values share: serialization for snapshots, and incremental freeing.
 
 use std::borrow::Cow;
 
-use crate::{
-    members::WithDeadlines,
-    rules::Rules,
-    types::{hash::Hash, list::List, queue::QueueParts, set::Set, sorted_set::SortedSet, stream::Stream},
-    value::Value,
-};
+use crate::encodings::EncodingRules;
+use crate::member_ttl::MemberTtlBuilder;
+use crate::types::hash::Hash;
+use crate::types::list::List;
+use crate::types::queue::QueueBuilder;
+use crate::types::set::Set;
+use crate::types::sorted_set::SortedSet;
+use crate::types::stream::Stream;
+use crate::value::Value;
 
-/// The byte strings that a value consists of, in an order that follows from its contents (R11).
+/// The byte strings that make up a value. Their order depends only on the logical contents (R11).
 pub type Fields<'a> = Box<dyn Iterator<Item = Cow<'a, [u8]>> + 'a>;
 
-/// A value that consists of byte strings: those of a list are its elements, those of a hash its fields and values in
-/// turn. With its layout they say all there is to know of it.
+/// A value that serializes to a sequence of byte strings, called fields: the elements of a list, or the alternating field names and values
+/// of a hash. The fields and the layout describe the value completely.
 pub trait Collection {
-    /// How the value is kept, as far as anybody can see it or a later command depends on it.
+    /// The part of the encoding that a client can observe or that affects later commands.
     fn layout(&self) -> u8;
 
-    /// Number of byte strings.
+    /// The number of fields.
     fn field_count(&self) -> usize;
 
-    /// Those from `start` on. Getting there takes at most logarithmic time, or a few microseconds.
+    /// Iterates over the fields from index `start`. Seeking takes at most logarithmic time, or a few microseconds.
     fn fields_from(&self, start: usize) -> Fields<'_>;
 
-    /// Roughly how many allocations go when it goes.
-    fn pieces(&self) -> usize;
+    /// The approximate number of allocations that dropping the value frees.
+    fn free_effort(&self) -> usize;
 
-    /// Frees about `max` of them and tells how many; 0 at the end.
+    /// Frees about `max` allocations and returns their number. Returns 0 when nothing is left to free.
     fn release(&mut self, max: usize) -> usize;
 }
 
-/// Makes a value of its byte strings, which may be hostile.
+/// Rebuilds a value from its fields, which are untrusted input.
 pub trait Builder: Send + Sync {
-    /// Takes the next one. False if it cannot belong to such a value.
+    /// Adds the next field. Returns false if the field is invalid for this type.
     fn push(&mut self, field: &[u8]) -> bool;
 
-    /// The value, if it is one with this layout: never an empty one (apart from a stream).
+    /// Returns the value, or `None` if the fields are invalid for `layout`. Only a stream or a job queue may be empty.
     fn finish(self: Box<Self>, layout: u8) -> Option<Value>;
 }
 
-/// The bytes that say which type a value has, in a snapshot and its digest.
+/// The type tags of values in a snapshot and its digest.
 pub mod kind {
-    /// A string; its bytes follow.
+    /// A string. Its bytes follow the tag.
     pub const STRING: u8 = 0;
-    /// A list, and so on: the byte strings follow, each as length and bytes.
+    /// A list. As for all collections, the length-prefixed fields follow the tag.
     pub const LIST: u8 = 1;
     /// A set.
     pub const SET: u8 = 2;
@@ -54,30 +57,30 @@ pub mod kind {
     pub const SORTED_SET: u8 = 4;
     /// A stream.
     pub const STREAM: u8 = 5;
-    /// A lock: a string with its token.
+    /// A lock, stored as a string that holds its fencing token.
     pub const LOCK: u8 = 6;
-    /// A work queue.
+    /// A job queue.
     pub const QUEUE: u8 = 7;
-    /// A set with deadlines of [members](crate::members).
-    pub const TIMED_SET: u8 = 8;
-    /// Such a hash.
-    pub const TIMED_HASH: u8 = 9;
-    /// Such a sorted set.
-    pub const TIMED_SORTED_SET: u8 = 10;
+    /// A set with [member TTLs](crate::member_ttl).
+    pub const SET_WITH_TTLS: u8 = 8;
+    /// A hash with field TTLs.
+    pub const HASH_WITH_TTLS: u8 = 9;
+    /// A sorted set with member TTLs.
+    pub const SORTED_SET_WITH_TTLS: u8 = 10;
 }
 
-/// What makes a value of this kind; `None` for a string and for kinds that do not exist.
-pub fn builder(kind: u8, rules: &Rules) -> Option<Box<dyn Builder>> {
+/// Returns the builder for a type tag, or `None` for a string, a lock or an unknown tag.
+pub fn builder(kind: u8, rules: &EncodingRules) -> Option<Box<dyn Builder>> {
     Some(match kind {
         kind::LIST => Box::new(List::new()),
         kind::SET => Set::builder(rules),
         kind::HASH => Hash::builder(rules),
         kind::SORTED_SET => SortedSet::builder(rules),
         kind::STREAM => Stream::builder(rules),
-        kind::QUEUE => Box::new(QueueParts::default()),
-        kind::TIMED_SET => WithDeadlines::around(Set::builder(rules), rules),
-        kind::TIMED_HASH => WithDeadlines::around(Hash::builder(rules), rules),
-        kind::TIMED_SORTED_SET => WithDeadlines::around(SortedSet::builder(rules), rules),
+        kind::QUEUE => Box::new(QueueBuilder::default()),
+        kind::SET_WITH_TTLS => MemberTtlBuilder::wrap(Set::builder(rules), rules),
+        kind::HASH_WITH_TTLS => MemberTtlBuilder::wrap(Hash::builder(rules), rules),
+        kind::SORTED_SET_WITH_TTLS => MemberTtlBuilder::wrap(SortedSet::builder(rules), rules),
         _ => return None,
     })
 }
@@ -95,7 +98,7 @@ impl Collection for List {
         Box::new(self.iter_from(start).map(Cow::Borrowed))
     }
 
-    fn pieces(&self) -> usize {
+    fn free_effort(&self) -> usize {
         1 + self.len()
     }
 

@@ -1,10 +1,10 @@
-//! What a command answers when it cannot be carried out.
+//! Error replies of commands.
 
 use std::{borrow::Cow, fmt};
 
-/// The error reply of a command: Redis's text, with its code word (`ERR`, `WRONGTYPE`, ...) in front.
+/// The error reply of a command: Redis's text, starting with the error code (`ERR`, `WRONGTYPE`, ...).
 ///
-/// A command that returns one has changed nothing.
+/// A command that returns an error has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandError(Cow<'static, str>);
 
@@ -20,35 +20,35 @@ impl CommandError {
     pub const NOT_A_FLOAT: Self = Self::fixed("ERR value is not a valid float");
     /// The key does not exist, and the command needs it.
     pub const NO_SUCH_KEY: Self = Self::fixed("ERR no such key");
-    /// The leader is short of memory.
+    /// The leader has exceeded `maxmemory`.
     pub const OOM: Self = Self::fixed("OOM command not allowed when used memory > 'maxmemory'.");
-    /// There are fewer voters beside the leader than `min-replicas-to-write` asks for.
+    /// The leader has fewer other voters than `min-replicas-to-write` requires.
     pub const NOREPLICAS: Self = Self::fixed("NOREPLICAS Not enough good replicas to write.");
     /// Source and destination are the same key.
     pub const SAME_OBJECT: Self = Self::fixed("ERR source and destination objects are the same");
     /// A database number that is not configured.
     pub const DB_OUT_OF_RANGE: Self = Self::fixed("ERR DB index is out of range");
-    /// A value that must be positive is not, or does not fit.
+    /// A value that must be positive is not, or is too large.
     pub const OUT_OF_RANGE: Self = Self::fixed("ERR value is out of range, must be positive");
     /// An index outside a list or a string.
     pub const INDEX_OUT_OF_RANGE: Self = Self::fixed("ERR index out of range");
     /// An offset outside a string.
     pub const OFFSET_OUT_OF_RANGE: Self = Self::fixed("ERR offset is out of range");
-    /// An increment that leaves the range of 64 bits.
+    /// An increment overflows 64 bits.
     pub const OVERFLOW: Self = Self::fixed("ERR increment or decrement would overflow");
-    /// An increment that yields no finite number.
+    /// The result of an increment is not finite.
     pub const NAN_OR_INFINITY: Self = Self::fixed("ERR increment would produce NaN or Infinity");
     /// A string longer than `proto-max-bulk-len` allows.
     pub const STRING_TOO_LONG: Self =
         Self::fixed("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
-    /// An error with a text known when compiling.
+    /// Creates an error with a static text.
     #[must_use]
     pub const fn fixed(text: &'static str) -> Self {
         Self(Cow::Borrowed(text))
     }
 
-    /// An error with a text made now. Line ends, which the protocol cannot carry, become spaces.
+    /// Creates an error with a text built at run time. CR and LF, which RESP does not allow in an error, become spaces.
     #[must_use]
     pub fn new(text: String) -> Self {
         if text.contains(['\r', '\n']) {
@@ -58,7 +58,7 @@ impl CommandError {
         }
     }
 
-    /// The command's number of arguments does not fit; `name` is its full name (`config|get`).
+    /// The error for a wrong number of arguments. `name` is the full name of the command (`config|get`).
     #[must_use]
     pub fn wrong_arity(name: &str) -> Self {
         Self::new(format!("ERR wrong number of arguments for '{name}' command"))
@@ -70,7 +70,7 @@ impl CommandError {
         Self::new(format!("ERR invalid expire time in '{command}' command"))
     }
 
-    /// The text, with its code word.
+    /// The text, including the error code.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.0

@@ -1,12 +1,12 @@
-//! Glob patterns as in KEYS, SCAN, PSUBSCRIBE and access control.
+//! Glob patterns, as used by KEYS, SCAN, PSUBSCRIBE and ACLs.
 //!
-//! `*` stands for any bytes, `?` for any one byte, `[a-z]` and `[^a]` for one byte in or not in a set, `\`
-//! takes the next byte literally. Every part but `*` consumes exactly one byte, so remembering the last `*`
-//! is enough, and there is no recursion. That takes time with the product of the two lengths at worst. Who makes a pattern
-//! for that (`*aaaa...b`) gets nothing for it: beyond a few steps for each byte the match is done anew in another way
-//! ([`parts`]). That takes time with the sum of the lengths, unless there are both many `?` or sets and many bytes between two `*`
-//! (`*?a?a?a...`): then it is one step of a machine word for 64 bytes of the product. Steps are counted, and such a pattern
-//! is given up ([`TooHard`]) before anybody waits for it noticeably.
+//! `*` matches any bytes, `?` any one byte, and `[a-z]` and `[^a]` one byte inside or outside a class. `\` escapes the next byte. Every
+//! element except `*` consumes exactly one byte, so the matcher backtracks only to the last `*` and needs no recursion. Its worst case is
+//! O(pattern × text).
+//!
+//! To defeat pathological patterns (`*aaaa...b`), backtracking stops after a few steps per byte, and a second matcher (`parts`) starts
+//! over. It runs in O(pattern + text), unless a long stretch between two `*` mixes literals with `?` or classes (`*?a?a?a...`). That case
+//! costs pattern × text / 64 word operations. Steps are counted, and the match fails with [`TooComplex`] before it causes a noticeable delay.
 
 mod parts;
 
@@ -15,117 +15,123 @@ use std::cell::{Cell, OnceCell};
 use self::parts::Parts;
 use crate::error::CommandError;
 
-/// So many steps may be taken for each match, and so many more for each byte of the text.
+/// The step allowance of one match: a fixed amount, plus an amount per byte of the text.
 const STEPS_MIN: usize = 512;
 const STEPS_PER_BYTE: usize = 4;
-/// A pattern of up to so many bytes may be gone through twice for each match.
+/// The allowance of one match also covers two passes over the pattern, up to this pattern length in bytes.
 const SHORT_PATTERN: usize = 4096;
-/// So many more may be taken for all matches of a [`Glob`]: some milliseconds.
-const EFFORT: usize = 4 << 20;
-/// Each byte of the pattern counts for so many when it is taken to pieces.
-const STEPS_PER_PIECE: usize = 8;
-/// So many for each byte of the pattern are left for that, and for finding out that it is needed.
-const STEPS_PER_PATTERN_BYTE: usize = 2 * STEPS_PER_PIECE;
-/// The pieces take some 50 bytes of memory for each byte of the pattern, so they are for patterns of up to this size.
+/// The additional step budget that all matches of one [`Glob`] share. It amounts to a few milliseconds.
+const SHARED_BUDGET: usize = 4 << 20;
+/// The cost in steps of compiling one byte of the pattern for the second matcher.
+const COMPILE_STEPS_PER_BYTE: usize = 8;
+/// The budget per pattern byte for compiling the pattern, and for the backtracking that precedes it.
+const STEPS_PER_PATTERN_BYTE: usize = 2 * COMPILE_STEPS_PER_BYTE;
+/// The longest pattern that is compiled. The compiled form takes about 50 bytes of memory per pattern byte.
 const PARTS_BYTES_MAX: usize = 1 << 20;
-/// Between two `*` there may be so many bytes with `?` or sets among them, and no text is too long for that: a machine word
-/// for 64 of them.
+/// The longest stretch between two `*` that mixes literals with `?` or classes and still works for a text of any length. It takes one
+/// machine word per 64 bytes.
 const MIXED_MAX: usize = 1024;
 
-/// It takes too long to find out whether a text matches a pattern. Patterns that anybody has a use for are not like that.
+/// The match exceeded its step budget. Only pathological patterns do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooHard;
+pub struct TooComplex;
 
-impl From<TooHard> for CommandError {
-    fn from(TooHard: TooHard) -> Self {
+impl From<TooComplex> for CommandError {
+    fn from(TooComplex: TooComplex) -> Self {
         Self::fixed("ERR the pattern is too hard to match: it is very long, with many ? or [] between two *")
     }
 }
 
-/// Whether the whole of `text` matches `pattern`. What is [`TooHard`] does not match; if [`is_bounded`], nothing is.
+/// Whether all of `text` matches `pattern`. [`TooComplex`] counts as no match. It cannot occur if the pattern [`is_bounded`].
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    Glob::for_one(pattern, text).matches(text) == Ok(true)
+    Glob::for_single_match(pattern, text).matches(text) == Ok(true)
 }
 
-/// Whether no text, of any length, is too hard for this pattern.
+/// Whether this pattern stays within its step budget for a text of any length.
 #[must_use]
 pub fn is_bounded(pattern: &[u8]) -> bool {
     pattern.len() <= MIXED_MAX
         || pattern.len() <= PARTS_BYTES_MAX && parts::longest_mixed(pattern) <= MIXED_MAX
 }
 
-/// A pattern for many texts.
+/// A pattern that is matched against many texts, with a shared step budget.
 pub struct Glob<'a> {
     pattern: &'a [u8],
     ignore_case: bool,
-    /// Steps that are left beside those of each match.
-    effort: Cell<usize>,
-    /// The pattern in pieces, once that is needed.
+    /// The remaining shared budget, in addition to the allowance of each match.
+    budget: Cell<usize>,
+    /// The compiled pattern, built on first use.
     parts: OnceCell<Parts>,
 }
 
 impl<'a> Glob<'a> {
-    /// A pattern that tells letters of either case apart.
+    /// Creates a case-sensitive pattern.
     #[must_use]
     pub fn new(pattern: &'a [u8]) -> Self {
-        let effort = Cell::new(EFFORT + STEPS_PER_PATTERN_BYTE * pattern.len());
-        Self { pattern, ignore_case: false, effort, parts: OnceCell::new() }
+        let budget = Cell::new(SHARED_BUDGET + STEPS_PER_PATTERN_BYTE * pattern.len());
+        Self { pattern, ignore_case: false, budget, parts: OnceCell::new() }
     }
 
-    /// One with as much effort as a bounded pattern may need for one text.
-    fn for_one(pattern: &'a [u8], text: &[u8]) -> Self {
-        let effort = STEPS_PER_PATTERN_BYTE * pattern.len() + MIXED_MAX / 64 * text.len();
-        Self { effort: Cell::new(effort), ..Self::new(pattern) }
+    /// Creates a pattern with the budget that a bounded pattern needs for `text` alone.
+    fn for_single_match(pattern: &'a [u8], text: &[u8]) -> Self {
+        let budget = STEPS_PER_PATTERN_BYTE * pattern.len() + MIXED_MAX / 64 * text.len();
+        Self { budget: Cell::new(budget), ..Self::new(pattern) }
     }
 
-    /// One to which ASCII letters of either case are alike. (An escaped byte within brackets keeps its case, as in Redis.)
+    /// Creates a pattern that ignores ASCII case. As in Redis, an escaped byte within brackets stays case-sensitive.
     #[must_use]
     pub fn ignoring_case(pattern: &'a [u8]) -> Self {
         Self { ignore_case: true, ..Self::new(pattern) }
     }
 
-    /// Whether the whole of `text` matches.
+    /// Whether all of `text` matches.
     ///
     /// # Errors
-    /// If that takes too long, together with what was asked before.
-    pub fn matches(&self, text: &[u8]) -> Result<bool, TooHard> {
+    /// If this match and the earlier ones together exceed the step budget.
+    pub fn matches(&self, text: &[u8]) -> Result<bool, TooComplex> {
         if text.is_empty() {
-            // As in Redis, where KEYS and SCAN take a plain `*` for everything before they ask here.
+            // As in Redis, where KEYS and SCAN special-case a plain `*` before they call the matcher.
             return Ok(self.pattern.is_empty());
         }
         let allowed = STEPS_MIN + STEPS_PER_BYTE * text.len() + 2 * self.pattern.len().min(SHORT_PATTERN);
-        // Where this way was too long once, it is given up sooner.
+        // Once backtracking has been too slow for this pattern, abandon it sooner.
         let quick = if self.parts.get().is_some() { allowed / 2 } else { allowed };
-        let (found, steps) = within(quick, self.pattern, text, self.ignore_case);
+        let (found, steps) = match_backtracking(quick, self.pattern, text, self.ignore_case);
         self.spend(steps.saturating_sub(allowed))?;
         let Some(found) = found else { return self.matches_by_parts(text, allowed) };
         Ok(found)
     }
 
-    fn matches_by_parts(&self, text: &[u8], allowed: usize) -> Result<bool, TooHard> {
+    fn matches_by_parts(&self, text: &[u8], allowed: usize) -> Result<bool, TooComplex> {
         if self.parts.get().is_none() {
             let can_be = self.pattern.len() <= PARTS_BYTES_MAX;
-            self.spend(if can_be { STEPS_PER_PIECE * self.pattern.len() } else { usize::MAX })?;
+            self.spend(if can_be { COMPILE_STEPS_PER_BYTE * self.pattern.len() } else { usize::MAX })?;
         }
         let parts = self.parts.get_or_init(|| Parts::new(self.pattern, self.ignore_case));
-        let mut steps = allowed + self.effort.get();
+        let mut steps = allowed + self.budget.get();
         let found = parts.matches(text, &mut steps);
-        self.effort.set(steps.min(self.effort.get()));
+        self.budget.set(steps.min(self.budget.get()));
         found
     }
 
-    fn spend(&self, steps: usize) -> Result<(), TooHard> {
-        let left = self.effort.get().checked_sub(steps);
-        self.effort.set(left.unwrap_or(0));
-        left.map(drop).ok_or(TooHard)
+    fn spend(&self, steps: usize) -> Result<(), TooComplex> {
+        let left = self.budget.get().checked_sub(steps);
+        self.budget.set(left.unwrap_or(0));
+        left.map(drop).ok_or(TooComplex)
     }
 }
 
-/// Whether they match, unless it takes more steps than that, and how many it has taken. A step too wide is still taken.
-fn within(steps_max: usize, pattern: &[u8], text: &[u8], ignore_case: bool) -> (Option<bool>, usize) {
+/// The backtracking matcher. Returns the result, or `None` after more than `steps_max` steps, and the number of steps taken. The limit is
+/// checked only on a mismatch, so the count can exceed it.
+fn match_backtracking(
+    steps_max: usize,
+    pattern: &[u8],
+    text: &[u8],
+    ignore_case: bool,
+) -> (Option<bool>, usize) {
     let (mut at_pattern, mut at_text, mut steps) = (0, 0, 0);
-    // The pattern after the last `*`, and where in the text that `*` currently ends.
+    // The pattern position after the last `*`, and the text position where that `*` currently ends.
     let mut last_star: Option<(usize, usize)> = None;
     while at_text < text.len() {
         if pattern.get(at_pattern) == Some(&b'*') {
@@ -155,7 +161,7 @@ fn within(steps_max: usize, pattern: &[u8], text: &[u8], ignore_case: bool) -> (
     (Some(pattern[at_pattern..].iter().all(|byte| *byte == b'*')), steps)
 }
 
-/// Whether the pattern's first part, which is not `*`, matches `byte`, and its width.
+/// Whether the first element of the pattern, which is not `*`, matches `byte`. Also returns the length of the element.
 fn match_one(pattern: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignore_case { byte.to_ascii_lowercase() } else { byte };
     match pattern {
@@ -170,12 +176,12 @@ fn match_one(pattern: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     }
 }
 
-/// Whether the set behind a `[` holds `byte`, and the width of the set, its closing `]` included. A set left open ends
-/// with the pattern.
+/// Whether the class after a `[` contains `byte`. Also returns the length of the class, including the `]`. An unclosed class extends to the
+/// end of the pattern.
 fn match_set(set: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignore_case { byte.to_ascii_lowercase() } else { byte };
     let mut found = false;
-    let (negated, width) = each_of_set(set, |item| {
+    let (negated, width) = for_each_class_item(set, |item| {
         found |= match item {
             Item::Escaped(literal) => literal == byte,
             Item::Byte(literal) => fold(literal) == fold(byte),
@@ -185,16 +191,16 @@ fn match_set(set: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     (found != negated, width)
 }
 
-/// What a set names.
+/// An item of a character class.
 enum Item {
     Byte(u8),
     Escaped(u8),
     Range(u8, u8),
 }
 
-/// Hands out what the set behind a `[` names. Whether it stands for all else, and its width.
+/// Calls `run` for each item of the class after a `[`. Returns whether the class is negated, and its length.
 #[inline]
-fn each_of_set(set: &[u8], mut run: impl FnMut(Item)) -> (bool, usize) {
+fn for_each_class_item(set: &[u8], mut run: impl FnMut(Item)) -> (bool, usize) {
     let negated = set.first() == Some(&b'^');
     let mut at = usize::from(negated);
     loop {
@@ -288,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn pattern_bombs_are_matched_in_another_way() {
+    fn pathological_patterns_use_the_second_matcher() {
         let text = b"a".repeat(20_000);
         for (pattern, fits) in [
             (b"a*".repeat(500), true),
@@ -314,43 +320,55 @@ mod tests {
         }
         let product = [b"*".to_vec(), b"a".repeat(5000), b"b".to_vec()].concat();
         let steps_max = STEPS_MIN + STEPS_PER_BYTE * text.len();
-        assert_eq!(within(steps_max, &product, &text, false).0, None, "it is given up in time");
+        assert_eq!(
+            match_backtracking(steps_max, &product, &text, false).0,
+            None,
+            "backtracking stops at its step limit"
+        );
     }
 
     #[test]
-    fn what_is_too_hard_is_given_up() {
+    fn a_pattern_over_its_budget_fails() {
         let hard = [b"*".to_vec(), b"a?".repeat(5_000), b"ab*".to_vec()].concat();
         let text = b"a".repeat(60_000);
-        assert_eq!(Glob::new(&hard).matches(&text), Err(TooHard));
-        assert!(!is_bounded(&hard) && !matches(&hard, &text), "who cannot tell takes it for no match");
-        // Each match alone may be possible, and all together not.
+        assert_eq!(Glob::new(&hard).matches(&text), Err(TooComplex));
+        assert!(!is_bounded(&hard) && !matches(&hard, &text), "exceeding the budget counts as no match");
+        // Each match fits the budget, but all of them together do not.
         let glob = Glob::new(&hard);
         let results: Vec<_> = (0..40).map(|_| glob.matches(&text[..10_100])).collect();
         assert_eq!(results[0], Ok(false));
-        assert_eq!(results[39], Err(TooHard));
-        // What matches at once, or not at all, costs nothing, before and after.
+        assert_eq!(results[39], Err(TooComplex));
+        // A match that succeeds or fails quickly needs no shared budget, so it works after the budget is spent.
         for glob in [glob, Glob::new(&hard)] {
             assert_eq!(glob.matches(b"xyz"), Ok(false));
             assert_eq!(glob.matches(&[&b"a".repeat(10_001)[..], b"b"].concat()), Ok(true));
         }
         let long = [b"*".to_vec(), b"a".repeat(2 << 20), b"b".to_vec()].concat();
-        assert_eq!(Glob::new(&long).matches(&b"a".repeat(3 << 20)), Err(TooHard));
+        assert_eq!(Glob::new(&long).matches(&b"a".repeat(3 << 20)), Err(TooComplex));
         assert_eq!(Glob::new(&long).matches(&b"a".repeat(60)), Ok(false));
-        assert_eq!(Glob::new(&long[1..]).matches(&long[1..]), Ok(true), "as long as may be, if it is easy");
-        // Many texts, each of which fits nothing of a long set.
+        assert_eq!(
+            Glob::new(&long[1..]).matches(&long[1..]),
+            Ok(true),
+            "a simple pattern may have any length"
+        );
+        // Many texts, none of which matches a long class.
         let set = [&b"["[..], &b"b".repeat(40_000), b"]x"].concat();
         let glob = Glob::new(&set);
-        assert!((0..1000).any(|_| glob.matches(b"a") == Err(TooHard)));
+        assert!((0..1000).any(|_| glob.matches(b"a") == Err(TooComplex)));
     }
 
     #[test]
-    fn a_bounded_pattern_is_too_hard_for_no_text() {
+    fn a_bounded_pattern_stays_within_its_budget() {
         let text = b"a".repeat(300_000);
         for middle in [b"a?".repeat(MIXED_MAX / 2 - 1), b"a?".repeat(20), b"[ac]".repeat(MIXED_MAX - 1)] {
             let pattern = [b"*".to_vec(), middle, b"b*".to_vec()].concat();
             assert!(is_bounded(&pattern), "{}", pattern.len());
             assert_eq!(Glob::new(&pattern).matches(&text), Ok(false));
-            assert_eq!(Glob::for_one(&pattern, &text).matches(&text), Ok(false), "as `matches()` does");
+            assert_eq!(
+                Glob::for_single_match(&pattern, &text).matches(&text),
+                Ok(false),
+                "as `matches()` does"
+            );
         }
         assert!(is_bounded(&b"a".repeat(1 << 20)) && is_bounded(b"*") && is_bounded(b""));
         assert!(is_bounded(&[&b"*"[..], &b"?".repeat(100_000), b"*"].concat()));
@@ -358,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_agree() {
-        // All patterns and texts of a few bytes, by counting.
+    fn both_matchers_agree() {
+        // Enumerates all patterns and texts of up to 3 bytes.
         let (parts, letters) = (b"ab*?[]^-\\A", b"abA-]");
         let words = |alphabet: &[u8], length: u32| -> Vec<Vec<u8>> {
             let digits = |n: usize| (0..length).map(move |i| n / alphabet.len().pow(i) % alphabet.len());
@@ -370,7 +388,7 @@ mod tests {
         for pattern in (0..=3).flat_map(|length| words(parts, length)) {
             for text in &texts {
                 for ignore_case in [false, true] {
-                    let simple = within(usize::MAX, &pattern, text, ignore_case).0;
+                    let simple = match_backtracking(usize::MAX, &pattern, text, ignore_case).0;
                     let other =
                         Parts::new(&pattern, ignore_case).matches(text, &mut usize::MAX.clone()).unwrap();
                     let show = (pattern.escape_ascii(), text.escape_ascii());
@@ -383,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_agree_on_long_ones() {
+    fn both_matchers_agree_on_long_patterns() {
         let text: Vec<u8> = (0..3000_u32).map(|n| b'a' + (n * n / 7 % 3) as u8).collect();
         for length in [1, 63, 64, 65, 128, 300, 2999, 3000, 3001] {
             for from in [0, 1, 17, 1000] {
@@ -391,7 +409,7 @@ mod tests {
                 middle.iter_mut().step_by(5).for_each(|byte| *byte = b'?');
                 for (before, after) in [("*", "*"), ("", "*"), ("*", ""), ("a*", "*b"), ("*c*", "*a*")] {
                     let pattern = [before.as_bytes(), &middle, after.as_bytes()].concat();
-                    let simple = within(usize::MAX, &pattern, &text, false).0;
+                    let simple = match_backtracking(usize::MAX, &pattern, &text, false).0;
                     let other = Parts::new(&pattern, false).matches(&text, &mut usize::MAX.clone());
                     assert_eq!(simple, Some(other.unwrap()), "{before} {length} {from} {after}");
                 }
@@ -403,13 +421,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn both_ways_agree_on_what_has_many_parts(
+        fn both_matchers_agree_on_patterns_with_many_parts(
             pattern in prop::collection::vec(prop::sample::select(vec!["a", "b", "A", "?", "*", "*", "[ab]", "[^a]", "[", "\\b"]), 0..14),
             text in prop::collection::vec(prop::sample::select(vec![b'a', b'b', b'c', b'[']), 1..20),
             ignore_case: bool,
         ) {
             let pattern = pattern.concat().into_bytes();
-            let simple = within(usize::MAX, &pattern, &text, ignore_case).0;
+            let simple = match_backtracking(usize::MAX, &pattern, &text, ignore_case).0;
             let other = Parts::new(&pattern, ignore_case).matches(&text, &mut usize::MAX.clone()).unwrap();
             prop_assert_eq!(simple, Some(other), "{} {}", pattern.escape_ascii(), text.escape_ascii());
         }

@@ -1,59 +1,63 @@
-//! The level: the version of what commands mean that is in force (R12, R84, R85).
+//! The cluster version (`level`): the version of the command semantics that is in effect (R12, R84, R85).
 //!
-//! Replies and effects are in the digest that replicas compare, so two programs that differ in either cannot be replicas of
-//! one log at the same time. Each difference is therefore a named switch in [`Behaviour`], and hangs on the level. The level
-//! is part of the state: it is raised by an entry of the log, once all members know the next one, and never goes back. A
-//! program carries out every level from [`OLDEST`] on as the programs of that time did.
+//! Replies and effects go into the digest that replicas compare, so all replicas of a log must execute each entry identically, whatever
+//! binary they run. Every change of semantics is therefore a feature flag in [`Behaviour`], enabled from some cluster version on.
+//!
+//! The cluster version is replicated state. A log entry raises it once all members support the next version, and it never decreases. A
+//! binary implements every version from [`OLDEST`] on exactly as the releases of that version did.
 
-/// The oldest level that this software carries out, with which every cluster of 9da9938 began.
+/// The oldest cluster version that this binary supports. Clusters created by release 9da9938 start at it.
 pub const OLDEST: u16 = 5;
 
-/// The newest one. New clusters begin with it.
+/// The newest cluster version that this binary supports. New clusters start at it.
 pub const NEWEST: u16 = 7;
 
-/// What a level means, difference by difference.
+/// The feature flags of a cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behaviour {
-    /// The level.
+    /// The cluster version.
     pub level: u16,
-    /// Of a reply that is an error, only the first word is in the running digest: its text may be bettered without a new level. What a
-    /// script can see of it may not.
-    pub hashes_kinds_of_errors: bool,
-    /// What is there for a command that waits is left to its own node, which fetches it: a node that is dead takes nothing. Before,
-    /// any node's entry gave it away.
-    pub waiters_fetch: bool,
-    /// What RESTORE and FUNCTION RESTORE unpack has limits.
-    pub limits_unpacking: bool,
-    /// The lag of a group of a stream is counted; before it was worked out, wrongly once entries were deleted.
+    /// Only the code of an error reply goes into the running digest, so its text can change without a new cluster version. Error texts that
+    /// a script can see cannot.
+    pub hashes_error_codes: bool,
+    /// The gateway node of a blocked client fetches the data that arrives for it, so a dead node consumes nothing. When off, an entry from
+    /// any node hands the data to the client.
+    pub blocked_clients_fetch: bool,
+    /// RESTORE and FUNCTION RESTORE limit the decompressed size of a payload.
+    pub limits_decompression: bool,
+    /// The lag of a consumer group is counted. When off, it is derived from counters and can be wrong after entries are deleted.
     pub counts_lag: bool,
-    /// Of the scripts that EVAL has brought, those in use stay; before, the oldest went.
+    /// The EVAL script cache keeps the scripts that are in use. When off, it evicts the oldest script.
     pub keeps_used_scripts: bool,
-    /// What scripts share is locked, all their work counts in proportion, no address shows, and a library is loaded once, not for each
-    /// call.
-    pub guards_scripts: bool,
-    /// Numbers of scripts from 2^63 on become arguments as what they are; before, as the largest integer.
+    /// State shared between scripts is read-only, all work of a script is charged in proportion to its cost, and memory addresses are
+    /// hidden. A function library is loaded once instead of for each call.
+    pub isolates_scripts: bool,
+    /// A Lua number of 2^63 or more keeps its value as a command argument. When off, it is clamped to the largest integer.
     pub keeps_large_numbers: bool,
-    /// What a reply has beyond its bound is neither written nor hashed, nor handed to a script.
+    /// The part of a reply beyond the size limit is not written, hashed or passed to a script.
     pub bounds_replies: bool,
-    /// Scripts may ask INFO and its like, and hear what all replicas know.
-    pub scripts_may_ask: bool,
-    /// What scripts write is in the running digest: if it differs, that shows at the entry that made it.
-    pub hashes_what_scripts_write: bool,
-    /// Rights are judged for the keys that a command uses. Below, words of options were taken for keys, and the other way round, if
-    /// names were like them.
+    /// Scripts may call INFO and similar commands. The reply contains only what is the same on all replicas.
+    pub scripts_may_call_info: bool,
+    /// The writes of scripts go into the running digest, so a divergence is detected at the entry that caused it.
+    pub hashes_script_writes: bool,
+    /// ACL checks use the keys that a command really accesses. When off, a key named like an option can be mistaken for that option, and
+    /// vice versa.
     pub finds_keys_as_commands_do: bool,
-    /// `ONCE session n` covers the transaction that it stands in.
-    pub knows_once: bool,
-    /// SET may ask what the key holds: IFEQ and its like. Below, these are unknown words.
-    pub compares_strings: bool,
-    /// An entry reclaims expired keys in proportion to its size; before, up to a thousand.
+    /// `ONCE session n` makes the enclosing transaction idempotent.
+    pub supports_once: bool,
+    /// SET accepts conditions on the current value, such as IFEQ. When off, these options are unknown.
+    pub supports_set_conditions: bool,
+    /// An entry reclaims expired keys in proportion to its size. When off, it reclaims up to 1,000.
     pub reclaims_in_proportion: bool,
-    /// Entries may say how many listen to a channel: PUBLISH answers it within transactions and scripts.
-    pub tells_listeners: bool,
-    /// There may be several shards.
-    pub knows_shards: bool,
-    /// Older commands have the options that Redis has added since 7.2, RESTORE takes later payloads, and the version says so.
+    /// Entries may carry the subscriber count of a channel, which PUBLISH returns inside transactions and scripts.
+    pub counts_subscribers: bool,
+    /// The cluster may have more than one shard.
+    pub supports_shards: bool,
+    /// Existing commands accept the options that Redis added after 7.2, RESTORE accepts newer payloads, and the reported Redis version is
+    /// 7.4.
     pub follows_later_redis: bool,
+    /// The running digest hashes the reply of each element by itself, so that elements can be executed in parallel.
+    pub hashes_elements_apart: bool,
     /// ONCE sessions and cache leases belong to a user, are bounded per user, and are removed with that user.
     pub owns_sessions: bool,
     /// Jobs with CALL are bounded per user, pause while their user is disabled or lacks the permission, and are removed with that user.
@@ -64,18 +68,21 @@ pub struct Behaviour {
     pub dumps_every_type: bool,
     /// Commands added since Redis 7.2 agree with Redis 8.8 in their key flags and edge cases.
     pub follows_redis_8_8: bool,
-    /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs of one name never overlap.
+    /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs with the same name
+    /// never overlap.
     pub schedules_jobs_fairly: bool,
-    /// What falls due while a key or a shard is locked fires when the lock is released.
+    /// A timer that falls due while its key or shard is locked fires when the lock is released.
     pub keeps_timers: bool,
     /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
     pub bounds_captures: bool,
-    /// A command behind ONCE is admitted as it would be alone, and a command that cannot block is refused before it changes anything.
+    /// A command wrapped in ONCE is admitted as it would be alone, and a command that cannot block is refused before it changes anything.
     pub checks_nested_commands: bool,
+    /// Shards may share one log.
+    pub shares_logs: bool,
 }
 
 impl Behaviour {
-    /// The version of Redis that clients and scripts are told. From 8.0 on, libraries would count on JSON and search.
+    /// The Redis version reported to clients and scripts. It stays below 8.0, where client libraries would expect JSON and search.
     #[must_use]
     pub fn redis_version(&self) -> &'static str {
         if self.follows_later_redis { "7.4.0" } else { "7.2.0" }
@@ -85,23 +92,24 @@ impl Behaviour {
         let (six, seven) = (level >= 6, level >= 7);
         Self {
             level,
-            hashes_kinds_of_errors: six,
-            waiters_fetch: six,
-            limits_unpacking: six,
+            hashes_error_codes: six,
+            blocked_clients_fetch: six,
+            limits_decompression: six,
             counts_lag: six,
             keeps_used_scripts: six,
-            guards_scripts: six,
+            isolates_scripts: six,
             keeps_large_numbers: six,
             bounds_replies: six,
-            scripts_may_ask: six,
-            hashes_what_scripts_write: six,
+            scripts_may_call_info: six,
+            hashes_script_writes: six,
             finds_keys_as_commands_do: six,
-            knows_once: six,
-            compares_strings: six,
+            supports_once: six,
+            supports_set_conditions: six,
             reclaims_in_proportion: six,
-            tells_listeners: six,
-            knows_shards: six,
+            counts_subscribers: six,
+            supports_shards: six,
             follows_later_redis: six,
+            hashes_elements_apart: seven,
             owns_sessions: seven,
             owns_jobs: seven,
             owns_captures: seven,
@@ -111,6 +119,7 @@ impl Behaviour {
             keeps_timers: seven,
             bounds_captures: seven,
             checks_nested_commands: seven,
+            shares_logs: seven,
         }
     }
 }
@@ -118,16 +127,16 @@ impl Behaviour {
 static BEHAVIOURS: [Behaviour; (NEWEST - OLDEST + 1) as usize] =
     [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7)];
 
-/// What a level means.
+/// Returns the feature flags of a cluster version.
 ///
 /// # Panics
-/// If this software does not know it.
+/// If this binary does not support the version.
 #[must_use]
 pub fn behaviour(level: u16) -> &'static Behaviour {
     &BEHAVIOURS[usize::from(level - OLDEST)]
 }
 
-/// Whether this software carries out a level.
+/// Whether this binary supports a cluster version.
 #[must_use]
 pub fn is_known(level: u16) -> bool {
     (OLDEST..=NEWEST).contains(&level)

@@ -1,54 +1,55 @@
-//! Redis's listpack: short strings and integers, one behind the other.
+//! Redis's listpack format: a compact sequence of short strings and integers.
 //!
-//! Nodes of streams are kept in it, because how full one is decides where the next one begins, and that shows in what
-//! `XTRIM ~` leaves. `DUMP` and `RESTORE` speak it for all other types. An element is a head that says what it is, its
-//! bytes, and its length so far, written so that it can be read backwards. Numbers of more than one byte are
-//! little-endian:
+//! Stream nodes are stored as listpacks, because the size of a node decides where the next one starts, which `XTRIM ~` exposes. `DUMP` and
+//! `RESTORE` use the format for the other types as well.
 //!
-//! | head | element |
+//! An element consists of an encoding header, the data, and the length of both (the backlen), which can be read backwards. Multi-byte
+//! numbers are little-endian.
+//!
+//! | header | element |
 //! |---|---|
 //! | `0xxxxxxx` | integer 0 to 127 |
-//! | `10xxxxxx` | string, below 64 bytes |
-//! | `110xxxxx` and a byte | integer of 13 bits, high bits first |
-//! | `1110xxxx` and a byte | string, below 4096 bytes, high bits of the length first |
+//! | `10xxxxxx` | string shorter than 64 bytes |
+//! | `110xxxxx` and 1 byte | 13-bit integer, high bits first |
+//! | `1110xxxx` and 1 byte | string shorter than 4096 bytes, high bits of the length first |
 //! | `0xf0` and 4 bytes | string |
-//! | `0xf1` to `0xf4` and 2, 3, 4, 8 bytes | integer |
-//! | `0xff` | the end |
+//! | `0xf1` to `0xf4` and 2, 3, 4 or 8 bytes | integer |
+//! | `0xff` | end marker |
 
 use std::ops::Deref;
 
 use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
 
-/// Total length and number of elements in front.
+/// The size of the listpack header, which holds the total length and the element count.
 pub const HEADER_LEN: usize = 6;
 
-/// What stands in the place of a number of elements that does not fit.
+/// The element count in the header when the real count does not fit.
 const COUNT_UNKNOWN: u16 = u16::MAX;
 
 const END: u8 = 0xff;
 
-/// Longest head with the longest length behind the element.
+/// The longest element header plus the longest backlen.
 const OVERHEAD_MAX: usize = 5 + 5;
 
-/// A string that may be kept as an integer.
+/// A listpack element: a string that may be encoded as an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Element<'a> {
-    /// The text of this integer.
+    /// The decimal text of this integer.
     Int(i64),
-    /// These bytes.
+    /// Raw bytes.
     Bytes(&'a [u8]),
 }
 
 /// The text of an element.
 #[derive(Clone, Copy)]
 pub enum Text<'a> {
-    /// In a listpack.
+    /// Bytes borrowed from a listpack.
     Bytes(&'a [u8]),
-    /// Written now.
+    /// A formatted integer.
     Digits {
-        /// From the end of which they are.
+        /// The buffer. The text starts at index 0.
         digits: [u8; I64_TEXT_BYTES_MAX],
-        /// How many.
+        /// The length of the text.
         len: u8,
     },
 }
@@ -65,12 +66,12 @@ impl Deref for Text<'_> {
 }
 
 impl<'a> Element<'a> {
-    /// As it is kept: what is the text of an integer is one.
+    /// Chooses the encoding of `text`: the canonical text of an integer becomes an integer.
     pub fn of(text: &'a [u8]) -> Self {
         parse_i64(text).map_or(Self::Bytes(text), Self::Int)
     }
 
-    /// Its text.
+    /// The text of the element.
     pub fn text(self) -> Text<'a> {
         match self {
             Self::Bytes(bytes) => Text::Bytes(bytes),
@@ -84,7 +85,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The integer, if it is one.
+    /// The value, if the element is encoded as an integer.
     pub fn int(self) -> Option<i64> {
         match self {
             Self::Int(number) => Some(number),
@@ -92,8 +93,8 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// Whether its text is this.
-    pub fn is(self, text: &[u8]) -> bool {
+    /// Whether the text of the element equals `text`.
+    pub fn equals(self, text: &[u8]) -> bool {
         match self {
             Self::Bytes(bytes) => bytes == text,
             Self::Int(number) => parse_i64(text) == Some(number),
@@ -101,7 +102,7 @@ impl<'a> Element<'a> {
     }
 }
 
-/// An empty listpack with room for so many bytes.
+/// Creates an empty listpack with a capacity of `capacity` bytes.
 pub fn new(capacity: usize) -> Vec<u8> {
     let mut pack = Vec::with_capacity(capacity.max(HEADER_LEN + 1));
     pack.extend_from_slice(&[0; HEADER_LEN]);
@@ -110,26 +111,26 @@ pub fn new(capacity: usize) -> Vec<u8> {
     pack
 }
 
-/// Elements being added to the end of a listpack; [`Self::finish`] makes it whole again.
+/// Appends elements to a listpack. The listpack is invalid until [`Self::finish`] is called.
 pub struct Appender<'a> {
     pack: &'a mut Vec<u8>,
     added: usize,
 }
 
 impl<'a> Appender<'a> {
-    /// Opens a listpack at its end.
+    /// Starts appending to `pack`.
     pub fn new(pack: &'a mut Vec<u8>) -> Self {
         let end = pack.pop();
         debug_assert_eq!(end, Some(END));
         Self { pack, added: 0 }
     }
 
-    /// Adds an integer.
+    /// Appends an integer.
     pub fn int(&mut self, number: i64) {
         self.element(Element::Int(number));
     }
 
-    /// Adds a string, as an integer if it is the text of one.
+    /// Appends a string, encoded as an integer if possible.
     pub fn text(&mut self, text: &[u8]) {
         self.element(Element::of(text));
     }
@@ -139,7 +140,7 @@ impl<'a> Appender<'a> {
         self.added += 1;
     }
 
-    /// Writes the end and the header.
+    /// Writes the end marker and updates the header.
     pub fn finish(self) {
         self.pack.push(END);
         let count = count(self.pack).map(|count| count + self.added);
@@ -147,7 +148,7 @@ impl<'a> Appender<'a> {
     }
 }
 
-/// The number of elements that the header tells, if it tells one.
+/// The element count in the header, if it is known.
 fn count(pack: &[u8]) -> Option<usize> {
     let count = u16::from_le_bytes([pack[4], pack[5]]);
     (count != COUNT_UNKNOWN).then_some(usize::from(count))
@@ -160,7 +161,7 @@ fn set_header(pack: &mut [u8], count: Option<usize>) {
     pack[4..HEADER_LEN].copy_from_slice(&count.to_le_bytes());
 }
 
-/// Puts an integer in the place of the element at `at`.
+/// Replaces the element at offset `at` with an integer.
 pub fn replace_int(pack: &mut Vec<u8>, at: usize, number: i64) {
     let old_end = next(pack, at);
     let mut element = Vec::with_capacity(OVERHEAD_MAX);
@@ -190,7 +191,7 @@ fn put(out: &mut Vec<u8>, element: Element<'_>) {
             out.extend_from_slice(bytes);
         }
     }
-    let (backwards, count) = backwards(out.len() - begin);
+    let (backwards, count) = encode_backlen(out.len() - begin);
     out.extend_from_slice(&backwards[..count]);
 }
 
@@ -218,8 +219,8 @@ fn put_int(out: &mut Vec<u8>, number: i64) {
     }
 }
 
-/// Bytes of the length behind an element of `len` bytes.
-fn backwards_len(len: usize) -> usize {
+/// The size of the backlen of an element of `len` bytes.
+fn backlen_size(len: usize) -> usize {
     match len {
         ..=127 => 1,
         128..16_383 => 2,
@@ -229,10 +230,10 @@ fn backwards_len(len: usize) -> usize {
     }
 }
 
-/// What stands behind an element of `len` bytes, and how much of it counts: seven bits to a byte, high bits first, and
-/// all but the first byte marked.
-fn backwards(len: usize) -> ([u8; 5], usize) {
-    let count = backwards_len(len);
+/// Encodes the backlen of an element of `len` bytes, and returns the buffer and the number of bytes used. Each byte holds 7 bits, high bits
+/// first. All bytes but the first have their top bit set.
+fn encode_backlen(len: usize) -> ([u8; 5], usize) {
+    let count = backlen_size(len);
     let mut bytes = [0; 5];
     for (i, byte) in bytes[..count].iter_mut().enumerate() {
         let mark = if i == 0 { 0 } else { 0x80 };
@@ -241,8 +242,8 @@ fn backwards(len: usize) -> ([u8; 5], usize) {
     (bytes, count)
 }
 
-/// The length of head and data of the element at `at`, without what is behind them. `None` at the end, or if the head
-/// or the length of the listpack does not allow it.
+/// The length of the element at offset `at`, without its backlen. `None` at the end marker, or if the element header is invalid or
+/// truncated.
 fn encoded_len(pack: &[u8], at: usize) -> Option<usize> {
     Some(match *pack.get(at)? {
         0..0x80 => 1,
@@ -261,7 +262,7 @@ fn encoded_len(pack: &[u8], at: usize) -> Option<usize> {
     })
 }
 
-/// The element at `at` of a sound listpack.
+/// The element at offset `at` of a valid listpack.
 pub fn get(pack: &[u8], at: usize) -> Element<'_> {
     let int = |len: usize| {
         let bytes = &pack[at + 1..at + 1 + len];
@@ -277,23 +278,23 @@ pub fn get(pack: &[u8], at: usize) -> Element<'_> {
             let bits = i64::from(head & 0x1f) << 8 | i64::from(pack[at + 1]);
             Element::Int(if bits < 1 << 12 { bits } else { bits - (1 << 13) })
         }
-        0xe0..0xf0 => Element::Bytes(&pack[at + 2..at + encoded_len(pack, at).expect("a sound listpack")]),
-        0xf0 => Element::Bytes(&pack[at + 5..at + encoded_len(pack, at).expect("a sound listpack")]),
+        0xe0..0xf0 => Element::Bytes(&pack[at + 2..at + encoded_len(pack, at).expect("a valid listpack")]),
+        0xf0 => Element::Bytes(&pack[at + 5..at + encoded_len(pack, at).expect("a valid listpack")]),
         0xf1 => int(2),
         0xf2 => int(3),
         0xf3 => int(4),
         0xf4 => int(8),
-        _ => panic!("a sound listpack has no element of this kind"),
+        _ => panic!("invalid element encoding in a validated listpack"),
     }
 }
 
-/// Where the element behind that at `at` begins.
+/// The offset of the element after the one at `at`.
 pub fn next(pack: &[u8], at: usize) -> usize {
-    let len = encoded_len(pack, at).expect("a sound listpack");
-    at + len + backwards_len(len)
+    let len = encoded_len(pack, at).expect("a valid listpack");
+    at + len + backlen_size(len)
 }
 
-/// Where the element in front of that at `at` begins; there is one.
+/// The offset of the element before the one at `at`. There must be one.
 pub fn previous(pack: &[u8], at: usize) -> usize {
     let (mut len, mut i) = (0, at);
     for shift in 0.. {
@@ -307,17 +308,17 @@ pub fn previous(pack: &[u8], at: usize) -> usize {
     at - bytes - len
 }
 
-/// Whether there is no element at `at`.
+/// Whether `at` is past the last element.
 pub fn is_end(pack: &[u8], at: usize) -> bool {
     at + 1 >= pack.len()
 }
 
-/// Where the end of a sound listpack is.
+/// The offset of the end marker of a valid listpack.
 pub fn end(pack: &[u8]) -> usize {
     pack.len() - 1
 }
 
-/// All elements of a sound listpack.
+/// Iterates over a valid listpack.
 pub fn elements(pack: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut at = HEADER_LEN;
     std::iter::from_fn(move || {
@@ -330,7 +331,7 @@ pub fn elements(pack: &[u8]) -> impl Iterator<Item = Element<'_>> {
     })
 }
 
-/// The number of elements, if the bytes are a sound listpack: whatever is read from it afterwards is within it.
+/// Validates a listpack and returns its element count. Reads from a validated listpack stay in bounds.
 pub fn validate(pack: &[u8]) -> Option<usize> {
     let total: [u8; 4] = pack.get(..4)?.try_into().ok()?;
     if pack.len() < HEADER_LEN + 1 || u32::from_le_bytes(total) as usize != pack.len() || *pack.last()? != END
@@ -342,14 +343,14 @@ pub fn validate(pack: &[u8]) -> Option<usize> {
         at = validate_element(pack, at)?;
         found += 1;
     }
-    let told = count(pack).is_none_or(|count| count == found);
-    (at == end(pack) && told).then_some(found)
+    let count_matches = count(pack).is_none_or(|count| count == found);
+    (at == end(pack) && count_matches).then_some(found)
 }
 
-/// Where the next element begins.
+/// Validates the element at `at` and returns the offset of the next one.
 fn validate_element(pack: &[u8], at: usize) -> Option<usize> {
     let len = encoded_len(pack, at)?;
-    let (backwards, behind) = backwards(len);
+    let (backwards, behind) = encode_backlen(len);
     let next = at + len + behind;
     (pack.get(at + len..next)? == &backwards[..behind] && next < pack.len()).then_some(next)
 }
@@ -394,13 +395,13 @@ mod tests {
         let mut at = end(&pack);
         for text in texts.iter().rev() {
             at = previous(&pack, at);
-            assert!(get(&pack, at).is(text));
+            assert!(get(&pack, at).equals(text));
         }
         assert_eq!(at, HEADER_LEN);
     }
 
     #[test]
-    fn more_elements_than_the_header_can_tell() {
+    fn more_elements_than_the_header_can_count() {
         let texts = vec!["7"; 70_000];
         let pack = pack(&texts);
         assert_eq!(validate(&pack), Some(70_000));

@@ -1,7 +1,10 @@
-//! Numbers as Redis reads and writes them.
+//! Number parsing and formatting, compatible with Redis.
 //!
-//! Everything here is integer arithmetic or a correctly rounded conversion, so that a number has the same
-//! bits and the same text on every machine (R12): no platform libm, no `long double` of the host.
+//! The module uses only integer arithmetic and correctly rounded conversions, never the platform's libm or `long double`. A number
+//! therefore has the same bits and the same text on every machine (R12).
+//!
+//! `scan` parses the `strtod` grammar, `rounding` rounds to a binary format, `float` handles `double`, and `extended` emulates 80-bit
+//! floats.
 
 mod extended;
 mod float;
@@ -11,13 +14,12 @@ mod scan;
 pub use extended::{Extended, IncrementError, increment_by_float};
 pub use float::{format_f64, format_f64_17g, format_g, parse_f64};
 
-/// Longest text of a 64-bit integer, in bytes: `-9223372036854775808`.
+/// The maximum text length of a 64-bit integer, in bytes: `-9223372036854775808`.
 pub const I64_TEXT_BYTES_MAX: usize = 20;
 
-/// Reads a signed 64-bit integer in its one canonical form: an optional `-`, then digits without a leading
-/// zero.
+/// Parses a signed 64-bit integer in canonical form: an optional `-`, then digits without a leading zero.
 ///
-/// `+1`, `01`, `-0`, blanks, an empty text and anything out of range are `None`, as in Redis.
+/// As in Redis, `+1`, `01`, `-0`, whitespace, an empty text and values out of range are rejected.
 #[must_use]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {

@@ -1,8 +1,7 @@
-//! A few short byte strings, one behind the other in one allocation.
+//! A short sequence of byte strings in a single allocation.
 //!
-//! Small sets, hashes and sorted sets are kept so, as in Redis: looking at all of them costs less than following
-//! pointers, and there is next to no overhead. They stay in the order in which they were put in, which is part of the
-//! state, as a snapshot keeps it (R11).
+//! Small lists, sets, hashes and sorted sets use it where Redis uses a listpack: a linear scan is cheaper than chasing pointers, and there
+//! is almost no overhead. The strings keep their insertion order. That order is part of the state, and snapshots preserve it (R11).
 
 use std::{
     fmt,
@@ -11,18 +10,19 @@ use std::{
 
 use smallvec::SmallVec;
 
-/// The strings. Each has its length in front, and their number stands in front of all: one byte below 128, else five.
-/// Nothing is allocated beyond them, since small values are many; growing costs no more than going through them.
+/// A count followed by length-prefixed strings. A count or length takes 1 byte below 128, and 5 bytes otherwise.
+///
+/// There is no spare capacity, because small values are numerous and reallocating costs no more than a scan.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Packed(Box<[u8]>);
 
 impl Packed {
-    /// No strings.
+    /// Creates an empty sequence.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// These strings, with one allocation.
+    /// Packs `strings` with a single allocation.
     pub fn of<T: Deref<Target = [u8]>>(strings: &[T]) -> Self {
         if strings.is_empty() {
             return Self::default();
@@ -41,12 +41,12 @@ impl Packed {
         Self(bytes.into_boxed_slice())
     }
 
-    /// Those that [`Self::into_bytes`] gave.
+    /// The inverse of [`Self::into_bytes`].
     pub fn from_bytes(bytes: Box<[u8]>) -> Self {
         Self(bytes)
     }
 
-    /// The allocation itself: its first byte is [`FIRST_BYTE_MAX`] at most, and empty it is if there are no strings.
+    /// Returns the allocation. It is empty if there are no strings. Otherwise its first byte is at most [`FIRST_BYTE_MAX`].
     pub fn into_bytes(self) -> Box<[u8]> {
         self.0
     }
@@ -56,14 +56,14 @@ impl Packed {
         self.head().0
     }
 
-    /// Whether there are none.
+    /// Whether there are no strings.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
-        /// The allocation.
+        /// Allocator overhead.
         const OVERHEAD_BYTES: usize = 8;
         self.0.len() + OVERHEAD_BYTES
     }
@@ -83,14 +83,14 @@ impl Packed {
         strings
     }
 
-    /// The index of the first string that equals `wanted`, looking at every `step`-th one from `first` on.
+    /// The index of the first string that equals `wanted`, checking every `step`-th string from index `first`.
     pub fn find(&self, wanted: &[u8], first: usize, step: usize) -> Option<usize> {
         let mut strings = self.iter().enumerate().skip(first).step_by(step);
         strings.find(|(_, string)| *string == wanted).map(|(i, _)| i)
     }
 
-    /// Whether no two of every `step`-th string are equal.
-    pub fn all_differ(&self, step: usize) -> bool {
+    /// Whether the strings at indexes 0, `step`, 2 × `step`, ... are distinct.
+    pub fn all_distinct(&self, step: usize) -> bool {
         let mut strings: SmallVec<[&[u8]; 64]> = self.iter().step_by(step).collect();
         strings.sort_unstable();
         strings.is_sorted_by(|a, b| a < b)
@@ -102,7 +102,7 @@ impl Packed {
         self.put(end..end, 0, &[string]);
     }
 
-    /// As [`Self::push`]; false if the string is too long, or the strings too many, for any that was packed by us.
+    /// Like [`Self::push`], for untrusted input. Returns false if the length or the count would exceed 32 bits.
     pub fn push_checked(&mut self, string: &[u8]) -> bool {
         let fits = u32::try_from(string.len()).is_ok() && self.len() < u32::MAX as usize;
         if fits {
@@ -111,30 +111,30 @@ impl Packed {
         fits
     }
 
-    /// Puts strings in front of that at `index`, which may be the end.
+    /// Inserts strings before `index`, which may equal the length.
     pub fn insert(&mut self, index: usize, strings: &[&[u8]]) {
-        let (at, _) = self.place(index, 0);
+        let (at, _) = self.byte_range(index, 0);
         self.put(at..at, 0, strings);
     }
 
-    /// Puts another string in the place of that at `index`.
+    /// Replaces the string at `index`.
     pub fn replace(&mut self, index: usize, string: &[u8]) {
-        let (begin, end) = self.place(index, 1);
+        let (begin, end) = self.byte_range(index, 1);
         self.put(begin..end, 1, &[string]);
     }
 
-    /// Takes out `count` strings from `index` on.
+    /// Removes `count` strings starting at `index`.
     pub fn remove(&mut self, index: usize, count: usize) {
-        let (begin, end) = self.place(index, count);
+        let (begin, end) = self.byte_range(index, count);
         self.put(begin..end, count, &[]);
     }
 
-    /// The number of strings, and how many bytes tell it.
+    /// The number of strings, and the size of the header that holds it.
     fn head(&self) -> (usize, usize) {
         head(&self.0)
     }
 
-    /// Puts strings in the place of `count` others, whose bytes are at `range`.
+    /// Replaces the `count` strings that occupy the byte range `range` with `strings`.
     fn put(&mut self, range: Range<usize>, count: usize, strings: &[&[u8]]) {
         let (old_count, old_head_len) = self.head();
         let new_count = old_count - count + strings.len();
@@ -165,9 +165,13 @@ impl Packed {
         self.0 = bytes.into_boxed_slice();
     }
 
-    /// Where `count` strings from `index` on begin and end.
-    fn place(&self, index: usize, count: usize) -> (usize, usize) {
-        assert!(index + count <= self.len(), "{count} strings from {index} of {}", self.len());
+    /// The start and end offsets of `count` strings starting at `index`.
+    fn byte_range(&self, index: usize, count: usize) -> (usize, usize) {
+        assert!(
+            index + count <= self.len(),
+            "{count} strings at index {index} exceed the length {}",
+            self.len()
+        );
         let mut strings = self.iter();
         for _ in 0..index {
             strings.next();
@@ -180,14 +184,14 @@ impl Packed {
     }
 }
 
-/// The highest first byte: see [`Packed::into_bytes`].
+/// The highest possible first byte of [`Packed::into_bytes`].
 pub const FIRST_BYTE_MAX: u8 = 0x80;
 
 fn head(bytes: &[u8]) -> (usize, usize) {
     if bytes.is_empty() { (0, 0) } else { decode_len(bytes) }
 }
 
-/// Brings what begins at `from` to `to`, and the length to what it needs then.
+/// Moves `bytes[from..]` to offset `to`, and resizes the vector to match.
 fn move_tail(bytes: &mut Vec<u8>, from: usize, to: usize) {
     let len = bytes.len();
     if to > from {
@@ -204,16 +208,16 @@ impl fmt::Debug for Packed {
     }
 }
 
-/// See [`Packed::iter`].
+/// An iterator over the strings of a [`Packed`].
 #[derive(Clone)]
 pub struct Iter<'a> {
-    /// Begins with the next string; may end behind the last one.
+    /// Starts at the next string. It may extend past the last string of the range.
     rest: &'a [u8],
     left: usize,
 }
 
 impl<'a> Iter<'a> {
-    /// The strings of [`Packed::into_bytes`].
+    /// Iterates over the result of [`Packed::into_bytes`].
     pub fn of(bytes: &'a [u8]) -> Self {
         let (left, head_len) = head(bytes);
         Self { rest: &bytes[head_len..], left }
@@ -236,7 +240,7 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-/// The last one is found by going through all.
+/// Each step from the back takes linear time.
 impl DoubleEndedIterator for Iter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
         let last = self.clone().nth(self.left.checked_sub(1)?)?;
@@ -247,7 +251,7 @@ impl DoubleEndedIterator for Iter<'_> {
 
 impl ExactSizeIterator for Iter<'_> {}
 
-/// A length at the beginning of these bytes, and how many of them it takes.
+/// Decodes the length at the start of `bytes`. Also returns its encoded size.
 fn decode_len(bytes: &[u8]) -> (usize, usize) {
     match bytes[0] {
         len @ ..0x80 => (usize::from(len), 1),
@@ -258,7 +262,7 @@ fn decode_len(bytes: &[u8]) -> (usize, usize) {
     }
 }
 
-/// What stands in front of a string of this length, and how much of it counts.
+/// Encodes a length. Returns the buffer and the number of bytes used.
 fn encode_len(len: usize) -> ([u8; 5], usize) {
     if len < 0x80 {
         return ([len as u8, 0, 0, 0, 0], 1);

@@ -1,20 +1,20 @@
-//! The deterministic random numbers of a command.
+//! Deterministic random numbers for commands.
 
-/// A stream of pseudo-random numbers that follows from its seed alone, on every machine and in every release.
+/// A pseudo-random generator whose output depends only on its seed, on every machine and in every release.
 ///
-/// SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014). The algorithm is
-/// part of the log's semantics (R12), hence twelve lines here instead of a crate that may change it.
+/// The algorithm is SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014). It is part of the log's
+/// semantics (R12), so it is implemented here and not taken from a crate that could change it.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The stream of `seed`.
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The seed of step `step` of command `n` in an entry that carries `seed`.
+    /// Derives the seed for step `step` of command `n` from the seed of a log entry.
     #[must_use]
     pub fn for_command(seed: u64, n: u64, step: u64) -> u64 {
         let command = Self(seed ^ n.wrapping_mul(0xd134_2543_de82_ef95)).next_u64();
@@ -29,12 +29,12 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number in `0..bound`, every one equally likely (Lemire, "Fast Random Integer Generation in an Interval", 2019).
+    /// A uniformly distributed number in `0..bound` (Lemire, "Fast Random Integer Generation in an Interval", 2019).
     ///
     /// # Panics
     /// If `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "an empty range has no number");
+        assert!(bound > 0, "the range must not be empty");
         let threshold = bound.wrapping_neg() % bound;
         loop {
             let wide = u128::from(self.next_u64()) * u128::from(bound);

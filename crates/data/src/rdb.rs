@@ -1,12 +1,20 @@
-//! Values in Redis's serialization: what `DUMP` answers and `RESTORE` takes.
+//! Redis's RDB serialization: the payloads of `DUMP` and `RESTORE`.
 //!
-//! A payload is a byte that says what follows, the value, the version of the format (2 bytes) and a CRC-64 over all of
-//! that, little-endian. Values are written in the encodings of Redis 7.2 that are closest to how they are kept here. All
-//! encodings since Redis 2.6 are read, apart from zipmaps (which no Redis since 2.6 writes), modules, and types that are not here.
-//! A value whose members have TTLs, and a stream with idempotent producers, are written in a version of Redis that has such values.
-//! What no Redis has is written with a type of Quorate's own. A server that would lose a part of the value therefore refuses it.
+//! A payload consists of a type byte, the value, the RDB version (2 bytes) and a CRC-64 of all preceding bytes. The last two are
+//! little-endian. The writer uses the Redis 7.2 encoding that is closest to the in-memory one. The reader accepts all encodings since Redis
+//! 2.6, except zipmaps (which Redis stopped writing in 2.6), modules, and types that Quorate does not have.
 //!
-//! Payloads come from clients: nothing in one is trusted, and nothing is allocated that its length does not justify.
+//! Values with member TTLs and streams with idempotent producers are written with an RDB version that supports them. Values that no Redis
+//! supports get a Quorate-specific type byte. A server that would lose part of a value therefore rejects the payload.
+//!
+//! Payloads are untrusted client input. The reader never allocates more than the length of the payload justifies.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `save`, `load` | serialization and deserialization of values |
+//! | `stream`, `member_ttl`, `functions` | streams, values with member TTLs, and function libraries |
+//! | `reader`, `lzf`, `ziplist` | primitives, decompression, and the encodings before Redis 7 |
+//! | [`file`](mod@file) | the framing of RDB files |
 
 pub mod file;
 mod functions;
@@ -15,35 +23,31 @@ mod lzf;
 mod reader;
 mod save;
 mod stream;
-mod timed;
 mod ziplist;
 
 use crc::{CRC_64_REDIS, Crc, Table};
 
-pub use self::functions::{dump_functions, restore_functions};
 use self::reader::Reader;
-use crate::{
-    level::Behaviour,
-    rules::Rules,
-    types::{
-        queue::{Owner, PortableQueue, Queue},
-        stream::Stream,
-    },
-    value::Value,
-};
+use crate::encodings::EncodingRules;
+use crate::level::Behaviour;
+use crate::types::queue::{Owner, PortableQueue, Queue};
+use crate::types::stream::Stream;
+use crate::value::Value;
 
-/// A version of the format that values are written in. Every later one reads it.
+pub use self::functions::{dump_functions, restore_functions};
+
+/// An RDB version that values can be written in. Every later Redis can read it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// Redis 7.0's: no packed sets, and no times at which consumers of streams were active.
+    /// Redis 7.0. It has no listpack sets and no active times of stream consumers.
     V10,
-    /// Redis 7.2's.
+    /// Redis 7.2.
     #[default]
     V11,
 }
 
 impl Version {
-    /// The version of this number.
+    /// The version with this number, if it is supported.
     pub fn from_number(number: i64) -> Option<Self> {
         [Self::V10, Self::V11].into_iter().find(|version| i64::from(version.number()) == number)
     }
@@ -56,14 +60,14 @@ impl Version {
     }
 }
 
-/// Later versions of the format.
+/// RDB versions after 11.
 const REDIS_7_4: u16 = 12;
 const REDIS_8_8: u16 = 14;
 const REDIS_8_12: u16 = 17;
 const VALKEY_9: u16 = 80;
 const VALKEY_10: u16 = 82;
 
-/// Whose numbers say the type: behind version 11, the same one means different things.
+/// Selects the meaning of type bytes. After RDB version 11, Redis and Valkey use the same bytes for different types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Family {
     Both,
@@ -71,109 +75,109 @@ enum Family {
     Valkey,
 }
 
-/// Version and checksum.
+/// The size of the version and the checksum.
 const FOOTER_LEN: usize = 10;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// What the first byte says.
+/// RDB type bytes.
 mod kind {
     pub(super) const STRING: u8 = 0;
-    /// Elements one by one.
+    /// A plain sequence of elements.
     pub(super) const LIST: u8 = 1;
     pub(super) const SET: u8 = 2;
-    /// Scores as text.
+    /// Scores are text.
     pub(super) const SORTED_SET: u8 = 3;
     pub(super) const HASH: u8 = 4;
-    /// Scores as 8 bytes.
+    /// Scores are 8-byte doubles.
     pub(super) const SORTED_SET_2: u8 = 5;
     pub(super) const LIST_ZIPLIST: u8 = 10;
     pub(super) const SET_INTSET: u8 = 11;
     pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
     pub(super) const HASH_ZIPLIST: u8 = 13;
-    /// Ziplists.
+    /// The nodes are ziplists.
     pub(super) const LIST_QUICKLIST: u8 = 14;
     pub(super) const STREAM: u8 = 15;
     pub(super) const HASH_LISTPACK: u8 = 16;
     pub(super) const SORTED_SET_LISTPACK: u8 = 17;
-    /// Listpacks and long elements.
+    /// The nodes are listpacks or single large elements.
     pub(super) const LIST_QUICKLIST_2: u8 = 18;
-    /// With what tells how far groups have got.
+    /// Adds the counters for the lag of consumer groups.
     pub(super) const STREAM_2: u8 = 19;
     pub(super) const SET_LISTPACK: u8 = 20;
-    /// With the times at which consumers were active.
+    /// Adds the active times of consumers.
     pub(super) const STREAM_3: u8 = 21;
 
-    /// Of Redis: with deadlines of fields, as its candidates for 7.4 wrote them.
-    pub(super) const HASH_TIMED_EARLY: u8 = 22;
-    pub(super) const HASH_LISTPACK_TIMED_EARLY: u8 = 23;
-    pub(super) const HASH_TIMED: u8 = 24;
-    pub(super) const HASH_LISTPACK_TIMED: u8 = 25;
-    /// With the numbers of producers.
+    /// Redis only: a hash with field TTLs, as the release candidates of 7.4 wrote it.
+    pub(super) const HASH_TTL_EARLY: u8 = 22;
+    pub(super) const HASH_LISTPACK_TTL_EARLY: u8 = 23;
+    pub(super) const HASH_TTL: u8 = 24;
+    pub(super) const HASH_LISTPACK_TTL: u8 = 25;
+    /// Adds the idempotency IDs of producers.
     pub(super) const STREAM_4: u8 = 26;
-    /// With entries that were given back.
+    /// Adds the entries that `XNACK` has released.
     pub(super) const STREAM_5: u8 = 27;
-    /// All fields, then all values.
+    /// All field names, then all values.
     pub(super) const HASH_TEMPLATE_LISTPACK: u8 = 29;
     pub(super) const HASH_TEMPLATE: u8 = 31;
-    pub(super) const SET_LISTPACK_TIMED: u8 = 34;
-    pub(super) const SET_TIMED: u8 = 35;
+    pub(super) const SET_LISTPACK_TTL: u8 = 34;
+    pub(super) const SET_TTL: u8 = 35;
 
-    pub(super) const VALKEY_HASH_TIMED: u8 = 22;
-    pub(super) const VALKEY_SET_TIMED: u8 = 24;
+    pub(super) const VALKEY_HASH_TTL: u8 = 22;
+    pub(super) const VALKEY_SET_TTL: u8 = 24;
 
-    /// Quorate's own, far from the types and the opcodes of Redis.
-    pub(super) const SORTED_SET_TIMED: u8 = 160;
+    /// Quorate's own types start here, far from the types and opcodes of Redis.
+    pub(super) const SORTED_SET_TTL: u8 = 160;
     /// `MAXLEN` and `MAXAGE`, and then a stream as in [`STREAM_5`].
     pub(super) const STREAM_WITH_RETENTION: u8 = 161;
     pub(super) const QUEUE: u8 = 162;
 }
 
-/// Why a payload is refused.
+/// The reason why a payload is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// It is damaged, or of a later version.
+pub enum PayloadError {
+    /// The checksum is wrong, or the version is unsupported.
     Footer,
-    /// It holds no value.
+    /// The body is not a valid value.
     Format,
-    /// It is packed, and would take more memory than a value may.
+    /// The decoded value would exceed the memory limit for a payload.
     TooLarge,
 }
 
-impl Refused {
-    /// Why a reader gave nothing.
-    fn by(reader: &Reader<'_>) -> Self {
+impl PayloadError {
+    /// The reason why `reader` failed.
+    fn from_reader(reader: &Reader<'_>) -> Self {
         if reader.is_too_large() { Self::TooLarge } else { Self::Format }
     }
 }
 
-/// A value as a payload: of a later version if its members have deadlines, for it is better refused than taken without them.
+/// Serializes a value. A value with member TTLs gets a later RDB version, so that an older server rejects it instead of dropping the TTLs.
 pub fn dump(value: &Value, version: Version) -> Vec<u8> {
-    let Some(deadlines) = value.deadlines() else { return dump_without_deadlines(value, version) };
+    let Some(expirations) = value.expirations() else { return dump_without_ttls(value, version) };
     let mut out = Vec::new();
-    let version = timed::put(&mut out, value, deadlines);
+    let version = member_ttl::put(&mut out, value, expirations);
     put_numbered_footer(&mut out, version);
     out
 }
 
-/// A value as a payload of exactly this version.
-pub fn dump_without_deadlines(value: &Value, version: Version) -> Vec<u8> {
+/// Serializes a value in exactly `version`, dropping any member TTLs.
+pub fn dump_without_ttls(value: &Value, version: Version) -> Vec<u8> {
     let mut out = Vec::new();
     save::put_value(&mut out, value, version);
     put_footer(&mut out, version);
     out
 }
 
-/// A stream as a payload, with its settings and the producers that it recognizes at `now_ms`. The payload has `version` if the stream
-/// has neither.
+/// Serializes a stream with its settings and the producers that it recognizes at `now_ms`. The payload has `version` if the stream has
+/// neither.
 pub fn dump_stream(stream: &Stream, version: Version, now_ms: u64) -> Vec<u8> {
     let mut out = Vec::new();
-    let version = stream::put_whole(&mut out, stream, version, now_ms);
+    let version = stream::put_lossless(&mut out, stream, version, now_ms);
     put_numbered_footer(&mut out, version);
     out
 }
 
-/// A queue as a payload. `name_of` returns the name of the user with a number.
+/// Serializes a job queue. `name_of` maps a user number to the user's name.
 pub fn dump_queue<'a>(queue: &Queue, name_of: impl Fn(u64) -> Owner<'a>) -> Vec<u8> {
     let mut out = vec![kind::QUEUE];
     queue.put_portable(&mut out, name_of);
@@ -181,16 +185,16 @@ pub fn dump_queue<'a>(queue: &Queue, name_of: impl Fn(u64) -> Owner<'a>) -> Vec<
     out
 }
 
-/// Whether a payload claims to hold a queue. [`restore`] refuses such a payload, and [`restore_queue`] reads it.
+/// Whether the type byte of a payload is that of a job queue. [`restore`] rejects such a payload, and [`restore_queue`] reads it.
 pub fn is_queue(payload: &[u8]) -> bool {
     payload.first() == Some(&kind::QUEUE)
 }
 
-/// Which servers read a payload, as a hint for the error of a server that has refused it. `None`: every server from Redis 7.2 on.
+/// Names the servers that can read a payload, as a hint to add when a server has rejected it. `None` if Redis 7.2 and later can.
 pub fn requirement(payload: &[u8]) -> Option<&'static str> {
     Some(match *payload.first()? {
-        kind::HASH_TIMED => "a hash with field TTLs requires Redis 7.4 or Quorate",
-        kind::SET_TIMED | kind::SORTED_SET_TIMED => "a set or sorted set with member TTLs requires Quorate",
+        kind::HASH_TTL => "a hash with field TTLs requires Redis 7.4 or Quorate",
+        kind::SET_TTL | kind::SORTED_SET_TTL => "a set or sorted set with member TTLs requires Quorate",
         kind::STREAM_5 => "a stream with IDMP producers or settings requires Redis 8.8 or Quorate",
         kind::STREAM_WITH_RETENTION => "a stream with MAXLEN or MAXAGE requires Quorate at level 7",
         kind::QUEUE => "a queue requires Quorate at level 7",
@@ -198,7 +202,7 @@ pub fn requirement(payload: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Splits the payload of a stream with `MAXLEN` or `MAXAGE` into a payload that level 6 reads, and these two settings.
+/// Splits the payload of a stream with `MAXLEN` or `MAXAGE` into a payload that cluster version 6 accepts, and these two settings.
 pub fn split_retention(payload: &[u8]) -> Option<(Vec<u8>, [u64; 2])> {
     let body = payload.strip_prefix(&[kind::STREAM_WITH_RETENTION])?;
     let mut reader = Reader::new(&body[..body.len().checked_sub(FOOTER_LEN)?], true);
@@ -216,38 +220,38 @@ fn put_numbered_footer(out: &mut Vec<u8>, version: u16) {
     out.extend_from_slice(&crc.to_le_bytes());
 }
 
-/// The value of a payload, kept as the rules say.
-pub fn restore(payload: &[u8], rules: &Rules, level: &Behaviour) -> Result<Value, Refused> {
-    let (value, family) = check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)?;
-    let mut reader = Reader::new(value, level.limits_unpacking);
-    load::take_value(&mut reader, rules, family, level).ok_or_else(|| Refused::by(&reader))
+/// Deserializes a payload. `rules` selects the in-memory encoding.
+pub fn restore(payload: &[u8], rules: &EncodingRules, level: &Behaviour) -> Result<Value, PayloadError> {
+    let (value, family) = check_footer(payload, rules.skips_checksums, level).ok_or(PayloadError::Footer)?;
+    let mut reader = Reader::new(value, level.limits_decompression);
+    load::take_value(&mut reader, rules, family, level).ok_or_else(|| PayloadError::from_reader(&reader))
 }
 
-/// The queue of a payload.
+/// Deserializes the payload of a job queue.
 pub fn restore_queue<'a>(
     payload: &'a [u8],
-    rules: &Rules,
+    rules: &EncodingRules,
     level: &Behaviour,
-) -> Result<PortableQueue<'a>, Refused> {
-    match check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)? {
+) -> Result<PortableQueue<'a>, PayloadError> {
+    match check_footer(payload, rules.skips_checksums, level).ok_or(PayloadError::Footer)? {
         ([kind::QUEUE, body @ ..], Family::Redis) if level.dumps_every_type => PortableQueue::decode(body),
-        _ => Err(Refused::Format),
+        _ => Err(PayloadError::Format),
     }
 }
 
-/// Bytes of a value in a payload, without what stands around it.
+/// The serialized size of a value, without the type byte and the footer.
 pub fn serialized_len(value: &Value) -> usize {
     let mut out = Vec::new();
     save::put_value(&mut out, value, Version::default());
     out.len() - 1
 }
 
-/// The same for a value that is a payload already.
+/// Like [`serialized_len`], for an existing payload.
 pub fn value_len(payload: &[u8]) -> usize {
     payload.len().saturating_sub(1 + FOOTER_LEN)
 }
 
-/// What stands before a footer that fits it.
+/// Verifies the version and the checksum, and returns the bytes before the footer.
 fn check_footer<'a>(
     payload: &'a [u8],
     skips_checksum: bool,
@@ -256,15 +260,16 @@ fn check_footer<'a>(
     let begin = payload.len().checked_sub(FOOTER_LEN)?;
     let (body, crc) = payload.split_last_chunk()?;
     let version = u16::from_le_bytes([payload[begin], payload[begin + 1]]);
-    let is_sound = || skips_checksum || CRC.checksum(body) == u64::from_le_bytes(*crc);
+    let is_valid = || skips_checksum || CRC.checksum(body) == u64::from_le_bytes(*crc);
     let family = match version {
         ..REDIS_7_4 => Family::Both,
         REDIS_7_4..=REDIS_8_12 if level.follows_later_redis => Family::Redis,
         VALKEY_9..=VALKEY_10 if level.follows_later_redis => Family::Valkey,
         _ => return None,
     };
-    is_sound().then(|| (&payload[..begin], family))
+    is_valid().then(|| (&payload[..begin], family))
 }
 
+pub(crate) mod member_ttl;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,11 @@
-//! The bytes of an element.
+//! An immutable byte string with inline storage for short values.
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, sync::Arc};
 
-/// Longest bytes that need no allocation of their own.
+/// The maximum length that is stored inline.
 const INLINE_LEN_MAX: usize = 22;
 
-/// Bytes that do not change: 24 bytes, with an allocation only if they are more than 22. Clones share it.
+/// An immutable byte string that occupies 24 bytes. More than 22 bytes go into an allocation, which clones share.
 #[derive(Clone)]
 pub struct SmallBytes(Repr);
 
@@ -34,9 +34,9 @@ impl SmallBytes {
         }
     }
 
-    /// Bytes allocated beyond the 24, about.
+    /// Approximate heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
-        /// The counts of the `Arc` and the allocation.
+        /// The reference counts of the `Arc`, plus allocator overhead.
         const OVERHEAD_BYTES: usize = 16 + 8;
         match &self.0 {
             Repr::Inline { .. } => 0,

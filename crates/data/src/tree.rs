@@ -1,33 +1,35 @@
-//! A sequence that knows positions: a B+tree with counts, whose clones share what neither of them has changed.
+//! A copy-on-write B+tree with subtree counts, used as an indexable sequence.
 //!
-//! Large sets, hashes, sorted sets and streams are kept in it. A clone takes constant time, and whoever changes one of
-//! the two afterwards copies one node on each level: so a snapshot keeps a value of a million elements for the price of
-//! a pointer (R9). Counts in the inner nodes (order-statistic trees; Knuth, TAOCP 3, 6.2.3) find the element at a
-//! position, and the position of an element, in logarithmic time.
+//! Large sets, hashes, sorted sets, streams and job queues are stored in it. Cloning takes constant time, and a later change to either
+//! clone copies one node per level. A snapshot therefore retains a value with a million elements for the cost of a pointer (R9). The counts
+//! in the inner nodes make it an order-statistic tree (Knuth, TAOCP 3, 6.2.3): finding the element at a position, or the position of an
+//! element, takes logarithmic time.
 //!
-//! The tree keeps whatever order its owner inserts in. The owner finds places by [`Tree::position`], with a question that
-//! is answered yes for all elements up to a place, and no behind it.
+//! The tree does not sort. The caller maintains the order, and finds positions with [`Tree::position`], which works like `partition_point`.
+//! `range` has the iterator, and `search` the descent by position or by key.
 
 mod range;
-mod way;
 
-use std::{cmp::Ordering, fmt, sync::Arc};
+use std::cmp::Ordering;
+use std::fmt;
+use std::sync::Arc;
+
+use search::{ByKey, ByPosition, Descent};
 
 pub use range::Range;
-pub use way::Seek;
-use way::{To, Toward, Way};
+pub use search::Seek;
 
-/// Most elements in a leaf.
+/// The maximum number of elements in a leaf.
 const LEAF_LEN_MAX: usize = 64;
 
-/// Most children of an inner node.
+/// The maximum number of children of an inner node.
 const INNER_LEN_MAX: usize = 32;
 
-/// A node that grows reserves so many places at a time, not twice what it has: nodes of random insertions are filled to
-/// two thirds on average, and the last third would be empty memory.
+/// A node grows by this many slots instead of doubling. Random insertions fill nodes to 2/3 on average, so doubling would waste the last
+/// third.
 const GROWTH_STEP: usize = 8;
 
-/// See the module.
+/// An indexable sequence with logarithmic operations and constant-time clones.
 #[derive(Clone)]
 pub struct Tree<E> {
     root: Node<E>,
@@ -42,9 +44,9 @@ enum Node<E> {
 
 #[derive(Clone)]
 struct Child<E> {
-    /// A copy of its first element, so that looking for one reads no node in vain.
+    /// A copy of the first element of the subtree, so that a search reads only the nodes on its path.
     first: E,
-    /// Elements in it.
+    /// The number of elements in the subtree.
     len: usize,
     node: Node<E>,
 }
@@ -61,7 +63,7 @@ impl<E: Clone> Tree<E> {
         Self { root: Node::Leaf(Arc::new(Vec::new())), len: 0 }
     }
 
-    /// A sequence of these elements: faster than inserting one after the other, and the nodes are full.
+    /// Bulk-loads a tree. This is faster than repeated insertion and leaves the nodes full.
     pub fn from_ordered(elements: impl IntoIterator<Item = E>) -> Self {
         let mut elements = elements.into_iter();
         let mut level: Vec<Child<E>> = Vec::new();
@@ -92,13 +94,12 @@ impl<E: Clone> Tree<E> {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the tree has no elements.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The number of elements at the beginning for which `is_before` holds. It must hold for no element behind one for
-    /// which it does not.
+    /// The number of leading elements for which `is_before` is true. As for `partition_point`, it must be false for all others.
     pub fn position(&self, is_before: impl Fn(&E) -> bool) -> usize {
         let mut node = &self.root;
         let mut position = 0;
@@ -120,48 +121,48 @@ impl<E: Clone> Tree<E> {
         leaf.get(position - begin)
     }
 
-    /// What is sought, if it is there.
+    /// Looks up the element that matches `seek`.
     pub fn find(&self, seek: &impl Seek<E>) -> Option<&E> {
-        let mut way = Toward::new(seek);
+        let mut descent = ByKey::new(seek);
         let mut node = &self.root;
         loop {
             match node {
                 Node::Leaf(elements) => {
-                    let found = elements.get(way.place(elements));
+                    let found = elements.get(descent.index(elements));
                     return found.filter(|element| seek.order(element) == Ordering::Equal);
                 }
-                Node::Inner(children) => node = &children[way.child(children)].node,
+                Node::Inner(children) => node = &children[descent.child(children)].node,
             }
         }
     }
 
-    /// Changes the element at a position, but not where it belongs. `None` if there is none.
+    /// Modifies the element at a position, or returns `None` if there is none. The change must not affect the order.
     pub fn update<R>(&mut self, position: usize, change: impl FnOnce(&mut E) -> R) -> Option<R> {
-        (position < self.len).then(|| self.root.update(To(position), change).0)
+        (position < self.len).then(|| self.root.update(ByPosition(position), change).0)
     }
 
-    /// Changes what is sought, which must be there, but not where it belongs.
+    /// Modifies the element that matches `seek`, which must exist. The change must not affect the order.
     pub fn update_at<R>(&mut self, seek: &impl Seek<E>, change: impl FnOnce(&mut E) -> R) -> R {
-        self.root.update(Toward::new(seek), change).0
+        self.root.update(ByKey::new(seek), change).0
     }
 
-    /// Puts an element in front of that at `position`, which may be the end.
+    /// Inserts an element before `position`, which may equal the length.
     ///
     /// # Panics
-    /// If the position is beyond the end.
+    /// If `position` is greater than the length.
     pub fn insert(&mut self, position: usize, element: E) {
-        assert!(position <= self.len, "position {position} of {}", self.len);
-        self.insert_along(To(position), element);
+        assert!(position <= self.len, "position {position} exceeds the length {}", self.len);
+        self.insert_along(ByPosition(position), element);
     }
 
-    /// Puts in what is sought and not there.
+    /// Inserts an element where `seek` belongs. No existing element may match `seek`.
     pub fn insert_at(&mut self, seek: &impl Seek<E>, element: E) {
-        self.insert_along(Toward::new(seek), element);
+        self.insert_along(ByKey::new(seek), element);
     }
 
-    fn insert_along(&mut self, way: impl Way<E>, element: E) {
+    fn insert_along(&mut self, descent: impl Descent<E>, element: E) {
         self.len += 1;
-        let (right, _) = self.root.insert(way, element, true);
+        let (right, _) = self.root.insert(descent, element, true);
         if let Some(right) = right {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Arc::default()));
             let left = Child { first: left.first().clone(), len: self.len - right.len, node: left };
@@ -169,19 +170,19 @@ impl<E: Clone> Tree<E> {
         }
     }
 
-    /// Takes out the element at a position.
+    /// Removes the element at a position.
     pub fn remove(&mut self, position: usize) -> Option<E> {
-        (position < self.len).then(|| self.remove_along(To(position)))
+        (position < self.len).then(|| self.remove_along(ByPosition(position)))
     }
 
-    /// Takes out what is sought, which must be there.
+    /// Removes the element that matches `seek`, which must exist.
     pub fn remove_at(&mut self, seek: &impl Seek<E>) -> E {
-        self.remove_along(Toward::new(seek))
+        self.remove_along(ByKey::new(seek))
     }
 
-    fn remove_along(&mut self, way: impl Way<E>) -> E {
+    fn remove_along(&mut self, descent: impl Descent<E>) -> E {
         self.len -= 1;
-        let (element, _) = self.root.remove(way);
+        let (element, _) = self.root.remove(descent);
         while let Node::Inner(children) = &self.root
             && children.len() == 1
         {
@@ -190,10 +191,10 @@ impl<E: Clone> Tree<E> {
         element
     }
 
-    /// The elements at the positions of `range`, from either end.
+    /// A double-ended iterator over a range of positions.
     ///
     /// # Panics
-    /// If the range ends beyond the end.
+    /// If the range extends past the end.
     pub fn range(&self, range: std::ops::Range<usize>) -> Range<'_, E> {
         Range::new(self, range)
     }
@@ -203,8 +204,8 @@ impl<E: Clone> Tree<E> {
         self.range(0..self.len)
     }
 
-    /// Drops about `max` elements at the end (at least one leaf, if there is any) of a sequence that is going away; tells
-    /// how many. What a clone shares costs nothing and goes at once.
+    /// Frees about `max` elements, at least one leaf, from the end of a tree that is being dropped. Returns their number. A subtree shared
+    /// with a clone is dropped whole, at no cost.
     pub fn release(&mut self, max: usize) -> usize {
         let mut gone = 0;
         while gone < max && self.len > 0 {
@@ -215,7 +216,7 @@ impl<E: Clone> Tree<E> {
         gone
     }
 
-    /// The leaf that holds a position, and the position at which it begins.
+    /// The leaf that contains a position, and the position of its first element.
     fn leaf_at(&self, position: usize) -> Option<(&[E], usize)> {
         if position >= self.len {
             return None;
@@ -241,7 +242,7 @@ impl<E: Clone + fmt::Debug> fmt::Debug for Tree<E> {
     }
 }
 
-/// The child that holds a position, and how many elements are before it.
+/// The index of the child that contains a position, and the number of elements before that child.
 fn child_at<E>(children: &[Child<E>], position: usize) -> (usize, usize) {
     let mut before = 0;
     for (i, child) in children.iter().enumerate() {
@@ -262,7 +263,7 @@ impl<E: Clone> Child<E> {
 }
 
 impl<E: Clone> Node<E> {
-    /// Its first element; it has one.
+    /// The first element. The node must not be empty.
     fn first(&self) -> &E {
         match self {
             Self::Leaf(elements) => &elements[0],
@@ -270,7 +271,7 @@ impl<E: Clone> Node<E> {
         }
     }
 
-    /// Elements of a leaf, children of an inner node.
+    /// The number of elements of a leaf, or of children of an inner node.
     fn width(&self) -> usize {
         match self {
             Self::Leaf(elements) => elements.len(),
@@ -278,25 +279,25 @@ impl<E: Clone> Node<E> {
         }
     }
 
-    /// Whether it has so few that it should join a neighbour.
-    fn is_thin(&self) -> bool {
+    /// Whether the node is less than 25 % full and should be merged with a sibling.
+    fn is_underfull(&self) -> bool {
         match self {
             Self::Leaf(elements) => elements.len() < LEAF_LEN_MAX / 4,
             Self::Inner(children) => children.len() < INNER_LEN_MAX / 4,
         }
     }
 
-    /// Changes an element; also tells whether it is the first one.
-    fn update<R>(&mut self, mut way: impl Way<E>, change: impl FnOnce(&mut E) -> R) -> (R, bool) {
+    /// Modifies an element. Also returns whether it is the first one of this subtree.
+    fn update<R>(&mut self, mut descent: impl Descent<E>, change: impl FnOnce(&mut E) -> R) -> (R, bool) {
         match self {
             Self::Leaf(elements) => {
-                let place = way.place(elements);
-                (change(&mut Arc::make_mut(elements)[place]), place == 0)
+                let index = descent.index(elements);
+                (change(&mut Arc::make_mut(elements)[index]), index == 0)
             }
             Self::Inner(children) => {
                 let children = Arc::make_mut(children);
-                let i = way.child(children);
-                let (result, is_first) = children[i].node.update(way, change);
+                let i = descent.child(children);
+                let (result, is_first) = children[i].node.update(descent, change);
                 if is_first {
                     children[i].first = children[i].node.first().clone();
                 }
@@ -305,20 +306,25 @@ impl<E: Clone> Node<E> {
         }
     }
 
-    /// Inserts, and returns the right half of this node if it had to split, and whether the element is the first one now.
-    /// `is_last`: nothing stands behind this node.
-    fn insert(&mut self, mut way: impl Way<E>, element: E, is_last: bool) -> (Option<Child<E>>, bool) {
+    /// Inserts an element. Returns the new right sibling if the node split, and whether the element is now the first one of this subtree.
+    /// `is_last` is true for the rightmost node of its level.
+    fn insert(
+        &mut self,
+        mut descent: impl Descent<E>,
+        element: E,
+        is_last: bool,
+    ) -> (Option<Child<E>>, bool) {
         match self {
             Self::Leaf(elements) => {
                 let elements = Arc::make_mut(elements);
-                let place = way.place(elements);
-                (insert_into_leaf(elements, place, element, is_last), place == 0)
+                let index = descent.index(elements);
+                (insert_into_leaf(elements, index, element, is_last), index == 0)
             }
             Self::Inner(children) => {
                 let children = Arc::make_mut(children);
-                let i = way.child(children);
+                let i = descent.child(children);
                 let is_last = is_last && i + 1 == children.len();
-                let (right, is_first) = children[i].node.insert(way, element, is_last);
+                let (right, is_first) = children[i].node.insert(descent, element, is_last);
                 children[i].len += 1;
                 if is_first {
                     children[i].first = children[i].node.first().clone();
@@ -336,17 +342,17 @@ impl<E: Clone> Node<E> {
         }
     }
 
-    /// Takes an element out; also tells whether it was the first one.
-    fn remove(&mut self, mut way: impl Way<E>) -> (E, bool) {
+    /// Removes an element. Also returns whether it was the first one of this subtree.
+    fn remove(&mut self, mut descent: impl Descent<E>) -> (E, bool) {
         match self {
             Self::Leaf(elements) => {
-                let place = way.place(elements);
-                (remove(Arc::make_mut(elements), place), place == 0)
+                let index = descent.index(elements);
+                (remove(Arc::make_mut(elements), index), index == 0)
             }
             Self::Inner(children) => {
                 let children = Arc::make_mut(children);
-                let i = way.child(children);
-                let (element, was_first) = children[i].node.remove(way);
+                let i = descent.child(children);
+                let (element, was_first) = children[i].node.remove(descent);
                 children[i].len -= 1;
                 if children[i].len == 0 {
                     remove(children, i);
@@ -355,15 +361,15 @@ impl<E: Clone> Node<E> {
                 if was_first {
                     children[i].first = children[i].node.first().clone();
                 }
-                if children[i].node.is_thin() && children.len() > 1 {
-                    join(children, i.min(children.len() - 2));
+                if children[i].node.is_underfull() && children.len() > 1 {
+                    merge_children(children, i.min(children.len() - 2));
                 }
                 (element, was_first && i == 0)
             }
         }
     }
 
-    /// Drops the last leaf, or all of a node that is shared, and tells how many elements that were.
+    /// Drops the last leaf, or a whole shared subtree, and returns the number of elements dropped.
     fn release_last(&mut self) -> usize {
         match self {
             Self::Leaf(elements) => {
@@ -394,30 +400,30 @@ impl<E: Clone> Node<E> {
     }
 }
 
-/// Inserts, and returns the right half of the leaf if it had to split.
+/// Inserts an element, and returns the new right sibling if the leaf split.
 fn insert_into_leaf<E: Clone>(
     elements: &mut Vec<E>,
-    place: usize,
+    index: usize,
     element: E,
     is_last: bool,
 ) -> Option<Child<E>> {
     if elements.len() < LEAF_LEN_MAX {
-        insert(elements, place, element);
+        insert(elements, index, element);
         return None;
     }
-    // What grows at its end leaves full nodes behind.
-    let at = if is_last && place == elements.len() { LEAF_LEN_MAX } else { LEAF_LEN_MAX / 2 };
+    // When appending, split at the end, so that sequential insertion leaves full nodes.
+    let at = if is_last && index == elements.len() { LEAF_LEN_MAX } else { LEAF_LEN_MAX / 2 };
     let mut right = split_off(elements, at);
-    if place > at || at == LEAF_LEN_MAX {
-        insert(&mut right, place - at, element);
+    if index > at || at == LEAF_LEN_MAX {
+        insert(&mut right, index - at, element);
     } else {
-        insert(elements, place, element);
+        insert(elements, index, element);
     }
     let first = right[0].clone();
     Some(Child { first, len: right.len(), node: Node::Leaf(Arc::new(right)) })
 }
 
-/// Puts an element into a node, reserving no more than [`GROWTH_STEP`] places.
+/// Inserts into a node, growing its capacity by at most [`GROWTH_STEP`].
 fn insert<T>(elements: &mut Vec<T>, position: usize, element: T) {
     if elements.len() == elements.capacity() {
         elements.reserve_exact(GROWTH_STEP);
@@ -425,7 +431,7 @@ fn insert<T>(elements: &mut Vec<T>, position: usize, element: T) {
     elements.insert(position, element);
 }
 
-/// Takes an element out of a node, which gives memory back when half of it is unused.
+/// Removes from a node, and shrinks the node when half of its capacity is unused.
 fn remove<T>(elements: &mut Vec<T>, position: usize) -> T {
     let element = elements.remove(position);
     if elements.capacity() > 2 * elements.len() + GROWTH_STEP {
@@ -434,8 +440,7 @@ fn remove<T>(elements: &mut Vec<T>, position: usize) -> T {
     element
 }
 
-/// Takes the elements from `at` on out of a node that has become too large. Both parts get new memory, as an allocator
-/// does not take a part of an allocation back.
+/// Splits an overfull node at `at`. Both halves are reallocated, because allocators do not reclaim part of an allocation.
 fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     let mut right = Vec::with_capacity(elements.len() - at + GROWTH_STEP);
     right.extend(elements.drain(at..));
@@ -447,8 +452,8 @@ fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     right
 }
 
-/// Lets the children `i` and `i + 1` become one if that is not too wide.
-fn join<E: Clone>(children: &mut Vec<Child<E>>, i: usize) {
+/// Merges children `i` and `i + 1` if the result is at most 75 % full.
+fn merge_children<E: Clone>(children: &mut Vec<Child<E>>, i: usize) {
     let width = children[i].node.width() + children[i + 1].node.width();
     let max = match &children[i].node {
         Node::Leaf(_) => LEAF_LEN_MAX * 3 / 4,
@@ -463,9 +468,10 @@ fn join<E: Clone>(children: &mut Vec<Child<E>>, i: usize) {
     match (&mut left.node, right.node) {
         (Node::Leaf(left), Node::Leaf(right)) => Arc::make_mut(left).extend_from_slice(&right),
         (Node::Inner(left), Node::Inner(right)) => Arc::make_mut(left).extend_from_slice(&right),
-        _ => unreachable!("all leaves are equally deep"),
+        _ => unreachable!("all leaves have the same depth"),
     }
 }
 
+pub(crate) mod search;
 #[cfg(test)]
 mod tests;

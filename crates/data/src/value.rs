@@ -1,4 +1,4 @@
-//! What a key holds.
+//! [`Value`]: the value of a key, of any type.
 
 use crate::{
     collection::{Collection, kind},
@@ -20,17 +20,17 @@ pub enum Value {
     Set(Set),
     /// A map from strings to strings.
     Hash(Hash),
-    /// Strings in the order of their scores.
+    /// A set of strings ordered by score.
     SortedSet(SortedSet),
-    /// Entries in the order of their times, and who has read them.
+    /// A stream with its consumer groups.
     Stream(Box<Stream>),
-    /// A lock, and who holds it.
+    /// A lock with the fencing token of its holder.
     Lock(Lock),
-    /// Jobs, and who does them.
+    /// A job queue.
     Queue(Box<Queue>),
 }
 
-/// For each type: the way to it, or WRONGTYPE.
+/// Defines the accessors for one type. They fail with WRONGTYPE for any other type.
 macro_rules! as_type {
     ($name:ident, $name_mut:ident, $variant:ident, $type:ty, $what:literal) => {
         #[doc = concat!("The ", $what, ", or WRONGTYPE.")]
@@ -44,7 +44,7 @@ macro_rules! as_type {
             }
         }
 
-        #[doc = concat!("The ", $what, ", to be changed, or WRONGTYPE.")]
+        #[doc = concat!("The ", $what, " for modification, or WRONGTYPE.")]
         ///
         /// # Errors
         /// If the value is of another type.
@@ -64,9 +64,9 @@ impl Value {
     as_type!(as_hash, as_hash_mut, Hash, Hash, "hash");
     as_type!(as_sorted_set, as_sorted_set_mut, SortedSet, SortedSet, "sorted set");
     as_type!(as_stream, as_stream_mut, Stream, Stream, "stream");
-    as_type!(as_queue, as_queue_mut, Queue, Queue, "work queue");
+    as_type!(as_queue, as_queue_mut, Queue, Queue, "job queue");
 
-    /// The name that `TYPE` answers.
+    /// The name that `TYPE` reports.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
         match self {
@@ -81,7 +81,7 @@ impl Value {
         }
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         match self {
@@ -96,7 +96,7 @@ impl Value {
         }
     }
 
-    /// Bytes that the value takes, about, beyond those of the record that holds it.
+    /// Approximate memory usage in bytes, excluding the record that holds the value.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match self {
@@ -111,7 +111,7 @@ impl Value {
         }
     }
 
-    /// Whether it has lost its last element. No such value is stored, apart from a stream.
+    /// Whether the value is a list, set, hash or sorted set without elements. Such a value is never stored.
     pub fn is_empty(&self) -> bool {
         match self {
             Self::String(_) | Self::Stream(_) | Self::Lock(_) | Self::Queue(_) => false,
@@ -122,16 +122,16 @@ impl Value {
         }
     }
 
-    /// The byte that says of which type it is.
+    /// The type tag for snapshots.
     pub fn kind(&self) -> u8 {
         match self {
             Self::String(_) => kind::STRING,
             Self::List(_) => kind::LIST,
-            Self::Set(_) if self.deadlines().is_some() => kind::TIMED_SET,
+            Self::Set(_) if self.expirations().is_some() => kind::SET_WITH_TTLS,
             Self::Set(_) => kind::SET,
-            Self::Hash(_) if self.deadlines().is_some() => kind::TIMED_HASH,
+            Self::Hash(_) if self.expirations().is_some() => kind::HASH_WITH_TTLS,
             Self::Hash(_) => kind::HASH,
-            Self::SortedSet(_) if self.deadlines().is_some() => kind::TIMED_SORTED_SET,
+            Self::SortedSet(_) if self.expirations().is_some() => kind::SORTED_SET_WITH_TTLS,
             Self::SortedSet(_) => kind::SORTED_SET,
             Self::Stream(_) => kind::STREAM,
             Self::Lock(_) => kind::LOCK,
@@ -139,13 +139,13 @@ impl Value {
         }
     }
 
-    /// Its string, or what it is made of.
+    /// The value as a string or a collection, for serialization.
     pub fn parts(&self) -> Parts<'_> {
-        if self.deadlines().is_some() { Parts::Collection(self) } else { self.parts_of_type() }
+        if self.expirations().is_some() { Parts::Collection(self) } else { self.parts_without_ttls() }
     }
 
-    /// The same without deadlines of members.
-    pub(crate) fn parts_of_type(&self) -> Parts<'_> {
+    /// Like [`Self::parts`], but without member TTLs.
+    pub(crate) fn parts_without_ttls(&self) -> Parts<'_> {
         match self {
             Self::String(string) => Parts::String(string),
             Self::List(list) => Parts::Collection(list),
@@ -158,10 +158,10 @@ impl Value {
         }
     }
 
-    /// Reads the beginning of what the value points to, which brings it closer to the processor.
-    pub fn touch(&self) -> u64 {
+    /// Prefetches the start of the value's data into the CPU cache.
+    pub fn prefetch(&self) -> u64 {
         match self {
-            Self::String(string) => string.touch(),
+            Self::String(string) => string.prefetch(),
             Self::List(list) => list.len() as u64,
             Self::Set(set) => set.len() as u64,
             Self::Hash(hash) => hash.len() as u64,
@@ -172,18 +172,18 @@ impl Value {
         }
     }
 
-    /// How many separately allocated pieces must be freed when the value goes, roughly.
-    pub fn pieces(&self) -> usize {
+    /// The approximate number of allocations that dropping the value frees.
+    pub fn free_effort(&self) -> usize {
         if matches!(self, Self::String(_)) {
             return 1;
         }
         match self.parts() {
             Parts::String(_) => 1,
-            Parts::Collection(collection) => collection.pieces(),
+            Parts::Collection(collection) => collection.free_effort(),
         }
     }
 
-    /// Frees about `max` of them and tells how many; 0 at the end.
+    /// Frees about `max` allocations and returns their number. Returns 0 when nothing is left to free.
     pub fn release(&mut self, max: usize) -> usize {
         match self {
             Self::String(_) | Self::Lock(_) => 0,
@@ -197,11 +197,11 @@ impl Value {
     }
 }
 
-/// What a value is made of.
+/// The serializable view of a value.
 pub enum Parts<'a> {
-    /// Bytes.
+    /// A string or a lock.
     String(&'a Str),
-    /// Byte strings.
+    /// Any other type.
     Collection(&'a dyn Collection),
 }
 

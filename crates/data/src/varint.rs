@@ -1,8 +1,8 @@
-//! Numbers of any size in few bytes (LEB128), and what has its length in front.
+//! Variable-length integers (LEB128) and length-prefixed byte strings.
 
-/// Bytes that end too early, or hold a number that cannot be.
+/// The input is truncated or contains an invalid number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damaged;
+pub struct DecodeError;
 
 /// Appends a number in groups of seven bits, lowest first.
 #[inline]
@@ -26,10 +26,10 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// # Errors
 /// If the bytes do not begin with such a number.
 #[inline]
-pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, Damaged> {
+pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
     let mut n = 0_u64;
     for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first().ok_or(Damaged)?;
+        let (&byte, rest) = bytes.split_first().ok_or(DecodeError)?;
         *bytes = rest;
         let group = u64::from(byte & 0x7f);
         if shift == 63 && group > 1 {
@@ -40,28 +40,28 @@ pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, Damaged> {
             return Ok(n);
         }
     }
-    Err(Damaged)
+    Err(DecodeError)
 }
 
 /// The inverse of [`put_bytes`].
 ///
 /// # Errors
-/// If there are fewer bytes than that.
+/// If the input is truncated or the length is invalid.
 #[inline]
-pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], Damaged> {
-    let len = usize::try_from(take_varint(bytes)?).map_err(|_| Damaged)?;
-    let (taken, rest) = bytes.split_at_checked(len).ok_or(Damaged)?;
+pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
+    let len = usize::try_from(take_varint(bytes)?).map_err(|_| DecodeError)?;
+    let (taken, rest) = bytes.split_at_checked(len).ok_or(DecodeError)?;
     *bytes = rest;
     Ok(taken)
 }
 
-/// The first `N` bytes.
+/// Consumes the first `N` bytes.
 ///
 /// # Errors
-/// If there are fewer.
+/// If the input is shorter.
 #[inline]
-pub fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Damaged> {
-    let (head, rest) = bytes.split_first_chunk().ok_or(Damaged)?;
+pub fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], DecodeError> {
+    let (head, rest) = bytes.split_first_chunk().ok_or(DecodeError)?;
     *bytes = rest;
     Ok(*head)
 }

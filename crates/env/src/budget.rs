@@ -1,63 +1,67 @@
-//! One budget of bytes for everything that queues in a node (R21).
+//! The memory budget: one byte limit shared by all queues of a node (R21).
 //!
-//! Commands on their way in, replies on their way out, what travels between nodes, what waits to be applied: each queue
-//! has a bound of its own, and all of them together have this one. Whoever holds much holds a [`Charge`], which gives
-//! back what it counts when it is dropped. Small amounts are not counted ([`STEP_BYTES`]), so small commands never touch
-//! a counter that threads share.
+//! Incoming commands, outgoing replies, cluster bus messages and the apply backlog each have their own bound, and this budget bounds their
+//! sum. The owner of a large buffer holds a [`Charge`], which releases its bytes on drop. Amounts below [`STEP_BYTES`] are not counted, so
+//! small commands never touch a counter that threads share.
 //!
-//! Nothing that is needed to make room ever waits for room: consensus and apply are counted and go on. What a client
-//! asks for waits, and is refused in the end. So there is no deadlock, and the budget is exceeded by no more than the
-//! few entries that a node takes from its leader at a time.
+//! Work that frees memory never waits for memory: Raft and apply are counted but always proceed. Client requests wait and are eventually
+//! rejected. This rules out deadlock, and the budget is exceeded by at most the few entries that a node accepts from its leader at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
 
-/// Charges are multiples of this; what is smaller is not counted.
+/// Charges are rounded down to a multiple of this, so smaller amounts are not counted.
 pub const STEP_BYTES: usize = 64 << 10;
-/// The limit until one is set.
+/// The default limit.
 const LIMIT_BYTES: usize = 1 << 30;
-/// No smaller limit is useful: a few large commands must fit.
+/// The smallest limit. A few large commands must fit.
 const LIMIT_BYTES_MIN: usize = 16 << 20;
 
-/// What holds bytes.
+/// A category of memory use within the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
-    /// Commands of clients that are not complete, or not handed on yet.
+pub enum MemoryUse {
+    /// Query buffers: client commands that are incomplete or not yet dispatched.
     Queries,
     /// Replies that clients have not read.
     Replies,
-    /// Commands handed on: writes that are not applied yet, reads that are not executed yet.
+    /// Dispatched commands: writes not yet applied and reads not yet executed.
     Commands,
-    /// Messages of other nodes, and the entries that came with them as long as anybody needs them.
+    /// Cluster bus messages, and the log entries in them for as long as those are referenced.
     Bus,
     /// Committed entries that wait to be applied.
     Apply,
-    /// Pieces of snapshots on their way to the disk.
+    /// Snapshot chunks that wait to be written to disk.
     Snapshots,
 }
 
-impl Part {
-    /// All parts.
-    pub const ALL: [Part; 6] =
-        [Part::Queries, Part::Replies, Part::Commands, Part::Bus, Part::Apply, Part::Snapshots];
+impl MemoryUse {
+    /// All categories.
+    pub const ALL: [MemoryUse; 6] = [
+        MemoryUse::Queries,
+        MemoryUse::Replies,
+        MemoryUse::Commands,
+        MemoryUse::Bus,
+        MemoryUse::Apply,
+        MemoryUse::Snapshots,
+    ];
 
-    /// Its name in reports.
+    /// The category's name in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Part::Queries => "queries",
-            Part::Replies => "replies",
-            Part::Commands => "commands",
-            Part::Bus => "bus",
-            Part::Apply => "apply",
-            Part::Snapshots => "snapshots",
+            MemoryUse::Queries => "queries",
+            MemoryUse::Replies => "replies",
+            MemoryUse::Commands => "commands",
+            MemoryUse::Bus => "bus",
+            MemoryUse::Apply => "apply",
+            MemoryUse::Snapshots => "snapshots",
         }
     }
 }
 
-/// See the module. Clones share it.
+/// The byte limit and usage counters of all queues of a node. Clones share the counters.
 #[derive(Debug, Clone)]
 pub struct Budget {
     shared: Arc<Shared>,
@@ -67,7 +71,7 @@ pub struct Budget {
 struct Shared {
     limit: AtomicUsize,
     total: AtomicUsize,
-    parts: [AtomicUsize; Part::ALL.len()],
+    parts: [AtomicUsize; MemoryUse::ALL.len()],
     waiting: AtomicUsize,
 }
 
@@ -85,63 +89,65 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// How many bytes there are to give away.
+    /// The limit in bytes.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.shared.limit.load(Ordering::Relaxed)
     }
 
-    /// Changes that. What is held already stays; at least 16 MiB.
+    /// Sets the limit, to at least 16 MiB. Existing charges are unaffected.
     pub fn set_limit(&self, bytes: usize) {
         self.shared.limit.store(bytes.max(LIMIT_BYTES_MIN), Ordering::Relaxed);
     }
 
-    /// How many bytes are held.
+    /// The total of all charges, in bytes.
     #[must_use]
     pub fn used(&self) -> usize {
         self.shared.total.load(Ordering::Relaxed)
     }
 
-    /// How many bytes a part holds.
+    /// The bytes charged to one category.
     #[must_use]
-    pub fn used_by(&self, part: Part) -> usize {
+    pub fn used_by(&self, part: MemoryUse) -> usize {
         self.shared.parts[part as usize].load(Ordering::Relaxed)
     }
 
-    /// How many wait for room: see [`Budget::wait`].
+    /// The number of tasks that wait for memory. See [`Budget::wait`].
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.shared.waiting.load(Ordering::Relaxed)
     }
 
-    /// Says that somebody waits for room, for as long as the answer lives.
+    /// Counts the caller as waiting for memory until the returned guard is dropped.
     #[must_use]
-    pub fn wait(&self) -> Waiting {
+    pub fn wait(&self) -> WaitGuard {
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        Waiting(self.shared.clone())
+        WaitGuard(self.shared.clone())
     }
 
-    /// A charge that counts nothing yet.
+    /// Creates a charge of 0 bytes.
     #[must_use]
-    pub fn charge(&self, part: Part) -> Charge {
+    pub fn charge(&self, part: MemoryUse) -> Charge {
         Charge { shared: self.shared.clone(), part, bytes: 0 }
     }
 
-    /// Whether whoever holds `own` bytes of `part` may hold `more`.
+    /// Whether a charge that has `own` bytes of `part` may grow by `more`.
     ///
-    /// Commands of clients may fill half of the budget, replies a quarter. Batches that other nodes forward may fill
-    /// half, whatever clients hold: small commands of those nodes wait behind them. Something larger gets its turn when
-    /// little else of its kind is held, or it would never be served.
-    fn admits(&self, part: Part, own: usize, more: usize) -> bool {
-        let (limit, total, queries) = (self.limit(), self.used(), self.used_by(Part::Queries));
+    /// Client commands may use 50 % of the budget and replies 25 %. Batches forwarded by other nodes may use 50 % regardless of client
+    /// usage, because those nodes' small commands queue behind them. A request larger than its share is admitted when little else of its
+    /// category is charged; otherwise it would starve.
+    fn admits(&self, part: MemoryUse, own: usize, more: usize) -> bool {
+        let (limit, total, queries) = (self.limit(), self.used(), self.used_by(MemoryUse::Queries));
         let (held, share) = match part {
-            Part::Replies => (self.used_by(Part::Replies), limit / 4),
-            Part::Queries | Part::Commands => (queries + self.used_by(Part::Commands), limit / 2),
+            MemoryUse::Replies => (self.used_by(MemoryUse::Replies), limit / 4),
+            MemoryUse::Queries | MemoryUse::Commands => {
+                (queries + self.used_by(MemoryUse::Commands), limit / 2)
+            }
             part => (self.used_by(part), limit / 2),
         };
-        let waits_for_all = matches!(part, Part::Queries | Part::Commands | Part::Replies);
+        let waits_for_all = matches!(part, MemoryUse::Queries | MemoryUse::Commands | MemoryUse::Replies);
         let fits = held + more <= share && (!waits_for_all || total + more <= limit);
-        let is_first = part != Part::Queries || queries <= own;
+        let is_first = part != MemoryUse::Queries || queries <= own;
         let others = held.saturating_sub(own);
         let alone =
             is_first && others <= limit / 16 && (!waits_for_all || total - own.min(total) <= limit / 2);
@@ -149,32 +155,32 @@ impl Budget {
     }
 }
 
-/// Somebody waits for room.
+/// A guard that counts one task as waiting for memory.
 #[derive(Debug)]
-pub struct Waiting(Arc<Shared>);
+pub struct WaitGuard(Arc<Shared>);
 
-impl Drop for Waiting {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Bytes of a part that are held until this is dropped.
+/// Bytes counted against the budget until this value is dropped.
 #[derive(Debug)]
 pub struct Charge {
     shared: Arc<Shared>,
-    part: Part,
+    part: MemoryUse,
     bytes: usize,
 }
 
 impl Charge {
-    /// How many bytes it counts.
+    /// The bytes currently charged.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Counts `bytes` from now on, whatever the limit says; in steps, rounded down.
+    /// Sets the charge to `bytes`, rounded down to a multiple of [`STEP_BYTES`], regardless of the limit.
     pub fn set(&mut self, bytes: usize) {
         let bytes = bytes - bytes % STEP_BYTES;
         if bytes == self.bytes {
@@ -186,12 +192,12 @@ impl Charge {
         self.bytes = bytes;
     }
 
-    /// Counts `bytes` from now on if a client may hold so many. False: nothing has changed.
+    /// Sets the charge to `bytes` if the budget admits it. Returns false and changes nothing otherwise.
     #[must_use]
     pub fn try_set(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let budget = Budget { shared: self.shared.clone() };
-        // One thread admits clients, and another messages: both may take the last room at the same moment, once.
+        // One thread admits client commands and another admits bus messages. Both may take the last free bytes at the same moment, once.
         let admitted = more < STEP_BYTES || budget.admits(self.part, self.bytes, more);
         if admitted {
             self.set(bytes);
@@ -199,9 +205,9 @@ impl Charge {
         admitted
     }
 
-    /// The bytes, which are counted until nobody holds any part of them.
+    /// Attaches the charge to `bytes`. It is released when the last slice of the result is dropped.
     #[must_use]
-    pub fn around(self, bytes: BytesMut) -> Bytes {
+    pub fn attach_to(self, bytes: BytesMut) -> Bytes {
         Bytes::from_owner(Charged { bytes, _charge: self })
     }
 }
@@ -236,23 +242,23 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_is_given_back_whoever_held_it_last() {
+    fn a_charge_is_released_with_the_last_slice() {
         let budget = budget(100 * MB);
-        let mut charge = budget.charge(Part::Bus);
+        let mut charge = budget.charge(MemoryUse::Bus);
         charge.set(10 * MB + 5);
-        assert_eq!((budget.used(), budget.used_by(Part::Bus)), (10 * MB, 10 * MB));
-        let bytes = charge.around(BytesMut::from(&b"abcdef"[..]));
+        assert_eq!((budget.used(), budget.used_by(MemoryUse::Bus)), (10 * MB, 10 * MB));
+        let bytes = charge.attach_to(BytesMut::from(&b"abcdef"[..]));
         let part = bytes.slice(2..4);
         drop(bytes);
         assert_eq!((&part[..], budget.used()), (&b"cd"[..], 10 * MB));
         drop(part);
-        assert_eq!((budget.used(), budget.used_by(Part::Bus)), (0, 0));
+        assert_eq!((budget.used(), budget.used_by(MemoryUse::Bus)), (0, 0));
     }
 
     #[test]
-    fn what_is_small_is_not_counted() {
+    fn small_amounts_are_not_counted() {
         let budget = budget(100 * MB);
-        let mut charge = budget.charge(Part::Replies);
+        let mut charge = budget.charge(MemoryUse::Replies);
         charge.set(STEP_BYTES - 1);
         assert_eq!(budget.used(), 0);
         charge.set(STEP_BYTES);
@@ -260,31 +266,31 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_half_and_what_comes_from_nodes_is_counted_beyond_the_limit() {
+    fn clients_get_half_and_bus_traffic_may_exceed_the_limit() {
         let budget = budget(100 * MB);
-        let (mut first, mut second) = (budget.charge(Part::Queries), budget.charge(Part::Queries));
+        let (mut first, mut second) = (budget.charge(MemoryUse::Queries), budget.charge(MemoryUse::Queries));
         assert!(first.try_set(40 * MB));
-        assert!(!second.try_set(20 * MB), "the half of it is taken");
+        assert!(!second.try_set(20 * MB), "the clients' half of the budget is used up");
         assert!(second.try_set(10 * MB));
-        let mut node = budget.charge(Part::Bus);
+        let mut node = budget.charge(MemoryUse::Bus);
         node.set(200 * MB);
         assert_eq!(budget.used(), 250 * MB);
         drop(first);
-        assert!(!second.try_set(20 * MB), "nothing new before that is worked off");
+        assert!(!second.try_set(20 * MB), "nothing is admitted until the excess is released");
         drop(node);
         assert!(second.try_set(20 * MB));
     }
 
     #[test]
-    fn one_that_is_larger_than_its_share_is_served_alone() {
+    fn an_oversized_request_is_admitted_alone() {
         let budget = budget(100 * MB);
-        let (mut small, mut huge) = (budget.charge(Part::Queries), budget.charge(Part::Queries));
+        let (mut small, mut huge) = (budget.charge(MemoryUse::Queries), budget.charge(MemoryUse::Queries));
         assert!(small.try_set(MB));
         assert!(!huge.try_set(300 * MB));
         drop(small);
         assert!(huge.try_set(300 * MB));
-        let mut other = budget.charge(Part::Queries);
+        let mut other = budget.charge(MemoryUse::Queries);
         assert!(!other.try_set(MB), "one at a time");
-        assert!(huge.try_set(310 * MB), "it may finish what it has begun");
+        assert!(huge.try_set(310 * MB), "an admitted request may keep growing");
     }
 }

@@ -1,10 +1,10 @@
-//! Time: a monotonic clock that also runs while the machine is suspended (R3), the wall clock, and waiting.
+//! Time: a monotonic clock that keeps running while the host is suspended (R3), the wall clock, and timers.
 //!
-//! The clock is read through a source that belongs to the thread. The default is the operating system's
-//! (`CLOCK_BOOTTIME`, `CLOCK_REALTIME`). A simulator [installs](install) its own before it lets a node run;
-//! inside that node's turn time stands still, because computing costs no time there.
+//! Clocks are read through a thread-local source. The default is the operating system (`CLOCK_BOOTTIME`, `CLOCK_REALTIME`). The simulator
+//! [installs](install) its own readings before it polls a node. Time does not advance during that poll, because computation takes no
+//! simulated time.
 //!
-//! Waiting needs a tokio runtime with its time driver on, the real one's or a simulated node's own.
+//! Timers need a tokio runtime with the time driver enabled: the real runtime or that of a simulated node.
 
 use std::cell::Cell;
 use std::fmt;
@@ -26,7 +26,7 @@ use rustix::time::{ClockId, clock_gettime};
 pub struct Instant(u64);
 
 impl Instant {
-    /// The clock's present reading.
+    /// The current time.
     pub fn now() -> Self {
         Self(match SOURCE.get() {
             None => system_ns(ClockId::Boottime),
@@ -34,7 +34,7 @@ impl Instant {
         })
     }
 
-    /// The time that has passed since `self`; zero if `self` is still to come.
+    /// The time since `self`, or zero if `self` is in the future.
     pub fn elapsed(self) -> Duration {
         Self::now().duration_since(self)
     }
@@ -109,45 +109,45 @@ pub fn wall_ms() -> u64 {
     }
 }
 
-/// What both clocks show on the current thread instead of the operating system's.
+/// Clock readings that replace the operating system's on the current thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Simulated {
-    /// Nanoseconds since the simulated machine booted: what [`Instant::now`] answers.
+    /// Nanoseconds since the simulated machine booted, returned by [`Instant::now`].
     pub boot_ns: u64,
-    /// Unix milliseconds: what [`wall_ms`] answers.
+    /// Unix time in milliseconds, returned by [`wall_ms`].
     pub wall_ms: u64,
 }
 
 /// Makes this thread read `simulated` instead of the operating system's clocks, until the guard is dropped.
 ///
-/// The clocks do not advance by themselves: the simulator installs a new reading for each turn of a node.
-pub fn install(simulated: Simulated) -> Installed {
-    Installed { previous: SOURCE.replace(Some(simulated)), not_send: PhantomData }
+/// The clocks do not advance by themselves: the simulator installs new readings each time it polls a node.
+pub fn install(simulated: Simulated) -> ClockGuard {
+    ClockGuard { previous: SOURCE.replace(Some(simulated)), not_send: PhantomData }
 }
 
-/// While it lives, the thread reads simulated clocks; see [`install`].
-#[must_use = "the former clock comes back when this is dropped"]
+/// The guard returned by [`install`]. The thread reads simulated clocks until it is dropped.
+#[must_use = "the previous clock is restored when this is dropped"]
 #[derive(Debug)]
-pub struct Installed {
+pub struct ClockGuard {
     previous: Option<Simulated>,
     not_send: PhantomData<*const ()>,
 }
 
-impl Drop for Installed {
+impl Drop for ClockGuard {
     fn drop(&mut self) {
         SOURCE.set(self.previous);
     }
 }
 
-/// Waits for `duration`. Timers are as fine as a millisecond and never early.
+/// Waits for `duration`. Timers have a resolution of 1 ms and never fire early.
 pub fn sleep(duration: Duration) -> Sleep {
     sleep_until(Instant::now() + duration)
 }
 
-/// Waits until the clock shows `deadline`.
+/// Waits until `deadline`.
 ///
-/// The timers below stand still while the machine is suspended, so a wait that spans a suspension ends late
-/// by up to its length. Whoever decides by time compares [`Instant`]s, as leases do.
+/// The underlying timers stop while the host is suspended, so a wait that spans a suspension can end late by that long. Code whose
+/// correctness depends on time, such as the leader lease, must compare [`Instant`]s.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, timer: timer(deadline) }
 }
@@ -162,11 +162,11 @@ pub fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
     Timeout { future, sleep: sleep_until(deadline) }
 }
 
-/// Stands still for `duration`, as a computation that takes so long would: the real thread does nothing else
-/// meanwhile. The result is what is left to wait for: all of it in a simulated node, because the simulator runs all
-/// nodes on one thread.
+/// Blocks the thread for `duration`, like a long computation, and returns the time that the caller still has to wait.
+///
+/// A simulated node does not block and gets all of `duration` back, because the simulator runs all nodes on one thread.
 #[allow(clippy::disallowed_methods, reason = "blocking the thread is the purpose")]
-pub fn stand_still(duration: Duration) -> Duration {
+pub fn block_thread(duration: Duration) -> Duration {
     match SOURCE.get() {
         None => std::thread::sleep(duration),
         Some(_) => return duration,
@@ -174,9 +174,8 @@ pub fn stand_still(duration: Duration) -> Duration {
     Duration::ZERO
 }
 
-/// Lets other threads of the machine run, if any waits for this processor: for whoever looks for something again and
-/// again instead of waiting. In a simulated node there is nothing to give.
-pub fn give_way() {
+/// Yields the CPU to other runnable threads, for callers that busy-poll. Does nothing in a simulated node.
+pub fn yield_thread() {
     if SOURCE.get().is_none() {
         std::thread::yield_now();
     }
@@ -199,12 +198,12 @@ pin_project! {
 }
 
 impl Sleep {
-    /// When it ends.
+    /// The time at which the sleep completes.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Moves the end, also of a wait that is over: cheaper than a new one.
+    /// Sets a new deadline, even if the sleep has completed. This is cheaper than creating a new one.
     pub fn reset(self: Pin<&mut Self>, deadline: Instant) {
         let mut this = self.project();
         *this.deadline = deadline;
@@ -258,7 +257,7 @@ thread_local! {
 
 fn system_ns(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
-    // Both are positive: a machine neither boots in the future nor lives before 1970.
+    // Neither field is negative: the boot is in the past, and the wall clock is after 1970.
     u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap_or(0)
 }
 
@@ -266,7 +265,7 @@ fn saturating_ns(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-#[allow(clippy::disallowed_methods, reason = "the one place where quorate_env's waiting meets tokio's")]
+#[allow(clippy::disallowed_methods, reason = "the only place where quorate_env's timers use tokio's")]
 fn timer(deadline: Instant) -> tokio::time::Sleep {
     tokio::time::sleep(deadline.duration_since(Instant::now()))
 }

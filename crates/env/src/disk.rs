@@ -1,4 +1,4 @@
-//! The disk, completion-based: submit operations, get one completion (R22).
+//! The completion-based disk interface: submit a batch of operations, get one completion (R22).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,145 +6,139 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Called at most once, when every operation of a submission is done or the first one failed.
+/// A callback that runs at most once, when all operations of a submission have finished or one has failed.
 ///
-/// The real disk calls it on its own thread or on that of who submits, the simulator on the only one there is: it must be quick, must
-/// not block and must not panic. It may submit. It is dropped without a call only with the whole node: when a
-/// simulated node crashes.
+/// The real disk calls it on a writer thread or on the submitting thread, and the simulator on its only thread. It must be fast and must
+/// not block or panic. It may submit more operations. It is dropped without being called only when a simulated node crashes.
 pub type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The name of the lock file that [`Disk::lock`] makes in a data folder.
+/// The name of the lock file that [`Disk::lock`] creates in a data directory.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// Submissions to one queue are carried out one after the other; different queues run side by side, so that
-/// writing a snapshot never delays an fsync of the log. A file belongs to one queue at a time.
+/// An I/O queue. Submissions to one queue execute in order. Different queues run concurrently, so writing a snapshot never delays an fsync
+/// of the log. A file belongs to one queue at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
-    /// The replication log and votes.
+    /// The write-ahead log and votes.
     Log,
-    /// What the writes of the log do not wait for: making its next file, and fsyncs. The file may be written by [`Queue::Log`]
-    /// meanwhile; what is written before such a fsync is submitted is durable after it.
+    /// Log work that must not block log writes: creating the next segment, and fsyncs. [`Queue::Log`] may write to the file meanwhile. An
+    /// fsync covers all writes that completed before it was submitted.
     LogSync,
     /// Snapshots.
     Snapshot,
 }
 
-/// One operation. Paths are as given to the process; folders exist before files in them are created.
+/// A disk operation. Paths are used as given to the process. A directory must exist before files are created in it.
 #[derive(Debug)]
 pub enum Op {
-    /// Creates the file (emptying an old one) with a length of `len` bytes, which read as zeros; room on the
-    /// disk is reserved where the file system can.
+    /// Creates or truncates a file and gives it `len` zero bytes, preallocated if the file system supports that.
     Create {
-        /// Where.
+        /// The file to create.
         path: PathBuf,
         /// How many bytes to reserve; 0 for none.
         len: u64,
     },
-    /// Writes all `bufs` one after the other from `offset` on.
+    /// Writes all of `bufs` contiguously, starting at `offset`.
     Write {
-        /// Which file; it exists.
+        /// An existing file.
         path: Arc<Path>,
         /// Bytes from the start of the file.
         offset: u64,
-        /// What.
+        /// The data to write.
         bufs: Vec<Bytes>,
     },
     /// Makes the contents (and the length) of a file durable: fdatasync.
     Sync {
-        /// Which file; it exists.
+        /// An existing file.
         path: Arc<Path>,
     },
-    /// Cuts or extends a file to `len` bytes.
+    /// Truncates or extends a file to `len` bytes.
     SetLen {
-        /// Which file; it exists.
+        /// An existing file.
         path: Arc<Path>,
         /// The new length.
         len: u64,
     },
-    /// Renames a file in place of another.
+    /// Renames a file, replacing any file of the new name.
     Rename {
-        /// The present name.
+        /// The current name.
         from: PathBuf,
         /// The new name.
         to: PathBuf,
     },
-    /// Removes a file. One that is not there is no error.
+    /// Removes a file. A missing file is not an error.
     Remove {
-        /// Which.
+        /// The path to operate on.
         path: PathBuf,
     },
-    /// Makes the entries of a folder durable (R7).
+    /// Fsyncs a directory, which makes its entries durable (R7).
     SyncDir {
-        /// Which.
+        /// The path to operate on.
         path: PathBuf,
     },
     /// Closes the cached handle of a file that will not be written any more.
     Close {
-        /// Which.
+        /// The file to close.
         path: Arc<Path>,
     },
 }
 
-/// How much a file system holds, in bytes.
+/// The capacity and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// What this process may still write.
+    /// The space available to this process.
     pub free: u64,
-    /// All of it.
+    /// The total size.
     pub size: u64,
 }
 
-/// A disk. `submit` is the only way to change it while the node runs; the blocking half is for the start of a
-/// node and for reading what is not in memory. Errors name the operation and the path, and keep their kind
-/// (`StorageFull`, `NotFound`).
+/// A disk. A running node changes it only through `submit`. The blocking methods are for startup and for reading data that is not in
+/// memory. Errors name the operation and the path, and keep their kind (`StorageFull`, `NotFound`).
 pub trait Disk: Send + Sync {
-    /// Carries out `ops` in order and stops at the first error, then calls `done`. Completions of one queue
-    /// come in the order of submission.
+    /// Executes `ops` in order, stopping at the first error, then calls `done`. The completions of one queue run in submission order.
     ///
-    /// Never blocks. There is no limit here to what may be outstanding: whoever submits bounds it.
+    /// Never blocks. The queue is unbounded, so the caller must limit its outstanding submissions.
     fn submit(&self, queue: Queue, ops: Vec<Op>, done: Completion);
 
-    /// The same, but a few small writes that would be the next in the queue may be carried out here and now, and `done`
-    /// called before this returns: that saves two wake-ups. Whoever calls this bears to be held up now and then, for as
-    /// long as an operating system that is short of memory or busy with its disk makes a small write wait.
-    fn submit_prompt(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
+    /// Like `submit`, but if the queue is empty, small writes may execute on the calling thread and `done` may run before this returns.
+    /// That saves two thread wake-ups. The caller must tolerate an occasional stall, because a small write can block when the operating
+    /// system is short of memory or busy with I/O.
+    fn submit_inline(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
         self.submit(queue, ops, done);
     }
 
-    /// Asks how much room there is where a folder lies; `None`: nobody can tell. It never blocks, and the answer comes as
-    /// completions do.
-    fn space(&self, _folder: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
+    /// Reports the free space of the file system that holds a directory, or `None` if it is unknown. Never blocks: `found` is called like a
+    /// completion.
+    fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
         found(None);
     }
 
     /// Reads up to `len` bytes from `offset` on; fewer at the end of the file. Blocks.
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// The names (not paths) in a folder, sorted. A folder that is not there is empty.
+    /// The sorted file names (not paths) in a directory. A missing directory counts as empty.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
 
-    /// The length of a file, or `None` if there is none.
+    /// The length of a file, or `None` if it does not exist.
     fn len(&self, path: &Path) -> io::Result<Option<u64>>;
 
-    /// Creates a folder and its parents and makes them durable. Blocks.
+    /// Creates a directory and its parents and makes them durable. Blocks.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes the exclusive lock of a data folder for the life of this process (or simulated node).
-    /// The folder exists. The error is of kind `ResourceBusy` if somebody holds it, and says who, where that
-    /// is known.
+    /// Locks an existing data directory exclusively for the life of this process or simulated node. If it is already locked, the error has
+    /// kind `ResourceBusy` and names the holder where that is known.
     fn lock(&self, path: &Path) -> io::Result<()>;
 
-    /// Identifies the boot of the operating system: it changes when what was written and not synced may be
-    /// gone (R8).
+    /// Identifies the current boot of the operating system. It changes whenever unsynced writes may have been lost (R8).
     fn boot_id(&self) -> String;
 
-    /// Names the lock file of a data folder among all files that its file system ever had: that of a copy has another name.
-    /// Empty if the system does not tell.
-    fn place(&self, path: &Path) -> String {
+    /// Identifies the lock file of a data directory among all files that its file system has ever had, so a copy of the directory gets a
+    /// different value. Empty if the file system cannot provide one.
+    fn dir_fingerprint(&self, path: &Path) -> String {
         let _ = path;
         String::new()
     }
 
-    /// Carries out `ops` and waits. For the start of a node; never on a thread that serves.
+    /// Executes `ops` synchronously. Only for startup; never call it on a thread that serves requests.
     fn run(&self, ops: Vec<Op>) -> io::Result<()>;
 }

@@ -1,15 +1,14 @@
 //! Time, randomness, network and disk behind small traits (R22).
 //!
-//! Everything above this crate reaches the outside world only through an [`Env`]. The real one
-//! ([`real`]) talks to the operating system; the simulator brings its own, and owns all of it.
+//! Crates above this one reach the outside world only through an [`Env`], so that the deterministic simulator can replace all of it.
 //!
-//! - [`budget`]: how much memory everything that queues may take together ([`Budget`]).
-//! - [`clock`]: [`Instant`] (a clock that also runs while the machine is suspended), the wall clock,
-//!   [`sleep`] and [`timeout`]. Both are read through a thread-local source, because consensus needs a
-//!   `now()` without a handle.
-//! - [`disk`]: completion-based: submit writes and fsyncs, get a completion ([`Disk`]).
-//! - [`net`]: listen and connect, byte streams ([`Network`]).
+//! - [`budget`]: the memory limit shared by all queues of a node ([`Budget`]).
+//! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`] and [`timeout`]. The clocks are
+//!   read through a thread-local source, because the Raft library needs a `now()` without a handle.
+//! - [`disk`]: completion-based writes and fsyncs ([`Disk`]).
+//! - [`net`]: listeners, connections and byte streams ([`Network`]).
 //! - [`random`]: the only source of randomness ([`Random`]).
+//! - [`real`]: the implementations that use the operating system.
 
 pub mod budget;
 pub mod clock;
@@ -20,21 +19,23 @@ pub mod real;
 
 use std::sync::Arc;
 
-pub use budget::{Budget, Charge, Part};
+pub use budget::{Budget, Charge, MemoryUse};
 pub use clock::{Elapsed, Instant, Sleep, Timeout, sleep, sleep_until, timeout, timeout_at, wall_ms};
 pub use disk::{Completion, Disk, Op, Queue, Space};
-pub use net::{BoxFuture, Duplex, Listener, Listening, Liveness, LocalBoxFuture, Network, Secured, Stream};
+pub use net::{
+    BoxFuture, Duplex, Keepalive, ListenOptions, Listener, LocalBoxFuture, Network, Stream, TlsPeer,
+};
 pub use random::Random;
 
-/// What one node may use of the outside world.
+/// One node's access to the outside world.
 #[derive(Clone)]
 pub struct Env {
-    /// The data folder of the node lives here.
+    /// The disk that holds the node's data directory.
     pub disk: Arc<dyn Disk>,
-    /// Clients and peers.
+    /// The network, for clients and peers.
     pub net: Arc<dyn Network>,
-    /// Seeds, identities, jitter.
+    /// Randomness for seeds, identities and jitter.
     pub random: Arc<dyn Random>,
-    /// How much memory its queues may take.
+    /// The memory budget of the node's queues.
     pub memory: Budget,
 }

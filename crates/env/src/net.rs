@@ -1,4 +1,4 @@
-//! The network: listen, connect, byte streams.
+//! The network interface: listeners, connections and byte streams.
 
 use std::future::Future;
 use std::io;
@@ -21,65 +21,64 @@ pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// A connected byte stream. TCP_NODELAY is on.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
-    /// What is known of the other end if the connection is encrypted.
-    fn secured(&self) -> Option<&Secured> {
+    /// The TLS details of the connection, if it is encrypted.
+    fn tls_peer(&self) -> Option<&TlsPeer> {
         None
     }
 
-    /// From now on the event loop that calls this hears of what happens to the connection.
-    fn settle_here(&mut self) -> io::Result<()> {
+    /// Registers the socket with the calling thread's event loop, which receives its readiness events from now on.
+    fn reregister(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
 impl Duplex for tokio::io::DuplexStream {}
 
-/// The other end of an encrypted connection.
+/// The TLS details of an encrypted connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Secured {
-    /// The name in its certificate, if it has shown one.
+pub struct TlsPeer {
+    /// The name in the peer's certificate, if it presented one.
     pub name: Option<String>,
-    /// Another value for each connection, and the same at both ends (RFC 9266): what is proven together with it is proven for this
+    /// The TLS channel binding (RFC 9266): unique to the connection and equal at both ends. A proof that includes it is valid for this
     /// connection only.
     pub binding: [u8; 32],
 }
 
-/// How TCP finds out that the other end of a connection is gone without a word.
+/// TCP keepalive settings, for detecting a peer that vanished without closing the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Liveness {
-    /// After this much silence the other end is asked whether it is there (SO_KEEPALIVE), in whole seconds; zero never asks.
+pub struct Keepalive {
+    /// The idle time before the first probe (SO_KEEPALIVE), in whole seconds. Zero disables probes.
     pub idle: Duration,
-    /// The time between two such questions, in whole seconds, at least one.
+    /// The time between probes, in whole seconds, at least 1.
     pub interval: Duration,
-    /// How many of them go unanswered before the connection ends.
+    /// The number of unanswered probes after which the connection is closed.
     pub probes: u32,
-    /// What was sent and is not acknowledged for this long ends the connection (TCP_USER_TIMEOUT, RFC 5482), also while
-    /// the other end has no room for it; zero leaves that to the system (many minutes). If given, it takes the place of
-    /// `probes`.
-    pub unacknowledged: Duration,
+    /// Closes the connection when sent data stays unacknowledged this long (TCP_USER_TIMEOUT, RFC 5482), even while the peer's receive
+    /// window is full. Zero keeps the system default of many minutes. A nonzero value overrides `probes`.
+    pub user_timeout: Duration,
 }
 
-impl Liveness {
-    /// Asks after `idle` of silence, and three times within as much again; zero never asks.
+impl Keepalive {
+    /// Starts probing after `idle` and sends 3 probes within another `idle`. Zero disables probes.
     #[must_use]
     pub fn after(idle: Duration) -> Self {
         let interval = (idle / 3).max(Duration::from_secs(1));
-        Self { idle, interval, probes: 3, unacknowledged: Duration::ZERO }
+        Self { idle, interval, probes: 3, user_timeout: Duration::ZERO }
     }
 }
 
-/// How to listen.
+/// Options of a listening socket.
 #[derive(Clone)]
-pub struct Listening {
-    /// Connections that the system keeps until they are accepted; it may have a lower limit of its own.
+pub struct ListenOptions {
+    /// The length of the accept queue. The kernel may impose a lower limit.
     pub backlog: u32,
-    /// Asked for each connection that is accepted.
-    pub watch: Arc<dyn Fn() -> Liveness + Send + Sync>,
+    /// Returns the keepalive settings. Called for each accepted connection.
+    pub keepalive: Arc<dyn Fn() -> Keepalive + Send + Sync>,
 }
 
-impl Default for Listening {
+impl Default for ListenOptions {
     fn default() -> Self {
-        Self { backlog: 1024, watch: Arc::new(Liveness::default) }
+        Self { backlog: 1024, keepalive: Arc::new(Keepalive::default) }
     }
 }
 
@@ -88,73 +87,71 @@ pub type Stream = Box<dyn Duplex>;
 
 /// Accepts connections.
 pub trait Listener: Send {
-    /// The next connection and where it comes from.
+    /// Returns the next connection and its peer address.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
-    /// Where it listens.
+    /// The address that the listener is bound to.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
 /// The network as one node sees it.
 pub trait Network: Send + Sync {
-    /// Listens on an address such as `127.0.0.1:6379`; port 0 takes a free one.
+    /// Listens on an address such as `127.0.0.1:6379`. Port 0 picks a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
-    /// Connects to `host:port`. There is no limit to how long that takes but the operating system's
-    /// (minutes): wrap it in a [`timeout`](crate::timeout()).
+    /// Connects to `host:port`. Only the operating system's timeout (minutes) applies, so wrap the call in a [`timeout`](crate::timeout()).
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
 
-    /// As [`listen`](Self::listen), with options. A simulated network has no use for them: its connections break as it is
-    /// told.
+    /// Like [`listen`](Self::listen), with options. A simulated network ignores them, because the simulator decides when connections break.
     fn listen_with(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         let _ = options;
         self.listen(addr)
     }
 
-    /// Listens on a socket in the file system, for clients of this machine; `mode` are the rights on it, 0 leaves them to the
-    /// system. What an ended process has left at its place goes; a socket that lives, and any other file, stays. Whom
-    /// [`Listener::accept`] says that a connection comes from has no meaning. A simulated network has none.
-    fn listen_local(
+    /// Listens on a Unix socket. `mode` sets its permissions; 0 keeps the system default. A stale socket at `path` is removed, but a live
+    /// socket or any other file is left alone. The peer address from [`Listener::accept`] is meaningless. Not supported by a simulated
+    /// network.
+    fn listen_unix(
         &self,
         path: &Path,
         mode: u32,
         backlog: u32,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         let _ = (mode, backlog);
-        let why = format!("{}: there are no Unix sockets here", path.display());
+        let why = format!("{}: this network does not support Unix sockets", path.display());
         Box::pin(std::future::ready(Err(io::Error::new(io::ErrorKind::Unsupported, why))))
     }
 
-    /// As [`listen_with`](Self::listen_with), for clients that encrypt. A simulated network has none.
-    fn listen_secured(
+    /// Like [`listen_with`](Self::listen_with), for TLS clients. Not supported by a simulated network.
+    fn listen_tls(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         let _ = options;
-        let why = format!("{addr}: nothing is encrypted here");
+        let why = format!("{addr}: this network does not support TLS");
         Box::pin(std::future::ready(Err(io::Error::new(io::ErrorKind::Unsupported, why))))
     }
 
-    /// As [`listen_with`](Self::listen_with), for other nodes of the cluster: whether they have to encrypt is the network's own affair.
+    /// Like [`listen_with`](Self::listen_with), for the cluster bus. The implementation decides whether TLS is required.
     fn listen_nodes(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         self.listen_with(addr, options)
     }
 
-    /// As [`connect_with`](Self::connect_with), to another node of the cluster.
-    fn connect_node<'a>(&'a self, addr: &'a str, watch: Liveness) -> BoxFuture<'a, io::Result<Stream>> {
-        self.connect_with(addr, watch)
+    /// Like [`connect_with`](Self::connect_with), to the cluster bus of another node.
+    fn connect_node<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
+        self.connect_with(addr, keepalive)
     }
 
-    /// As [`connect`](Self::connect), with a watch over the other end. A simulated network has no use for it.
-    fn connect_with<'a>(&'a self, addr: &'a str, watch: Liveness) -> BoxFuture<'a, io::Result<Stream>> {
-        let _ = watch;
+    /// Like [`connect`](Self::connect), with TCP keepalive. A simulated network ignores the settings.
+    fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
+        let _ = keepalive;
         self.connect(addr)
     }
 }

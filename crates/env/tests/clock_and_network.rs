@@ -1,4 +1,4 @@
-//! The real clock, waiting, and TCP.
+//! Tests of the real clock, timers and TCP.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ async fn streams_carry_bytes_both_ways_and_end() {
     let error = env.net.listen(addr).await.err().expect("the port is taken");
     assert!(error.to_string().contains(&addr.to_string()), "{error}");
     drop(listener);
-    // A connection of it is in TIME_WAIT now, and yet the port is free.
+    // The port can be bound although one of its connections is in TIME_WAIT.
     env.net.listen(addr).await.expect("the port is free again");
     assert_ne!(env.random.next_u64(), env.random.next_u64());
 }
@@ -97,7 +97,7 @@ async fn a_refused_connection_names_the_address() {
     let free = network.listen("127.0.0.1:0".parse().expect("an address")).await.expect("a free port");
     let addr = free.local_addr().expect("an address");
     drop(free);
-    let error = network.connect(&addr.to_string()).await.err().expect("nobody listens");
+    let error = network.connect(&addr.to_string()).await.err().expect("nothing is listening");
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     assert!(error.to_string().contains(&addr.to_string()), "{error}");
 }

@@ -1,4 +1,4 @@
-//! The real disk, on a folder of the operating system.
+//! Tests of the real disk, in a temporary directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use tempfile::TempDir;
 use quorate_env::real::RealDisk;
 use quorate_env::{Disk, Op, Queue};
 
-/// Longer than any of this takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any operation here takes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn folder() -> TempDir {
-    tempfile::tempdir().expect("a temporary folder")
+fn dir() -> TempDir {
+    tempfile::tempdir().expect("a temporary directory")
 }
 
 fn disk() -> RealDisk {
@@ -37,7 +37,7 @@ fn write(path: &Path, offset: u64, bytes: &'static [u8]) -> Op {
 fn submit_and_wait(disk: &RealDisk, queue: Queue, ops: Vec<Op>) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel();
     disk.submit(queue, ops, Box::new(move |result| sender.send(result).expect("the test waits")));
-    receiver.recv_timeout(PATIENCE).expect("a completion comes")
+    receiver.recv_timeout(COMPLETION_TIMEOUT).expect("a completion comes")
 }
 
 fn read_all(disk: &RealDisk, path: &Path) -> Bytes {
@@ -46,8 +46,8 @@ fn read_all(disk: &RealDisk, path: &Path) -> Bytes {
 
 #[test]
 fn more_buffers_than_one_system_call_takes_are_all_written() {
-    let (folder, disk) = (folder(), disk());
-    let path = folder.path().join("file");
+    let (dir, disk) = (dir(), disk());
+    let path = dir.path().join("file");
     // Three times IOV_MAX, empty ones among them, each different from its neighbours.
     let bufs: Vec<Bytes> =
         (0..3 * 1024 + 5).map(|i: usize| Bytes::from(vec![i.to_le_bytes()[0]; i % 977])).collect();
@@ -62,8 +62,8 @@ fn more_buffers_than_one_system_call_takes_are_all_written() {
 
 #[test]
 fn reads_stop_at_the_end_of_the_file() {
-    let (folder, disk) = (folder(), disk());
-    let path = folder.path().join("file");
+    let (dir, disk) = (dir(), disk());
+    let path = dir.path().join("file");
     disk.run(vec![create(&path), write(&path, 0, b"0123456789")]).expect("written");
 
     assert_eq!(disk.read(&path, 2, 3).expect("read"), &b"234"[..]);
@@ -74,8 +74,8 @@ fn reads_stop_at_the_end_of_the_file() {
 
 #[test]
 fn a_created_file_has_its_length_and_reads_as_zeros() {
-    let (folder, disk) = (folder(), disk());
-    let path = folder.path().join("segment");
+    let (dir, disk) = (dir(), disk());
+    let path = dir.path().join("segment");
     disk.run(vec![create(&path), write(&path, 0, b"old contents")]).expect("written");
 
     let ops = vec![Op::Create { path: path.clone(), len: 10_000 }, write(&path, 5_000, b"new")];
@@ -89,8 +89,8 @@ fn a_created_file_has_its_length_and_reads_as_zeros() {
 
 #[test]
 fn the_first_error_stops_a_submission_but_not_the_next_one() {
-    let (folder, disk) = (folder(), disk());
-    let (missing, after) = (folder.path().join("missing"), folder.path().join("after"));
+    let (dir, disk) = (dir(), disk());
+    let (missing, after) = (dir.path().join("missing"), dir.path().join("after"));
 
     let error = submit_and_wait(&disk, Queue::Log, vec![write(&missing, 0, b"x"), create(&after)])
         .expect_err("nothing creates the file");
@@ -104,8 +104,8 @@ fn the_first_error_stops_a_submission_but_not_the_next_one() {
 
 #[test]
 fn completions_of_a_queue_come_in_order_and_may_submit() {
-    let (folder, disk) = (folder(), Arc::new(disk()));
-    let path = folder.path().join("file");
+    let (dir, disk) = (dir(), Arc::new(disk()));
+    let path = dir.path().join("file");
     disk.run(vec![create(&path)]).expect("created");
     let order = Arc::new(Mutex::new(Vec::new()));
     let (sender, receiver) = mpsc::channel();
@@ -126,40 +126,40 @@ fn completions_of_a_queue_come_in_order_and_may_submit() {
         );
     }
     for _ in 0..100 {
-        receiver.recv_timeout(PATIENCE).expect("a completion comes").expect("synced");
+        receiver.recv_timeout(COMPLETION_TIMEOUT).expect("a completion comes").expect("synced");
     }
     assert_eq!(*order.lock().expect("no panic before"), (0..100).collect::<Vec<_>>());
     assert_eq!(read_all(&disk, &path), vec![b'#'; 100]);
 }
 
 #[test]
-fn completions_come_in_order_whoever_writes() {
-    let (folder, disk) = (folder(), disk());
-    let path = folder.path().join("file");
+fn inline_and_queued_writes_complete_in_order() {
+    let (dir, disk) = (dir(), disk());
+    let path = dir.path().join("file");
     disk.run(vec![create(&path)]).expect("created");
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let results = Arc::new(Mutex::new(Vec::new()));
     let done = |n: u64| -> quorate_env::Completion {
-        let told = told.clone();
-        Box::new(move |result| told.lock().expect("no panic").push((n, result.is_ok())))
+        let results = results.clone();
+        Box::new(move |result| results.lock().expect("no panic").push((n, result.is_ok())))
     };
     for n in 0..300 {
         let mut ops = vec![write(&path, n, b"x")];
         if n % 7 == 0 {
             ops.push(Op::Sync { path: shared(&path) });
         }
-        disk.submit_prompt(Queue::Log, ops, done(n));
+        disk.submit_inline(Queue::Log, ops, done(n));
     }
     submit_and_wait(&disk, Queue::Log, vec![]).expect("done");
-    disk.submit_prompt(Queue::Log, vec![write(&path, 300, b"y")], done(300));
+    disk.submit_inline(Queue::Log, vec![write(&path, 300, b"y")], done(300));
     submit_and_wait(&disk, Queue::Log, vec![]).expect("done");
-    assert_eq!(*told.lock().expect("no panic"), (0..=300).map(|n| (n, true)).collect::<Vec<_>>());
+    assert_eq!(*results.lock().expect("no panic"), (0..=300).map(|n| (n, true)).collect::<Vec<_>>());
     assert_eq!(&read_all(&disk, &path)[..], [&[b'x'; 300][..], b"y"].concat());
 }
 
 #[test]
 fn dropping_a_disk_finishes_what_was_submitted() {
-    let folder = folder();
-    let path = folder.path().join("file");
+    let dir = dir();
+    let path = dir.path().join("file");
     let submitting = disk();
     submitting.submit(Queue::Log, vec![create(&path)], Box::new(|result| result.expect("created")));
     for offset in 0..1000 {
@@ -184,13 +184,13 @@ fn a_disk_may_be_dropped_by_its_own_completion() {
     disk.submit(Queue::Log, Vec::new(), done);
     drop(disk);
     gate.send(()).expect("the completion waits");
-    receiver.recv_timeout(PATIENCE).expect("the writer thread does not wait for itself");
+    receiver.recv_timeout(COMPLETION_TIMEOUT).expect("the writer thread does not wait for itself");
 }
 
 #[test]
 fn renamed_and_removed_files_are_not_written_through_old_handles() {
-    let (folder, disk) = (folder(), disk());
-    let [a, b]: [PathBuf; 2] = ["a", "b"].map(|name| folder.path().join(name));
+    let (dir, disk) = (dir(), disk());
+    let [a, b]: [PathBuf; 2] = ["a", "b"].map(|name| dir.path().join(name));
     let ops = vec![
         create(&a),
         write(&a, 0, b"first"),
@@ -200,10 +200,10 @@ fn renamed_and_removed_files_are_not_written_through_old_handles() {
         write(&b, 5, b" more"),
         Op::SetLen { path: shared(&b), len: 8 },
         Op::Sync { path: shared(&b) },
-        Op::SyncDir { path: folder.path().to_owned() },
+        Op::SyncDir { path: dir.path().to_owned() },
     ];
     submit_and_wait(&disk, Queue::Snapshot, ops).expect("renamed");
-    assert_eq!(disk.list(folder.path()).expect("a list"), ["b"]);
+    assert_eq!(disk.list(dir.path()).expect("a list"), ["b"]);
     assert_eq!(read_all(&disk, &b), &b"first mo"[..]);
 
     let ops = vec![
@@ -221,8 +221,8 @@ fn renamed_and_removed_files_are_not_written_through_old_handles() {
 
 #[test]
 fn many_files_stay_within_the_handles_that_are_kept() {
-    let (folder, disk) = (folder(), disk());
-    let paths: Vec<PathBuf> = (0..100).map(|i| folder.path().join(format!("{i:03}"))).collect();
+    let (dir, disk) = (dir(), disk());
+    let paths: Vec<PathBuf> = (0..100).map(|i| dir.path().join(format!("{i:03}"))).collect();
     for round in 0..3 {
         let ops = paths.iter().flat_map(|path| {
             let created = (round == 0).then(|| create(path));
@@ -230,31 +230,31 @@ fn many_files_stay_within_the_handles_that_are_kept() {
         });
         submit_and_wait(&disk, Queue::Log, ops.collect()).expect("written");
     }
-    assert_eq!(disk.list(folder.path()).expect("a list").len(), 100);
+    assert_eq!(disk.list(dir.path()).expect("a list").len(), 100);
     assert!(paths.iter().all(|path| *read_all(&disk, path) == *b"###"));
 }
 
 #[test]
-fn a_data_folder_has_one_holder_and_the_error_names_it() {
-    let folder = folder();
+fn a_data_dir_has_one_holder_and_the_error_names_it() {
+    let dir = dir();
     let (first, second) = (disk(), disk());
-    first.lock(folder.path()).expect("free");
+    first.lock(dir.path()).expect("free");
 
     for disk in [&first, &second] {
-        let error = disk.lock(folder.path()).expect_err("held");
+        let error = disk.lock(dir.path()).expect_err("held");
         assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
         let holder = format!("process {}", std::process::id());
         assert!(error.to_string().contains(&holder), "{error}");
     }
     drop(first);
-    second.lock(folder.path()).expect("free again");
+    second.lock(dir.path()).expect("free again");
 }
 
 #[test]
-fn folders_are_made_with_their_parents_and_listed_when_missing() {
-    let (folder, disk) = (folder(), disk());
-    let deep = folder.path().join("a/b/c");
-    assert!(disk.list(&deep).expect("a missing folder is empty").is_empty());
+fn dirs_are_made_with_their_parents_and_listed_when_missing() {
+    let (dir, disk) = (dir(), disk());
+    let deep = dir.path().join("a/b/c");
+    assert!(disk.list(&deep).expect("a missing directory is empty").is_empty());
     disk.create_dir(&deep).expect("made");
     disk.create_dir(&deep).expect("making it again is no error");
     disk.run(vec![create(&deep.join("z")), create(&deep.join("y"))]).expect("created");

@@ -1,4 +1,4 @@
-//! The same commands again and again, sixteen at a time: for counting the instructions of one.
+//! Repeats one command in batches of 16, to count its CPU instructions.
 //!
 //! `cargo run --release -p quorate-keyspace --example repeat -- set|get|eval|eval_ro|fcall TIMES`; see `bench/instructions`.
 
@@ -8,14 +8,14 @@ use quorate_keyspace::{
 };
 use quorate_resp::Protocol;
 
-const TOGETHER: usize = 16;
+const BATCH_LEN: usize = 16;
 
 const VALUE: &[u8] = b"a value, as they are";
 
 const LIBRARY: &[u8] = b"#!lua name=lib
 redis.register_function('add', function(keys) return redis.call('incr', keys[1]) end)";
 
-/// Keeps the replies, as a node does whose clients wait for them.
+/// Buffers the replies, as a gateway node does.
 struct Clients(Vec<u8>);
 
 impl Host for Clients {
@@ -29,7 +29,7 @@ fn main() {
     let (Some(what), Some(times)) = (arguments.next(), arguments.next().and_then(|n| n.parse().ok())) else {
         panic!("set|get|eval|eval_ro|fcall TIMES");
     };
-    let keys: Vec<String> = (0..TOGETHER).map(|n| format!("key:{n:012}")).collect();
+    let keys: Vec<String> = (0..BATCH_LEN).map(|n| format!("key:{n:012}")).collect();
     let mut keyspace = Keyspace::new(16);
     let mut clients = Clients(Vec::new());
     let mut entries = 0;
@@ -41,15 +41,15 @@ fn main() {
             semantics: SEMANTICS,
             time_ms: entries,
             term: 1,
-            origin_node: 1,
-            origin_start: 1,
-            origin_seq: entries,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_seq: entries,
             ..Header::default()
         };
         clients.0.clear();
         let applied = keyspace.apply(entries, 1, &batch.finish(&header), &mut clients);
-        assert_eq!(applied.commands, TOGETHER);
-        assert!(clients.0.len() >= 4 * TOGETHER && clients.0[0] != b'-', "{}", clients.0.escape_ascii());
+        assert_eq!(applied.commands, BATCH_LEN);
+        assert!(clients.0.len() >= 4 * BATCH_LEN && clients.0[0] != b'-', "{}", clients.0.escape_ascii());
     };
     let set = |key: &[u8], batch: &mut BatchBuilder| {
         batch.command(0, &[b"SET", key, VALUE]);
@@ -86,9 +86,9 @@ fn main() {
                     let mut reply = Reply::new(&mut replies, Protocol::Resp2);
                     keyspace.read(0, &[b"GET", key.as_bytes()], 1, 0, &mut reply);
                 }
-                assert!(replies.len() > TOGETHER * VALUE.len());
+                assert!(replies.len() > BATCH_LEN * VALUE.len());
             }
         }
-        _ => panic!("there is no {what} here"),
+        _ => panic!("unknown workload {what}"),
     }
 }

@@ -1,8 +1,8 @@
 //! A keyspace behind a TCP port, without log, cluster or session: `cargo run -p quorate-keyspace --example serve -- PORT`.
 //!
-//! What commands answer can so be compared with a real Redis at the speed of a unit test: `tests/compat/differential`.
-//! Every write is an entry of its own. Beside the commands of the table it knows HELLO, SELECT, QUIT, `CONFIG SET` of what
-//! the cluster configures, and PSUBSCRIBE, which means all keyspace notifications whatever its pattern.
+//! `tests/compat/differential` uses it to compare replies with a real Redis at the speed of a unit test. Every write is a separate entry.
+//! Besides the commands of the table, it supports HELLO, SELECT, QUIT, `CONFIG SET` of cluster-wide parameters, and PSUBSCRIBE, which
+//! subscribes to all keyspace notifications whatever its pattern.
 
 #![allow(
     clippy::disallowed_types,
@@ -20,52 +20,53 @@ use std::{
 };
 
 use quorate_keyspace::{
-    CommandError, Events, Host, Interest, Keyspace, News, ReadOutcome, Release, Reply, WaiterId,
+    BlockedId, CommandError, Host, Interest, Keyspace, KeyspaceEvent, NotifyFlags, ReadOutcome, Reply,
+    UnblockReason,
     batch::{BatchBuilder, Header, SEMANTICS},
     command::{self, Handler},
 };
 use quorate_resp::{Decoder, Limits, Protocol};
 
 const TERM: u64 = 1;
-/// Scripts may nest deeply, and a build without optimisation needs more room for it.
+/// Scripts may nest deeply, and an unoptimised build needs more stack for that.
 const STACK_BYTES: usize = 64 << 20;
 
-/// The keyspace, the seed of its last entry, and who hears of events.
+/// The keyspace, the seed of its last entry, and the subscribers.
 struct State {
     keyspace: Keyspace,
     seed: u64,
     subscribers: Vec<TcpStream>,
 }
 
-/// What one connection has chosen.
+/// The state of one connection.
 struct Connection {
     db: usize,
     protocol: Protocol,
 }
 
-/// Takes the reply to the only command of an entry.
-struct Origin<'a> {
+/// Receives the reply to the only command of an entry.
+struct Gateway<'a> {
     out: &'a mut Vec<u8>,
     protocol: Protocol,
-    /// The command waits for a key.
-    waits: Option<WaiterId>,
+    /// Set if the command has blocked.
+    waits: Option<BlockedId>,
 }
 
-impl Host for Origin<'_> {
+impl Host for Gateway<'_> {
     fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(self.out, self.protocol));
     }
 
-    fn waits(&mut self, _: usize, waiter: WaiterId, _: u64) {
+    fn blocked(&mut self, _: usize, waiter: BlockedId, _: u64) {
         self.waits = Some(waiter);
     }
 }
 
-/// Takes the reply to a command that waits no longer.
-struct Impatient<'a>(&'a mut Vec<u8>, Protocol);
+/// Receives the reply to a blocked command that has timed out.
+struct TimedOut<'a>(&'a mut Vec<u8>, Protocol);
 
-impl Host for Impatient<'_> {
-    fn answer_waiter(&mut self, _: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+impl Host for TimedOut<'_> {
+    fn reply_to_blocked(&mut self, _: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         run(&mut Reply::new(self.0, self.1));
     }
 }
@@ -94,7 +95,7 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) {
         decoder.feed(&bytes[..read]);
         while let Ok(Some(request)) = decoder.next() {
             let args: Vec<&[u8]> = request.iter().collect();
-            let mut state = state.lock().expect("nobody panics");
+            let mut state = state.lock().expect("no thread panics");
             if args[0].eq_ignore_ascii_case(b"psubscribe") {
                 state.subscribers.extend(stream.try_clone());
                 state.keyspace.set_interest(Interest { messages: true, keys: false });
@@ -142,10 +143,10 @@ impl State {
         };
         match command.handler {
             Handler::Write(_) => self.apply(connection.db, args, connection.protocol, out),
-            Handler::ReadOrWait { .. } if command.may_wait(args) => {
+            Handler::ReadOrBlock { .. } if command.may_block(args) => {
                 self.apply(connection.db, args, connection.protocol, out)
             }
-            Handler::Read(_) | Handler::ReadOrWait { .. } | Handler::Connection(_) => loop {
+            Handler::Read(_) | Handler::ReadOrBlock { .. } | Handler::Connection(_) => loop {
                 let mut reply = Reply::new(out, connection.protocol);
                 let (now_ms, seed) = (now_ms(), self.seed);
                 match self.keyspace.read(connection.db, args, now_ms, seed, &mut reply) {
@@ -153,8 +154,10 @@ impl State {
                     ReadOutcome::NeedsTime(_) => self.entry(BatchBuilder::new(), connection.protocol, out),
                 }
             },
-            Handler::Session | Handler::Aside(_) | Handler::Container => Reply::new(out, connection.protocol)
-                .error(&CommandError::fixed("ERR this command needs a session")),
+            Handler::Session | Handler::SessionOrWrite(_) | Handler::Container => {
+                Reply::new(out, connection.protocol)
+                    .error(&CommandError::fixed("ERR this command needs a session"))
+            }
         }
     }
 
@@ -171,41 +174,42 @@ impl State {
             time_ms: now_ms(),
             seed: self.seed,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: 0,
-            origin_seq: self.keyspace.origin(1).map_or(1, |origin| origin.seq + 1),
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: self.keyspace.gateway_cursor(1).map_or(1, |gateway| gateway.seq + 1),
             memory_short: false,
             few_replicas: false,
             synced: false,
         };
         let payload = batch.finish(&header);
         let index = self.keyspace.index() + 1;
-        let mut origin = Origin { out, protocol, waits: None };
-        self.keyspace.apply(index, TERM, &payload, &mut origin);
-        if let Some(waiter) = origin.waits {
-            // There is no clock here: whatever the time to wait, it is over.
+        let mut gateway = Gateway { out, protocol, waits: None };
+        self.keyspace.apply(index, TERM, &payload, &mut gateway);
+        if let Some(waiter) = gateway.waits {
+            // There are no timers here, so every blocking command times out at once.
             let mut batch = BatchBuilder::new();
-            batch.command(0, &[b"\0unblock", &waiter.to_bytes(), Release::Timeout.word()]);
-            let payload = batch.finish(&Header { origin_seq: header.origin_seq + 1, ..header });
-            self.keyspace.apply(index + 1, TERM, &payload, &mut Impatient(out, protocol));
+            batch.command(0, &[b"\0unblock", &waiter.to_bytes(), UnblockReason::Timeout.as_arg()]);
+            let payload = batch.finish(&Header { gateway_seq: header.gateway_seq + 1, ..header });
+            self.keyspace.apply(index + 1, TERM, &payload, &mut TimedOut(out, protocol));
         }
-        while self.keyspace.take_garbage(1000) {}
-        self.tell_subscribers();
+        while self.keyspace.free_garbage(1000) {}
+        self.notify_subscribers();
     }
 
-    fn tell_subscribers(&mut self) {
-        for news in self.keyspace.take_news() {
-            let News::Event { db, event, key, on } = news else { continue };
+    fn notify_subscribers(&mut self) {
+        for keyspace_event in self.keyspace.take_events() {
+            let KeyspaceEvent::Notification { db, event, key, on } = keyspace_event else { continue };
             let of_key = [format!("__keyspace@{db}__:").as_bytes(), &key].concat();
             let of_event = format!("__keyevent@{db}__:{event}").into_bytes();
-            let channels = [(Events::KEYSPACE, of_key, event.as_bytes()), (Events::KEYEVENT, of_event, &key)];
+            let channels =
+                [(NotifyFlags::KEYSPACE, of_key, event.as_bytes()), (NotifyFlags::KEYEVENT, of_event, &key)];
             for (_, channel, message) in channels.iter().filter(|(kind, ..)| on.contains(*kind)) {
                 let mut out = Vec::new();
                 let mut reply = Reply::new(&mut out, Protocol::Resp2);
                 reply.array(4);
                 [b"pmessage", &b"*"[..], channel, message].iter().for_each(|part| reply.bulk(part));
-                // Who is gone hears nothing.
+                // Drop the subscribers that have disconnected.
                 self.subscribers.retain_mut(|subscriber| subscriber.write_all(&out).is_ok());
             }
         }

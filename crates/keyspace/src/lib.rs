@@ -1,33 +1,33 @@
-//! The state of Quorate, and each command as a pure function of state, arguments, time and seed.
+//! The replicated state machine of Quorate: the keyspace, and each command as a pure function of state, arguments, time and seed.
 //!
-//! A [`Keyspace`] is the state of one replica. [`Keyspace::apply`] carries out the commands of one entry of the log and
-//! [`Keyspace::read`] a command that only reads; nothing else changes or shows it. No clock, no randomness, no I/O and
-//! no order that depends on addresses or history is reachable from here: two keyspaces that applied the same entries
-//! are the same, and [`Keyspace::digest`] proves it.
+//! A [`Keyspace`] is the state of one replica of one shard. [`Keyspace::apply`] executes the commands of one Raft log entry, and
+//! [`Keyspace::read`] executes a read-only command. This crate has no clock, no randomness, no I/O and no ordering that depends on
+//! addresses or history. Two keyspaces that applied the same entries are therefore equal, and [`Keyspace::digest`] verifies it.
 //!
-//! Around an entry: [`batch::BatchBuilder`] gathers commands, [`batch::patch_header`] completes them, [`Host`] takes the
-//! replies and the reads between commands. In idle moments: [`Keyspace::snapshot_slice`], [`Keyspace::take_garbage`],
-//! [`Keyspace::content_digest_slice`], each a bounded piece of work. [`Restore`] makes a keyspace of a snapshot.
+//! [`batch::BatchBuilder`] collects commands into an entry, and [`batch::patch_header`] completes its header. During apply, a [`Host`]
+//! receives the replies and runs the reads that belong between two commands. Background work runs in bounded slices:
+//! [`Keyspace::snapshot_slice`], [`Keyspace::free_garbage`] and [`Keyspace::content_digest_slice`]. [`Restore`] rebuilds a keyspace from a
+//! snapshot.
 //!
-//! Several keyspaces may be the shards of one database. A [`Bench`] carries out what needs keys of more than one.
+//! A [`Workspace`] executes cross-shard commands on copies of the keys that they need.
 //!
-//! # The house
+//! # Modules
 //!
-//! Arrows between the folders point up this list only.
+//! A module imports only modules above it in this table.
 //!
-//! | folder | holds |
+//! | module | contents |
 //! |---|---|
-//! | `state` | the state, and the few ways in which it changes |
-//! | [`command`] | the table of all commands, their handlers, what they see and where they answer, and who may use them ([`command::admission`]) |
-//! | `entry` | what an entry of the log carries ([`batch`]), and how it is applied |
-//! | `restore` | the state out of a snapshot |
-//! | [`mirror`] | keys and their changes for a replica of Redis. The others call it only to have something noted |
+//! | [`state`] | the state, and the primitives that change it |
+//! | [`command`] | the command table, the handlers, their contexts and replies, and admission checks ([`command::admission`]) |
+//! | `entry` | the format of a log entry ([`batch`]), and how an entry is applied |
+//! | `restore` | loading a snapshot; merging the snapshots of several shards |
+//! | [`psync`] | full sync and command stream for a Redis replica. The other modules call it only to record changes |
 //!
-//! Values are in `quorate-data`, Lua is in `quorate-script`.
+//! Value types are in `quorate-data`, and Lua is in `quorate-script`.
 //!
 //! # Writing a command
 //!
-//! A record in `command/table.rs` and a function in the file of its type:
+//! Add a row to `command/table.rs` and a handler to the file of its data type:
 //!
 //! ```ignore
 //! pub(super) fn strlen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
@@ -36,83 +36,79 @@
 //! }
 //! ```
 //!
-//! - `ctx.args` are the name and the arguments; the arity is checked already. `ctx.arg(i)` never panics.
-//! - Reads, in both contexts: `get(key) -> Option<&Value>`, `get_string`, `get_list` (WRONGTYPE), `exists`, `expire_at`,
-//!   `db()`, `time_ms()`, `random()`. Keys past their deadline are gone for all of them.
-//! - Writes: `set(key, value, Expiry::{Keep, Clear, At(ms)})` for a `Str`, a `List` or a `Value`; `modify_string` and
-//!   `modify_list` for a change in place (they count as a change even if the value stays the same, so look first);
-//!   `remove`, `take`, `remove_if_empty`, `set_expiry`.
-//! - A handler that returns an error must not have changed anything: judge all arguments and types first. What it has
-//!   written into the reply is rolled back.
-//! - Replies: [`Reply`] has a method for each kind of element; heads of aggregates come first.
+//! - `ctx.args` holds the name and the arguments. The arity is already checked. `ctx.arg(i)` never panics.
+//! - Reads, in both contexts: `get(key) -> Option<&Value>`, `get_string`, `get_list` (WRONGTYPE), `exists`, `expire_at`, `db()`,
+//!   `time_ms()`, `random()`. All of them treat expired keys as missing.
+//! - Writes: `set(key, value, Expiry::{Keep, Clear, At(ms)})` for a `Str`, a `List` or a `Value`; `remove`, `take`, `remove_if_empty`,
+//!   `set_expiry`; `modify_string` and `modify_list` for a change in place. The last two count as a change even if the value stays the
+//!   same, so check first.
+//! - A handler that returns an error must not have changed anything: validate all arguments and types first. Its partial reply is rolled
+//!   back.
+//! - Replies: [`Reply`] has a method for each RESP type. Write the header of an aggregate before its elements.
 
-// What tests outside of the crate draw is used within it, too.
+// Unit tests include a generator of the integration tests, which imports this crate by name.
 #[cfg(test)]
 extern crate self as quorate_keyspace;
 
 pub mod command;
-pub mod mirror;
 
 mod entry;
+pub mod psync;
 mod restore;
-mod state;
+pub mod state;
 
-/// What a thread that executes commands needs for its stack. Deep nesting is bounded everywhere; what costs the most is a script whose
-/// functions call each other through `string.gsub`: 200 levels.
+/// The stack size for a thread that executes commands. Nesting is bounded everywhere. The worst case is a script whose functions call each
+/// other through `string.gsub`, 200 levels deep.
 pub const STACK_BYTES: usize = 16 << 20;
 
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
 pub use quorate_script::{LogLevel, LogLine};
 
-pub use self::{
-    command::{
-        containment::{INTERNAL_ERROR, contain, is_contained},
-        context::{ReadCtx, WriteCtx},
-        dump::Dumped,
-        execute::ReadOutcome,
-        meter::{Meter, Metered, Place},
-        moving::{Hitch, Piece},
-        reach::{Spread, keys_of},
-        reply::{Begun, Mark, Open, Reply},
-        steps::{Step, put_step, take_step},
-    },
-    entry::{
-        apply::{Applied, Host, NoHost, Outcome},
-        batch::{self, Element},
-        bench::{Bench, Ran, Waits, excerpt::Excerpt},
-        jobs::DueCall,
-        tend::{Fate, QueueFigures},
-        warm::KeyName,
-        words::Word,
-    },
-    restore::{Restore, RestoreError, merge::MergeError, reload::ReloadError},
-    state::{
-        changes::RECLAIM_MAX,
-        counters::Usage,
-        division::{
-            DIVISION_SETTING, Division, FOUNDERS_PREFIX, SHARDS_MAX,
-            moves::{Leg, Move},
-            plan::{Plan, Weights},
-            ranges::KeyRange,
-        },
-        evict::{Chooser, Order, Policy, Victim},
-        holding::Parts,
-        holds::Tid,
-        hollow::{Outline, Position},
-        keyspace::{DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, Keyspace, Origin},
-        news::{Events, Interest, News},
-        notebook::All,
-        reports::{Calls, Report, Reported},
-        settings::Settings,
-        slot::{SLOTS, shard, slot},
-        waiters::{Release, WaiterId, WaitsFor},
-    },
+pub use self::command::context::{ReadCtx, WriteCtx};
+pub use self::command::dump::DumpedKey;
+pub use self::command::execute::ReadOutcome;
+pub use self::command::meter::{CallContext, FinishedCommand, Meter};
+pub use self::command::recorded_reply::{RecordedReply, ReplyFormat};
+pub use self::command::reply::{CommandStart, DeferredLength, Mark, Reply};
+pub use self::entry::apply::{Applied, Host, NoHost, Outcome};
+pub use self::entry::batch::{self, Element};
+pub use self::entry::jobs::DueCall;
+pub use self::restore::merge::MergeError;
+pub use self::restore::reload::ReloadError;
+pub use self::restore::{Restore, RestoreError};
+pub use self::state::changes::RECLAIM_MAX;
+pub use self::state::counters::Usage;
+pub use self::state::evict::{EvictionOrder, EvictionPolicy, Victim, VictimSelector};
+pub use self::state::keyspace::{
+    DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, GatewayCursor, Keyspace,
 };
+pub use self::state::reports::{Calls, Report, Reported};
+pub use self::state::settings::Settings;
+pub use self::state::slot::{SLOTS, shard, slot};
+pub use command::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
+pub use command::participant::{Step, put_step, take_step};
+pub use command::routing::{ShardSet, keys_of};
+pub use command::slot_migration::{ChunkError, MigrationChunk};
+pub use entry::parallel::{ParallelRead, RUN_MAX, Workers};
+pub use entry::prefetch::KeyName;
+pub use entry::timers::{JobStatus, QueueStats};
+pub use entry::txn_records::TxnRecord;
+pub use entry::workspace::remote_read::RemoteRead;
+pub use entry::workspace::{BlockedCommand, RunResult, Workspace};
+pub use state::access_set::AllKeys;
+pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
+pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
+pub use state::locked_keys::ParticipantWrites;
+pub use state::metadata_only::{Position, ShardMetadata};
+pub use state::slot_map::moves::{MigrationLeg, SlotMigration};
+pub use state::slot_map::plan::{RebalancePlan, Weights};
+pub use state::slot_map::ranges::KeyRange;
+pub use state::slot_map::table::{ADVERTISED_SETTING, SHARD_TABLE_SETTING, ShardTable};
+pub use state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
+pub use state::txn_locks::TxnId;
 
-/// Users and what they may do.
+/// ACL users and permissions.
 pub mod acl {
-    pub use crate::{
-        command::rights::{Denial, Denied, Reason, RuleError, is_hash},
-        state::users::{Acl, DEFAULT_NAME, DEFAULT_USER, NODE_USER, Name, User},
-    };
+    pub use crate::command::permissions::{Denial, Denied, Reason, RuleError, is_hash};
+    pub use crate::state::users::{Acl, DEFAULT_NAME, DEFAULT_USER, NODE_USER, Name, User};
 }

@@ -1,7 +1,7 @@
-//! Users as a part of the state: every replica judges each command by them when it applies it.
+//! ACL users are replicated state: every replica checks a command's permissions when it applies the command.
 
 use quorate_keyspace::{
-    Keyspace, Meter, Metered, Place, Reply,
+    CallContext, FinishedCommand, Keyspace, Meter, Reply,
     acl::{Denial, NODE_USER},
     batch::BatchBuilder,
 };
@@ -34,7 +34,7 @@ fn exec_by(r: &mut Replica, user: u64, lines: &[&str]) -> String {
 
 fn read_by(r: &Replica, user: u64, line: &str) -> String {
     let mut out = Vec::new();
-    r.keyspace.read_by(user, 0, &words(line), r.time_ms, 1, &mut Reply::new(&mut out, Protocol::Resp2));
+    r.keyspace.read_as_user(user, 0, &words(line), r.time_ms, 1, &mut Reply::new(&mut out, Protocol::Resp2));
     describe(&out)
 }
 
@@ -43,7 +43,7 @@ fn number(r: &Replica, name: &str) -> u64 {
 }
 
 #[test]
-fn users_are_made_told_of_and_deleted() {
+fn users_are_created_listed_and_deleted() {
     let mut r = Replica::new(1);
     assert_eq!(r.run(0, "ACL SETUSER bob on nopass ~a* +@read (~b +set)"), "+OK");
     assert_eq!(
@@ -110,7 +110,7 @@ fn what_was_sent_before_a_user_was_deleted_is_not_applied_after_it() {
 }
 
 #[test]
-fn rights_that_were_taken_are_gone_from_that_entry_on() {
+fn revoked_permissions_are_gone_from_that_entry_on() {
     let mut r = Replica::new(1);
     r.run(0, "ACL SETUSER bob on nopass ~a +@all");
     let bob = number(&r, "bob");
@@ -131,7 +131,7 @@ fn rights_that_were_taken_are_gone_from_that_entry_on() {
 }
 
 #[test]
-fn the_default_user_is_judged_too_once_it_may_not_do_everything() {
+fn the_default_user_is_checked_once_it_is_restricted() {
     let mut r = Replica::new(1);
     assert_eq!(r.run(0, "ACL SETUSER default -set"), "+OK");
     assert!(r.run(0, "SET a 1").starts_with("-NOPERM User default has no permissions to run the 'set'"));
@@ -142,7 +142,7 @@ fn the_default_user_is_judged_too_once_it_may_not_do_everything() {
 }
 
 #[test]
-fn scripts_have_their_callers_rights() {
+fn scripts_have_their_callers_permissions() {
     let mut r = Replica::new(1);
     r.run(0, "ACL SETUSER bob on nopass ~a* +@scripting +get +sort");
     r.run(0, "SET a 1");
@@ -195,12 +195,12 @@ fn passwords_of_the_default_user_can_be_set_as_a_setting_and_are_none() {
     let set =
         |r: &mut Replica, value: &[u8]| r.run_args(0, &[b"\0directory.set", b"config.requirepass", value]);
     assert_eq!(set(&mut r, hash.as_bytes()), "+OK");
-    assert!(!r.keyspace.users().lets_anyone_in());
-    assert!(!r.keyspace.directory().contains_key("config.requirepass"));
+    assert!(!r.keyspace.users().allows_anonymous());
+    assert!(!r.keyspace.metadata().contains_key("config.requirepass"));
     assert!(r.run(0, "ACL LIST").contains(&hash));
     assert_eq!(set(&mut r, b"secret"), "-ERR a password comes as its SHA-256, behind a #");
     assert_eq!(set(&mut r, b""), "+OK");
-    assert!(r.keyspace.users().lets_anyone_in() && !r.run(0, "ACL LIST").contains(&hash));
+    assert!(r.keyspace.users().allows_anonymous() && !r.run(0, "ACL LIST").contains(&hash));
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_setting_says_which_channels_a_new_user_has() {
 }
 
 #[test]
-fn users_are_in_snapshots_and_so_is_who_waits() {
+fn snapshots_contain_users_and_blocked_clients() {
     let mut r = Replica::new(1);
     r.run(0, "ACL SETUSER gone");
     r.run(0, "ACL DELUSER gone");
@@ -237,29 +237,29 @@ fn users_are_in_snapshots_and_so_is_who_waits() {
     let mut batch = BatchBuilder::new();
     batch.command_by(bob, 0, &[b"BLPOP", b"q", b"0"]);
     let payload = batch.finish(&r.header());
-    r.apply_payload(&payload, &mut crate::replica::Origin::default());
+    r.apply_payload(&payload, &mut crate::replica::GatewayNode::default());
     let copy = restore(&r.snapshot());
     assert_eq!(copy.content_digest(), r.keyspace.content_digest());
-    // In the copy, too, the one who waits is judged when it is served.
+    // The restored copy also checks a blocked client's permissions when it is served.
     for keyspace in [copy, std::mem::replace(&mut r.keyspace, Keyspace::new(1))] {
         let mut r = Replica { keyspace, time_ms: r.time_ms, seed: r.seed, level: r.level };
         r.run(0, "ACL SETUSER bob -blpop");
         r.run(0, "RPUSH q 1");
-        assert_eq!(r.keyspace.waiting(), 0, "it was answered");
+        assert_eq!(r.keyspace.blocked_count(), 0, "it was answered");
         assert_eq!(r.run(0, "LRANGE q 0 -1"), r#"["1"]"#, "and got nothing");
     }
 }
 
 #[test]
-fn refusals_are_told_to_who_measures() {
+fn refusals_are_reported_to_the_meter() {
     #[derive(Default)]
     struct Seen(std::cell::RefCell<Vec<String>>);
     impl Meter for Seen {
         fn begin(&self) -> u64 {
             0
         }
-        fn end(&self, _: &Metered<'_>) {}
-        fn denied(&self, denial: &Denial<'_>, place: Place) {
+        fn end(&self, _: &FinishedCommand<'_>) {}
+        fn denied(&self, denial: &Denial<'_>, place: CallContext) {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             let Denial { user, reason, object } = *denial;
             self.0.borrow_mut().push(format!("{} {reason:?} {} {place:?}", text(user), text(object)));

@@ -1,15 +1,13 @@
-//! Admission during apply: ONCE, scripts and jobs get the verdict of the direct path. Sessions and leases belong to their user.
+//! Admission during apply: commands in ONCE, scripts and jobs get the same decision as direct ones. Sessions and leases belong to their
+//! user.
 
-use quorate_keyspace::{
-    Bench, Division, Element,
-    batch::{BatchBuilder, Header},
-    command::{
-        admission::{HIDES_INTERNAL_SETTING, RENAMES_PREFIX, Renames},
-        resolve, table,
-    },
-};
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::command::admission::HIDES_INTERNAL_SETTING;
+use quorate_keyspace::command::{resolve, table};
+use quorate_keyspace::state::renames::{RENAMES_PREFIX, Renames};
+use quorate_keyspace::{Element, SlotMap, Workspace};
 
-use crate::replica::{Origin, Replica, describe, restore};
+use crate::replica::{GatewayNode, Replica, describe, restore};
 
 fn add_user(r: &mut Replica, rules: &str) -> u64 {
     assert_eq!(r.run(0, &format!("ACL SETUSER {rules}")), "+OK");
@@ -100,7 +98,7 @@ pub(crate) fn a_session_serves_its_own_user() {
     restart(&mut r);
     assert_eq!(run_as(&mut r, ann, &format!("ONCE {session} 1 INCR n")), "1");
     r.run(0, "ACL DELUSER ann");
-    assert_eq!(r.keyspace.claims()[2], ("session", 0));
+    assert_eq!(r.keyspace.claim_counts()[2], ("session", 0));
 }
 
 #[test]
@@ -124,9 +122,9 @@ fn a_lease_ends_when_its_user_could_not_take_it_again() {
         r.run(0, "GETLEASE own 60000");
         restart(&mut r);
         r.run(0, "ACL SETUSER app ~more");
-        assert_eq!(r.keyspace.claims()[1], ("lease", 2));
+        assert_eq!(r.keyspace.claim_counts()[1], ("lease", 2));
         r.run(0, &format!("ACL {change}"));
-        assert_eq!(r.keyspace.claims()[1], ("lease", 1), "{change}");
+        assert_eq!(r.keyspace.claim_counts()[1], ("lease", 1), "{change}");
     }
 }
 
@@ -152,7 +150,7 @@ fn a_transaction_is_checked_behind_once_before_its_first_step() {
     let reply = r.exec(&[], &["SET k v", &format!("ONCE {session} 1 RELEASE lock 5")]);
     assert!(reply.starts_with("-EXECABORT") && reply.contains("NOCLAIM"), "{reply}");
 
-    let (mut batch, mut origin) = (BatchBuilder::new(), Origin::default());
+    let (mut batch, mut origin) = (BatchBuilder::new(), GatewayNode::default());
     batch.begin_transaction(&[], 2);
     batch.step_command(0, &[b"DEL", b"old"]);
     batch.step_command(0, &[b"ONCE", session.as_bytes(), b"2", b"SET", b"k", b"v"]);
@@ -239,8 +237,8 @@ fn a_retry_of_a_foreign_job_is_admitted_like_its_command() {
 #[test]
 fn deeply_nested_once_takes_no_stack() {
     let words = [b"ONCE".as_slice(), b"1", b"1"].repeat(300_000);
-    assert!(!resolve(&words).unwrap().may_wait(&words));
+    assert!(!resolve(&words).unwrap().may_block(&words));
     let element = Element::Command { user: 0, follows: false, db: 0, args: words.as_slice().into() };
-    Bench::new().begin(Division::even(2).into(), &[element]);
+    Workspace::new().begin(SlotMap::even(2).into(), &[element]);
     assert_eq!(Replica::new(1).run_args(0, &words), "-ERR ONCE names one command");
 }

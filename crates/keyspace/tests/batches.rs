@@ -1,4 +1,4 @@
-//! What an entry does, and which entries do nothing (R15).
+//! Applying log entries, and skipping duplicate or stale ones (R15).
 
 use proptest::prelude::*;
 use quorate_keyspace::{
@@ -7,7 +7,7 @@ use quorate_keyspace::{
 };
 use quorate_resp::Protocol;
 
-use crate::replica::{Origin, Replica, START_MS, TERM};
+use crate::replica::{GatewayNode, Replica, START_MS, TERM};
 
 fn incr(header: &Header) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
@@ -16,16 +16,16 @@ fn incr(header: &Header) -> Vec<u8> {
 }
 
 #[test]
-fn each_batch_of_an_origin_takes_effect_once_and_in_order() {
+fn each_batch_of_a_gateway_takes_effect_once_and_in_order() {
     let mut r = Replica::new(1);
     let header = |start, epoch, seq| Header {
         semantics: SEMANTICS,
         time_ms: START_MS,
         term: TERM,
-        origin_node: 9,
-        origin_start: start,
-        origin_epoch: epoch,
-        origin_seq: seq,
+        gateway_node: 9,
+        gateway_start: start,
+        gateway_epoch: epoch,
+        gateway_seq: seq,
         memory_short: false,
         few_replicas: false,
         ..Header::default()
@@ -55,7 +55,7 @@ fn a_batch_for_another_term_is_passed_over_but_brings_time() {
     let mut r = Replica::new(1);
     r.run(0, "SET k v PX 100");
     let header = Header { term: TERM - 1, time_ms: START_MS + 100, ..r.header() };
-    let mut origin = Origin::default();
+    let mut origin = GatewayNode::default();
     let applied = r.apply_payload(&incr(&header), &mut origin);
     assert_eq!(applied.outcome, Outcome::WrongTerm);
     assert!(applied.skipped() && origin.replies.is_empty());
@@ -96,7 +96,7 @@ fn the_version_counts_commands_that_change_something() {
 
 /// Reads between two commands of an entry see what the first did and not what the second does (R1).
 #[test]
-fn the_origin_reads_at_the_exact_place() {
+fn the_gateway_reads_at_the_exact_position() {
     #[derive(Default)]
     struct Reading(Vec<String>);
     impl Host for Reading {
@@ -123,7 +123,7 @@ fn every_replica_sleeps_when_told_to() {
     let mut batch = BatchBuilder::new();
     batch.command(0, &[b"DEBUG", b"SLEEP", b"0.25"]);
     let payload = batch.finish(&r.header());
-    let mut origin = Origin::default();
+    let mut origin = GatewayNode::default();
     r.apply_payload(&payload, &mut origin);
     assert_eq!(origin.slept_ms, 250);
     assert_eq!(origin.replies[0], b"+OK\r\n");
@@ -134,7 +134,7 @@ fn every_replica_sleeps_when_told_to() {
 fn settings_are_part_of_the_state() {
     let mut r = Replica::new(1);
     assert_eq!(r.run_args(0, &[b"\0directory.set", b"appendfsync", b"always", b"x", b"\xff"]), "+OK");
-    assert_eq!(r.keyspace.directory()["appendfsync"], b"always");
+    assert_eq!(r.keyspace.metadata()["appendfsync"], b"always");
     assert_eq!(
         r.run_args(0, &[b"\0directory.set", b"odd"]),
         "-ERR wrong number of arguments for '\0directory.set' command"
@@ -144,11 +144,11 @@ fn settings_are_part_of_the_state() {
         r.run_args(0, &[b"\0directory.set", b"a", b"1", b"\xff", b"1"]),
         "-ERR the name of a setting is text"
     );
-    assert!(!r.keyspace.directory().contains_key("a"), "nothing of a refused command takes effect");
+    assert!(!r.keyspace.metadata().contains_key("a"), "nothing of a refused command takes effect");
     let restored = crate::replica::restore(&r.snapshot());
-    assert_eq!(restored.directory(), r.keyspace.directory());
+    assert_eq!(restored.metadata(), r.keyspace.metadata());
     assert_eq!(r.run_args(0, &[b"\0directory.remove", b"x", b"none"]), "1");
-    assert_eq!(r.keyspace.directory().len(), 1);
+    assert_eq!(r.keyspace.metadata().len(), 1);
     assert_eq!(
         r.run_args(0, &[b"\0bootstrap", &[1; 16], &[1; 16]]),
         "-ERR the cluster is bootstrapped already"
@@ -158,7 +158,7 @@ fn settings_are_part_of_the_state() {
         "-ERR the cluster is bootstrapped already"
     );
     assert_eq!(r.keyspace.cluster_id(), Some([7; 16]));
-    assert_eq!(r.keyspace.directory().get("x"), None, "a founder that was restarted changes nothing");
+    assert_eq!(r.keyspace.metadata().get("x"), None, "a founder that was restarted changes nothing");
 }
 
 #[test]
@@ -189,4 +189,14 @@ proptest! {
         prop_assert_eq!(a.keyspace.content_digest(), b.keyspace.content_digest());
         prop_assert_eq!(a.run(0, "GET k"), "\"v\"");
     }
+}
+
+#[test]
+fn a_key_set_in_the_entry_of_the_bootstrap_is_found() {
+    let (mut r, mut batch) = (Replica::new(1), BatchBuilder::new());
+    r.keyspace = quorate_keyspace::Keyspace::new(16);
+    batch.command(0, &[b"\0bootstrap", &[7; 16], &[9; 16]]);
+    batch.command(0, &[b"SET", b"k", b"v"]);
+    assert_eq!(r.apply(batch), ["+OK", "+OK"]);
+    assert_eq!(r.run(0, "GET k"), "\"v\"");
 }

@@ -1,6 +1,4 @@
-//! Commands on bits answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! Bitmap commands reply as Redis does. Each line is a command and its reply.
 
 use crate::transcript::{Server, check};
 

@@ -1,6 +1,6 @@
-//! Commands that wait for a key (R17): who is served, with what, in which order, alike on every replica.
+//! Blocking commands (R17): every replica serves the same clients with the same data in the same order.
 
-use quorate_keyspace::Release;
+use quorate_keyspace::UnblockReason;
 
 use crate::waiting::{Pair, seen};
 
@@ -15,7 +15,7 @@ fn what_is_there_is_taken_at_once() {
     assert_eq!(p.run("c", "BLMOVE l m LEFT LEFT 0"), seen(&[r#"c: "a""#]));
     assert_eq!(p.run("c", "BRPOPLPUSH l m 0"), seen(&[r#"c: "b""#]));
     assert_eq!(p.run("c", "LRANGE m 0 -1"), seen(&[r#"c: ["b", "a"]"#]));
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
 }
 
 #[test]
@@ -26,14 +26,14 @@ fn first_come_first_served() {
     }
     assert_eq!(p.run("w", "RPUSH l a b"), seen(&["w: 2", r#"c1: ["l", "a"]"#, r#"c2: ["l", "b"]"#]));
     assert_eq!(p.run("w", "EXISTS l"), seen(&["w: 0"]));
-    // Who comes later, in the same entry even, has to wait behind.
+    // A later client queues behind them, even within the same entry.
     let both = p.batch(&[("c4", "BRPOP l 0"), ("w", "RPUSH l c d e"), ("x", "LPOP l")]);
     assert_eq!(both, seen(&["w: 3", r#"c3: ["l", "c"]"#, r#"c4: ["l", "e"]"#, r#"x: "d""#]));
-    assert_eq!((p.keyspace.waiting(), p.keyspace.waited_for()), (0, (0, 0)));
+    assert_eq!((p.keyspace.blocked_count(), p.keyspace.blocking_key_counts()), (0, (0, 0)));
 }
 
 #[test]
-fn nobody_else_sees_the_element() {
+fn no_other_client_sees_the_element() {
     let mut p = Pair::new();
     p.run("c", "BLPOP l 0");
     let all = p.batch(&[("w", "SET s 1"), ("w", "RPUSH l a"), ("x", "LLEN l"), ("y", "LPOP l")]);
@@ -44,7 +44,7 @@ fn nobody_else_sees_the_element() {
 fn with_several_keys_the_first_argument_that_has_anything_counts() {
     let mut p = Pair::new();
     p.run("c", "BLPOP a b c 0");
-    assert_eq!(p.keyspace.waited_for(), (3, 0));
+    assert_eq!(p.keyspace.blocking_key_counts(), (3, 0));
     let reply = p.run("w", "EXEC: RPUSH c 1; RPUSH b 2");
     assert_eq!(reply, seen(&["w: [1, 1]", r#"c: ["b", "2"]"#]));
     assert_eq!(p.run("w", "LLEN c"), seen(&["w: 1"]));
@@ -73,7 +73,7 @@ fn a_transaction_is_whole_before_anybody_is_served() {
     p.run("c", "BLPOP m 0");
     assert_eq!(p.run("w", "EXEC: RPUSH m a; DEL m"), seen(&["w: [1, 1]"]));
     assert_eq!(p.run("w", "EXEC: RPUSH m a; LPOP m"), seen(&[r#"w: [1, "a"]"#]));
-    assert_eq!(p.keyspace.waiting(), 1);
+    assert_eq!(p.keyspace.blocked_count(), 1);
 }
 
 #[test]
@@ -82,13 +82,13 @@ fn within_a_transaction_nothing_waits() {
     let reply =
         p.run("c", "EXEC: BLPOP l 0; BLMOVE l m LEFT LEFT 0; BRPOPLPUSH l m 0; BLMPOP 0 1 l LEFT; BRPOP l 5");
     assert_eq!(reply, seen(&["c: [nil-array, nil, nil, nil-array, nil-array]"]));
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
     p.run("w", "RPUSH l a b");
     assert_eq!(p.run("c", "EXEC: BLPOP l 0; BRPOP l 0"), seen(&[r#"c: [["l", "a"], ["l", "b"]]"#]));
 }
 
 #[test]
-fn a_moved_element_serves_who_waits_for_it_there() {
+fn a_moved_element_serves_clients_blocked_on_the_destination() {
     let mut p = Pair::new();
     p.run("c3", "BLPOP c 0");
     p.run("c1", "BLMOVE a b LEFT RIGHT 0");
@@ -113,7 +113,7 @@ fn another_type_leaves_them_waiting() {
     let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value";
     assert_eq!(p.run("x", "BLPOP l 0"), seen(&[&format!("x: {wrong}")]));
     assert_eq!(p.run("x", "BLPOP none l 0"), seen(&[&format!("x: {wrong}")]));
-    assert_eq!(p.keyspace.waiting(), 1);
+    assert_eq!(p.keyspace.blocked_count(), 1);
     p.run("w", "DEL l");
     assert_eq!(p.run("w", "RPUSH l a"), seen(&["w: 1", r#"c: ["l", "a"]"#]));
     // A destination of another type is an error then, and takes nothing.
@@ -147,7 +147,7 @@ fn whatever_brings_a_list_serves() {
 }
 
 #[test]
-fn swapdb_brings_keys_to_who_waits() {
+fn swapdb_serves_blocked_clients() {
     let mut p = Pair::new();
     p.run("c0", "BLPOP a b 0");
     p.run_in(1, "c1", "BLPOP z 0");
@@ -155,11 +155,11 @@ fn swapdb_brings_keys_to_who_waits() {
     p.run("w", "RPUSH z y");
     let all = p.run("w", "SWAPDB 0 1");
     assert_eq!(all, seen(&["w: +OK", r#"c0: ["b", "x"]"#, r#"c1: ["z", "y"]"#]));
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
     p.run("c0", "BLPOP a 0");
     p.run("w", "FLUSHALL");
     p.run("w", "SWAPDB 0 1");
-    assert_eq!(p.keyspace.waiting(), 1, "nothing came");
+    assert_eq!(p.keyspace.blocked_count(), 1, "nothing came");
 }
 
 #[test]
@@ -173,19 +173,19 @@ fn an_expired_list_is_none() {
 }
 
 #[test]
-fn times_are_told_and_ended() {
+fn timeouts_are_reported_and_expire() {
     let mut p = Pair::new();
     p.run("c1", "BLPOP l 0");
     p.run("c2", "BLPOP l 1.5");
     p.run("c3", "BLMOVE l m LEFT LEFT 0.0001");
     assert_eq!([p.timeout_ms("c1"), p.timeout_ms("c2"), p.timeout_ms("c3")], [Some(0), Some(1500), Some(1)]);
-    assert_eq!(p.release("c2", Release::Timeout), seen(&["raw: 1", "c2: nil-array"]));
+    assert_eq!(p.release("c2", UnblockReason::Timeout), seen(&["raw: 1", "c2: nil-array"]));
     assert_eq!(
-        p.release("c1", Release::Error),
+        p.release("c1", UnblockReason::Error),
         seen(&["raw: 1", "c1: -UNBLOCKED client unblocked via CLIENT UNBLOCK"])
     );
     p.run("c4", "BLMPOP 3 1 l LEFT COUNT 2");
-    let id = p.keyspace.waiters_of(1, 1).pop().expect("c4 waits").to_bytes();
+    let id = p.keyspace.blocked_clients_of(1, 1).pop().expect("c4 waits").to_bytes();
     assert_eq!(p.run("w", "RPUSH l a b c d"), seen(&["w: 4", r#"c3: "a""#, r#"c4: ["l", ["b", "c"]]"#]));
     // Too late: the reply that was given stands.
     assert_eq!(p.raw(&[b"\0unblock", &id, b"timeout"]), seen(&["raw: 0"]));
@@ -198,7 +198,7 @@ fn a_released_client_takes_nothing_even_in_the_same_entry() {
     let mut p = Pair::new();
     p.run("c1", "BLPOP l 0");
     p.run("c2", "BLPOP l 0");
-    let id = p.keyspace.waiters_of(1, 1)[0].to_bytes();
+    let id = p.keyspace.blocked_clients_of(1, 1)[0].to_bytes();
     let mut batch = quorate_keyspace::batch::BatchBuilder::new();
     batch.command(0, &[b"\0unblock", &id, b"timeout"]);
     batch.command(0, &[b"RPUSH", b"l", b"a"]);
@@ -211,7 +211,7 @@ fn clients_of_an_earlier_start_wait_no_more() {
     let mut p = Pair::new();
     p.run("c1", "BLPOP l 0");
     p.run("c2", "BLPOP l 0");
-    assert!(!p.keyspace.has_waiters_before(1, 1) && p.keyspace.has_waiters_before(1, 2));
+    assert!(!p.keyspace.has_blocked_before(1, 1) && p.keyspace.has_blocked_before(1, 2));
     p.start = 2;
     let stopped =
         "-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
@@ -221,10 +221,10 @@ fn clients_of_an_earlier_start_wait_no_more() {
 }
 
 #[test]
-fn the_leader_drops_the_waiters_of_a_node_that_is_gone() {
+fn the_leader_drops_the_blocked_clients_of_a_dead_node() {
     let mut p = Pair::new();
     p.run("c1", "BLPOP l 0");
-    assert_eq!(p.keyspace.waiting_origins(), [(1, 1)]);
+    assert_eq!(p.keyspace.blocked_gateways(), [(1, 1)]);
     assert_eq!(p.raw(&[b"\0drop-waiters", b"1", b"0", b"3"]), seen(&["raw: 0"]), "an earlier start");
     assert_eq!(p.raw(&[b"\0drop-waiters", b"2", b"1", b"3"]), seen(&["raw: 0"]), "another node");
     assert_eq!(
@@ -233,7 +233,7 @@ fn the_leader_drops_the_waiters_of_a_node_that_is_gone() {
         "the leader of an earlier term"
     );
     assert_eq!(p.raw(&[b"\0drop-waiters", b"1", b"1", b"3"]).len(), 2);
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
     assert_eq!(
         p.raw(&[b"\0drop-waiters", b"x", b"1", b"3"]),
         seen(&["raw: -ERR value is not an integer or out of range"])
@@ -272,7 +272,7 @@ fn errors_come_before_waiting() {
     ] {
         assert_eq!(p.run("c", line), seen(&[&format!("c: -{error}")]), "{line}");
     }
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn sorted_sets_are_waited_for_too() {
     let all = p.run("w", "ZADD z 1 a 2 b 3 c 4 d");
     assert_eq!(all, seen(&["w: 4", r#"c1: ["z", "d", "4"]"#, r#"c2: ["z", [["a", "1"], ["b", "2"]]]"#]));
     p.run("w", "ZUNIONSTORE y 1 z");
-    assert_eq!(p.keyspace.waiting(), 1, "c4 got something of what was stored");
+    assert_eq!(p.keyspace.blocked_count(), 1, "c4 got something of what was stored");
     p.run("w", "DEL z");
     assert_eq!(p.run("w", "RPUSH z x"), seen(&["w: 1", r#"c3: ["z", "x"]"#]));
     let reply = p.run("c", "EXEC: BZPOPMIN no 0; BZPOPMAX no 0; BZMPOP 0 1 no MIN");
@@ -306,14 +306,14 @@ fn sorted_sets_are_waited_for_too() {
 }
 
 #[test]
-fn a_stream_tells_all_who_read_it() {
+fn a_stream_serves_all_blocked_readers() {
     let mut p = Pair::new();
     p.run("w", "XADD s 1-1 f v");
     assert_eq!(p.run("c0", "XREAD BLOCK 0 STREAMS s 0"), seen(&[r#"c0: [["s", [["1-1", ["f", "v"]]]]]"#]));
     p.run("c1", "XREAD BLOCK 0 STREAMS s $");
     p.run("c2", "XREAD BLOCK 700 COUNT 1 STREAMS other s 0 5-0");
     p.run("c3", "XREAD BLOCK 0 STREAMS s none 1-1 $");
-    assert_eq!((p.keyspace.waiting(), p.timeout_ms("c2")), (3, Some(700)));
+    assert_eq!((p.keyspace.blocked_count(), p.timeout_ms("c2")), (3, Some(700)));
     let all = p.run("w", "XADD s 2-1 f w");
     let entry = r#"[["s", [["2-1", ["f", "w"]]]]]"#;
     assert_eq!(all, seen(&[r#"w: "2-1""#, &format!("c1: {entry}"), &format!("c3: {entry}")]));
@@ -330,22 +330,22 @@ fn a_stream_tells_all_who_read_it() {
         seen(&["c: -ERR timeout is not an integer or out of range"])
     );
     assert_eq!(p.run("c", "XREAD BLOCK -1 STREAMS s $"), seen(&["c: -ERR timeout is negative"]));
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
 }
 
 #[test]
-fn a_group_gives_each_entry_to_one_of_those_who_wait() {
+fn a_group_gives_each_entry_to_one_blocked_client() {
     let mut p = Pair::new();
     p.run("w", "XGROUP CREATE s g $ MKSTREAM");
     for n in 1..4 {
         assert_eq!(p.run(&format!("c{n}"), &format!("XREADGROUP GROUP g c{n} BLOCK 0 STREAMS s >")), []);
     }
-    assert_eq!((p.keyspace.waiting(), p.keyspace.waited_for()), (3, (1, 1)));
+    assert_eq!((p.keyspace.blocked_count(), p.keyspace.blocking_key_counts()), (3, (1, 1)));
     let all = p.run("w", "XADD s 1-0 f v");
     assert_eq!(all, seen(&[r#"w: "1-0""#, r#"c1: [["s", [["1-0", ["f", "v"]]]]]"#]));
     let all = p.run("w", "EXEC: XADD s 2-0 f v; XADD s 3-0 f v");
     assert_eq!(all.len(), 2, "c2 gets both: {all:?}");
-    assert_eq!(p.keyspace.waiting(), 1);
+    assert_eq!(p.keyspace.blocked_count(), 1);
     let pending = p.run("w", "XPENDING s g");
     assert_eq!(pending, seen(&[r#"w: [3, "1-0", "3-0", [["c1", "1"], ["c2", "2"]]]"#]));
     assert_eq!(
@@ -374,7 +374,7 @@ fn a_group_that_goes_ends_the_waiting_for_it() {
         p.run("x", "XREAD BLOCK 0 STREAMS s 9-0");
         let all = p.run("w", line);
         assert_eq!(all[1..], seen(&[&format!("c: {error}")]), "{line}");
-        assert_eq!(p.keyspace.waiting(), 1, "who reads without a group goes on");
+        assert_eq!(p.keyspace.blocked_count(), 1, "who reads without a group goes on");
     }
     let mut p = Pair::new();
     p.run("w", "XGROUP CREATE s g $ MKSTREAM");
@@ -397,12 +397,12 @@ fn each_element_is_taken_once() {
             let line = random_line(&mut random, &a, &b, &mut pushed);
             let moves = line.starts_with("BLMOVE") || line.starts_with("BRPOPLPUSH");
             let seen = p.run(if moves { "moves" } else { &client }, &line);
-            most = most.max(p.keyspace.waiting());
+            most = most.max(p.keyspace.blocked_count());
             taken.extend(
                 seen.iter().filter(|(client, _)| client != "moves").flat_map(|(_, reply)| elements(reply)),
             );
             if step % 20 == 19
-                && let Some(id) = p.keyspace.waiters_of(1, 1).first()
+                && let Some(id) = p.keyspace.blocked_clients_of(1, 1).first()
             {
                 p.raw(&[b"\0unblock", &id.to_bytes(), b"timeout"]);
             }
@@ -444,7 +444,7 @@ fn elements(reply: &str) -> Vec<String> {
 }
 
 #[test]
-fn who_waits_is_in_the_running_digest() {
+fn blocked_clients_are_in_the_running_digest() {
     let mut digests = Vec::new();
     for line in ["BLPOP l 0", "BLPOP m 0"] {
         let mut p = Pair::new();
@@ -456,7 +456,7 @@ fn who_waits_is_in_the_running_digest() {
 }
 
 #[test]
-fn who_waits_gets_what_others_have_had_for_too_long() {
+fn a_blocked_client_gets_entries_pending_for_too_long() {
     let mut p = Pair::new();
     p.batch(&[
         ("w", "XADD s 1-0 a 1"),
@@ -464,7 +464,7 @@ fn who_waits_gets_what_others_have_had_for_too_long() {
         ("w", "XREADGROUP GROUP g one STREAMS s >"),
     ]);
     assert_eq!(p.run("b", "XREADGROUP GROUP g two BLOCK 0 CLAIM 500 STREAMS s >"), []);
-    assert_eq!(p.keyspace.next_deadline(), Some(p.time_ms + 500));
+    assert_eq!(p.keyspace.next_expiry(), Some(p.time_ms + 500));
     p.time_ms += 499;
     assert_eq!(p.run("w", "PING"), seen(&["w: +PONG"]));
     p.time_ms += 1;
@@ -473,10 +473,10 @@ fn who_waits_gets_what_others_have_had_for_too_long() {
         answers.contains(&("b".into(), r#"[["s", [["1-0", ["a", "1"], 500, 1]]]]"#.into())),
         "{answers:?}"
     );
-    assert_eq!(p.keyspace.next_deadline(), None);
+    assert_eq!(p.keyspace.next_expiry(), None);
     // What is given back is there at once.
     assert_eq!(p.run("c", "XREADGROUP GROUP g three BLOCK 0 CLAIM 500 STREAMS s >"), []);
     let answers = p.run("w", "XNACK s g FAIL IDS 1 1-0");
     assert_eq!(answers.len(), 2, "{answers:?}");
-    assert_eq!((p.keyspace.waiting(), p.keyspace.next_deadline()), (0, None));
+    assert_eq!((p.keyspace.blocked_count(), p.keyspace.next_expiry()), (0, None));
 }

@@ -1,4 +1,4 @@
-//! What `COMMAND` answers, and that the table agrees with itself.
+//! The replies of `COMMAND`, and the consistency of the command table.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ fn every_record_is_consistent() {
         assert_eq!(command.flags.contains(Flags::WRITE), is_write, "{name}");
         assert!(!(writes && command.keys.is_empty()) || whole, "{name} writes which keys?");
         assert!(!(command.flags.contains(Flags::READONLY) && writes) || eval, "{name}");
-        // Redis lets scripts ask who listens on its node. Here each replica would see its own.
+        // Redis lets scripts query the subscribers of its node. Here each replica would see different ones.
         let is_of_node = name.starts_with("pubsub|");
         let is_refused = command.script == ScriptPolicy::Refused;
         assert_eq!(command.flags.contains(Flags::NOSCRIPT), is_refused && !is_of_node, "{name}");

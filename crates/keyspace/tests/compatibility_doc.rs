@@ -1,4 +1,4 @@
-//! docs/COMPATIBILITY.md is what the lists say, and the lists agree with the table of commands.
+//! docs/reference/redis-commands.md matches the command lists, and the lists match the command table.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that reads a document")]
 
 use std::collections::BTreeMap;
@@ -6,20 +6,20 @@ use std::path::Path;
 
 use quorate_keyspace::command::{
     Command, Group,
-    compatibility::{REDIS_7_2, State, entries, markdown},
+    compatibility::{REDIS_7_2, Support, entries, markdown},
     resolve, table,
 };
 
 #[test]
 fn the_document_follows_the_lists() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/COMPATIBILITY.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/redis-commands.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, markdown()).unwrap();
     }
     let document = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         document == markdown(),
-        "docs/COMPATIBILITY.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-keyspace --test compatibility_doc"
+        "docs/reference/redis-commands.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-keyspace --test compatibility_doc"
     );
 }
 
@@ -27,7 +27,7 @@ fn the_document_follows_the_lists() {
 /// of their own there.
 fn in_table() -> BTreeMap<&'static str, &'static Command> {
     let all = table::all()
-        .chain(table::of_sessions())
+        .chain(table::session_only())
         .flat_map(|command| std::iter::once(command).chain(command.subcommands));
     let of_redis =
         all.filter(|command| !["quorate", "debug|"].iter().any(|own| command.name.starts_with(own)));
@@ -40,14 +40,14 @@ fn every_command_is_named_and_what_is_named_is_there() {
     for (group, entries) in REDIS_7_2 {
         for entry in *entries {
             let name = entry.name;
-            let is_there = matches!(entry.state, State::Complete | State::Partial);
+            let is_there = matches!(entry.state, Support::Complete | Support::Partial);
             assert_eq!(
                 table.contains_key(name),
                 is_there,
                 "{name} is {:?}: is it in the table?",
                 entry.state
             );
-            assert!(entry.state == State::Complete || !entry.note.is_empty(), "{name}: why?");
+            assert!(entry.state == Support::Complete || !entry.note.is_empty(), "{name}: why?");
             assert!(!entry.note.contains(['|', '\n']), "{name}: its note breaks the document's table");
             if let Some(command) = table.get(name) {
                 assert_eq!(command.group, *group, "{name}: the document has it in another family");
@@ -89,7 +89,7 @@ fn what_is_not_there_says_so() {
     };
     let table = in_table();
     for entry in entries() {
-        if entry.state != State::Absent {
+        if entry.state != Support::Absent {
             continue;
         }
         // A container that is not there speaks for what may follow it.

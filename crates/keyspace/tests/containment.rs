@@ -1,14 +1,14 @@
 //! A command that panics fails alone, in the same way on every replica.
-#![cfg(feature = "planted")]
+#![cfg(feature = "injected")]
 
+use quorate_inject::{Bug, inject};
 use quorate_keyspace::{NoHost, batch::BatchBuilder};
-use quorate_planted::{Bug, plant};
 
-use crate::replica::{Origin, Replica, describe, restore};
+use crate::replica::{GatewayNode, Replica, describe, restore};
 
 #[test]
 fn every_path_contains_a_panic() {
-    let _planted = plant(Some(Bug::HandlerPanics));
+    let _injected = inject(Some(Bug::HandlerPanics));
     let (mut origin, mut other) = (Replica::new(1), Replica::new(1));
     let mut run = |lines: &[&[&[u8]]]| {
         let mut batch = BatchBuilder::new();
@@ -18,7 +18,7 @@ fn every_path_contains_a_panic() {
             batch.begin_transaction(&[], lines.len());
             lines.iter().for_each(|line| batch.step_command(0, line));
         }
-        let (payload, mut replies) = (batch.finish(&origin.header()), Origin::default());
+        let (payload, mut replies) = (batch.finish(&origin.header()), GatewayNode::default());
         origin.apply_payload(&payload, &mut replies);
         other.apply_payload(&payload, &mut NoHost);
         assert_eq!(origin.keyspace.digest(), other.keyspace.digest());

@@ -1,4 +1,4 @@
-//! What a node counts of its own work on the data.
+//! A node's keyspace statistics.
 
 use quorate_keyspace::{NoHost, Usage, batch::BatchBuilder};
 
@@ -43,7 +43,7 @@ fn only_the_node_that_answers_counts_reads_and_the_state_knows_nothing_of_it() {
     batch.step_command(0, &[b"GET", b"none"]);
     batch.step_command(0, &[b"GETDEL", b"none"]);
     let payload = batch.finish(&origin.header());
-    origin.apply_payload(&payload, &mut crate::replica::Origin::default());
+    origin.apply_payload(&payload, &mut crate::replica::GatewayNode::default());
     other.apply_payload(&payload, &mut NoHost);
     assert_eq!((origin.keyspace.usage().misses, other.keyspace.usage().misses), (2, 0));
     assert_eq!(origin.keyspace.digest(), other.keyspace.digest());
@@ -65,6 +65,6 @@ fn expired_keys_are_counted_once_and_go_on_in_another_keyspace() {
     assert_eq!(r.keyspace.usage(), Usage { expired: 1, ..Usage::default() });
     let usage = r.keyspace.usage();
     let restored = crate::replica::restore(&r.snapshot());
-    restored.go_on_from(usage);
+    restored.inherit_usage(usage);
     assert_eq!(restored.usage(), usage);
 }

@@ -75,7 +75,7 @@ fn copy_reaches_another_database() {
 }
 
 #[test]
-fn swapdb_exchanges_keys_and_deadlines() {
+fn swapdb_exchanges_keys_and_ttls() {
     let mut r = Replica::new(1);
     r.run(0, "SET a zero PX 100");
     r.run(1, "SET b one");
@@ -103,7 +103,7 @@ fn flushing_removes_one_or_all() {
     assert_eq!(r.run(0, "FLUSHALL SYNC"), "+OK");
     assert_eq!(r.run(0, "DBSIZE"), "0");
     assert_eq!(r.run(2, "DBSIZE"), "0");
-    assert_eq!(r.keyspace.next_deadline(), None);
+    assert_eq!(r.keyspace.next_expiry(), None);
     assert_eq!(r.run(0, "FLUSHALL"), "+OK");
 }
 
@@ -117,12 +117,12 @@ fn what_is_dropped_is_freed_in_slices() {
     r.run(0, &format!("RPUSH big {}", elements.join(" ")));
     r.run(0, "DEL big");
     r.run(0, "FLUSHALL");
-    let slices = (1..).find(|_| !r.keyspace.take_garbage(100)).expect("it ends");
+    let slices = (1..).find(|_| !r.keyspace.free_garbage(100)).expect("it ends");
     assert!(
         (100..1000).contains(&slices),
         "{slices} slices of 100 for 5000 keys, their deadlines and a list"
     );
-    assert!(!r.keyspace.take_garbage(100));
+    assert!(!r.keyspace.free_garbage(100));
 }
 
 #[test]
@@ -197,8 +197,7 @@ fn scan_filters() {
     assert_eq!(r.run(0, "SCAN 0 WHICH x"), "-ERR syntax error");
 }
 
-/// The promise of SCAN: what is there from the beginning to the end is returned, whatever happens to other keys, and also
-/// when the scan goes on at another replica.
+/// SCAN returns every key that exists throughout the scan, whatever happens to other keys, even if the scan continues on another replica.
 #[test]
 fn scan_misses_nothing_while_the_table_grows_and_moves() {
     let mut r = Replica::new(2);
@@ -256,7 +255,7 @@ fn every_key_is_equally_random() {
 }
 
 #[test]
-fn a_random_key_is_never_one_past_its_deadline() {
+fn a_random_key_is_never_an_expired_one() {
     let mut r = Replica::new(4);
     assert_eq!(r.run(0, "RANDOMKEY"), "nil");
     for i in 0..5000 {

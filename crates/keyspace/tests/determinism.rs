@@ -1,8 +1,8 @@
-//! A replica is a pure function of its log (R11): histories of restarts and snapshots leave no trace.
+//! A replica's state is a pure function of its log (R11): restarts and snapshots do not affect it.
 
 use quorate_keyspace::{NoHost, Random, batch::BatchBuilder};
 
-use crate::replica::{Origin, Replica, restore};
+use crate::replica::{GatewayNode, Replica, restore};
 
 /// Everything whose reply might depend on more than the contents.
 fn line(random: &mut Random) -> String {
@@ -56,14 +56,14 @@ fn replies_and_digests_do_not_depend_on_restarts_or_snapshots() {
             steady.time_ms += random.below(20);
             steady.seed = random.next_u64();
             let payload = batch.finish(&steady.header());
-            let (mut a, mut b) = (Origin::default(), Origin::default());
+            let (mut a, mut b) = (GatewayNode::default(), GatewayNode::default());
             steady.apply_payload(&payload, &mut a);
             restless.apply_payload(&payload, &mut b);
             follower.apply_payload(&payload, &mut NoHost);
             assert_eq!(a.replies, b.replies, "{lines:?}");
             assert_eq!(steady.keyspace.digest(), restless.keyspace.digest(), "{lines:?}");
             assert_eq!(steady.keyspace.digest(), follower.keyspace.digest(), "{lines:?}");
-            assert_eq!(steady.keyspace.next_deadline(), restless.keyspace.next_deadline());
+            assert_eq!(steady.keyspace.next_expiry(), restless.keyspace.next_expiry());
             if entry % 23 == 0 {
                 restless.keyspace = restore(&restless.snapshot());
             }

@@ -1,13 +1,13 @@
-//! Keyspace notifications: which events commands tell, of which keys, in which order (R18).
+//! Keyspace notifications: which events commands emit, for which keys, in which order (R18).
 
-use quorate_keyspace::{Events, Interest, Keyspace, News};
+use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent, NotifyFlags};
 
 use crate::replica::Replica;
 use crate::waiting::Pair;
 
 const ALL: &str = "KEAn";
 
-/// Has a keyspace tell the classes of a value of `notify-keyspace-events`.
+/// Sets `notify-keyspace-events` to `classes`.
 fn listen(r: &mut Replica, classes: &str) {
     assert_eq!(
         r.run_args(0, &[b"\0directory.set", b"config.notify-keyspace-events", classes.as_bytes()]),
@@ -22,25 +22,25 @@ fn listener() -> Replica {
     r
 }
 
-/// What was told since the last call: `event key` or, in a database other than 0, `event key@db`; `-` is nothing.
-fn told(keyspace: &mut Keyspace) -> String {
-    let describe = |news: News| match news {
-        News::Event { db, event, key, .. } => {
+/// The events since the last call: `event key`, or `event key@db` outside database 0; `-` means none.
+fn take_emitted(keyspace: &mut Keyspace) -> String {
+    let describe = |news: KeyspaceEvent| match news {
+        KeyspaceEvent::Notification { db, event, key, .. } => {
             let key = String::from_utf8_lossy(&key).into_owned();
             if db == 0 { format!("{event} {key}") } else { format!("{event} {key}@{db}") }
         }
         other => panic!("{other:?}"),
     };
-    let all: Vec<String> = keyspace.take_news().into_iter().map(describe).collect();
+    let all: Vec<String> = keyspace.take_events().into_iter().map(describe).collect();
     if all.is_empty() { "-".to_owned() } else { all.join(", ") }
 }
 
-/// Runs `command => what it tells` on each line; a line of its own is an error, which tells nothing.
+/// Runs lines of the form `command => events`. A line without `=>` must fail and emit nothing.
 fn check(r: &mut Replica, transcript: &str) {
     for line in transcript.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command, expected) = line.split_once(" => ").unwrap_or((line, "-"));
         let reply = r.run(0, command);
-        assert_eq!(told(&mut r.keyspace), expected, "{command}: {reply}");
+        assert_eq!(take_emitted(&mut r.keyspace), expected, "{command}: {reply}");
         let is_error = reply.starts_with('-') && reply.contains(' ');
         assert_eq!(is_error, !line.contains(" => "), "{command}: {reply}");
     }
@@ -96,11 +96,11 @@ fn strings() {
 fn what_adds_no_byte_to_a_string() {
     let mut r = listener();
     assert_eq!(r.run_args(0, &[b"SETRANGE", b"a", b"0", b""]), "0");
-    assert_eq!(told(&mut r.keyspace), "-");
+    assert_eq!(take_emitted(&mut r.keyspace), "-");
     assert_eq!(r.run_args(0, &[b"APPEND", b"a", b""]), "0");
-    assert_eq!(told(&mut r.keyspace), "new a, append a");
+    assert_eq!(take_emitted(&mut r.keyspace), "new a, append a");
     assert_eq!(r.run_args(0, &[b"APPEND", b"a", b""]), "0");
-    assert_eq!(told(&mut r.keyspace), "append a");
+    assert_eq!(take_emitted(&mut r.keyspace), "append a");
 }
 
 #[test]
@@ -381,10 +381,10 @@ fn keys() {
     ];
     for (args, expected) in steps {
         assert_eq!(r.run_args(0, args), "+OK");
-        assert_eq!(told(&mut r.keyspace), expected);
+        assert_eq!(take_emitted(&mut r.keyspace), expected);
     }
     assert!(r.run_args(0, &[b"RESTORE", b"a", b"0", &payload]).starts_with("-BUSYKEY"));
-    assert_eq!(told(&mut r.keyspace), "-");
+    assert_eq!(take_emitted(&mut r.keyspace), "-");
 }
 
 /// What DUMP answers for key `a`.
@@ -394,7 +394,7 @@ fn dump_of_one(r: &mut Replica) -> Vec<u8> {
     let mut reply = Reply::new(&mut out, quorate_resp::Protocol::Resp2);
     let outcome = r.keyspace.read(0, &[b"DUMP", b"a"], r.time_ms, 1, &mut reply);
     assert!(matches!(outcome, ReadOutcome::Done));
-    told(&mut r.keyspace);
+    take_emitted(&mut r.keyspace);
     let head = out.iter().position(|&byte| byte == b'\n').expect("a length") + 1;
     out[head..out.len() - 2].to_vec()
 }
@@ -414,17 +414,17 @@ fn keys_that_expire() {
 }
 
 #[test]
-fn a_key_that_is_past_its_deadline_when_it_is_written_expires_before() {
+fn an_overdue_key_expires_before_it_is_written() {
     let mut r = listener();
     let more_than_one_entry_reclaims = 1500;
     for i in 0..more_than_one_entry_reclaims {
         r.run(0, &format!("SET k{i} v PX {}", 100 + i));
     }
     r.run(0, "SET last v PX 90000");
-    told(&mut r.keyspace);
+    take_emitted(&mut r.keyspace);
     r.time_ms += 100_000;
     r.run(0, "RPUSH last x");
-    let all = told(&mut r.keyspace);
+    let all = take_emitted(&mut r.keyspace);
     assert!(all.ends_with("expired last, new last, rpush last"), "{all}");
     assert!((101..1500).contains(&all.matches("expired").count()), "{all}");
 }
@@ -440,43 +440,51 @@ fn evicted_keys() {
 }
 
 #[test]
-fn served_commands_tell_as_if_they_had_come_later() {
+fn served_commands_notify_as_if_they_had_come_later() {
     let mut p = Pair::new();
     p.raw(&[b"\0directory.set", b"config.notify-keyspace-events", ALL.as_bytes()]);
     p.keyspace.set_interest(Interest { messages: true, keys: false });
     p.run("a", "BLPOP l 0");
     p.run("b", "BLMOVE l m RIGHT LEFT 0");
     p.run("c", "BZPOPMAX z 0");
-    assert_eq!(told(&mut p.keyspace), "-");
+    assert_eq!(take_emitted(&mut p.keyspace), "-");
     p.run("w", "RPUSH l x");
-    assert_eq!(told(&mut p.keyspace), "new l, rpush l, lpop l, del l");
+    assert_eq!(take_emitted(&mut p.keyspace), "new l, rpush l, lpop l, del l");
     p.run("w", "RPUSH l x y");
-    assert_eq!(told(&mut p.keyspace), "new l, rpush l, new m, lpush m, rpop l");
+    assert_eq!(take_emitted(&mut p.keyspace), "new l, rpush l, new m, lpush m, rpop l");
     p.run("w", "EXEC: ZADD z 1 x; ZADD z 2 y");
-    assert_eq!(told(&mut p.keyspace), "new z, zadd z, zadd z, zpopmax z");
+    assert_eq!(take_emitted(&mut p.keyspace), "new z, zadd z, zadd z, zpopmax z");
     p.run("w", "XGROUP CREATE s g $ MKSTREAM");
-    assert_eq!(told(&mut p.keyspace), "new s, xgroup-create s");
+    assert_eq!(take_emitted(&mut p.keyspace), "new s, xgroup-create s");
     p.run("d", "XREADGROUP GROUP g d BLOCK 0 STREAMS s >");
-    assert_eq!(told(&mut p.keyspace), "xgroup-createconsumer s", "it waits, and is a consumer already");
+    assert_eq!(
+        take_emitted(&mut p.keyspace),
+        "xgroup-createconsumer s",
+        "it waits, and is a consumer already"
+    );
     p.run("w", "XGROUP DELCONSUMER s g d");
-    assert_eq!(told(&mut p.keyspace), "xgroup-delconsumer s");
+    assert_eq!(take_emitted(&mut p.keyspace), "xgroup-delconsumer s");
     p.run("w", "XADD s 1-1 f v");
-    assert_eq!(told(&mut p.keyspace), "xadd s, xgroup-createconsumer s");
+    assert_eq!(take_emitted(&mut p.keyspace), "xadd s, xgroup-createconsumer s");
 }
 
 #[test]
-fn transactions_and_scripts_tell_what_their_commands_do() {
+fn transactions_and_scripts_emit_the_events_of_their_commands() {
     let mut r = listener();
     r.exec(&[], &["SET a 1", "INCR a", "LPUSH a x", "DEL a"]);
-    assert_eq!(told(&mut r.keyspace), "new a, set a, incrby a, del a");
+    assert_eq!(take_emitted(&mut r.keyspace), "new a, set a, incrby a, del a");
     let script =
         b"redis.call('rpush', KEYS[1], 'x'); redis.call('lpop', KEYS[1]); return redis.call('nothing')";
     assert!(r.run_args(0, &[b"EVAL", script, b"1", b"l"]).starts_with('-'));
-    assert_eq!(told(&mut r.keyspace), "new l, rpush l, lpop l, del l", "what a script has written stays");
+    assert_eq!(
+        take_emitted(&mut r.keyspace),
+        "new l, rpush l, lpop l, del l",
+        "what a script has written stays"
+    );
 }
 
 #[test]
-fn only_the_classes_that_are_asked_for_are_told() {
+fn only_enabled_classes_are_emitted() {
     let cases = [
         ("", "-"),
         ("A", "-"),
@@ -493,33 +501,35 @@ fn only_the_classes_that_are_asked_for_are_told() {
         let mut r = Replica::new(1);
         listen(&mut r, classes);
         r.exec(&[], &["SET k v EX 100", "RPUSH l x", "LPOP l"]);
-        assert_eq!(told(&mut r.keyspace), expected, "{classes}");
+        assert_eq!(take_emitted(&mut r.keyspace), expected, "{classes}");
     }
 }
 
 #[test]
 fn events_say_on_which_channels_they_belong() {
-    for (classes, channels) in
-        [("K$", Events::KEYSPACE), ("E$", Events::KEYEVENT), ("KE$", Events::KEYSPACE | Events::KEYEVENT)]
-    {
+    for (classes, channels) in [
+        ("K$", NotifyFlags::KEYSPACE),
+        ("E$", NotifyFlags::KEYEVENT),
+        ("KE$", NotifyFlags::KEYSPACE | NotifyFlags::KEYEVENT),
+    ] {
         let mut r = Replica::new(1);
         listen(&mut r, classes);
         r.run(2, "SET k v");
-        let expected = News::Event { db: 2, event: "set", key: (*b"k").into(), on: channels };
-        assert_eq!(r.keyspace.take_news(), [expected]);
+        let expected = KeyspaceEvent::Notification { db: 2, event: "set", key: (*b"k").into(), on: channels };
+        assert_eq!(r.keyspace.take_events(), [expected]);
     }
 }
 
 #[test]
-fn nobody_listens_nothing_is_collected() {
+fn nothing_is_collected_without_subscribers() {
     let mut r = listener();
     r.keyspace.set_interest(Interest { messages: false, keys: false });
     r.run(0, "SET a 1");
-    assert_eq!(r.keyspace.take_news(), []);
+    assert_eq!(r.keyspace.take_events(), []);
 }
 
 #[test]
-fn who_listens_changes_nothing() {
+fn subscribers_do_not_affect_the_state() {
     let (mut a, mut b) = (listener(), listener());
     b.keyspace.set_interest(Interest::default());
     for line in ["SET a 1 PX 100", "RPUSH l x y", "RENAME l a", "XADD s 1-1 f v", "ZADD z 1 x", "SPOP none"] {
@@ -531,7 +541,7 @@ fn who_listens_changes_nothing() {
 }
 
 #[test]
-fn a_replica_restored_from_a_snapshot_tells_the_same() {
+fn a_restored_replica_emits_the_same_events() {
     let mut r = listener();
     r.run(0, "SET a 1");
     let snapshot = r.snapshot();

@@ -1,11 +1,11 @@
-//! Keys expire by the log's time, alike on every replica (R2).
+//! Keys expire by the log's time, identically on every replica (R2).
 
 use quorate_keyspace::{NoHost, RECLAIM_MAX, batch::BatchBuilder};
 
 use crate::replica::{Replica, START_MS};
 
 #[test]
-fn a_read_that_depends_on_a_passed_deadline_waits_for_the_log() {
+fn a_read_that_depends_on_an_expiry_waits_for_the_log() {
     let mut r = Replica::new(1);
     r.run(0, "SET k v PX 100");
     r.run(0, "SET other v PX 300");
@@ -46,20 +46,20 @@ fn time_never_goes_back() {
 }
 
 #[test]
-fn an_entry_reclaims_keys_in_proportion_to_its_size_in_the_order_of_deadlines() {
+fn an_entry_reclaims_keys_in_proportion_to_its_size_in_expiry_order() {
     let mut r = Replica::new(1);
     let n = RECLAIM_MAX + 1000;
     for i in 0..n {
         r.run(0, &format!("SET k{i} v PX {}", 10_000 - i));
     }
-    assert_eq!(r.keyspace.next_deadline(), Some(START_MS + 10_000 - (n as u64 - 1)));
+    assert_eq!(r.keyspace.next_expiry(), Some(START_MS + 10_000 - (n as u64 - 1)));
     r.time_ms += 20_000;
     r.apply(BatchBuilder::new());
     let left = r.keyspace.expired_backlog();
     assert!((n - 120..=n - 100).contains(&left), "a small entry has little work: {left}");
     assert_eq!((r.keyspace.stats(0).keys, r.keyspace.stats(0).expires), (0, left));
     assert!(r.keyspace.has_expired());
-    assert_eq!(r.keyspace.next_deadline(), Some(START_MS + 10_001 - left as u64), "the earliest went first");
+    assert_eq!(r.keyspace.next_expiry(), Some(START_MS + 10_001 - left as u64), "the earliest went first");
 
     // As many as can have come with it.
     let mut batch = BatchBuilder::new();
@@ -79,19 +79,19 @@ fn an_entry_reclaims_keys_in_proportion_to_its_size_in_the_order_of_deadlines() 
 }
 
 #[test]
-fn a_deadline_that_changes_is_the_only_one() {
+fn a_new_ttl_replaces_the_old_one() {
     let mut r = Replica::new(1);
     r.run(0, "SET k v PX 100");
     r.run(0, "PEXPIRE k 500");
-    assert_eq!(r.keyspace.next_deadline(), Some(START_MS + 500));
+    assert_eq!(r.keyspace.next_expiry(), Some(START_MS + 500));
     r.run(0, "PERSIST k");
-    assert_eq!(r.keyspace.next_deadline(), None);
+    assert_eq!(r.keyspace.next_expiry(), None);
     r.run(0, "PEXPIRE k 500");
     r.run(0, "RENAME k l");
     r.run(0, "MOVE l 3");
-    assert_eq!(r.keyspace.next_deadline(), Some(START_MS + 500));
+    assert_eq!(r.keyspace.next_expiry(), Some(START_MS + 500));
     r.run(3, "DEL l");
-    assert_eq!(r.keyspace.next_deadline(), None);
+    assert_eq!(r.keyspace.next_expiry(), None);
     assert_eq!(r.keyspace.stats(3).expires, 0);
 }
 
@@ -103,5 +103,5 @@ fn an_idle_log_reclaims_by_entries_that_carry_only_time() {
     let payload = BatchBuilder::new().finish(&r.header());
     let applied = r.apply_payload(&payload, &mut NoHost);
     assert_eq!((applied.commands, applied.skipped()), (0, false));
-    assert_eq!(r.keyspace.next_deadline(), None);
+    assert_eq!(r.keyspace.next_expiry(), None);
 }

@@ -1,4 +1,4 @@
-//! What MIGRATE reads: values, deadlines, and the version that a watch begins with.
+//! The data that MIGRATE reads: values, expiry times, and the version that a watch starts from.
 
 use quorate_keyspace::{
     ReadOutcome, Reply,
@@ -22,7 +22,7 @@ fn read(r: &Replica, now_ms: u64, args: &[&[u8]]) -> Result<Value, u64> {
     Ok(decoder.next().unwrap().expect("a whole reply"))
 }
 
-/// The version of the state, and of each key that was answered for its deadline and its value's first byte.
+/// The version of the state, and the expiry time and first value byte of each returned key.
 fn extract(r: &Replica, version: &str, bytes_max: usize, keys: &[&str]) -> (u64, Vec<Option<(i64, u8)>>) {
     let bytes_max = bytes_max.to_string();
     let mut args: Vec<&[u8]> = vec![EXTRACT, version.as_bytes(), bytes_max.as_bytes()];
@@ -37,7 +37,7 @@ fn extract(r: &Replica, version: &str, bytes_max: usize, keys: &[&str]) -> (u64,
 }
 
 #[test]
-fn values_come_with_deadlines_in_the_version_that_is_asked_for() {
+fn values_come_with_expiry_times_in_the_requested_version() {
     let mut r = Replica::new(1);
     r.run(0, "SET text v");
     r.run(0, "SADD set a b");

@@ -1,12 +1,12 @@
-//! Replicas agree on every command of every family, whatever became of them in between (R11): one is restored from a snapshot
-//! again and again, one goes on from an older snapshot and the entries since, as after a restart.
+//! Replicas agree on every command of every family (R11). One is repeatedly restored from a snapshot; another replays the entries since an
+//! older snapshot, as after a restart.
 
 pub(crate) mod lines;
 
 use std::collections::BTreeMap;
 
 use quorate_keyspace::{
-    Host, Keyspace, NoHost, Outcome, Release, Reply, Restore, WaiterId,
+    BlockedId, Host, Keyspace, NoHost, Outcome, Reply, Restore, UnblockReason,
     batch::{BatchBuilder, Header, SEMANTICS},
     command::{lookup, resolve, table},
 };
@@ -23,8 +23,8 @@ const SNAPSHOT_EVERY: u64 = 90;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Seen {
     replies: BTreeMap<usize, Vec<u8>>,
-    waits: Vec<(usize, WaiterId, u64)>,
-    served: Vec<(WaiterId, Vec<u8>)>,
+    waits: Vec<(usize, BlockedId, u64)>,
+    served: Vec<(BlockedId, Vec<u8>)>,
 }
 
 impl Host for Seen {
@@ -32,11 +32,11 @@ impl Host for Seen {
         run(&mut Reply::new(self.replies.entry(n).or_default(), Protocol::Resp3));
     }
 
-    fn waits(&mut self, n: usize, waiter: WaiterId, timeout_ms: u64) {
+    fn blocked(&mut self, n: usize, waiter: BlockedId, timeout_ms: u64) {
         self.waits.push((n, waiter, timeout_ms));
     }
 
-    fn answer_waiter(&mut self, waiter: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+    fn reply_to_blocked(&mut self, waiter: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let mut out = Vec::new();
         run(&mut Reply::new(&mut out, Protocol::Resp3));
         self.served.push((waiter, out));
@@ -64,7 +64,7 @@ struct Replicas {
     restarted: Keyspace,
     stored: Stored,
     log: Log,
-    waiting: Vec<WaiterId>,
+    waiting: Vec<BlockedId>,
     time_ms: u64,
     seed: u64,
 }
@@ -97,10 +97,10 @@ impl Replicas {
             time_ms: self.time_ms,
             seed: self.seed,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: 0,
-            origin_seq: self.steady.origin(1).map_or(1, |origin| origin.seq + 1),
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: self.steady.gateway_cursor(1).map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
         };
@@ -114,13 +114,13 @@ impl Replicas {
         self.restarted.apply(index, TERM, &payload, &mut NoHost);
         for keyspace in [&self.restored, &self.restarted] {
             assert_eq!(keyspace.digest(), self.steady.digest(), "entry {index}: {}", text(lines));
-            assert_eq!(keyspace.next_deadline(), self.steady.next_deadline());
+            assert_eq!(keyspace.next_expiry(), self.steady.next_expiry());
         }
         self.log.payloads.push(payload);
         self.log.digests.push(self.steady.digest());
         self.waiting.extend(seen.waits.iter().map(|(_, waiter, _)| *waiter));
-        self.waiting.retain(|waiter| self.steady.waits(*waiter));
-        assert_eq!(self.waiting.len(), self.steady.waiting());
+        self.waiting.retain(|waiter| self.steady.is_blocked(*waiter));
+        assert_eq!(self.waiting.len(), self.steady.blocked_count());
         seen
     }
 
@@ -191,15 +191,16 @@ fn text(lines: &[Line]) -> String {
 }
 
 /// An entry of some commands, one of which may be a transaction, or may end what waits.
-fn entry(lines: &mut Lines, waiting: &[WaiterId]) -> (BatchBuilder, Vec<Line>) {
+fn entry(lines: &mut Lines, waiting: &[BlockedId]) -> (BatchBuilder, Vec<Line>) {
     let (mut batch, mut drawn) = (BatchBuilder::new(), Vec::new());
     for _ in 0..1 + lines.below(4) {
         let db = usize::from(lines.below(8) == 0);
         match lines.below(12) {
             0 if !waiting.is_empty() => {
                 let waiter = waiting[lines.below(waiting.len())].to_bytes();
-                let release = [Release::Timeout, Release::Error, Release::Stopped][lines.below(3)];
-                batch.command(0, &[b"\0unblock", &waiter, release.word()]);
+                let release =
+                    [UnblockReason::Timeout, UnblockReason::Error, UnblockReason::Shutdown][lines.below(3)];
+                batch.command(0, &[b"\0unblock", &waiter, release.as_arg()]);
                 drawn.push(vec![b"(unblock)".to_vec()]);
             }
             1 => {
@@ -242,7 +243,7 @@ fn run(seed: u64, entries: u64) -> (usize, usize) {
         if lines.below(150) == 0 {
             replicas.restart();
         }
-        [&mut replicas.steady, &mut replicas.restored].into_iter().for_each(|k| _ = k.take_garbage(50));
+        [&mut replicas.steady, &mut replicas.restored].into_iter().for_each(|k| _ = k.free_garbage(50));
     }
     replicas.restore_from_a_snapshot(999);
     replicas.restart();
@@ -281,7 +282,7 @@ fn every_command_is_drawn_as_its_record_describes_it() {
                 let words: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
                 // A number of keys that is 0 leaves none to be found.
                 let has_keys = command.key_positions(&words).is_ok() || words.contains(&&b"0"[..]);
-                lookup(&line[0]).is_some() && command.takes(line.len()) && has_keys
+                lookup(&line[0]).is_some() && command.accepts_arg_count(line.len()) && has_keys
             })
             .count();
         assert!(right > 40, "{}: {right} of 60", command.name);

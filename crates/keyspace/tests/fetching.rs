@@ -1,4 +1,4 @@
-//! What is there for a command that waits is fetched by its own node (R57): a node that is dead takes nothing.
+//! A blocked client's own node fetches the data for it (R57), so a dead node consumes nothing.
 
 mod nodes;
 use nodes::Nodes;
@@ -20,7 +20,7 @@ fn nothing_is_given_to_clients_of_another_node() {
     // Their node lives, after all.
     assert_eq!(n.fetch(1), [r#"l: ["list", "a"]"#, r#"z: ["set", "a", "1"]"#, r#"m: "a""#]);
     assert_eq!(n.run(2, "w", "EXISTS list set from"), ["w: 0"]);
-    assert_eq!(n.keyspace.waiting(), 0);
+    assert_eq!(n.keyspace.blocked_count(), 0);
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn first_come_first_served_on_all_nodes() {
     for (node, client) in [(1, "a1"), (2, "b1"), (1, "a2"), (3, "c1"), (2, "b2")] {
         n.run(node, client, "BLPOP l 0");
     }
-    // One element is for the first, whoever brings it, and the next for the next.
+    // The first element goes to the first client and the next to the next, regardless of which node pushes them.
     assert_eq!(n.run(2, "w", "RPUSH l 1"), ["w: 1"]);
     assert_eq!(n.run(2, "w", "RPUSH l 2"), ["w: 2", r#"b1: ["l", "1"]"#]);
     assert_eq!(n.fetch(2), [""; 0]);
@@ -49,20 +49,20 @@ fn first_come_first_served_on_all_nodes() {
 }
 
 #[test]
-fn who_waits_behind_a_dead_node_gets_what_it_leaves() {
+fn a_client_blocked_behind_a_dead_node_gets_what_it_leaves() {
     let mut n = Nodes::new();
     n.run(1, "dead", "BLPOP l 0");
     n.run(3, "lives", "BLPOP l 0");
     assert_eq!(n.run(2, "w", "RPUSH l a"), ["w: 1"]);
     assert_eq!(n.fetch(3), [""; 0], "it is for the first");
-    assert_eq!(n.keyspace.passed_over(&[(3, 1)]), [], "who had no time to fetch it yet");
-    let over = n.keyspace.passed_over(&[(3, 1)]);
+    assert_eq!(n.keyspace.overdue_fetches(&[(3, 1)]), [], "who had no time to fetch it yet");
+    let over = n.keyspace.overdue_fetches(&[(3, 1)]);
     assert_eq!(over.len(), 1);
     n.call(3, over[0]);
     assert_eq!(n.fetch(3), [r#"lives: ["l", "a"]"#]);
     assert_eq!(n.run(2, "w", "RPUSH l b"), ["w: 1"]);
-    n.keyspace.passed_over(&[(3, 1)]);
-    assert_eq!(n.keyspace.passed_over(&[(3, 1)]), [], "none of its clients waits");
+    n.keyspace.overdue_fetches(&[(3, 1)]);
+    assert_eq!(n.keyspace.overdue_fetches(&[(3, 1)]), [], "none of its clients waits");
     assert_eq!(n.run(3, "lives", "BLPOP l 0"), [r#"lives: ["l", "b"]"#]);
 }
 
@@ -79,7 +79,7 @@ fn what_was_left_for_a_client_that_goes_is_there_for_the_next() {
 }
 
 #[test]
-fn readers_of_streams_are_told_at_once_and_groups_fetch() {
+fn stream_readers_are_served_at_once_and_groups_fetch() {
     let mut n = Nodes::new();
     n.run(2, "w", "XGROUP CREATE s g 0 MKSTREAM");
     n.run(1, "reads", "XREAD BLOCK 0 STREAMS s $");
@@ -90,7 +90,7 @@ fn readers_of_streams_are_told_at_once_and_groups_fetch() {
     assert_eq!(n.run(2, "w", "XADD s 1-0 f v"), [r#"w: "1-0""#, &entry("reads", "1-0")]);
     assert_eq!(n.run(2, "w", "XADD s 2-0 f v"), [r#"w: "2-0""#]);
     assert_eq!(n.run(2, "w", "XPENDING s g"), ["w: [0, nil, nil, nil-array]"], "nothing is claimed");
-    // Who fetches brings the next one of its node, too.
+    // One fetch also serves the node's next client.
     assert_eq!(n.fetch(1), [entry("g1", "1-0"), entry("g2", "2-0")]);
     n.run(2, "w", "XADD s 3-0 f v");
     assert_eq!(n.fetch(3), [entry("g3", "3-0")]);
@@ -113,13 +113,13 @@ fn before_level_6_any_entry_gives_it_away() {
 /// Clients of three nodes push and wait, nodes fetch or do not, some never again: each element is taken once, or is still there, and
 /// none that lives waits beside one.
 #[test]
-fn nothing_is_lost_whoever_dies() {
+fn nothing_is_lost_whichever_node_dies() {
     for seed in 0..4 {
         let mut random = quorate_keyspace::Random::new(seed);
         let mut n = Nodes::new();
         let (mut pushed, mut taken) = (0, Vec::new());
         for step in 0..160 {
-            // The first node is dead from here on: nothing comes from it, nobody hears it.
+            // The first node is dead from here on and sends nothing.
             let first = if step < 80 { 1 } else { 2 };
             let node = first + random.below(4 - first);
             let (key, other) = (random.below(3), random.below(3));
@@ -146,11 +146,12 @@ fn nothing_is_lost_whoever_dies() {
         }
         for key in 0..3 {
             let left = n.run(2, "left", &format!("LRANGE k{key} 0 -1"));
-            let of_the_living = n.keyspace.waiters_of(2, 1).into_iter().chain(n.keyspace.waiters_of(3, 1));
+            let of_the_living =
+                n.keyspace.blocked_clients_of(2, 1).into_iter().chain(n.keyspace.blocked_clients_of(3, 1));
             let key = format!("k{key}").into_bytes();
             let waits = of_the_living
                 .into_iter()
-                .any(|id| n.keyspace.waiting_line(id).unwrap().1.contains(&&key[..]));
+                .any(|id| n.keyspace.blocked_command(id).unwrap().1.contains(&&key[..]));
             assert!(!waits || elements(&left[0]).is_empty(), "seed {seed}: somebody waits beside {left:?}");
             taken.extend(elements(&left[0]));
         }

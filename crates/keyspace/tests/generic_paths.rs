@@ -1,19 +1,17 @@
-//! Every type through every generic path: the value arrives whole, or the path refuses it. `docs/operate/types.md` shows the table.
+//! Every data type through every generic path: the value arrives intact, or the path rejects it. `docs/reference/data-types.md` has the
+//! table.
 //!
-//! A value has arrived whole if a list of probes gets the same replies from it as from a value that stayed where it was.
+//! A value is intact if a list of probe commands gets the same replies from it as from the original.
 
 mod queues;
 mod streams;
 
-use quorate_keyspace::{
-    Bench, Chooser, Division, Element, Tid,
-    batch::{BatchBuilder, Header},
-    mirror::{File, LEFT_OUT},
-    rdb,
-};
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::psync::{LEFT_OUT, RdbFile};
+use quorate_keyspace::{Element, SlotMap, TxnId, VictimSelector, Workspace, rdb};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
 
-use crate::replica::{Origin, Replica, describe, restore};
+use crate::replica::{GatewayNode, Replica, describe, restore};
 
 /// Two keys in different shards of three.
 const KEY: &str = "g";
@@ -234,13 +232,13 @@ fn restore_key(r: &mut Replica, key: &str, payload: &[u8]) -> String {
 
 /// Executes a command as a cross-shard transaction. One keyspace stands for all shards.
 fn across_shards(r: &mut Replica, user: u64, args: &[&[u8]]) -> String {
-    let (mut bench, mut origin) = (Bench::new(), Origin::default());
+    let (mut workspace, mut origin) = (Workspace::new(), GatewayNode::default());
     let element = Element::Command { user, follows: false, db: 0, args: args.iter().copied().collect() };
-    bench.begin(Division::even(3).into(), &[element]);
-    [KEY, OTHER].iter().for_each(|key| bench.load(&r.keyspace, key.as_bytes()));
-    let ran = bench.run(&r.keyspace, &r.header(), &mut origin);
-    assert!(ran.is_whole());
-    ran.steps.values().for_each(|steps| r.keyspace.conclude(Tid::default(), Some((r.time_ms, steps))));
+    workspace.begin(SlotMap::even(3).into(), &[element]);
+    [KEY, OTHER].iter().for_each(|key| workspace.load(&r.keyspace, key.as_bytes()));
+    let ran = workspace.run(&r.keyspace, &r.header(), &mut origin);
+    assert!(ran.is_complete());
+    ran.steps.values().for_each(|steps| r.keyspace.resolve_txn(TxnId::default(), Some((r.time_ms, steps))));
     r.apply(BatchBuilder::new());
     describe(&origin.replies[0])
 }
@@ -314,7 +312,7 @@ fn a_key_is_evicted_whole_or_not_at_all() {
     for of in &TYPES {
         let mut r = built(of.build);
         r.run(0, "\0directory.set config.maxmemory-policy allkeys-random");
-        let mut chooser = Chooser::new(1);
+        let mut chooser = VictimSelector::new(1);
         let is_chosen =
             std::iter::from_fn(|| chooser.choose(&r.keyspace, 5)).any(|victim| victim.key == KEY.as_bytes());
         assert_eq!(is_chosen, of.is_evicted, "{}", of.name);
@@ -328,7 +326,7 @@ fn a_key_is_evicted_whole_or_not_at_all() {
 }
 
 fn run_above_maxmemory(r: &mut Replica, args: &[&[u8]]) -> String {
-    let (mut batch, mut origin) = (BatchBuilder::new(), Origin::default());
+    let (mut batch, mut origin) = (BatchBuilder::new(), GatewayNode::default());
     batch.command(0, args);
     let payload = batch.finish(&Header { memory_short: true, ..r.header() });
     r.apply_payload(&payload, &mut origin);
@@ -354,16 +352,16 @@ fn no_type_is_created_above_maxmemory() {
 fn an_export_and_a_replica_of_redis_report_what_they_leave_out() {
     for of in &TYPES {
         let mut r = Replica::new(1);
-        r.keyspace.mirroring().begin_copy(0);
+        r.keyspace.psync_source().begin_full_sync(0);
         build_in(&mut r, of.build);
         // A replica gets the TTLs of members as commands.
         let is_incomplete = of.left_out.is_some() && of.left_out != TTLS;
-        assert_eq!(r.keyspace.mirroring().changes().unwrap().is_incomplete, is_incomplete, "{}", of.name);
+        assert_eq!(r.keyspace.psync_source().changes().unwrap().is_incomplete, is_incomplete, "{}", of.name);
 
-        let mut file = File::new(&r.keyspace);
-        r.keyspace.mirroring().begin_copy(1);
+        let mut file = RdbFile::new(&r.keyspace);
+        r.keyspace.psync_source().begin_full_sync(1);
         loop {
-            let slice = r.keyspace.mirroring().slice(1).unwrap();
+            let slice = r.keyspace.psync_source().slice(1).unwrap();
             let is_last = slice.is_last;
             file.write(slice);
             if is_last {

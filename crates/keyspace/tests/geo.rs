@@ -1,6 +1,4 @@
-//! Commands on places answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! Geo commands reply as Redis does. Each line is a command and its reply.
 
 use crate::transcript::check;
 

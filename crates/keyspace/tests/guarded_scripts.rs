@@ -1,4 +1,4 @@
-//! Scripts leave nothing to others, see no address, and pay for all their work (R13), from level 6 on.
+//! From cluster version 6 on, scripts share no state, see no memory addresses, and are charged for all their work (R13).
 
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test that compares times")]
 
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::replica::Replica;
 
-/// The reply to a script that may spend so many steps.
+/// The reply to a script with a budget of `steps` steps.
 fn spend(r: &mut Replica, steps: u64, code: &str) -> String {
     let steps = steps.to_string();
     r.run_args(0, &[b"\0directory.set", b"config.script-steps-max", steps.as_bytes()]);
@@ -126,7 +126,7 @@ fn ordinary_queues_cost_little() {
     }
 }
 
-/// How long a function takes in a library of so many.
+/// The duration of one call in a library of `functions` functions.
 fn call_in_library_of(level: u16, functions: usize) -> Duration {
     let mut r = Replica::at_level(level, 1);
     let mut code = "#!lua name=lib\n".to_owned();
@@ -211,4 +211,19 @@ fn numbers_stay_what_they_are() {
             assert_eq!(stored.to_bits(), expected.to_bits(), "{number} at level {level}");
         }
     }
+}
+
+#[test]
+fn a_result_of_a_hundred_gigabytes_fails_without_being_built() {
+    let mut r = Replica::new(1);
+    r.run_args(0, &[b"\0directory.set", b"config.script-memory-max", b"16777216"]);
+    let pack = "local s, t = string.rep('x', 1000000), {} for i = 1, 100000 do t[i] = s end return #cmsgpack.pack(t)";
+    let gsub = "return #string.gsub(string.rep('x', 1000000), '^.*', string.rep('%0', 100000))";
+    for code in [pack, gsub] {
+        assert!(eval(&mut r, code).contains("more steps than a script may take"), "{code}");
+        assert!(
+            eval(&mut r, &code.replace("100000)", "100)").replace("100000 do", "100 do")).contains("memory")
+        );
+    }
+    assert_eq!(eval(&mut r, &pack.replace("100000 do", "2 do")), "2000011");
 }

@@ -1,6 +1,4 @@
-//! Commands on hashes answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! Hash commands reply as Redis does. Each line is a command and its reply.
 
 use crate::transcript::{Server, check};
 

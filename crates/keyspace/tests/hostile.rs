@@ -1,4 +1,4 @@
-//! Nothing that a client, a log or a peer can send makes a replica panic, and replicas agree on all of it.
+//! No input from a client, a log or a peer makes a replica panic or diverge.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use quorate_keyspace::command::{Command, table};
 use quorate_keyspace::{Keyspace, Random, Reply, Restore};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
 
-use crate::replica::{Origin, Replica, TERM};
+use crate::replica::{GatewayNode, Replica, TERM};
 
 /// What arguments are made of: keys of every type, numbers at the edges, words of options, junk. No number here makes a
 /// string of hundreds of megabytes, which would be allowed, and slow.
@@ -162,11 +162,11 @@ fn any_arguments_of_every_command() {
             let mut batch = BatchBuilder::new();
             batch.command(db, &args_now);
             let payload = batch.finish(&r.header());
-            let mut origin = Origin::default();
-            let waiting = r.keyspace.waiting();
+            let mut origin = GatewayNode::default();
+            let waiting = r.keyspace.blocked_count();
             r.apply_payload(&payload, &mut origin);
             assert_eq!(origin.replies.len(), 1, "{args:?}");
-            if r.keyspace.waiting() > waiting {
+            if r.keyspace.blocked_count() > waiting {
                 assert!(origin.replies[0].is_empty(), "who waits says nothing: {args:?}");
                 continue;
             }
@@ -248,13 +248,13 @@ fn good_batch(r: &Replica) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A payload from hell: no panic, and two replicas (one of them the origin) come to the same digest and contents.
+    /// A corrupted payload causes no panic, and two replicas (one is the gateway node) reach the same digest and contents.
     #[test]
     fn damaged_batches(mutations in mutations(), behind in any::<bool>()) {
         let (mut a, mut b) = (filled(), filled());
         let mut payload = good_batch(&a);
         mutate(&mut payload, &mutations);
-        let mut origin = Origin::default();
+        let mut origin = GatewayNode::default();
         let one = a.apply_payload(&payload, &mut origin);
         let index = b.keyspace.index() + 1;
         let two = b.keyspace.apply(index, TERM, &payload, &mut quorate_keyspace::NoHost);
@@ -271,7 +271,7 @@ proptest! {
     #[test]
     fn payloads_of_random_bytes(payload in vec(any::<u8>(), 0..200)) {
         let mut r = filled();
-        r.apply_payload(&payload, &mut Origin::default());
+        r.apply_payload(&payload, &mut GatewayNode::default());
         contents(&r.keyspace);
     }
 

@@ -1,6 +1,4 @@
-//! Commands on HyperLogLogs answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! HyperLogLog commands reply as Redis does. Each line is a command and its reply.
 
 use crate::transcript::{Server, check};
 

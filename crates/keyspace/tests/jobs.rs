@@ -1,6 +1,6 @@
-//! Timers under locks, and jobs with CALL: their budget, their rollback, their names and their users.
+//! Timers under transaction locks, and jobs with CALL: their budget, rollback, names and users.
 //!
-//! Of three shards, the first one has the keys tagged `{b}` and the second one those tagged `{c}`.
+//! There are three shards. Shard 0 owns the keys tagged `{b}`, and shard 1 those tagged `{c}`.
 
 mod cluster;
 
@@ -387,7 +387,7 @@ fn no_job_of_a_name_starts_while_a_worker_may_run_another() {
 }
 
 #[test]
-fn a_job_is_given_up_at_the_end_of_its_within() {
+fn a_job_is_dead_lettered_at_the_end_of_its_within() {
     let mut c = Cluster::new(1);
     c.run("QADD q x ID n WITHIN 1000");
     let token = c.take("q").expect("it is due");
@@ -425,7 +425,7 @@ pub(crate) fn jobs_pause_while_their_user_is_disabled_or_lacks_a_permission() {
             }
             let counts =
                 |c: &Cluster| ["app:n", "app:x", "other"].map(|key| number(c, &format!("{tag}{key}")));
-            assert_eq!((counts(&c), c.shards[0].next_deadline()), ([0, 0, 1], None), "{case}");
+            assert_eq!((counts(&c), c.shards[0].next_expiry()), ([0, 0, 1], None), "{case}");
             c.run("ACL SETUSER app -lpush");
             c.settle();
             assert_eq!(c.read("QINFO {b}app:q LIST paused 0").matches("paused").count(), 3, "{case}");
@@ -484,7 +484,7 @@ fn many_jobs_of_a_deleted_user_are_removed_by_several_entries() {
     assert!(c.read("QINFO app").starts_with("[waiting, 0, delayed, 100,"));
     c.pass(1);
     assert!(c.read("QINFO app").starts_with("[waiting, 0, delayed, 0, taken, 0, dead, 0,"));
-    assert_eq!((number(&c, "app:n"), c.shards[0].next_deadline()), (0, None));
+    assert_eq!((number(&c, "app:n"), c.shards[0].next_expiry()), (0, None));
 }
 
 #[test]
@@ -594,5 +594,5 @@ fn extreme_arguments_are_refused_or_served() {
     }
     let long = format!("QADD q x ID n EVERY {}1", "0".repeat(1 << 20));
     assert!(c.run(&long).contains("at most 1 MiB"));
-    assert_eq!(c.shards[0].waiting(), 0);
+    assert_eq!(c.shards[0].blocked_count(), 0);
 }

@@ -1,6 +1,4 @@
-//! Commands on keys answer what Redis answers.
-//!
-//! Each line is a command and its reply; `@` sets the log's time in milliseconds.
+//! Generic key commands reply as Redis does. Each line is a command and its reply; `@` sets the log's time in milliseconds.
 
 use crate::transcript::check;
 
@@ -25,7 +23,7 @@ fn keys_come_and_go() {
 }
 
 #[test]
-fn a_deadline_is_shown_in_all_units() {
+fn a_ttl_is_shown_in_all_units() {
     check(
         r#"
         @ 1000000
@@ -64,7 +62,7 @@ fn a_deadline_is_shown_in_all_units() {
 }
 
 #[test]
-fn a_key_ends_at_its_deadline() {
+fn a_key_expires_on_time() {
     check(
         r#"
         @ 1000000
@@ -129,7 +127,7 @@ fn conditions_of_expire() {
 }
 
 #[test]
-fn rename_takes_the_deadline_along() {
+fn rename_keeps_the_ttl() {
     check(
         r#"
         @ 1000000
@@ -184,7 +182,7 @@ fn copy_leaves_the_source() {
 }
 
 #[test]
-fn object_tells_of_a_value() {
+fn object_describes_a_value() {
     check(
         r#"
         OBJECT ENCODING none => nil

@@ -1,4 +1,4 @@
-//! GETLEASE and SET IFTOKEN: one fills a key, and no old answer overtakes a new one.
+//! Cache leases (GETLEASE and SET IFTOKEN): one client fills a key, and a stale fill never overwrites a newer value.
 
 use crate::transcript::{Server, check};
 use crate::waiting::Pair;
@@ -48,7 +48,7 @@ fn one_fills_and_what_was_overtaken_does_not() {
 }
 
 #[test]
-fn a_snapshot_holds_leases() {
+fn a_snapshot_contains_leases() {
     let mut server = Server::new();
     assert_eq!(server.run(&[b"GETLEASE", b"k", b"5000"]), "[nil, 1000000000, 0]");
     server.keyspace = server.keyspace.reloaded().unwrap();
@@ -57,7 +57,7 @@ fn a_snapshot_holds_leases() {
 }
 
 #[test]
-fn who_waits_gets_the_value_or_the_next_token() {
+fn a_blocked_client_gets_the_value_or_the_next_token() {
     let mut p = Pair::new();
     p.run("a", "GETLEASE k 60000");
     for client in ["b", "c"] {
@@ -70,11 +70,11 @@ fn who_waits_gets_the_value_or_the_next_token() {
     assert_eq!(client, "b");
     let answers = p.run("b", &format!("SET k v IFTOKEN {token}"));
     assert!(answers.contains(&("c".to_owned(), r#"["v", nil, 0]"#.to_owned())), "{answers:?}");
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
 }
 
 #[test]
-fn who_waits_hears_that_nobody_asks_for_now() {
+fn a_blocked_client_learns_that_no_fill_is_in_progress() {
     let mut p = Pair::new();
     let answers = p.run("a", "GETLEASE k 60000");
     let token = answers[0].1.trim_start_matches("[nil, ").split(',').next().unwrap().to_owned();

@@ -1,6 +1,4 @@
-//! Commands on lists answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! List commands reply as Redis does. Each line is a command and its reply.
 
 use crate::transcript::{Server, check};
 
@@ -102,7 +100,7 @@ fn other_types_are_refused_and_left_alone() {
 }
 
 #[test]
-fn a_push_keeps_the_deadline_and_the_last_pop_drops_it() {
+fn a_push_keeps_the_ttl_and_the_last_pop_drops_it() {
     check(
         r#"
         RPUSH l a b => 2

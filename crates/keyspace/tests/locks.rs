@@ -1,4 +1,4 @@
-//! LOCK, EXTEND and RELEASE: one holder at a time, by a token that is never given twice.
+//! LOCK, EXTEND and RELEASE: one holder at a time, with a fencing token that is never reused.
 
 use crate::transcript::{Server, check};
 use crate::waiting::{Pair, seen};
@@ -39,7 +39,7 @@ fn a_token_is_valid_as_long_as_its_lock() {
 }
 
 #[test]
-fn a_snapshot_holds_locks_and_the_last_token() {
+fn a_snapshot_contains_locks_and_the_last_token() {
     let mut server = Server::new();
     for _ in 0..3 {
         assert_ne!(server.run(&[b"LOCK", b"k", b"1000"]), "nil");
@@ -53,7 +53,7 @@ fn a_snapshot_holds_locks_and_the_last_token() {
 }
 
 #[test]
-fn who_waits_gets_it_in_order() {
+fn blocked_clients_get_the_lock_in_order() {
     let mut p = Pair::new();
     let (_, token) = p.run("a", "LOCK k 60000").pop().unwrap();
     assert_eq!(p.run("b", "LOCK k 60000 BLOCK 0"), []);
@@ -63,6 +63,6 @@ fn who_waits_gets_it_in_order() {
     assert_eq!(who(p.run("a", &format!("RELEASE k {token}"))), ["a", "b"]);
     // Whatever takes the key away.
     assert_eq!(who(p.run("w", "DEL k")), ["w", "c"]);
-    assert_eq!(p.keyspace.waiting(), 0);
+    assert_eq!(p.keyspace.blocked_count(), 0);
     assert_eq!(p.run("w", "EXISTS k"), seen(&["w: 1"]));
 }

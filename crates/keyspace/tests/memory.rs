@@ -1,13 +1,14 @@
-//! What every replica does when the leader is short of memory, and which keys go.
+//! What every replica does when the leader is short of memory, and which keys are evicted.
 
 use std::collections::BTreeMap;
 
 use quorate_keyspace::{
-    Chooser, Meter, Metered, NoHost, Place, Policy, Reply, batch::BatchBuilder, command::Command,
+    CallContext, EvictionPolicy, FinishedCommand, Meter, NoHost, Reply, VictimSelector, batch::BatchBuilder,
+    command::Command,
 };
 use quorate_resp::Protocol;
 
-use crate::replica::{Origin, Replica, describe, restore};
+use crate::replica::{GatewayNode, Replica, describe, restore};
 
 const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
 const EXEC_OOM: &str =
@@ -15,7 +16,7 @@ const EXEC_OOM: &str =
 const SCRIPT_OOM: &str =
     "-OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'";
 
-/// Two replicas that get the same entries: the origin's replies count, the other one has none.
+/// Two replicas that apply the same entries. Only the gateway node produces replies.
 struct Pair {
     origin: Replica,
     other: Replica,
@@ -29,7 +30,7 @@ impl Pair {
     fn apply(&mut self, batch: BatchBuilder, memory_short: bool) -> Vec<String> {
         let header = quorate_keyspace::batch::Header { memory_short, ..self.origin.header() };
         let payload = batch.finish(&header);
-        let mut origin = Origin::default();
+        let mut origin = GatewayNode::default();
         self.origin.apply_payload(&payload, &mut origin);
         self.other.apply_payload(&payload, &mut NoHost);
         assert_eq!(self.origin.keyspace.digest(), self.other.keyspace.digest());
@@ -120,17 +121,17 @@ fn a_script_with_flags_says_whether_it_runs_without_memory() {
 
 #[test]
 fn refusals_count_for_what_was_refused() {
-    /// Whoever measures: how often was what carried out, and what was refused?
+    /// A meter that records executed and refused commands.
     #[derive(Default)]
     struct Seen(std::cell::RefCell<Vec<String>>);
     impl Meter for Seen {
         fn begin(&self) -> u64 {
             0
         }
-        fn end(&self, metered: &Metered<'_>) {
+        fn end(&self, metered: &FinishedCommand<'_>) {
             self.0.borrow_mut().push(metered.command.name.to_owned());
         }
-        fn rejected(&self, command: Option<&'static Command>, place: Place, error: &str) {
+        fn rejected(&self, command: Option<&'static Command>, place: CallContext, error: &str) {
             let name = command.map_or("?", |command| command.name);
             let kind = error.split(' ').next().unwrap_or_default();
             self.0.borrow_mut().push(format!("{name} refused {kind} {place:?}"));
@@ -178,7 +179,7 @@ fn a_function_says_whether_it_runs_without_memory() {
 }
 
 #[test]
-fn who_waits_is_served_even_then() {
+fn blocked_clients_are_served_when_memory_is_short() {
     let mut p = Pair::new();
     assert_eq!(p.run("BLMOVE list other LEFT LEFT 0"), "waits");
     p.run("RPUSH tail a");
@@ -212,13 +213,13 @@ fn an_eviction_is_what_the_entry_says() {
 fn uses_of_keys_reach_neither_digests_nor_snapshots() {
     let mut p = Pair::new();
     p.run("\0directory.set config.maxmemory-policy allkeys-lfu");
-    p.origin.keyspace.note_clock(1_700_000_000, 1);
-    p.other.keyspace.note_clock(1_800_000_000, 2);
+    p.origin.keyspace.set_access_clock(1_700_000_000, 1);
+    p.other.keyspace.set_access_clock(1_800_000_000, 2);
     for n in 0..50 {
         p.run(&format!("SET k{n} v"));
         let _ = p.origin.read(0, &format!("GET k{}", n / 2), 0);
     }
-    p.origin.keyspace.note_clock(1_700_009_000, 1);
+    p.origin.keyspace.set_access_clock(1_700_009_000, 1);
     assert_eq!(p.exec(false, &["OBJECT FREQ k1", "TOUCH k1"]), "[5, 1]");
     let eval = "return redis.call('OBJECT', 'FREQ', KEYS[1])";
     assert_eq!(p.run_args(false, &[b"EVAL", eval.as_bytes(), b"1", b"k2"]), "5");
@@ -228,33 +229,33 @@ fn uses_of_keys_reach_neither_digests_nor_snapshots() {
     assert_eq!(p.origin.snapshot(), p.other.snapshot());
     let mut restored = restore(&p.origin.snapshot());
     assert_eq!(restored.content_digest(), p.origin.keyspace.content_digest());
-    restored.note_clock(1_900_000_000, 3);
+    restored.set_access_clock(1_900_000_000, 3);
     let mut copy = Replica { keyspace: restored, time_ms: p.origin.time_ms, seed: 0, level: p.origin.level };
     assert_eq!(copy.read(0, "OBJECT IDLETIME k1", 0), Ok("0".into()), "who begins has seen nothing");
-    copy.keyspace.note_clock(1_900_000_010, 3);
+    copy.keyspace.set_access_clock(1_900_000_010, 3);
     assert_eq!(copy.read(0, "OBJECT IDLETIME k1", 0), Ok("10".into()));
 }
 
 #[test]
 fn idle_time_is_that_of_the_node_that_is_asked() {
     let mut r = Replica::new(1);
-    r.keyspace.note_clock(1000, 1);
+    r.keyspace.set_access_clock(1000, 1);
     r.run(0, "SET k v");
     let idle = |r: &Replica| r.read(0, "OBJECT IDLETIME k", 0).unwrap();
-    r.keyspace.note_clock(1007, 1);
+    r.keyspace.set_access_clock(1007, 1);
     assert_eq!(idle(&r), "7");
     for line in ["TYPE k", "TTL k", "EXISTS k", "OBJECT ENCODING k", "MEMORY USAGE k", "OBJECT IDLETIME k"] {
         r.read(0, line, 0).unwrap();
         assert_eq!(idle(&r), "7", "{line}");
     }
     for line in ["GET k", "TOUCH k", "STRLEN k"] {
-        r.keyspace.note_clock(r.keyspace.time_ms(), 1);
+        r.keyspace.set_access_clock(r.keyspace.time_ms(), 1);
         r.read(0, line, 0).unwrap();
         assert_eq!(idle(&r), "0", "{line}");
     }
     let before = r.keyspace.time_ms() + 50;
-    r.keyspace.note_clock(before, 1);
-    r.keyspace.untouched(|| r.read(0, "GET k", 0).unwrap());
+    r.keyspace.set_access_clock(before, 1);
+    r.keyspace.without_touch(|| r.read(0, "GET k", 0).unwrap());
     assert_eq!(idle(&r), "50", "CLIENT NO-TOUCH");
     r.run(0, "APPEND k w");
     assert_eq!(idle(&r), "0");
@@ -267,7 +268,7 @@ fn idle_time_is_that_of_the_node_that_is_asked() {
 #[test]
 fn restore_says_how_a_key_was_used() {
     let mut r = Replica::new(1);
-    r.keyspace.note_clock(50_000, 1);
+    r.keyspace.set_access_clock(50_000, 1);
     r.run(0, "SET k v");
     let mut out = Vec::new();
     r.keyspace.read(
@@ -286,7 +287,7 @@ fn restore_says_how_a_key_was_used() {
     r.run(0, "\0directory.set config.maxmemory-policy volatile-lfu");
     r.run_args(0, &[b"RESTORE", b"c", b"0", payload, b"FREQ", b"100"]);
     assert_eq!(r.read(0, "OBJECT FREQ c", 0).unwrap(), "100");
-    r.keyspace.note_clock(50_000 + 7 * 60, 1);
+    r.keyspace.set_access_clock(50_000 + 7 * 60, 1);
     assert_eq!(r.read(0, "OBJECT FREQ c", 0).unwrap(), "93", "it falls by one a minute");
     assert!(
         r.read(0, "OBJECT IDLETIME c", 0).unwrap().starts_with("-ERR An LFU maxmemory policy is selected")
@@ -313,18 +314,18 @@ fn small_integers_are_shared_unless_their_uses_matter() {
 
 const KEYS: usize = 3000;
 
-/// Evicts a quarter of the keys, and tells which are left. `prepare` uses some.
+/// Evicts 25 % of the keys and returns the rest. `prepare` accesses some keys first.
 fn evict(policy: &str, prepare: impl Fn(&mut Replica)) -> BTreeMap<usize, bool> {
     let mut r = Replica::new(1);
     r.run(0, &format!("\0directory.set config.maxmemory-policy {policy}"));
-    r.keyspace.note_clock(1_000_000, 7);
+    r.keyspace.set_access_clock(1_000_000, 7);
     for n in 0..KEYS {
-        // Every other key has a deadline; the higher the number the later it is.
+        // Every other key has a TTL, which grows with the key's number.
         let deadline = if n % 2 == 0 { format!(" PX {}", 1_000_000 + n * 1000) } else { String::new() };
         r.run(n % 2, &format!("SET k{n} v{deadline}"));
     }
     prepare(&mut r);
-    let mut chooser = Chooser::new(42);
+    let mut chooser = VictimSelector::new(42);
     for _ in 0..KEYS / 4 {
         let victim = chooser.choose(&r.keyspace, 5).expect("there are keys that may go");
         assert_eq!(r.run_args(victim.db, &[b"\0evict", &victim.key]), "1", "it was there");
@@ -342,7 +343,7 @@ fn percent(left: &BTreeMap<usize, bool>, which: impl Fn(usize) -> bool) -> usize
 
 /// Ten minutes later, each key with a number below a third was used.
 fn use_the_first(r: &mut Replica) {
-    r.keyspace.note_clock(1_000_600, 7);
+    r.keyspace.set_access_clock(1_000_600, 7);
     for n in 0..KEYS / 3 {
         r.read(n % 2, &format!("GET k{n}"), 0).unwrap();
     }
@@ -395,7 +396,7 @@ fn any_key_goes_by_chance() {
 }
 
 #[test]
-fn a_few_keys_with_deadlines_are_found_among_many() {
+fn a_few_keys_with_ttls_are_found_among_many() {
     let mut r = Replica::new(1);
     for n in 0..5000 {
         r.run(0, &format!("SET k{n} v"));
@@ -405,7 +406,7 @@ fn a_few_keys_with_deadlines_are_found_among_many() {
     }
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
         r.run(0, &format!("\0directory.set config.maxmemory-policy {policy}"));
-        let mut chooser = Chooser::new(1);
+        let mut chooser = VictimSelector::new(1);
         let mut found: Vec<_> =
             std::iter::from_fn(|| chooser.choose(&r.keyspace, 5)).map(|v| v.key).collect();
         found.sort();
@@ -421,12 +422,12 @@ fn each_key_is_chosen_once_until_it_is_gone() {
         for n in 0..200 {
             r.run(n % 3, &format!("SET k{n} v"));
         }
-        let mut chooser = Chooser::new(9);
+        let mut chooser = VictimSelector::new(9);
         let mut chosen = std::collections::BTreeSet::new();
         while let Some(victim) = chooser.choose(&r.keyspace, 5) {
             assert!(chosen.insert((victim.db, victim.key)), "{policy}");
         }
         assert!(chosen.len() >= 120, "{policy}: {}", chosen.len());
     }
-    assert_eq!(Policy::of("noeviction"), Policy::Refuse);
+    assert_eq!(EvictionPolicy::of("noeviction"), EvictionPolicy::NoEviction);
 }

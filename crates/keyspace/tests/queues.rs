@@ -1,4 +1,4 @@
-//! Work queues: each job is done by somebody, and one at a time.
+//! Job queues: every job is delivered, to one worker at a time.
 
 use quorate_keyspace::batch::{BatchBuilder, Header};
 use quorate_keyspace::{NoHost, Outcome};
@@ -29,7 +29,7 @@ fn a_job_is_its_holders_until_another_one_takes_it() {
 }
 
 #[test]
-fn what_fails_is_tried_again_and_given_up_at_last() {
+fn a_failing_job_is_retried_and_finally_dead_lettered() {
     check(
         r#"
         QSET q TRIES 2 BACKOFF 100 MAXLEN 2 => +OK
@@ -67,7 +67,7 @@ fn what_fails_is_tried_again_and_given_up_at_last() {
 }
 
 #[test]
-fn a_snapshot_holds_all_jobs() {
+fn a_snapshot_contains_all_jobs() {
     let mut server = Server::new();
     for n in 0..50 {
         server.run(&[b"QADD", b"q", b"x", b"DELAY", n.to_string().as_bytes()]);
@@ -77,16 +77,16 @@ fn a_snapshot_holds_all_jobs() {
 }
 
 #[test]
-fn who_waits_gets_the_next_job_also_when_its_time_comes() {
+fn a_blocked_client_gets_the_next_job_also_when_it_becomes_due() {
     let mut p = Pair::new();
     let who =
         |answers: &[(String, String)]| answers.iter().map(|(client, _)| client.clone()).collect::<Vec<_>>();
     assert_eq!(p.run("a", "QPOP q 1000 BLOCK 0"), []);
     assert_eq!(p.run("b", "QPOP q 1000 BLOCK 0"), []);
-    assert_eq!(p.keyspace.next_deadline(), None);
+    assert_eq!(p.keyspace.next_expiry(), None);
     assert_eq!(who(&p.run("w", "QADD q now")), ["w", "a"]);
     assert_eq!(p.run("w", "QADD q later DELAY 500"), seen(&[r#"w: "2""#]));
-    assert_eq!(p.keyspace.next_deadline(), Some(p.time_ms + 500));
+    assert_eq!(p.keyspace.next_expiry(), Some(p.time_ms + 500));
     p.time_ms += 499;
     assert_eq!(p.run("w", "PING"), seen(&["w: +PONG"]));
     p.time_ms += 1;
@@ -94,11 +94,11 @@ fn who_waits_gets_the_next_job_also_when_its_time_comes() {
     assert!(answers.iter().any(|(client, job)| client == "b" && job.contains(r#""later""#)), "{answers:?}");
     // The first worker has died.
     assert_eq!(p.run("c", "QPOP q 1000 BLOCK 0"), []);
-    assert_eq!(p.keyspace.next_deadline(), Some(p.time_ms + 500));
+    assert_eq!(p.keyspace.next_expiry(), Some(p.time_ms + 500));
     p.time_ms += 500;
     let answers = p.run("w", "PING");
     assert!(answers.iter().any(|(client, job)| client == "c" && job.contains(r#""now", 2"#)), "{answers:?}");
-    assert_eq!((p.keyspace.waiting(), p.keyspace.next_deadline()), (0, None));
+    assert_eq!((p.keyspace.blocked_count(), p.keyspace.next_expiry()), (0, None));
 }
 
 #[test]
@@ -154,10 +154,10 @@ fn the_server_does_some_jobs_itself() {
     let answers = p.apply(batch, &["a", "b", "c"]);
     assert!(answers[2].1.starts_with("-ERR CALL needs a command line"), "{answers:?}");
     let due_ms = p.time_ms / 60_000 * 60_000 + 60_000;
-    assert_eq!(p.keyspace.next_deadline(), Some(p.time_ms + 10));
+    assert_eq!(p.keyspace.next_expiry(), Some(p.time_ms + 10));
     p.time_ms += 10;
     p.run("w", "PING");
-    assert_eq!(p.keyspace.next_deadline(), Some(due_ms));
+    assert_eq!(p.keyspace.next_expiry(), Some(due_ms));
     assert!(p.run("w", "QINFO q LIST dead 0")[0].1.contains("WRONGTYPE"), "refused for good");
     // What was missed runs once.
     p.time_ms = due_ms + 200_000;

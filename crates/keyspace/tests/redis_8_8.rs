@@ -1,4 +1,4 @@
-//! What level 7 changes to agree with Redis 8.8, and that level 6 keeps its results. tests/compat compares with the real server.
+//! Cluster version 7 changes some results to match Redis 8.8; version 6 keeps its own. tests/compat compares with the real server.
 
 use quorate_keyspace::{
     batch::BatchBuilder,
@@ -7,8 +7,8 @@ use quorate_keyspace::{
 
 use crate::replica::{Replica, restore};
 
-/// Runs a transcript at level 6 and at level 7. A line is `command`, `command => reply`, or `command => reply at 6 | reply at 7`.
-/// A reply of an error may be cut short.
+/// Runs a transcript at cluster versions 6 and 7. A line is `command`, `command => reply`, or `command => reply at 6 | reply at 7`. An
+/// expected error may be a prefix.
 fn check(transcript: &str) {
     for level in [6, 7] {
         let mut r = Replica::at_level(level, 1);
@@ -47,7 +47,7 @@ fn apply_uses_the_key_flags_of_its_level_and_sessions_use_the_newest() {
             r.run(0, &format!("ACL SETUSER bob on nopass +@all {rule}"));
             let bob = r.keyspace.users().get(b"bob").unwrap().number();
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            assert!(r.keyspace.users().judge(bob, resolve(&args).unwrap(), &args).is_err(), "{line}");
+            assert!(r.keyspace.users().check(bob, resolve(&args).unwrap(), &args).is_err(), "{line}");
             let mut batch = BatchBuilder::new();
             batch.command_by(bob, 0, &args);
             assert_eq!(r.apply(batch)[0].starts_with("-NOPERM"), level == 7, "{line} at level {level}");
@@ -134,7 +134,7 @@ fn a_rate_limit_that_overflows_is_refused() {
     const MAX: i64 = i64::MAX;
     for line in [format!("CL.THROTTLE k {MAX} 1 {MAX}"), format!("CL.THROTTLE k 1 1 {MAX} {MAX}")] {
         assert!(Replica::at_level(7, 1).run(0, &line).contains("overflow"), "{line}");
-        // Level 6 wraps around, also in a build that checks for overflow.
+        // Cluster version 6 wraps around, even in a build with overflow checks.
         let reply = Replica::at_level(6, 1).run(0, &line);
         assert!(reply.starts_with('[') || reply.contains("overflow"), "{line}: {reply}");
     }

@@ -1,4 +1,4 @@
-//! Scripts (R13): what they may spend, what they may see, and that every replica does the same.
+//! Scripts (R13): their budgets, their sandbox, and determinism across replicas.
 
 use quorate_keyspace::LogLevel;
 
@@ -197,7 +197,7 @@ fn agree(used: &mut Replica, fresh: &mut Replica, code: &str, args: &[&str]) -> 
     a
 }
 
-/// Two replicas of the same state. The interpreter of one has run so many other scripts, all of which write nothing.
+/// Two replicas with the same state. The interpreter of one has already run `scripts` scripts that write nothing.
 fn used_and_fresh(scripts: u32) -> (Replica, Replica) {
     let mut used = Replica::new(1);
     used.run_args(0, &[b"\0directory.set", b"config.script-memory-max", b"100000000"]);
@@ -214,7 +214,7 @@ fn used_and_fresh(scripts: u32) -> (Replica, Replica) {
 #[test]
 fn memory_and_steps_are_the_same_whatever_an_interpreter_has_run() {
     let (mut used, mut fresh) = used_and_fresh(10_000);
-    // It keeps pieces of 100 kB, each with a write, until it has so many.
+    // The script keeps ARGV[1] strings of 100 kB, and writes once for each.
     let keeps = "local t = {} for i = 1, tonumber(ARGV[1]) do t[i] = string.rep(string.char(i % 251, i % 7), 50000) .. i redis.call('incr', 'n') end return #t";
     let count = |replica: &mut Replica| {
         let text = replica.read(0, "GET n", replica.time_ms).unwrap();
@@ -232,7 +232,7 @@ fn memory_and_steps_are_the_same_whatever_an_interpreter_has_run() {
             _ => assert_eq!(reply, pieces.to_string()),
         }
     }
-    // The limit itself, found piece by piece: the same one here and there, and it holds when the script catches its error.
+    // The limit, found by stepping up to it, is the same on both replicas, and applies even if the script catches the error.
     let last = reached[2];
     assert!((610..1000).contains(&last), "{last} pieces of 100 kB fit into 100 MB");
     for pieces in [last - 1, last, last + 1] {
@@ -570,7 +570,7 @@ fn what_scripts_say_to_the_log_is_handed_out_once() {
         replica.keyspace.take_script_lines().into_iter().map(|line| (line.level, line.text)).collect();
     assert_eq!(lines, [(LogLevel::Warning, "one 2 three ".to_owned()), (LogLevel::Debug, "four".to_owned())]);
     assert!(replica.keyspace.take_script_lines().is_empty());
-    // Also if it is done twice, and if it fails; not on a replica that nobody waits at.
+    // Also if the script runs twice or fails, but not on a replica without a waiting client.
     replica.eval("redis.log(3, 'large') local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i end error('no')");
     assert_eq!(replica.keyspace.take_script_lines().len(), 1);
     let mut batch = quorate_keyspace::batch::BatchBuilder::new();
@@ -581,7 +581,7 @@ fn what_scripts_say_to_the_log_is_handed_out_once() {
     replica.eval("for i = 1, 1000 do redis.log(redis.LOG_NOTICE, string.rep('x', 5000)) end");
     let lines = replica.keyspace.take_script_lines();
     assert!(lines.len() <= 101 && lines.iter().all(|line| line.text.len() <= 1024));
-    assert!(lines.last().unwrap().text.contains("900 more lines"));
+    assert!(lines.last().unwrap().text.contains("900 more script log lines"));
 }
 
 #[test]
@@ -593,7 +593,7 @@ fn functions_are_dumped_and_restored() {
     for (name, function) in [("a", "f"), ("b", "g")] {
         replica.run_args(0, &[b"FUNCTION", b"LOAD", library(name, function).as_bytes()]);
     }
-    let mut origin = crate::replica::Origin::default();
+    let mut origin = crate::replica::GatewayNode::default();
     let mut batch = quorate_keyspace::batch::BatchBuilder::new();
     batch.command(0, &[b"FUNCTION", b"DUMP"]);
     let payload = batch.finish(&replica.header());

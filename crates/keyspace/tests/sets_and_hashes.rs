@@ -1,8 +1,8 @@
-//! Sets, hashes, bitmaps and HyperLogLogs of every size on several replicas: snapshots leave no trace (R11).
+//! Sets, hashes, bitmaps and HyperLogLogs of every size on several replicas: restoring a snapshot changes nothing (R11).
 
 use quorate_keyspace::{Random, Restore, batch::BatchBuilder};
 
-use crate::replica::{Origin, Replica, restore};
+use crate::replica::{GatewayNode, Replica, restore};
 
 fn members(random: &mut Random) -> String {
     let count = if random.below(12) == 0 { 200 } else { 1 + random.below(4) };
@@ -65,7 +65,7 @@ fn replies_and_digests_do_not_depend_on_snapshots() {
             batch.command(0, &args);
             steady.seed = random.next_u64();
             let payload = batch.finish(&steady.header());
-            let (mut a, mut b) = (Origin::default(), Origin::default());
+            let (mut a, mut b) = (GatewayNode::default(), GatewayNode::default());
             steady.apply_payload(&payload, &mut a);
             restless.apply_payload(&payload, &mut b);
             assert_eq!(a.replies, b.replies, "{text}");

@@ -77,7 +77,7 @@ fn a_snapshot_is_the_state_at_its_beginning() {
             slices += 1;
             digest_at_begin = digest_at_begin.or(r.keyspace.content_digest_slice(1000));
             work.run(&mut r, 2);
-            r.keyspace.take_garbage(20);
+            r.keyspace.free_garbage(20);
         }
         let restored = restore(&out);
         assert_eq!(restored.content_digest(), content, "seed {seed}");
@@ -87,7 +87,7 @@ fn a_snapshot_is_the_state_at_its_beginning() {
         }
         assert_eq!(digest_at_begin, Some(content), "seed {seed}");
         assert_ne!(r.keyspace.content_digest(), content, "something happened in {slices} slices");
-        assert!(!r.keyspace.snapshot_under_way());
+        assert!(!r.keyspace.snapshot_in_progress());
     }
 }
 
@@ -132,7 +132,7 @@ fn a_flushed_table_is_kept_for_the_snapshot_and_freed_afterwards() {
     }
     while !r.keyspace.snapshot_slice(&mut out, 10_000) {}
     assert_eq!(restore(&out).content_digest(), content);
-    while r.keyspace.take_garbage(100) {}
+    while r.keyspace.free_garbage(100) {}
     assert_eq!(r.run(0, "DBSIZE"), "100");
 }
 
@@ -146,9 +146,9 @@ fn an_abandoned_snapshot_leaves_no_trace() {
     r.keyspace.snapshot_slice(&mut Vec::new(), 100);
     r.run(0, "FLUSHALL");
     r.keyspace.snapshot_abort();
-    assert!(!r.keyspace.snapshot_under_way());
+    assert!(!r.keyspace.snapshot_in_progress());
     assert!(r.keyspace.snapshot_slice(&mut Vec::new(), 100), "nothing was begun");
-    assert!(r.keyspace.take_garbage(10), "the old table is freed");
+    assert!(r.keyspace.free_garbage(10), "the old table is freed");
 }
 
 #[test]
@@ -164,11 +164,11 @@ fn the_first_bytes_tell_the_whole_directory_or_nothing() {
     r.run_args(0, &[b"\0directory.set", b"a", b"1", b"member.start.2", b"5 77", b"z", b""]);
     r.run(0, &format!("SET large {}", "x".repeat(5_000)));
     let snapshot = r.snapshot();
-    let told = |len: usize| Restore::directory(&snapshot[..len]).unwrap();
+    let told = |len: usize| Restore::metadata(&snapshot[..len]).unwrap();
     let needed = (0..snapshot.len()).find(|len| told(*len).is_some()).unwrap();
     assert!(needed < 1_000, "{needed} bytes are needed");
     for len in needed..=snapshot.len() {
-        assert_eq!(told(len).as_ref(), Some(r.keyspace.directory()));
+        assert_eq!(told(len).as_ref(), Some(r.keyspace.metadata()));
     }
 }
 

@@ -1,6 +1,4 @@
-//! SORT answers what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! SORT replies as Redis does. Each line is a command and its reply.
 
 use crate::transcript::check;
 

@@ -1,6 +1,4 @@
-//! Commands on sorted sets answer what Redis answers.
-//!
-//! Each line is a command and its reply.
+//! Sorted set commands reply as Redis does. Each line is a command and its reply.
 
 use quorate_keyspace::{Keyspace, Random, Restore, command::table};
 

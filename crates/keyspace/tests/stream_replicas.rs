@@ -1,8 +1,8 @@
-//! Streams and their groups are the same on every replica, whatever became of it on the way (R11).
+//! Streams and consumer groups are identical on every replica, regardless of restarts and snapshots (R11).
 
 use quorate_keyspace::{NoHost, Random, batch::BatchBuilder};
 
-use crate::replica::{Origin, Replica, restore};
+use crate::replica::{GatewayNode, Replica, restore};
 
 /// Few keys, groups and consumers, so that all of them meet.
 fn line(random: &mut Random) -> String {
@@ -26,7 +26,7 @@ fn line(random: &mut Random) -> String {
     }
 }
 
-/// The first id that a reply tells.
+/// The first id in a reply.
 fn first_id(reply: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(reply);
     let is_id = |word: &&str| word.split_once('-').is_some_and(|(ms, _)| ms.len() == 13);
@@ -53,7 +53,7 @@ fn replies_and_digests_do_not_depend_on_restarts_or_snapshots() {
             steady.time_ms += random.below(20);
             steady.seed = random.next_u64();
             let payload = batch.finish(&steady.header());
-            let (mut a, mut b) = (Origin::default(), Origin::default());
+            let (mut a, mut b) = (GatewayNode::default(), GatewayNode::default());
             steady.apply_payload(&payload, &mut a);
             restless.apply_payload(&payload, &mut b);
             follower.apply_payload(&payload, &mut NoHost);

@@ -1,6 +1,4 @@
-//! Commands on streams answer what Redis answers.
-//!
-//! Each line is a command and its reply. The log's time begins at 1000000 ms.
+//! Stream commands reply as Redis does. Each line is a command and its reply. The log's time starts at 1000000 ms.
 
 use crate::transcript::{Server, check};
 
@@ -308,7 +306,7 @@ fn entries_that_a_group_needs_may_stay() {
 }
 
 #[test]
-fn a_subscriber_goes_on_where_it_was_and_hears_of_gaps() {
+fn a_subscriber_resumes_at_its_position_and_is_notified_of_gaps() {
     check(
         r#"
         XADD s 1 kind order id 1 => "1-0"

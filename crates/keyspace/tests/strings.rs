@@ -1,6 +1,4 @@
-//! Commands on strings answer what Redis answers.
-//!
-//! Each line is a command and its reply; `@` sets the log's time in milliseconds.
+//! String commands reply as Redis does. Each line is a command and its reply; `@` sets the log's time in milliseconds.
 
 use crate::transcript::{Server, check};
 
@@ -101,7 +99,7 @@ fn set_refuses_what_does_not_go_together() {
 }
 
 #[test]
-fn deadlines_are_counted_from_the_time_of_the_entry() {
+fn ttls_count_from_the_time_of_the_entry() {
     check(
         r#"
         @ 1000000
@@ -133,7 +131,7 @@ fn deadlines_are_counted_from_the_time_of_the_entry() {
 }
 
 #[test]
-fn a_deadline_in_the_past_leaves_no_key() {
+fn an_expiry_time_in_the_past_leaves_no_key() {
     check(
         r#"
         @ 1000000
@@ -150,7 +148,7 @@ fn a_deadline_in_the_past_leaves_no_key() {
 }
 
 #[test]
-fn getex_changes_the_deadline() {
+fn getex_changes_the_ttl() {
     check(
         r#"
         @ 1000000

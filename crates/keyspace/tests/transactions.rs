@@ -2,7 +2,7 @@
 
 use quorate_keyspace::{NoHost, batch::BatchBuilder};
 
-use crate::replica::{Origin, Replica};
+use crate::replica::{GatewayNode, Replica};
 
 #[test]
 fn a_transaction_answers_each_command() {
@@ -25,7 +25,7 @@ fn steps_of_the_session_stand_in_their_place() {
     batch.step_local(5);
     batch.step_command(0, &[b"GET", b"a"]);
     let payload = batch.finish(&r.header());
-    let mut origin = Origin::default();
+    let mut origin = GatewayNode::default();
     let mut other = Replica::new(1);
     r.apply_payload(&payload, &mut origin);
     other.apply_payload(&payload, &mut NoHost);

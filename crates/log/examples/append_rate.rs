@@ -1,9 +1,9 @@
-//! How many appends and fsyncs a second the log does on this machine's disk.
+//! Measures the appends and fsyncs per second of the write-ahead log on this machine's disk.
 //!
-//! `cargo run --release -p quorate-log --example append_rate -- [FOLDER] [SECONDS] [BYTES]`
+//! `cargo run --release -p quorate-log --example append_rate -- [DIR] [SECONDS] [BYTES]`
 //!
-//! Each round keeps 1, 16 and 64 appends outstanding: the completion of one issues the next. The folder is made
-//! inside FOLDER and removed again.
+//! The rounds keep 1, 16 and 64 appends outstanding: each completion issues the next append. The log is created in a subdirectory of DIR
+//! and removed afterwards.
 
 #![allow(clippy::print_stdout, clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures")]
 
@@ -28,8 +28,8 @@ struct Load {
     ended: Sender<()>,
 }
 
-/// Appends the next entry, and again when it is complete. Each shard here has one appender: index and append go
-/// together because all appends but the first come from completions, which come one at a time.
+/// Appends the next entry, and repeats when it completes. Indexes stay in order because appends are issued from completions, which run one
+/// at a time.
 fn append(load: Arc<Load>) {
     let index = load.next.fetch_add(1, Ordering::Relaxed);
     let entry = Entry { index, term: 1, kind: 0, payload: load.payload.clone() };
@@ -68,7 +68,7 @@ fn measure(dir: &Path, durability: Durability, outstanding: usize, seconds: u64,
         ended,
     });
     let (before, start) = (log.stats(), Instant::now());
-    // One append whose completion starts the others: from then on everything runs on the disk's thread.
+    // Start the appenders from a completion, so that everything runs on the disk's thread.
     let begin = load.clone();
     log.sync(Box::new(move |result| {
         result.expect("sync");
@@ -90,10 +90,10 @@ fn measure(dir: &Path, durability: Durability, outstanding: usize, seconds: u64,
 
 fn main() {
     let mut args = std::env::args().skip(1);
-    let folder = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned()));
+    let parent = PathBuf::from(args.next().unwrap_or_else(|| ".".to_owned()));
     let seconds = args.next().map_or(3, |s| s.parse().expect("SECONDS is a number"));
     let bytes = args.next().map_or(1024, |s| s.parse().expect("BYTES is a number"));
-    let dir = folder.join("append-rate");
+    let dir = parent.join("append-rate");
     for durability in [Durability::Always, Durability::EverySecond] {
         for outstanding in [1, 16, 64] {
             measure(&dir, durability, outstanding, seconds, bytes);

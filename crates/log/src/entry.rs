@@ -1,4 +1,4 @@
-//! What the log stores.
+//! Log entries and shard identifiers.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// The most shards one log serves.
 pub const SHARDS_MAX: usize = 1 << 16;
 
-/// Which shard an entry belongs to. All shards of a node share one [`Log`](crate::Log).
+/// Which shard an entry belongs to. All shards of a node share one [`LogScan`](crate::Log).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 
@@ -20,15 +20,15 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// The place of an entry in its shard's log: `(index, term)`.
+/// The position of an entry in its shard's log: `(index, term)`.
 pub type IndexTerm = (u64, u64);
 
-/// One entry of a shard's log. The log knows nothing of what `kind` and `payload` mean.
+/// An entry of a shard's Raft log. This crate does not interpret `kind` or `payload`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Position in the shard's log; without gaps.
+    /// The Raft index. Indexes are contiguous within a shard.
     pub index: u64,
-    /// The Raft term in which a leader made it.
+    /// The Raft term in which a leader created the entry.
     pub term: u64,
     /// Opaque.
     pub kind: u8,
@@ -36,13 +36,13 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// What a shard's log reaches from and to.
+/// The range and size of a shard's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ShardState {
-    /// The last entry that was forgotten because a snapshot covers it.
+    /// The last entry removed by log compaction.
     pub purged: Option<IndexTerm>,
     /// The last entry; equal to `purged` when nothing follows it, `None` before the first entry.
     pub last: Option<IndexTerm>,
-    /// Bytes the live entries take in the log, with their headers.
+    /// The size of the live entries in the log, including their headers.
     pub bytes: u64,
 }

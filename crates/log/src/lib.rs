@@ -1,25 +1,28 @@
-//! The replication log on disk, shared by all shards of a node. It knows nothing of what its bytes mean.
+//! The write-ahead log (WAL), which stores the Raft logs and votes of all shards of a node. It does not interpret entries.
 //!
-//! [`Log`] is the way in: append, read, truncate, purge, save a vote. [`Log::open`] recovers what is there and
-//! says in a [`Recovery`] what a replica must know before it votes or acknowledges.
+//! [`Log`] is the interface: append, read, truncate, purge, save a vote. [`Log::open`] runs crash recovery and returns a [`Recovery`],
+//! which tells a replica whether it may vote and acknowledge.
 //!
-//! On disk a log is a folder with segments (`00000000000000000001.log`, …), the last votes (`votes`) and what
-//! one start tells the next (`run`). From the bottom up:
+//! On disk, a log is a directory with segments (`00000000000000000001.log`, …), the latest votes (`votes`) and state that one run of the
+//! node leaves for the next (`run`). An LSN (log sequence number) is a byte position in the stream of records across all segments.
 //!
-//! - `record`: the unit of the byte stream, chained by checksums.
-//! - `segment`: the files it is cut into; only ever appended to.
-//! - `group`: what one submission makes durable at once, for all shards.
-//! - `shard`: one shard's log in memory: where each entry stands.
-//! - `plan`: everything known and planned, under one lock; positions are given out here.
-//! - `log`: requests in, submissions to the disk, completions back.
-//! - `scan`, `recover`: from files of which nothing is believed to the log that was written.
-//! - `votes`, `run_file`, `read`: what their names say.
+//! The modules, from the bottom up:
+//!
+//! - `entry`, `options`, `report`: the public types.
+//! - `record`: the record format, chained by checksums.
+//! - `segment`: the append-only files and their recycling.
+//! - `votes`, `run_file`: the files `votes` and `run`.
+//! - `group_commit`: one write and one fsync for the records of all shards.
+//! - `shard`: the in-memory index and entry cache of one shard.
+//! - `state`: all in-memory state, under one lock. LSNs are assigned here.
+//! - `read`: reading entries back from segments.
+//! - `scan`, `recover`: crash recovery and corruption detection.
+//! - `log`: the interface, disk submissions and completions.
 
 mod entry;
-mod group;
+pub(crate) mod group_commit;
 mod log;
 mod options;
-mod plan;
 mod read;
 mod record;
 mod recover;
@@ -28,10 +31,11 @@ mod run_file;
 mod scan;
 mod segment;
 mod shard;
+mod state;
 mod votes;
 
 pub use entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, SHARDS_MAX, ShardId, ShardState};
-pub use log::{Log, Reading};
+pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use report::{Damage, OpenError, Recovery, Stats};
 pub use votes::VOTE_BYTES_MAX;

@@ -1,4 +1,4 @@
-//! The log: requests from outside, submissions to the disk, completions back.
+//! The interface of the write-ahead log: accepts requests, submits them to the disk and runs their completions.
 
 use std::io;
 use std::ops::Range;
@@ -10,49 +10,50 @@ use bytes::Bytes;
 use quorate_env::{Completion, Disk, Instant, Op, Queue};
 
 use crate::entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, ShardId, ShardState};
-use crate::group::{Built, Group, Moment, Task, Writer, create_ops, reuse_ops};
+use crate::group_commit::{ControlOp, Group, GroupOps, SubmitContext, Writer, create_ops, recycle_ops};
 use crate::options::{Durability, Options};
-use crate::plan::{Outcome, Plan, Removals, SPARES_MAX, Step, Submitted, purged_error, segment_of_in};
-use crate::read::Steps;
-use crate::record::{Record, Tag};
+use crate::read::IncrementalRead;
+use crate::record::{Record, RecordType};
 use crate::recover::{Recovered, recover};
 use crate::report::{OpenError, Recovery, Stats};
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, spare_number};
 use crate::shard::Shard;
+use crate::state::{
+    InFlightGroup, LogState, NextGroup, Outcome, Removals, SPARES_MAX, purged_error, segment_of_in,
+};
 use crate::votes::{VOTE_BYTES_MAX, Votes};
 
-/// The replication log of a node, shared by all its shards. Clones share it.
+/// The write-ahead log of a node, shared by all its shards. Clones refer to the same log.
 ///
-/// No method but [`open`](Log::open) and [`read`](Log::read) blocks on the disk, unless the log is to be
-/// [prompt](Log::set_prompt). Each `done` is called exactly once, in the order of the calls, without any lock held: on the
-/// disk's thread, or at once on the caller's when there is nothing to wait for (a request is refused, changes nothing, or
-/// has been carried out).
+/// Only [`open`](Log::open) and [`read`](Log::read) block on the disk, unless [inline writes](Log::set_inline_writes) are enabled. Each `done` is
+/// called exactly once, in request order, with no lock held. It runs on the disk's thread, or immediately on the caller's if there is
+/// nothing to wait for (the request is rejected, changes nothing, or was written inline).
 ///
-/// Requests that arrive while the disk is busy gather into one group, written and fsynced at once for all
-/// shards; its submission is the first thing the disk's completion does. No timer is involved, and no thread.
+/// Group commit: requests that arrive while the disk is busy form one group, with one write and one fsync for all shards. The previous
+/// group's completion submits it first thing, so no timer or extra thread is needed.
 ///
-/// After a failed write or fsync nothing is written any more and every request fails (R7).
+/// After a failed write or fsync, nothing more is written and every request fails (R7).
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,
 }
 
-/// A read under way: see [`Log::begin_read`].
-pub struct Reading {
+/// An incremental read in progress. See [`Log::begin_read`].
+pub struct PendingRead {
     log: Log,
     shard: ShardId,
     from: u64,
-    steps: Steps,
+    steps: IncrementalRead,
 }
 
-impl Reading {
-    /// Reads on, at most about a megabyte; blocks for that. The entries, once all are there: with the first step if they
-    /// are in memory. Errors are those of [`Log::read`].
+impl PendingRead {
+    /// Reads up to about 1 MiB, blocking on the disk. Returns the entries once all are read, which is on the first call if they are cached.
+    /// Errors are those of [`Log::read`].
     pub fn step(&mut self) -> io::Result<Option<Vec<Entry>>> {
         let shared = &self.log.shared;
         self.steps.step(&*shared.disk).map_err(|error| {
-            // The segment may have been removed in between.
-            match shared.plan().shards.get(&self.shard).and_then(Shard::purged) {
+            // The segment may have been purged since the read began.
+            match shared.state().shards.get(&self.shard).and_then(Shard::purged) {
                 Some((purged, _)) if self.from <= purged => purged_error(self.shard, self.from, purged),
                 _ => error,
             }
@@ -62,178 +63,202 @@ impl Reading {
 
 struct Shared {
     disk: Arc<dyn Disk>,
-    plan: Mutex<Plan>,
-    /// See [`Log::set_prompt`].
-    prompt: AtomicBool,
+    state: Mutex<LogState>,
+    /// See [`Log::set_inline_writes`].
+    inline_writes: AtomicBool,
 }
 
 impl Log {
-    /// Opens the log in `dir`, which is made if it is not there, and recovers it (R6). The caller has locked the
-    /// data folder. Blocks: for the start of a node only.
+    /// Opens the log in `dir`, creating it if necessary, and runs crash recovery (R6). The caller must have locked the data directory.
+    /// Blocks, so use it only at startup.
     ///
-    /// A log that is damaged below what was durable opens too, read-only: see [`Recovery::damage`] and
-    /// [`Log::discard_damaged`].
+    /// A log whose durable part is corrupt opens read-only. See [`Recovery::damage`] and [`Log::discard_damaged`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Log, Recovery), OpenError> {
         let at = |source| OpenError::Io { path: dir.to_owned(), source };
         disk.create_dir(dir).map_err(at)?;
         let mut recovered = recover(&*disk, dir, options.durability)?;
         let report = recovered.report.clone();
-        // What makes this log suspect is durable before anything hides it; so is the number of this start
-        // before anything is written in its name.
+        // Persist the loss suspicion before a write can destroy its evidence, and the run number before any segment uses it.
         disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
         prepare_votes(&*disk, dir, &mut recovered).map_err(at)?;
         if report.damage.as_ref().is_some_and(|damage| damage.below_durable) {
             return Ok((Log::read_only(disk, dir, options, recovered), report));
         }
         recovered.rewrite_unsynced(&*disk).map_err(at)?;
-        let log = Log::begin(disk, dir, options, recovered).map_err(at)?;
+        let log = Log::start_writing(disk, dir, options, recovered).map_err(at)?;
         Ok((log, report))
     }
 
-    /// Recovers the log in `dir` as [`Log::open`] does, for looking at it: nothing on the disk is changed, every
-    /// request to change it is refused, and the next start finds what this one found. Blocks.
-    pub fn look(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Log, Recovery), OpenError> {
+    /// Recovers the log like [`Log::open`], for inspection only. Nothing on disk changes and all write requests are rejected, so the next
+    /// start sees the same state. Blocks.
+    pub fn open_read_only(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+    ) -> Result<(Log, Recovery), OpenError> {
         let recovered = recover(&*disk, dir, options.durability)?;
         let report = recovered.report.clone();
         let log = Log::read_only(disk, dir, options, recovered);
-        log.shared.plan().closed = true;
+        log.shared.state().closed = true;
         Ok((log, report))
     }
 
-    /// Begins the new segment that cuts whatever stands behind the log's end.
-    fn begin(disk: Arc<dyn Disk>, dir: &Path, options: Options, recovered: Recovered) -> io::Result<Log> {
+    /// Starts a new segment, whose start record cuts off anything after the recovered end of the log.
+    fn start_writing(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        recovered: Recovered,
+    ) -> io::Result<Log> {
         let fresh = recovered.report.fresh;
         let old_tail = recovered.segments.back().map(|old| (old.path.clone(), old.offset(recovered.end)));
-        let mut plan = plan_of(dir, options, recovered);
-        plan.roll();
-        let Some(Step { writer, group, moment }) = plan.next_step() else {
-            unreachable!("a group was just planned and nothing is at the disk");
+        let mut state = state_from_recovery(dir, options, recovered);
+        state.roll();
+        let Some(NextGroup { writer, group, context }) = state.take_next_group() else {
+            unreachable!("a group was just queued and none is in flight");
         };
-        let (built, submitted) = build(writer, group, Moment { sync: true, ..moment });
+        let (built, submitted) = build(writer, group, SubmitContext { sync: true, ..context });
         disk.run(built.ops)?;
-        plan.finish_group(submitted, Ok(()));
+        state.finish_group(submitted, Ok(()));
         if let Some((path, len)) = old_tail {
-            plan.segments.iter_mut().filter(|s| s.path == path).for_each(|s| s.file_bytes = len);
+            state.segments.iter_mut().filter(|s| s.path == path).for_each(|s| s.file_bytes = len);
             disk.run(vec![Op::SetLen { path, len }])?;
         }
-        if fresh || plan.run.durability != plan.options.durability {
-            plan.run.durability = plan.options.durability;
-            plan.run.newest_segment = plan.segments.back().map_or(0, |segment| segment.id.number);
-            disk.run(plan.run.replace_ops(dir))?;
+        if fresh || state.run.durability != state.options.durability {
+            state.run.durability = state.options.durability;
+            state.run.newest_segment = state.segments.back().map_or(0, |segment| segment.id.number);
+            disk.run(state.run.replace_ops(dir))?;
         }
-        // Spares of an earlier start are as long as its segments were.
-        let (spares, segment_bytes) = (std::mem::take(&mut plan.spares), plan.options.segment_bytes);
+        // Spares from an earlier run may have a different segment size.
+        let (spares, segment_bytes) = (std::mem::take(&mut state.spares), state.options.segment_bytes);
         for path in spares {
-            let is_whole = disk.len(&path)? == Some(segment_bytes) && plan.spares.len() < SPARES_MAX;
-            plan.next_spare = plan.next_spare.max(spare_number(&path) + 1);
-            if is_whole { &mut plan.spares } else { &mut plan.strays }.push(path);
+            let is_whole = disk.len(&path)? == Some(segment_bytes) && state.spares.len() < SPARES_MAX;
+            state.next_spare = state.next_spare.max(spare_number(&path) + 1);
+            if is_whole { &mut state.spares } else { &mut state.orphans }.push(path);
         }
-        let removals = plan.take_removals();
+        let removals = state.take_removals();
         disk.run(removal_ops(dir, &removals))?;
-        plan.finish_removals(removals);
-        Ok(Log::new(disk, plan))
+        state.finish_removals(removals);
+        Ok(Log::new(disk, state))
     }
 
-    fn new(disk: Arc<dyn Disk>, plan: Plan) -> Log {
-        Log { shared: Arc::new(Shared { disk, plan: Mutex::new(plan), prompt: AtomicBool::new(false) }) }
+    fn new(disk: Arc<dyn Disk>, state: LogState) -> Log {
+        Log {
+            shared: Arc::new(Shared {
+                disk,
+                state: Mutex::new(state),
+                inline_writes: AtomicBool::new(false),
+            }),
+        }
     }
 
     fn read_only(disk: Arc<dyn Disk>, dir: &Path, options: Options, recovered: Recovered) -> Log {
         let damage = recovered.report.damage.clone();
-        let mut plan = plan_of(dir, options, recovered);
-        plan.damage = damage;
-        plan.keeps_strays = true;
-        Log::new(disk, plan)
+        let mut state = state_from_recovery(dir, options, recovered);
+        state.damage = damage;
+        state.keeps_orphans = true;
+        Log::new(disk, state)
     }
 
-    /// Whether small writes may be carried out on the thread that asks for them, which saves waking others. It may be held up
-    /// by the disk now and then: not for a node whose heartbeats or votes others wait for (R20). Off at first.
-    pub fn set_prompt(&self, prompt: bool) {
-        self.shared.prompt.store(prompt, Ordering::Relaxed);
+    /// Allows small writes to execute on the calling thread, which saves thread wake-ups. Off by default. The disk may then stall the
+    /// caller occasionally, so leave it off if other nodes wait for this node's heartbeats or votes (R20).
+    pub fn set_inline_writes(&self, inline_writes: bool) {
+        self.shared.inline_writes.store(inline_writes, Ordering::Relaxed);
     }
 
-    /// Whether an append is mostly complete when [`Log::append`] returns, so that nothing is won by appending much at once.
-    pub fn is_prompt(&self) -> bool {
-        self.shared.prompt.load(Ordering::Relaxed)
-            && self.shared.plan().options.durability == Durability::EverySecond
+    /// Whether an append usually completes before [`Log::append`] returns, in which case batching gains nothing.
+    pub fn appends_inline(&self) -> bool {
+        self.shared.inline_writes.load(Ordering::Relaxed)
+            && self.shared.state().options.durability == Durability::EverySecond
     }
 
-    /// Appends entries behind the shard's last one; they can be read at once. `done` is called when they are
-    /// durable, or under [`Durability::EverySecond`] written.
+    /// Appends entries after the shard's last one. They are readable immediately. `done` is called once they are fsynced, or under
+    /// [`Durability::EverySecond`] once they are written.
     ///
-    /// Entries that do not follow each other, or a payload beyond [`PAYLOAD_BYTES_MAX`], are refused with
-    /// `InvalidInput`, and nothing of them is appended.
+    /// If the indexes are not contiguous or a payload exceeds [`PAYLOAD_BYTES_MAX`], the call fails with `InvalidInput` and appends
+    /// nothing.
     pub fn append(&self, shard: ShardId, entries: Vec<Entry>, done: Completion) {
-        self.append_summed(shard, entries.into_iter().map(|entry| (entry, None)).collect(), done);
+        self.append_with_checksums(shard, entries.into_iter().map(|entry| (entry, None)).collect(), done);
     }
 
-    /// The same for callers that know the CRC-32C of some payloads already: of large ones it takes a while. A wrong one
-    /// is found when the entry is read back, as damage.
-    pub fn append_summed(&self, shard: ShardId, entries: Vec<(Entry, Option<u32>)>, done: Completion) {
+    /// Like [`Log::append`], but accepts precomputed CRC-32C checksums, which saves time for large payloads. A wrong checksum shows up as
+    /// corruption when the entry is read back.
+    pub fn append_with_checksums(
+        &self,
+        shard: ShardId,
+        entries: Vec<(Entry, Option<u32>)>,
+        done: Completion,
+    ) {
         if entries.iter().any(|(entry, _)| entry.payload.len() > PAYLOAD_BYTES_MAX) {
             let reason = format!("an entry is larger than {PAYLOAD_BYTES_MAX} bytes");
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, reason)));
         }
-        // Checksums of payloads are made here, on the caller's thread and without the lock.
+        // Compute payload checksums on the caller's thread, outside the lock.
         let records = entries.into_iter().map(|(entry, sum)| {
             let payload_crc = sum.unwrap_or_else(|| crc32c::crc32c(&entry.payload));
             let Entry { index, term, kind, ref payload } = entry;
-            let record =
-                Record { tag: Tag::Entry, kind, shard, index, term, payload: payload.clone(), payload_crc };
+            let record = Record {
+                tag: RecordType::Entry,
+                kind,
+                shard,
+                index,
+                term,
+                payload: payload.clone(),
+                payload_crc,
+            };
             (entry, record)
         });
         let records = records.collect();
-        self.request(|plan| plan.append(shard, records, done));
+        self.request(|state| state.append(shard, records, done));
     }
 
-    /// Removes the entries from `from_index` on. They do not come back, whatever crashes.
-    /// A purged index is refused with `InvalidInput`.
+    /// Removes the entries from `from_index` on. They do not reappear after a crash. Fails with `InvalidInput` if the index is already
+    /// purged.
     pub fn truncate(&self, shard: ShardId, from_index: u64, done: Completion) {
-        self.request(|plan| plan.truncate(shard, from_index, done));
+        self.request(|state| state.truncate(shard, from_index, done));
     }
 
-    /// Forgets the entries up to `upto`, which a snapshot covers. If that is behind the last one, the log is
-    /// empty and goes on behind `upto`. Segments that hold nothing live any more are removed, oldest first.
+    /// Log compaction: drops the entries up to `upto`, which a snapshot covers. If `upto` is past the last entry, the log becomes empty and
+    /// continues after `upto`. Segments without live entries are removed, oldest first.
     pub fn purge(&self, shard: ShardId, upto: IndexTerm, done: Completion) {
-        self.request(|plan| plan.purge(shard, upto, done));
+        self.request(|state| state.purge(shard, upto, done));
     }
 
-    /// Forgets all entries, also those behind `last`: a snapshot up to `last` was installed. The next entry is
-    /// the one behind `last`.
+    /// Drops all entries, including those after `last`, because a snapshot up to `last` was installed. The next entry follows `last`.
     pub fn reset(&self, shard: ShardId, last: IndexTerm, done: Completion) {
-        self.request(|plan| plan.reset(shard, last, done));
+        self.request(|state| state.reset(shard, last, done));
     }
 
-    /// Saves a shard's vote, at most [`VOTE_BYTES_MAX`] bytes, in place of the last one. It is fsynced in every
-    /// durability mode, in two copies. [`Log::vote`] gives it at once.
+    /// Replaces a shard's vote, which has at most [`VOTE_BYTES_MAX`] bytes. Two copies are fsynced in every durability mode. [`Log::vote`]
+    /// returns the new vote immediately.
     pub fn save_vote(&self, shard: ShardId, vote: Bytes, done: Completion) {
         if vote.len() > VOTE_BYTES_MAX {
             let reason = format!("a vote is larger than {VOTE_BYTES_MAX} bytes");
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, reason)));
         }
-        self.request(|plan| plan.save_vote(shard, vote, done));
+        self.request(|state| state.save_vote(shard, vote, done));
     }
 
-    /// The last vote of a shard. If none is there although [`Recovery::vote_lost`], it may have voted.
+    /// The latest vote of a shard. If [`Recovery::vote_lost`] is set, `None` does not prove that it never voted.
     pub fn vote(&self, shard: ShardId) -> Option<Bytes> {
-        self.shared.plan().votes.get(shard)
+        self.shared.state().votes.get(shard)
     }
 
-    /// The shards that have entries here, or had some.
+    /// The shards that have or have had entries in this log.
     pub fn shards(&self) -> Vec<ShardId> {
-        self.shared.plan().shards.keys().copied().collect()
+        self.shared.state().shards.keys().copied().collect()
     }
 
-    /// What a shard's log reaches from and to, with what is not durable yet.
+    /// The range of a shard's log, including entries that are not yet durable.
     pub fn state(&self, shard: ShardId) -> ShardState {
-        self.shared.plan().shards.get(&shard).map(Shard::state).unwrap_or_default()
+        self.shared.state().shards.get(&shard).map(Shard::state).unwrap_or_default()
     }
 
-    /// The entries of `range` that are there, in order: at least one if any, and no more than fit `max_bytes`
-    /// of payload. From memory, or else from disk, where each is verified; blocks then.
+    /// Returns the existing entries of `range` in order, up to `max_bytes` of payload but at least one if there is any. Entries that are
+    /// not cached are read from disk and verified, which blocks.
     ///
-    /// `NotFound` says that the range begins at a purged entry, `InvalidData` names the file and the byte of
-    /// a damaged one.
+    /// Fails with `NotFound` if the range starts at a purged entry, and with `InvalidData`, naming the file and offset, if an entry is
+    /// corrupt.
     pub fn read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut reading = self.begin_read(shard, range, max_bytes)?;
         loop {
@@ -243,187 +268,192 @@ impl Log {
         }
     }
 
-    /// The same in steps, for callers that must not be held up by the disk for long.
-    pub fn begin_read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<Reading> {
-        let plan = self.shared.plan().plan_read(shard, range.clone(), max_bytes)?;
-        Ok(Reading { log: self.clone(), shard, from: range.start, steps: Steps::new(shard, plan) })
+    /// Like [`Log::read`], but in steps, for callers that must not block for long.
+    pub fn begin_read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<PendingRead> {
+        let read = self.shared.state().plan_read(shard, range.clone(), max_bytes)?;
+        Ok(PendingRead {
+            log: self.clone(),
+            shard,
+            from: range.start,
+            steps: IncrementalRead::new(shard, read),
+        })
     }
 
-    /// Says that the entries below `index` have been handed to who applies them. Until then they stay in memory, up to
-    /// four times [`Options::cache_bytes`]: they will be read at least once more. Without this call all count as handed on.
+    /// Reports that the entries below `index` have been handed to apply. Until then they stay cached, up to 4 times
+    /// [`Options::cache_bytes`], because they will be read again. If this is never called, all entries count as released.
     pub fn release(&self, shard: ShardId, index: u64) {
-        self.shared.plan().release(shard, index);
+        self.shared.state().release(shard, index);
     }
 
-    /// The term of an entry, also of the last purged one; `None` if it is not there.
+    /// The term of a live entry or of the last purged one, or `None` for any other index.
     pub fn term_of(&self, shard: ShardId, index: u64) -> Option<u64> {
-        self.shared.plan().shards.get(&shard)?.term_of(index)
+        self.shared.state().shards.get(&shard)?.term_of(index)
     }
 
-    /// Makes durable what the system has by now, and lets appends go on meanwhile: the tick of [`Durability::EverySecond`].
-    /// Nothing happens while the last such call is still at work.
+    /// Fsyncs everything written so far in the background, without blocking appends. This is the periodic fsync of
+    /// [`Durability::EverySecond`]. Does nothing while the previous one is still running.
     pub fn sync_written(&self) {
         let shared = self.shared.clone();
-        let Some((path, upto)) = shared.plan().begin_sync() else { return };
+        let Some((path, upto)) = shared.state().begin_sync() else { return };
         let begun = Instant::now();
         let done = {
             let shared = shared.clone();
             move |result: io::Result<()>| {
                 {
-                    let mut plan = shared.plan();
-                    plan.stats.disk_time += begun.elapsed();
-                    plan.finish_sync(upto, outcome(result));
+                    let mut state = shared.state();
+                    state.stats.disk_time += begun.elapsed();
+                    state.finish_sync(upto, outcome(result));
                 }
-                shared.remove();
-                shared.deliver();
+                shared.remove_obsolete_segments();
+                shared.run_completions();
             }
         };
-        // Its handle is its own: the kernel tells each handle once of a page that it could not write.
+        // This queue uses its own file descriptor, because the kernel reports a writeback error once per descriptor.
         let ops = vec![Op::Sync { path: path.clone() }, Op::Close { path }];
         shared.disk.submit(Queue::LogSync, ops, Box::new(done));
     }
 
-    /// Makes everything before it durable.
+    /// Makes all earlier requests durable.
     pub fn sync(&self, done: Completion) {
-        self.request(|plan| plan.sync(done));
+        self.request(|state| state.sync(done));
     }
 
-    /// Changes when an append is complete. [`Durability::Always`] is done once everything before it is durable;
-    /// [`Durability::EverySecond`] once the next start would know of it (R8).
+    /// Changes the durability mode. A switch to [`Durability::Always`] completes once all earlier requests are durable. A switch to
+    /// [`Durability::EverySecond`] completes once the `run` file records it for the next start (R8).
     pub fn set_durability(&self, durability: Durability, done: Completion) {
-        self.request(|plan| plan.task(Task::SetDurability(durability), done));
+        self.request(|state| state.control(ControlOp::SetDurability(durability), done));
     }
 
-    /// Says that the replicas of this log have caught up with what a former crash may have cost: the next start
-    /// does not report it again.
-    pub fn trust(&self, done: Completion) {
-        self.request(|plan| plan.task(Task::Trust, done));
+    /// Clears the loss suspicion, once the replicas have re-fetched whatever an earlier crash may have lost. The next start no longer
+    /// reports it.
+    pub fn clear_suspicion(&self, done: Completion) {
+        self.request(|state| state.control(ControlOp::ClearSuspicion, done));
     }
 
-    /// Gives up what a damaged log holds behind its intact part, and makes the log writable. The replicas
-    /// re-fetch from their peers and neither vote nor acknowledge before; [`Recovery::discarded`] reminds
-    /// them at every start, until [`Log::trust`]. Without damage it does nothing.
+    /// Discards everything after the intact prefix of a corrupt log and makes the log writable. The replicas must catch up from their peers
+    /// before they vote or acknowledge; [`Recovery::discarded`] is reported at every start until [`Log::clear_suspicion`]. Does nothing if the log is
+    /// not corrupt.
     pub fn discard_damaged(&self, done: Completion) {
-        self.request(|plan| plan.task(Task::Discard, done));
+        self.request(|state| state.control(ControlOp::Discard, done));
     }
 
-    /// Makes everything durable and marks the end as clean: the next start takes any damage for what it is. All
-    /// later requests are refused.
+    /// Fsyncs everything and records a clean shutdown, so the next start treats any damage as corruption and not as a torn tail. All later
+    /// requests are rejected.
     pub fn close_clean(&self, done: Completion) {
-        self.request(|plan| plan.task(Task::Close, done));
+        self.request(|state| state.control(ControlOp::Close, done));
     }
 
     /// Counters and sizes.
     pub fn stats(&self) -> Stats {
-        self.shared.plan().stats()
+        self.shared.state().stats()
     }
 
     /// Why the log has stopped, if a write or fsync failed (R7).
     pub fn failed(&self) -> Option<String> {
-        self.shared.plan().failed.as_ref().map(|(_, reason)| reason.clone())
+        self.shared.state().failed.as_ref().map(|(_, reason)| reason.clone())
     }
 
-    /// Asks under the lock, then does what follows without it.
-    fn request(&self, ask: impl FnOnce(&mut Plan)) {
-        ask(&mut self.shared.plan());
+    /// Runs a request under the lock, then submits and runs completions outside it.
+    fn request(&self, ask: impl FnOnce(&mut LogState)) {
+        ask(&mut self.shared.state());
         self.shared.submit();
-        self.shared.deliver();
+        self.shared.run_completions();
     }
 }
 
 impl Shared {
-    fn plan(&self) -> MutexGuard<'_, Plan> {
-        self.plan.lock().expect("nothing panics with the lock of the log")
+    fn state(&self) -> MutexGuard<'_, LogState> {
+        self.state.lock().expect("nothing panics while holding the log's lock")
     }
 
-    /// Hands the disk the next group, unless one is there.
+    /// Submits the next group, unless one is in flight.
     fn submit(self: &Arc<Self>) {
         loop {
-            let Some(Step { writer, group, moment }) = self.plan().next_step() else { return };
-            let (built, submitted) = build(writer, group, moment);
+            let Some(NextGroup { writer, group, context }) = self.state().take_next_group() else { return };
+            let (built, submitted) = build(writer, group, context);
             if built.ops.is_empty() {
-                self.plan().finish_group(submitted, Ok(()));
+                self.state().finish_group(submitted, Ok(()));
                 continue;
             }
             let (shared, begun) = (self.clone(), Instant::now());
             let done = move |result: io::Result<()>| {
                 let next_segment = {
-                    let mut plan = shared.plan();
-                    plan.stats.disk_time += begun.elapsed();
-                    plan.finish_group(submitted, outcome(result));
-                    plan.begin_prepare()
+                    let mut state = shared.state();
+                    state.stats.disk_time += begun.elapsed();
+                    state.finish_group(submitted, outcome(result));
+                    state.begin_prepare()
                 };
                 shared.submit();
                 if let Some((id, spare)) = next_segment {
-                    shared.prepare(id, spare);
+                    shared.preallocate_segment(id, spare);
                 }
-                shared.remove();
-                shared.deliver();
+                shared.remove_obsolete_segments();
+                shared.run_completions();
             };
-            return match self.prompt.load(Ordering::Relaxed) {
-                true => self.disk.submit_prompt(Queue::Log, built.ops, Box::new(done)),
+            return match self.inline_writes.load(Ordering::Relaxed) {
+                true => self.disk.submit_inline(Queue::Log, built.ops, Box::new(done)),
                 false => self.disk.submit(Queue::Log, built.ops, Box::new(done)),
             };
         }
     }
 
-    /// Makes the next segment beside the log's own queue: it may take as long as many appends.
-    fn prepare(self: &Arc<Self>, id: SegmentId, spare: Option<PathBuf>) {
+    /// Preallocates the next segment on a background queue, because that can take as long as many appends.
+    fn preallocate_segment(self: &Arc<Self>, id: SegmentId, spare: Option<PathBuf>) {
         let (dir, segment_bytes) = {
-            let plan = self.plan();
-            (plan.dir.clone(), plan.options.segment_bytes)
+            let state = self.state();
+            (state.dir.clone(), state.options.segment_bytes)
         };
-        let is_reused = spare.is_some();
+        let is_recycled = spare.is_some();
         let mut ops = match spare {
-            Some(spare) => reuse_ops(&dir, id, spare),
+            Some(spare) => recycle_ops(&dir, id, spare),
             None => create_ops(&dir, id, segment_bytes),
         };
-        // From now on the log's own queue writes it.
+        // From now on `Queue::Log` writes this file.
         ops.push(Op::Close { path: id.path(&dir).into() });
         let shared = self.clone();
         let done = move |result: io::Result<()>| {
-            shared.plan().finish_prepare(id, is_reused, outcome(result));
+            shared.state().finish_prepare(id, is_recycled, outcome(result));
             shared.submit();
-            shared.deliver();
+            shared.run_completions();
         };
         self.disk.submit(Queue::LogSync, ops, Box::new(done));
     }
 
-    /// Removes the segments that nobody needs, beside the log's own queue: that may take its time.
-    fn remove(self: &Arc<Self>) {
-        let removals = self.plan().take_removals();
+    /// Removes obsolete segments on a background queue, because that can be slow.
+    fn remove_obsolete_segments(self: &Arc<Self>) {
+        let removals = self.state().take_removals();
         if removals.is_empty() {
             return;
         }
-        let dir = self.plan().dir.clone();
+        let dir = self.state().dir.clone();
         let ops = removal_ops(&dir, &removals);
         let shared = self.clone();
         let done = move |result: io::Result<()>| {
             {
-                let mut plan = shared.plan();
+                let mut state = shared.state();
                 match outcome(result) {
-                    Ok(()) => plan.finish_removals(removals),
-                    Err(error) => plan.fail(error),
+                    Ok(()) => state.finish_removals(removals),
+                    Err(error) => state.fail(error),
                 }
             }
-            shared.remove();
-            shared.deliver();
+            shared.remove_obsolete_segments();
+            shared.run_completions();
         };
         self.disk.submit(Queue::Snapshot, ops, Box::new(done));
     }
 
-    /// Calls completions, one thread at a time and in order. Who is called may ask again.
-    fn deliver(&self) {
-        if std::mem::replace(&mut self.plan().delivering, true) {
+    /// Runs completions in order, on one thread at a time. A completion may issue new requests.
+    fn run_completions(&self) {
+        if std::mem::replace(&mut self.state().delivering, true) {
             return;
         }
         loop {
             let (completions, outcome) = {
-                let mut plan = self.plan();
-                match plan.ready.pop_front() {
+                let mut state = self.state();
+                match state.ready.pop_front() {
                     Some(ready) => ready,
                     None => {
-                        plan.delivering = false;
+                        state.delivering = false;
                         return;
                     }
                 }
@@ -439,11 +469,11 @@ fn outcome(result: io::Result<()>) -> Outcome {
     result.map_err(|error| (error.kind(), error.to_string()))
 }
 
-fn build(mut writer: Writer, mut group: Group, mut moment: Moment) -> (Built, Submitted) {
-    let mut built = writer.build(&mut group, &mut moment);
+fn build(mut writer: Writer, mut group: Group, mut context: SubmitContext) -> (GroupOps, InFlightGroup) {
+    let mut built = writer.build(&mut group, &mut context);
     let (bytes, fsyncs) = (std::mem::take(&mut built.bytes), std::mem::take(&mut built.fsyncs));
-    let Group { task, completions, .. } = group;
-    (built, Submitted { writer, task, run: moment.run, completions, bytes, fsyncs })
+    let Group { control, completions, .. } = group;
+    (built, InFlightGroup { writer, control, run: context.run, completions, bytes, fsyncs })
 }
 
 fn removal_ops(dir: &Path, removals: &Removals) -> Vec<Op> {
@@ -465,18 +495,18 @@ fn prepare_votes(disk: &dyn Disk, dir: &Path, recovered: &mut Recovered) -> io::
     disk.run(std::mem::take(&mut recovered.vote_repair))
 }
 
-/// The plan of a log that has just been recovered.
-fn plan_of(dir: &Path, options: Options, recovered: Recovered) -> Plan {
-    let mut plan = Plan::new(dir.to_owned(), options, recovered.run, recovered.votes);
-    plan.segments = recovered.segments;
-    for place in recovered.shards.values().flat_map(Shard::places) {
-        let segment = segment_of_in(&plan.segments, place.lsn);
-        plan.segments[segment].live += 1;
+/// Builds the in-memory state from the result of recovery.
+fn state_from_recovery(dir: &Path, options: Options, recovered: Recovered) -> LogState {
+    let mut state = LogState::new(dir.to_owned(), options, recovered.run, recovered.votes);
+    state.segments = recovered.segments;
+    for location in recovered.shards.values().flat_map(Shard::locations) {
+        let segment = segment_of_in(&state.segments, location.lsn);
+        state.segments[segment].live += 1;
     }
-    plan.shards = recovered.shards;
-    (plan.strays, plan.spares) = (recovered.strays, recovered.spares);
-    plan.next_number = recovered.next_number;
-    (plan.end, plan.written, plan.durable) = (recovered.end, recovered.end, recovered.end);
+    state.shards = recovered.shards;
+    (state.orphans, state.spares) = (recovered.orphans, recovered.spares);
+    state.next_number = recovered.next_number;
+    (state.end, state.written, state.durable) = (recovered.end, recovered.end, recovered.end);
     let nothing = || Segment {
         id: SegmentId { number: 0, run: 0 },
         path: dir.into(),
@@ -486,14 +516,14 @@ fn plan_of(dir: &Path, options: Options, recovered: Recovered) -> Plan {
         dead_at: 0,
         file_bytes: SEGMENT_HEADER_BYTES,
     };
-    plan.writer = Some(Writer {
+    state.writer = Some(Writer {
         dir: dir.to_owned(),
-        segment_bytes: plan.options.segment_bytes,
-        segment: plan.segments.back().cloned().unwrap_or_else(nothing),
+        segment_bytes: state.options.segment_bytes,
+        segment: state.segments.back().cloned().unwrap_or_else(nothing),
         end: recovered.end,
         chain: recovered.chain,
         unsynced: false,
-        is_reused: false,
+        is_recycled: false,
     });
-    plan
+    state
 }

@@ -1,23 +1,23 @@
-//! How a log is opened.
+//! Options of the write-ahead log.
 
-/// When an append is complete (R8).
+/// The fsync policy (`appendfsync`), which determines when an append is complete (R8).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// When it is on disk.
+    /// An append completes after its fsync.
     Always,
-    /// When it has been handed to the operating system; the owner calls [`Log::sync`](crate::Log::sync) every
-    /// second. Votes are on disk in this mode too (R7).
+    /// An append completes once it is written to the operating system. The owner calls [`LogScan::sync_written`](crate::Log::sync_written)
+    /// every second. Votes are always fsynced (R7).
     EverySecond,
 }
 
-/// How a log is opened.
+/// Options for [`LogScan::open`](crate::Log::open).
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The length of one segment file, reserved in advance. An entry that is larger gets a segment of its own.
+    /// The preallocated size of a segment. A larger entry gets a segment of its own.
     pub segment_bytes: u64,
-    /// How many bytes of recent entries stay in memory. What is not written yet stays there beyond this.
+    /// The size of the cache of recent entries. Unwritten entries stay cached even beyond this.
     pub cache_bytes: usize,
-    /// When an append is complete, until [`Log::set_durability`](crate::Log::set_durability).
+    /// The initial fsync policy. See [`LogScan::set_durability`](crate::Log::set_durability).
     pub durability: Durability,
 }
 

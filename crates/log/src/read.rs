@@ -1,19 +1,19 @@
-//! Reading entries back from disk. What does not verify is an error, never data.
+//! Reads entries back from segments. An entry that fails verification yields an error, never data.
 
 use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use quorate_env::Disk;
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{Entry, ShardId};
-use crate::plan::{OnDisk, ReadPlan};
-use crate::record::{HEADER_BYTES, Header, Tag};
+use crate::record::{HEADER_BYTES, Header, RecordType};
 use crate::scan::read_full;
 use crate::segment::Segment;
+use crate::state::{OnDisk, ReadPlan};
 
-/// Entries of one shard stand between those of others: up to such a gap they are read together.
+/// The entries of different shards are interleaved. Entries at most this far apart are fetched in one read.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 
 /// The most that is read at once, unless one entry is larger.
@@ -22,32 +22,32 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// How much of a large entry is read in one step.
 const STEP_BYTES: usize = 1 << 20;
 
-/// A read that is carried out in steps.
-pub(crate) struct Steps {
+/// The state of an incremental read.
+pub(crate) struct IncrementalRead {
     shard: ShardId,
     plan: ReadPlan,
-    /// How many of the entries on disk are read.
+    /// The number of on-disk entries read so far.
     done: usize,
     entries: Vec<Entry>,
-    /// What there is of a large entry, and the checksum of its payload so far.
+    /// The bytes read so far of a large entry. `crc` is the running checksum of its payload.
     part: BytesMut,
     crc: u32,
 }
 
-impl Steps {
+impl IncrementalRead {
     pub(crate) fn new(shard: ShardId, plan: ReadPlan) -> Self {
         let entries = Vec::with_capacity(plan.on_disk.len() + plan.cached.len());
         Self { shard, plan, done: 0, entries, part: BytesMut::new(), crc: 0 }
     }
 
-    /// Reads on; blocks for at most one group of small entries, or a piece of a large one. The entries once all are
-    /// there: at once, if everything is in memory.
+    /// Reads one batch of small entries or one chunk of a large entry, blocking on the disk. Returns the entries once all are read, which
+    /// is immediately if all are cached.
     pub(crate) fn step(&mut self, disk: &dyn Disk) -> io::Result<Option<Vec<Entry>>> {
         if let Some(first) = self.plan.on_disk.get(self.done) {
             let segments = &self.plan.segments;
-            let segment = &segments[segments.partition_point(|s| s.start <= first.place.lsn) - 1];
-            if first.place.size() > STEP_BYTES as u64 {
-                let read = read_part(
+            let segment = &segments[segments.partition_point(|s| s.start <= first.location.lsn) - 1];
+            if first.location.size() > STEP_BYTES as u64 {
+                let read = read_chunk(
                     disk,
                     self.shard,
                     segment,
@@ -58,10 +58,10 @@ impl Steps {
                 );
                 self.done += usize::from(read?);
             } else {
-                let segment_end = segments.iter().map(|s| s.start).find(|start| *start > first.place.lsn);
-                let count = together(&self.plan.on_disk[self.done..], segment_end);
+                let segment_end = segments.iter().map(|s| s.start).find(|start| *start > first.location.lsn);
+                let count = batch_len(&self.plan.on_disk[self.done..], segment_end);
                 let now = &self.plan.on_disk[self.done..self.done + count];
-                read_together(disk, self.shard, segment, now, &mut self.entries)?;
+                read_batch(disk, self.shard, segment, now, &mut self.entries)?;
                 self.done += count;
             }
         }
@@ -73,8 +73,8 @@ impl Steps {
     }
 }
 
-/// Reads the next piece of a large entry. True: it was the last one.
-fn read_part(
+/// Reads the next chunk of a large entry. Returns true after the last chunk.
+fn read_chunk(
     disk: &dyn Disk,
     shard: ShardId,
     segment: &Segment,
@@ -83,7 +83,7 @@ fn read_part(
     crc: &mut u32,
     out: &mut Vec<Entry>,
 ) -> io::Result<bool> {
-    let (at, size) = (segment.offset(entry.place.lsn), entry.place.size() as usize);
+    let (at, size) = (segment.offset(entry.location.lsn), entry.location.size() as usize);
     if part.is_empty() {
         (*part, *crc) = (BytesMut::with_capacity(size), 0);
     }
@@ -103,11 +103,11 @@ fn read_part(
     Ok(true)
 }
 
-/// How many of the entries, which are not empty, are read at once.
-fn together(entries: &[OnDisk], segment_end: Option<u64>) -> usize {
-    let first = &entries[0].place;
+/// How many of the leading entries one read can fetch. `entries` must not be empty.
+fn batch_len(entries: &[OnDisk], segment_end: Option<u64>) -> usize {
+    let first = &entries[0].location;
     let joins = |pair: &[OnDisk]| {
-        let (before, next) = (&pair[0].place, &pair[1].place);
+        let (before, next) = (&pair[0].location, &pair[1].location);
         next.lsn.checked_sub(before.end()).is_some_and(|gap| gap <= GAP_BYTES_MAX)
             && next.end() - first.lsn <= READ_BYTES_MAX
             && segment_end.is_none_or(|end| next.lsn < end)
@@ -115,7 +115,7 @@ fn together(entries: &[OnDisk], segment_end: Option<u64>) -> usize {
     1 + entries.windows(2).take_while(|pair| joins(pair)).count()
 }
 
-fn read_together(
+fn read_batch(
     disk: &dyn Disk,
     shard: ShardId,
     segment: &Segment,
@@ -123,27 +123,29 @@ fn read_together(
     out: &mut Vec<Entry>,
 ) -> io::Result<()> {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-    let from = first.place.lsn;
-    let bytes = read_full(disk, &segment.path, segment.offset(from), (last.place.end() - from) as usize)?;
+    let from = first.location.lsn;
+    let bytes = read_full(disk, &segment.path, segment.offset(from), (last.location.end() - from) as usize)?;
     for entry in entries {
-        let at = (entry.place.lsn - from) as usize;
-        let record = bytes.get(at..at + entry.place.size() as usize);
+        let at = (entry.location.lsn - from) as usize;
+        let record = bytes.get(at..at + entry.location.size() as usize);
         let read = record.and_then(|record| {
             let crc = crc32c::crc32c(record.get(HEADER_BYTES..)?);
             verify(shard, segment, entry, bytes.slice_ref(record), crc)
         });
-        out.push(read.ok_or_else(|| damaged(&segment.path, segment.offset(entry.place.lsn), shard, entry))?);
+        out.push(
+            read.ok_or_else(|| damaged(&segment.path, segment.offset(entry.location.lsn), shard, entry))?,
+        );
     }
     Ok(())
 }
 
 fn verify(shard: ShardId, segment: &Segment, entry: &OnDisk, record: Bytes, crc: u32) -> Option<Entry> {
-    let header = Header::open(&record, segment.id.seed(), entry.place.lsn)?;
+    let header = Header::decode(&record, segment.id.seed(), entry.location.lsn)?;
     let payload = record.slice(HEADER_BYTES..);
-    let (index, term) = (entry.index, entry.place.term);
-    let same = header.tag == Tag::Entry
-        && (header.shard, header.index, header.term, header.len) == (shard, index, term, entry.place.len)
-        && (header.payload_crc == crc || is_planted(Bug::IgnoreChecksum));
+    let (index, term) = (entry.index, entry.location.term);
+    let same = header.tag == RecordType::Entry
+        && (header.shard, header.index, header.term, header.len) == (shard, index, term, entry.location.len)
+        && (header.payload_crc == crc || is_injected(Bug::IgnoreChecksum));
     same.then_some(Entry { index, term, kind: header.kind, payload })
 }
 

@@ -1,8 +1,8 @@
-//! Records: the unit of the log's byte stream.
+//! The record format of the write-ahead log.
 //!
-//! A record is a header of [`HEADER_BYTES`] and a payload. The header's checksum covers the identity of the
-//! segment, the record's own position, its predecessor's header checksum and its payload's checksum: a record is
-//! only valid where it was written, behind what it was written behind (R6).
+//! A record is a header of [`HEADER_BYTES`] followed by a payload. The header checksum covers the segment's identity, the record's LSN, the
+//! previous record's header checksum and the payload checksum. A record is therefore valid only at its original position and after its
+//! original predecessor (R6).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -14,7 +14,7 @@ pub(crate) const HEADER_BYTES: usize = 40;
 /// Length of a group record, payload included.
 pub(crate) const GROUP_BYTES: u64 = (HEADER_BYTES + GROUP_PAYLOAD_BYTES) as u64;
 
-/// Marks the payload of a group record, so that one can be found behind damage.
+/// Starts the payload of a group record, so that recovery can find one after a damaged region.
 pub(crate) const GROUP_MAGIC: [u8; 8] = *b"\xf1QrmGrp\x01";
 
 const GROUP_PAYLOAD_BYTES: usize = 40;
@@ -24,41 +24,41 @@ const START_FIXED_BYTES: usize = 20;
 /// The longest payload of a start record.
 pub(crate) const START_PAYLOAD_BYTES_MAX: usize = START_FIXED_BYTES + SHARDS_MAX * SHARD_STATE_BYTES;
 
-/// What a record says.
+/// The record type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tag {
-    /// The first record of a segment: where it stands, and what each shard's log was there.
+pub(crate) enum RecordType {
+    /// The first record of a segment, with its LSN and the range of each shard's log at that point.
     Start = 1,
-    /// The first record of a group: up to where the log was durable before it.
+    /// The first record of a group, with the LSN up to which the log was durable before it.
     Group = 2,
-    /// An entry.
+    /// A Raft log entry.
     Entry = 3,
-    /// Entries from `index` on are gone.
+    /// Removes the entries from `index` on.
     Truncate = 4,
-    /// Entries up to `index` (of `term`) are forgotten.
+    /// Removes the entries up to `index`, whose term is `term`.
     Purge = 5,
-    /// All entries are forgotten; the next is `index + 1`.
+    /// Removes all entries. The next index is `index + 1`.
     Reset = 6,
 }
 
-impl Tag {
-    fn from_byte(byte: u8) -> Option<Tag> {
+impl RecordType {
+    fn from_byte(byte: u8) -> Option<RecordType> {
         Some(match byte {
-            1 => Tag::Start,
-            2 => Tag::Group,
-            3 => Tag::Entry,
-            4 => Tag::Truncate,
-            5 => Tag::Purge,
-            6 => Tag::Reset,
+            1 => RecordType::Start,
+            2 => RecordType::Group,
+            3 => RecordType::Entry,
+            4 => RecordType::Truncate,
+            5 => RecordType::Purge,
+            6 => RecordType::Reset,
             _ => return None,
         })
     }
 }
 
-/// A record before it gets its place in the chain.
+/// A record whose header checksum has not been computed yet.
 #[derive(Debug)]
 pub(crate) struct Record {
-    pub(crate) tag: Tag,
+    pub(crate) tag: RecordType,
     pub(crate) kind: u8,
     pub(crate) shard: ShardId,
     pub(crate) index: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(tag: Tag, shard: ShardId, (index, term): IndexTerm, payload: Bytes) -> Record {
+    pub(crate) fn new(tag: RecordType, shard: ShardId, (index, term): IndexTerm, payload: Bytes) -> Record {
         let payload_crc = crc32c::crc32c(&payload);
         Record { tag, kind: 0, shard, index, term, payload, payload_crc }
     }
@@ -78,7 +78,7 @@ impl Record {
         (HEADER_BYTES + self.payload.len()) as u64
     }
 
-    /// Writes the header and returns its checksum, which the next record's header carries.
+    /// Writes the header and returns its checksum, which goes into the next record's header.
     pub(crate) fn seal(&self, seed: u32, lsn: u64, prev: u32, out: &mut BytesMut) -> u32 {
         let at = out.len();
         out.put_u32_le(0);
@@ -109,7 +109,7 @@ pub(crate) struct Header {
     pub(crate) prev: u32,
     pub(crate) payload_crc: u32,
     pub(crate) len: u32,
-    pub(crate) tag: Tag,
+    pub(crate) tag: RecordType,
     pub(crate) kind: u8,
     pub(crate) shard: ShardId,
     pub(crate) term: u64,
@@ -117,8 +117,8 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Reads a header that stands at `lsn` of the segment with `seed`; `None` if it does not belong there.
-    pub(crate) fn open(bytes: &[u8], seed: u32, lsn: u64) -> Option<Header> {
+    /// Decodes the header at `lsn` of the segment with checksum seed `seed`. Returns `None` if it is not valid at that position.
+    pub(crate) fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<Header> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let mut rest = bytes;
         let crc = rest.get_u32_le();
@@ -128,7 +128,7 @@ impl Header {
         let prev = rest.get_u32_le();
         let payload_crc = rest.get_u32_le();
         let len = rest.get_u32_le();
-        let tag = Tag::from_byte(rest.get_u8())?;
+        let tag = RecordType::from_byte(rest.get_u8())?;
         let kind = rest.get_u8();
         let _reserved = rest.get_u16_le();
         let shard = ShardId(rest.get_u32_le());
@@ -145,19 +145,19 @@ impl Header {
 /// The payload of a group record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupMark {
-    /// The segment it stands in.
+    /// The number of the segment that contains the group.
     pub(crate) segment: u64,
-    /// Where its record stands.
+    /// The LSN of the group record.
     pub(crate) lsn: u64,
-    /// Up to where the log was on disk when the group was written.
+    /// The LSN up to which the log was durable when the group was written.
     pub(crate) durable: u64,
     /// Where the group ends.
     pub(crate) end: u64,
 }
 
 impl GroupMark {
-    /// A group without records: the last one in a file that was another segment before, until the next one is written over it. It proves
-    /// that what follows is of old.
+    /// An empty group that ends each write to a recycled segment, until the next write overwrites it. It proves that the following bytes
+    /// are stale.
     pub(crate) fn end_of_write(segment: u64, lsn: u64, durable: u64) -> GroupMark {
         GroupMark { segment, lsn, durable, end: lsn + GROUP_BYTES }
     }
@@ -185,14 +185,14 @@ impl GroupMark {
     }
 }
 
-/// The payload of a start record. It makes older segments dispensable.
+/// The payload of a start record. It has the state that is needed once older segments are deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartMark {
-    /// The segment that ends where this one starts; 0 for none. Whatever stands in it behind that place is cut.
+    /// The number of the previous segment, or 0 for none. Any bytes in it beyond `lsn` are not part of the log.
     pub(crate) previous: u64,
-    /// Where this segment starts. All before it was on disk when this record was written.
+    /// The LSN at which this segment starts. Everything before it was durable when this record was written.
     pub(crate) lsn: u64,
-    /// What each shard's log was there: (shard, purged, last).
+    /// The range of each shard's log at that point: (shard, purged, last).
     pub(crate) shards: Vec<(ShardId, Option<IndexTerm>, Option<IndexTerm>)>,
 }
 
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     fn sealed() -> BytesMut {
-        let record = Record::new(Tag::Entry, ShardId(3), (7, 2), Bytes::from_static(b"payload"));
+        let record = Record::new(RecordType::Entry, ShardId(3), (7, 2), Bytes::from_static(b"payload"));
         let mut out = BytesMut::new();
         record.seal(11, 4096, 99, &mut out);
         out
@@ -250,11 +250,11 @@ mod tests {
     #[test]
     fn a_header_reads_back_only_at_its_own_place_of_its_own_segment() {
         let bytes = sealed();
-        let header = Header::open(&bytes, 11, 4096).unwrap();
+        let header = Header::decode(&bytes, 11, 4096).unwrap();
         assert_eq!((header.shard, header.index, header.term), (ShardId(3), 7, 2));
-        assert_eq!((header.prev, header.len, header.tag), (99, 7, Tag::Entry));
-        assert!(Header::open(&bytes, 12, 4096).is_none(), "another segment");
-        assert!(Header::open(&bytes, 11, 4097).is_none(), "another position");
+        assert_eq!((header.prev, header.len, header.tag), (99, 7, RecordType::Entry));
+        assert!(Header::decode(&bytes, 12, 4096).is_none(), "another segment");
+        assert!(Header::decode(&bytes, 11, 4097).is_none(), "another position");
     }
 
     #[test]
@@ -263,14 +263,14 @@ mod tests {
         for bit in 0..HEADER_BYTES * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Header::open(&damaged, 11, 4096).is_none(), "bit {bit}");
+            assert!(Header::decode(&damaged, 11, 4096).is_none(), "bit {bit}");
         }
     }
 
     #[test]
     fn zeros_are_no_record() {
         for seed in 0..1000 {
-            assert!(Header::open(&[0; HEADER_BYTES], seed, 0).is_none());
+            assert!(Header::decode(&[0; HEADER_BYTES], seed, 0).is_none());
         }
     }
 

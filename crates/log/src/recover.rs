@@ -1,58 +1,59 @@
-//! Recovery: from files of which nothing is believed to the log that was written (R6).
+//! Crash recovery: rebuilds the log from files that may be torn or corrupt (R6).
 //!
-//! The newest segment with a valid start record names the one before it and where that one ends, and so on
-//! back to the oldest: these are the log, everything else in the folder is not. They are scanned from front to
-//! back. A record that does not verify ends the log there. Whether that is the unfinished tail of a crash or
-//! corruption depends on what is known to have been durable: by group records before and behind that
-//! place, by the start of later segments, and by the mark of a clean shutdown.
+//! The newest segment with a valid start record names its predecessor and where that one ends, and so on back to the oldest. This chain is
+//! the log; other files in the directory are not part of it. The chain is scanned from oldest to newest, and the log ends at the first
+//! record that fails verification.
+//!
+//! That record is corruption if it is known to have been durable, and otherwise the torn tail of a crash. The evidence comes from group
+//! records before and after it, the start records of later segments, and the clean-shutdown marker.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_env::{Disk, Op};
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{SHARDS_MAX, ShardId};
 use crate::options::Durability;
-use crate::plan::apply_change;
-use crate::record::{GROUP_BYTES, Header, StartMark, Tag};
+use crate::record::{GROUP_BYTES, Header, RecordType, StartMark};
 use crate::report::{Damage, OpenError, Recovery};
-use crate::run_file::{self, CleanEnd, RUN_FILE_BYTES_MAX, Run, Suspicion};
-use crate::scan::{Extent, Reader, Scanned, Stop, Survey, read_full, read_start, scan, survey};
+use crate::run_file::{self, CleanEnd, RUN_FILE_BYTES_MAX, RunFile, Suspicion};
+use crate::scan::{Extent, Reader, Scanned, Stop, TailSearch, read_full, read_start, scan, search_tail};
 use crate::segment::{
-    FORMAT, FoundHeader, SEGMENT_HEADER_BYTES, Segment, SegmentId, is_spare, number_of, path_of,
+    DecodedHeader, FORMAT, SEGMENT_HEADER_BYTES, Segment, SegmentId, is_spare, number_of, path_of,
 };
-use crate::shard::{Place, Shard};
+use crate::shard::{Location, Shard};
+use crate::state::apply_change;
 use crate::votes::{self, Votes};
 
 /// How much of the tail is rewritten at once.
 const REWRITE_BYTES: u64 = 8 << 20;
 
-/// What a folder holds.
+/// The result of recovery.
 pub(crate) struct Recovered {
     pub(crate) shards: BTreeMap<ShardId, Shard>,
     /// The log's segments up to the end or the damage, oldest first.
     pub(crate) segments: VecDeque<Segment>,
-    /// The end of the last good record, and its checksum.
+    /// The end of the last valid record. `chain` is its header checksum.
     pub(crate) end: u64,
     pub(crate) chain: u32,
-    /// Up to where the log is certainly on disk, however the last run ended.
+    /// The LSN up to which the log is certainly durable, however the last run ended.
     pub(crate) durable: u64,
-    /// Segment files that are no part of it.
-    pub(crate) strays: Vec<PathBuf>,
-    /// Files that can become segments.
+    /// Segment files that are not part of the log.
+    pub(crate) orphans: Vec<PathBuf>,
+    /// Files available for recycling.
     pub(crate) spares: Vec<PathBuf>,
     pub(crate) next_number: u64,
-    /// What the file `run` is to say of this start.
-    pub(crate) run: Run,
+    /// The contents of the `run` file for this run.
+    pub(crate) run: RunFile,
     pub(crate) votes: Votes,
-    /// What makes the votes whole.
+    /// The operations that repair both copies of each vote.
     pub(crate) vote_repair: Vec<Op>,
     pub(crate) report: Recovery,
 }
 
-/// Reads a log folder and changes nothing.
+/// Reads a log directory without modifying it.
 pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Result<Recovered, OpenError> {
     let at = |path: &Path| {
         let path = path.to_owned();
@@ -62,18 +63,18 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
     let found = find_segments(disk, dir)?;
     let votes = votes::read(disk, dir).map_err(at(&Votes::path(dir)))?;
     let votes_are_gone = disk.len(&Votes::path(dir)).map_err(at(dir))?.is_none();
-    let mut log = Log::read(disk, dir, &found, last_run.as_ref()).map_err(at(dir))?;
-    log.close_gaps(dir);
-    log.judge(dir, last_run.as_ref());
+    let mut log = LogScan::read(disk, dir, &found, last_run.as_ref()).map_err(at(dir))?;
+    log.check_gaps(dir);
+    log.check_against_last_run(dir, last_run.as_ref());
     let newest = log.newest.max(log.newest_durable());
     log.drop_empty_tail();
 
     let boot_id = run_file::truncated(&disk.boot_id()).to_owned();
-    // The first start says in the file `run` that there is a segment only when all is there.
+    // The first start records a segment in the `run` file only after the log is fully created.
     let never_opened = last_run.as_ref().map_or(found.is_empty(), |run| run.newest_segment == 0);
     let fresh = never_opened && log.shards.is_empty();
     let clean = last_run.as_ref().is_some_and(|run| run.clean.is_some());
-    // Without its file nothing is known of the last run, and the worst is assumed.
+    // Without a `run` file nothing is known about the last run, so assume the worst.
     let os_crashed = !fresh && !clean && last_run.as_ref().is_none_or(|run| run.boot_id != boot_id);
     let last_durability = last_run.as_ref().map_or(Durability::EverySecond, |run| run.durability);
     let mut suspicion = last_run.as_ref().map_or(Suspicion::default(), |run| run.suspicion);
@@ -83,18 +84,18 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
     suspicion.vote_lost |= votes.lost || votes_are_gone && !fresh;
 
     let below_durable = log.damage.as_ref().is_some_and(|damage| damage.below_durable);
-    let past_runs = found.iter().filter_map(Found::run).chain(last_run.as_ref().map(|run| run.number));
-    let run = Run {
+    let past_runs = found.iter().filter_map(SegmentFile::run).chain(last_run.as_ref().map(|run| run.number));
+    let run = RunFile {
         number: past_runs.max().unwrap_or(0) + 1,
         newest_segment: newest,
-        // Until the tail of the last run is on disk, a crash costs what it would have cost then.
+        // Keep the last run's weaker mode until its tail is fsynced, because a crash can still lose that tail.
         durability: if last_durability == Durability::EverySecond && !fresh {
             last_durability
         } else {
             durability
         },
         suspicion,
-        // If a damaged log forgot that it had ended cleanly, the next start would take damage for a tail.
+        // A corrupt log must remember its clean shutdown, or the next start would mistake the corruption for a torn tail.
         clean: last_run.as_ref().and_then(|run| run.clean).filter(|_| below_durable),
         boot_id,
     };
@@ -116,10 +117,10 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
         durable: log.shards.iter().filter_map(|(id, s)| s.last_before(durable).map(|i| (*id, i))).collect(),
     };
     let in_log: Vec<u64> = log.segments.iter().map(|segment| segment.id.number).collect();
-    let strays = found.iter().filter(|f| !in_log.contains(&f.number)).map(|f| path_of(dir, f.number));
+    let orphans = found.iter().filter(|f| !in_log.contains(&f.number)).map(|f| path_of(dir, f.number));
     Ok(Recovered {
         durable,
-        strays: strays.collect(),
+        orphans: orphans.collect(),
         spares: disk
             .list(dir)
             .map_err(at(dir))?
@@ -140,8 +141,8 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
 }
 
 impl Recovered {
-    /// Writes again what may be in memory only, so that an fsync covers it: after a process died in a
-    /// failed fsync, the system may hold pages as clean that never reached the disk (R7).
+    /// Rewrites and fsyncs the tail that may exist only in the page cache. After a failed fsync in the previous process, the kernel may
+    /// hold clean pages that never reached the disk (R7).
     pub(crate) fn rewrite_unsynced(&self, disk: &dyn Disk) -> io::Result<()> {
         let Some(segment) = self.segments.back() else { return Ok(()) };
         let mut at = self.durable.max(segment.start);
@@ -162,40 +163,40 @@ impl Recovered {
     }
 }
 
-fn read_run(disk: &dyn Disk, dir: &Path) -> Result<Option<Run>, OpenError> {
-    let path = Run::path(dir);
+fn read_run(disk: &dyn Disk, dir: &Path) -> Result<Option<RunFile>, OpenError> {
+    let path = RunFile::path(dir);
     let at = |source| OpenError::Io { path: path.clone(), source };
     if disk.len(&path).map_err(at)?.is_none() {
         return Ok(None);
     }
     let bytes = read_full(disk, &path, 0, RUN_FILE_BYTES_MAX).map_err(at)?;
-    Run::decode(&bytes).map_err(|found| OpenError::Version { path: path.clone(), found, known: FORMAT })
+    RunFile::decode(&bytes).map_err(|found| OpenError::Version { path: path.clone(), found, known: FORMAT })
 }
 
-/// A segment file as found.
-struct Found {
+/// A segment file found in the directory.
+struct SegmentFile {
     number: u64,
     content: Content,
 }
 
 enum Content {
-    /// Prepared and never used, or not even prepared.
+    /// Contains no records. Its preallocation may be incomplete.
     Unused,
     Used {
         id: SegmentId,
         start: StartMark,
         /// Where the start record ends.
         first: u64,
-        /// The checksum of the last record before.
+        /// The header checksum of the previous segment's last record.
         prev: u32,
         file_bytes: u64,
-        is_reused: bool,
+        is_recycled: bool,
     },
-    /// Something was written to it, and its beginning is damaged.
-    Damaged { id: Option<SegmentId>, is_reused: bool, offset: u64, reason: &'static str },
+    /// Contains data, but its header or start record is damaged.
+    Damaged { id: Option<SegmentId>, is_recycled: bool, offset: u64, reason: &'static str },
 }
 
-impl Found {
+impl SegmentFile {
     fn run(&self) -> Option<u64> {
         match &self.content {
             Content::Used { id, .. } | Content::Damaged { id: Some(id), .. } => Some(id.run),
@@ -204,66 +205,66 @@ impl Found {
     }
 }
 
-fn find_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Found>, OpenError> {
+fn find_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentFile>, OpenError> {
     let names = disk.list(dir).map_err(|source| OpenError::Io { path: dir.to_owned(), source })?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
     numbers.sort_unstable();
     numbers.into_iter().map(|number| find_segment(disk, dir, number)).collect()
 }
 
-fn find_segment(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Found, OpenError> {
+fn find_segment(disk: &dyn Disk, dir: &Path, number: u64) -> Result<SegmentFile, OpenError> {
     let path = path_of(dir, number);
-    let found = look_at(disk, &path, number);
+    let found = inspect_segment(disk, &path, number);
     let content = found.map_err(|source| OpenError::Io { path: path.clone(), source })?;
     match content {
-        Ok(content) => Ok(Found { number, content }),
+        Ok(content) => Ok(SegmentFile { number, content }),
         Err(found) => Err(OpenError::Version { path, found, known: FORMAT }),
     }
 }
 
-/// `Err` inside with the format of a later release.
-fn look_at(disk: &dyn Disk, path: &Path, number: u64) -> io::Result<Result<Content, u32>> {
+/// Classifies a segment file. The inner `Err` has the format version of a newer release.
+fn inspect_segment(disk: &dyn Disk, path: &Path, number: u64) -> io::Result<Result<Content, u32>> {
     let mut reader = Reader::new(disk, path)?;
     let header_len = reader.len().min(SEGMENT_HEADER_BYTES) as usize;
     let header = reader.bytes(0, header_len)?.unwrap_or_default();
-    let (id, is_reused) = match SegmentId::decode_header(&header, number) {
-        FoundHeader::Valid(id, is_reused) => (Some(id), is_reused),
-        FoundHeader::Damaged => (None, false),
-        FoundHeader::Version(format) => return Ok(Err(format)),
+    let (id, is_recycled) = match SegmentId::decode_header(&header, number) {
+        DecodedHeader::Valid(id, is_recycled) => (Some(id), is_recycled),
+        DecodedHeader::Damaged => (None, false),
+        DecodedHeader::Version(format) => return Ok(Err(format)),
     };
     if let Some(id) = id
         && let Some((header, start)) = read_start(&mut reader, id)?
     {
         let first = start.lsn + header.size();
         let (prev, file_bytes) = (header.prev, reader.len());
-        return Ok(Ok(Content::Used { id, start, first, prev, file_bytes, is_reused }));
+        return Ok(Ok(Content::Used { id, start, first, prev, file_bytes, is_recycled }));
     }
-    let is_unused = match id.filter(|_| is_reused) {
+    let is_unused = match id.filter(|_| is_recycled) {
         None => reader.end_of_content(SEGMENT_HEADER_BYTES)? == SEGMENT_HEADER_BYTES,
         Some(id) => {
             let page = reader.bytes(SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES as usize)?;
             page.is_some_and(|page| page.iter().all(|byte| *byte == 0))
-                && survey(&mut reader, id, SEGMENT_HEADER_BYTES, true)? == Survey::default()
+                && search_tail(&mut reader, id, SEGMENT_HEADER_BYTES, true)? == TailSearch::default()
         }
     };
     Ok(Ok(match id {
         _ if is_unused => Content::Unused,
         Some(_) => {
             let (offset, reason) = (SEGMENT_HEADER_BYTES, "the segment's start record is damaged");
-            Content::Damaged { id, is_reused, offset, reason }
+            Content::Damaged { id, is_recycled, offset, reason }
         }
-        None => Content::Damaged { id, is_reused, offset: 0, reason: "the segment's header is damaged" },
+        None => Content::Damaged { id, is_recycled, offset: 0, reason: "the segment's header is damaged" },
     }))
 }
 
-/// The log as far as it can be read.
+/// The readable part of the log, as recovery builds it up.
 #[derive(Default)]
-struct Log {
+struct LogScan {
     shards: BTreeMap<ShardId, Shard>,
     segments: VecDeque<Segment>,
     end: u64,
     chain: u32,
-    /// The checksum before the last segment.
+    /// The checksum chain at the start of the last segment.
     chain_before: u32,
     durable: u64,
     torn_tail_bytes: u64,
@@ -271,14 +272,19 @@ struct Log {
     damage: Option<Damage>,
     /// The newest segment that is certainly in use on disk.
     newest: u64,
-    /// The segment before the oldest one found, if there was one.
+    /// The number of the deleted segment that preceded the oldest one found, if any.
     missing: Option<u64>,
 }
 
-impl Log {
-    fn read(disk: &dyn Disk, dir: &Path, found: &[Found], last_run: Option<&Run>) -> io::Result<Log> {
+impl LogScan {
+    fn read(
+        disk: &dyn Disk,
+        dir: &Path,
+        found: &[SegmentFile],
+        last_run: Option<&RunFile>,
+    ) -> io::Result<LogScan> {
         let chain = Chain::find(dir, found);
-        let mut log = Log { missing: chain.missing, ..Log::default() };
+        let mut log = LogScan { missing: chain.missing, ..LogScan::default() };
         log.newest = last_run.map_or(0, |run| run.newest_segment);
         let mut last = None;
         for (position, link) in chain.links.iter().enumerate() {
@@ -296,7 +302,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Scans one segment and notes damage that no crash explains.
+    /// Scans one segment and records any damage that a crash cannot explain.
     fn read_segment(
         &mut self,
         disk: &dyn Disk,
@@ -308,7 +314,7 @@ impl Log {
             let states = link.start.shards.iter();
             self.shards = states.map(|(id, purged, last)| (*id, Shard::from_start(*purged, *last))).collect();
         } else if !self.agrees_with(link.start) {
-            self.damaged_at_end("the next segment starts with other entries than stand before it");
+            self.damaged_at_end("the next segment's start record does not match the entries before it");
         }
         let path = path_of(dir, link.id.number);
         let mut reader = Reader::new(disk, &path)?;
@@ -333,15 +339,15 @@ impl Log {
             Some(stop @ Stop::Impossible(_)) => self.damaged_at_end(stop.reason()),
             Some(stop) if link.end.is_some() => self.damaged_at_end(stop.reason()),
             None if link.end.is_some_and(|(_, chain)| chain != scanned.chain) => {
-                self.damaged_at_end("the next segment does not follow what stands here");
+                self.damaged_at_end("the next segment does not continue the checksum chain");
             }
             _ => {}
         }
         Ok(scanned)
     }
 
-    /// Compares what a start record says of the shards with what was read before it. Where a shard is empty by its
-    /// word and was not, what stood there was damaged and given up.
+    /// Checks the shard ranges in a start record against the records before it. If the start record shows a shard as empty that was not,
+    /// its entries were discarded because of corruption.
     fn agrees_with(&mut self, start: &StartMark) -> bool {
         for (id, purged, last) in &start.shards {
             let shard = self.shards.entry(*id).or_default();
@@ -355,7 +361,7 @@ impl Log {
         self.shards.len() == start.shards.len()
     }
 
-    /// A last segment without records is replaced by the next one, so that starts without writes leave no files.
+    /// Drops a last segment that has no records, so that restarts without writes do not accumulate files.
     fn drop_empty_tail(&mut self) {
         let damaged = self.damage.as_ref().is_some_and(|damage| damage.below_durable);
         if let Some(last) = self.segments.back()
@@ -367,7 +373,7 @@ impl Log {
         }
     }
 
-    /// A segment whose start record may be in memory only is not certain; the one before it is.
+    /// The newest segment known to be durable. One whose start record may be only in the page cache does not count.
     fn newest_durable(&self) -> u64 {
         let certain = |segment: &&Segment| segment.start < self.durable;
         self.segments.iter().rev().find(certain).map_or(0, |segment| segment.id.number)
@@ -379,51 +385,51 @@ impl Log {
         self.damage.get_or_insert(Damage { file, offset, reason: reason.to_owned(), below_durable: true });
     }
 
-    /// Decides what stands behind the last good record of the last segment: nothing, a tail, or damage.
+    /// Classifies what follows the last valid record of the last segment: nothing, a torn tail, or corruption.
     fn read_tail(
         &mut self,
         disk: &dyn Disk,
         dir: &Path,
         link: &Link<'_>,
         scanned: &Scanned,
-        newer: &[&Found],
+        newer: &[&SegmentFile],
     ) -> io::Result<()> {
         let path = path_of(dir, link.id.number);
         let mut reader = Reader::new(disk, &path)?;
         let offset = SEGMENT_HEADER_BYTES + (scanned.end - link.start.lsn);
-        let rest = survey(&mut reader, link.id, offset, link.is_reused)?;
+        let rest = search_tail(&mut reader, link.id, offset, link.is_recycled)?;
         let reason = scanned.stop.map_or("", Stop::reason);
         self.torn_tail_bytes += rest.content_bytes;
-        if rest.durable > self.end && !is_planted(Bug::TailCutTooFar) {
+        if rest.durable > self.end && !is_injected(Bug::CorruptionTreatedAsTornTail) {
             self.damaged_at_end(reason);
         } else if rest.content_bytes > 0 {
             let reason = reason.to_owned();
             self.damage = Some(Damage { file: path.clone(), offset, reason, below_durable: false });
         }
-        // A mark that nobody wrote, as there was no room for it, is not missed.
-        let wants_mark = link.is_reused && offset + GROUP_BYTES <= reader.len();
+        // No end-of-write mark is expected if the segment had no room for one.
+        let wants_mark = link.is_recycled && offset + GROUP_BYTES <= reader.len();
         self.last_group_damaged =
             rest.content_bytes > 0 || scanned.group_end > self.end || wants_mark && !scanned.ends_write;
         self.read_newer(disk, dir, newer)
     }
 
-    /// Judges segments behind the last readable one whose beginning is damaged.
-    fn read_newer(&mut self, disk: &dyn Disk, dir: &Path, newer: &[&Found]) -> io::Result<()> {
+    /// Classifies the segments after the last readable one, whose headers or start records are damaged.
+    fn read_newer(&mut self, disk: &dyn Disk, dir: &Path, newer: &[&SegmentFile]) -> io::Result<()> {
         for found in newer {
-            let Content::Damaged { id, is_reused, offset, reason } = &found.content else { continue };
+            let Content::Damaged { id, is_recycled, offset, reason } = &found.content else { continue };
             let file = path_of(dir, found.number);
             let mut reader = Reader::new(disk, &file)?;
             self.last_group_damaged = true;
             let below_durable = match id {
                 Some(id) => {
-                    let rest = survey(&mut reader, *id, *offset, *is_reused)?;
+                    let rest = search_tail(&mut reader, *id, *offset, *is_recycled)?;
                     self.torn_tail_bytes += rest.content_bytes;
                     if rest.durable > self.end && rest.start > self.end {
-                        self.damaged_at_end("the log goes on in a later segment, but not from here");
+                        self.damaged_at_end("a later segment continues the log from a different position");
                     }
                     rest.durable > self.end
                 }
-                // A header is durable before anything is written behind it.
+                // A segment header is fsynced before any record is written, so a crash cannot tear it.
                 None => true,
             };
             let damage = Damage { file, offset: *offset, reason: (*reason).to_owned(), below_durable };
@@ -434,25 +440,24 @@ impl Log {
         Ok(())
     }
 
-    /// Entries whose segments are gone although nothing purged them.
-    fn close_gaps(&mut self, dir: &Path) {
-        let gaps =
-            self.shards.iter_mut().filter_map(|(id, shard)| shard.drop_behind_gap().map(|to| (*id, to)));
+    /// Reports corruption if entries that were never purged are in missing segments, and empties those shards.
+    fn check_gaps(&mut self, dir: &Path) {
+        let gaps = self.shards.iter_mut().filter_map(|(id, shard)| shard.clear_if_gap().map(|to| (*id, to)));
         let gaps: Vec<(ShardId, u64)> = gaps.collect();
-        let sound = self.damage.as_ref().is_none_or(|damage| !damage.below_durable);
-        if let (Some((shard, index)), true) = (gaps.first(), sound) {
+        let intact = self.damage.as_ref().is_none_or(|damage| !damage.below_durable);
+        if let (Some((shard, index)), true) = (gaps.first(), intact) {
             let file = path_of(dir, self.missing.unwrap_or(0));
             let reason = format!("the file is missing, with entries of shard {shard} up to {index}");
             self.damage = Some(Damage { file, offset: 0, reason, below_durable: true });
         }
     }
 
-    /// Compares the end of the log with what the last run knew of it.
-    fn judge(&mut self, dir: &Path, last_run: Option<&Run>) {
+    /// Checks the end of the log against the last run's `run` file.
+    fn check_against_last_run(&mut self, dir: &Path, last_run: Option<&RunFile>) {
         let found = self.segments.back().map_or(0, |segment| segment.id.number);
         let newest = last_run.map_or(0, |run| run.newest_segment);
-        let sound = self.damage.as_ref().is_none_or(|damage| !damage.below_durable);
-        if sound && found < newest {
+        let intact = self.damage.as_ref().is_none_or(|damage| !damage.below_durable);
+        if intact && found < newest {
             let (file, reason) = (path_of(dir, newest), "the file is missing or empty".to_owned());
             self.damage = Some(Damage { file, offset: 0, reason, below_durable: true });
         }
@@ -478,43 +483,43 @@ fn apply(shards: &mut BTreeMap<ShardId, Shard>, lsn: u64, header: &Header) -> Re
         return Err("the log has too many shards");
     }
     let shard = shards.entry(header.shard).or_default();
-    if header.tag == Tag::Truncate && is_planted(Bug::CutSuffixReturns) {
+    if header.tag == RecordType::Truncate && is_injected(Bug::TruncatedSuffixReturns) {
         return Ok(());
     }
-    if header.tag != Tag::Entry {
+    if header.tag != RecordType::Entry {
         apply_change(shard, header.tag, (header.index, header.term), |_, _| ());
         return Ok(());
     }
-    let place = Place { lsn, term: header.term, len: header.len };
-    if is_planted(Bug::CutSuffixReturns) && shard.place(header.index).is_some() {
-        replace_one(shard, header.index, place);
+    let location = Location { lsn, term: header.term, len: header.len };
+    if is_injected(Bug::TruncatedSuffixReturns) && shard.location(header.index).is_some() {
+        replace_one(shard, header.index, location);
         return Ok(());
     }
     if !shard.may_append(header.index) || header.index == u64::MAX {
         return Err("the entry does not follow the one before it in its shard");
     }
-    shard.push(header.index, place);
+    shard.push(header.index, location);
     Ok(())
 }
 
-/// For a planted bug: puts an entry where another one stood, and leaves those behind it.
-fn replace_one(shard: &mut Shard, index: u64, place: Place) {
-    let behind: Vec<Place> = (index + 1..shard.end()).filter_map(|i| shard.place(i).copied()).collect();
+/// For an injected bug: replaces one entry and keeps the entries after it.
+fn replace_one(shard: &mut Shard, index: u64, location: Location) {
+    let behind: Vec<Location> = (index + 1..shard.end()).filter_map(|i| shard.location(i).copied()).collect();
     shard.truncate(index, |_, _| ());
-    for (place, index) in std::iter::once(place).chain(behind).zip(index..) {
-        shard.push(index, place);
+    for (location, index) in std::iter::once(location).chain(behind).zip(index..) {
+        shard.push(index, location);
     }
 }
 
-/// The segments of the log, as they name each other.
+/// The segments of the log, linked by their start records.
 struct Chain<'a> {
     /// Oldest first.
     links: Vec<Link<'a>>,
-    /// Damaged segments behind the last link; nothing says whether they were durable.
-    newer: Vec<&'a Found>,
-    /// A segment behind the last link that was durable and cannot be read.
+    /// Damaged segments after the last link, which may or may not have been durable.
+    newer: Vec<&'a SegmentFile>,
+    /// A segment after the last link that was durable but is unreadable.
     damage: Option<Damage>,
-    /// What the oldest link says stood before it, and is not there.
+    /// The predecessor that the oldest link names, if its file does not exist.
     missing: Option<u64>,
 }
 
@@ -524,13 +529,13 @@ struct Link<'a> {
     first: u64,
     prev: u32,
     file_bytes: u64,
-    is_reused: bool,
-    /// Where the next one says that this one ends, and the checksum of its last record.
+    is_recycled: bool,
+    /// The end LSN and last header checksum of this segment, according to the next segment.
     end: Option<(u64, u32)>,
 }
 
 impl<'a> Chain<'a> {
-    fn find(dir: &Path, found: &'a [Found]) -> Chain<'a> {
+    fn find(dir: &Path, found: &'a [SegmentFile]) -> Chain<'a> {
         let mut chain = Chain { links: Vec::new(), newer: Vec::new(), damage: None, missing: None };
         let mut older = found;
         while let Some((last, rest)) = older.split_last()
@@ -561,12 +566,12 @@ impl<'a> Chain<'a> {
         chain
     }
 
-    /// A segment that others rely on cannot be read: the log ends before it.
-    fn break_at(&mut self, dir: &Path, broken: &Found, older: &'a [Found]) {
+    /// Ends the log before a segment that newer ones depend on but that is unreadable.
+    fn break_at(&mut self, dir: &Path, broken: &SegmentFile, older: &'a [SegmentFile]) {
         let (offset, reason) = match broken.content {
             Content::Damaged { offset, reason, .. } => (offset, reason),
             Content::Unused => (SEGMENT_HEADER_BYTES, "the segment is empty"),
-            Content::Used { .. } => (SEGMENT_HEADER_BYTES, "the segment starts behind its end"),
+            Content::Used { .. } => (SEGMENT_HEADER_BYTES, "the segment starts after its end"),
         };
         let file = path_of(dir, broken.number);
         self.damage = Some(Damage { file, offset, reason: reason.to_owned(), below_durable: true });
@@ -577,15 +582,15 @@ impl<'a> Chain<'a> {
 }
 
 impl<'a> Link<'a> {
-    fn of(found: &'a Found, end: Option<(u64, u32)>) -> Option<Link<'a>> {
+    fn of(found: &'a SegmentFile, end: Option<(u64, u32)>) -> Option<Link<'a>> {
         match &found.content {
-            Content::Used { id, start, first, prev, file_bytes, is_reused } => Some(Link {
+            Content::Used { id, start, first, prev, file_bytes, is_recycled } => Some(Link {
                 id: *id,
                 start,
                 first: *first,
                 prev: *prev,
                 file_bytes: *file_bytes,
-                is_reused: *is_reused,
+                is_recycled: *is_recycled,
                 end,
             }),
             Content::Unused | Content::Damaged { .. } => None,

@@ -1,4 +1,4 @@
-//! What opening a log found, and what a log has done.
+//! Errors, the recovery report and statistics.
 
 use std::time::Duration;
 
@@ -9,43 +9,43 @@ use std::path::PathBuf;
 use crate::entry::{ShardId, ShardState};
 use crate::options::Durability;
 
-/// Why a log did not open. A damaged log opens: see [`Recovery::damage`].
+/// The reason a log could not be opened. A corrupt log does open: see [`Recovery::damage`].
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused.
+    /// An I/O error.
     #[error("cannot open the log: {path}: {source}")]
     Io {
-        /// The file or folder at which it happened.
+        /// The file or directory.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A later release wrote this folder. Nothing was changed.
+    /// A newer release wrote this directory. Nothing was changed.
     #[error(
-        "{path} has log format {found}, this version reads {known}: start the version that wrote it, or a newer one, on this folder. \
-         Nothing is damaged, and nothing has to be removed"
+        "{path} has log format {found}, this version reads {known}: start the version that wrote it, or a newer one, on this data \
+         directory. Nothing is damaged, and nothing has to be removed"
     )]
     Version {
         /// The file.
         path: PathBuf,
-        /// The format it has.
+        /// The file's format version.
         found: u32,
-        /// The newest format this release knows.
+        /// The newest format version that this release supports.
         known: u32,
     },
 }
 
-/// The first bytes of the log that are not what was written.
+/// The first position at which the log fails verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     /// The file.
     pub file: PathBuf,
-    /// Bytes from its start.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// What is wrong there.
+    /// A description of the damage.
     pub reason: String,
-    /// Whether these bytes were once on disk for certain, so that acknowledged entries are gone (R6). If not,
-    /// they are the unfinished tail of a crash and have been cut.
+    /// True if these bytes were certainly durable, so acknowledged entries are lost (R6). Otherwise they are the torn tail of a crash and
+    /// have been truncated.
     pub below_durable: bool,
 }
 
@@ -55,50 +55,48 @@ impl fmt::Display for Damage {
     }
 }
 
-/// What opening a log found: what a replica must know before it votes or acknowledges (R5, R6, R8).
+/// The result of crash recovery, which a replica must check before it votes or acknowledges (R5, R6, R8).
 ///
-/// `last_group_damaged`, `torn_by_crash`, `unsynced_lost`, `vote_lost` and `discarded` outlive restarts: they are reported at
-/// every start until [`Log::trust`](crate::Log::trust) says that the replicas have caught up. Otherwise a
-/// second crash in the middle of catching up would make a suspect log look sound.
+/// `last_group_damaged`, `torn_by_crash`, `unsynced_lost`, `vote_lost` and `discarded` are persistent. They are reported at every start
+/// until [`Log::clear_suspicion`](crate::Log::clear_suspicion) confirms that the replicas have caught up. Otherwise a second crash during catch-up would make a
+/// suspect log look intact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
-    /// The folder held no log: it has just been made.
+    /// The directory had no log, and a new one was created.
     pub fresh: bool,
-    /// How often this log has been opened, this time included (the counter of R5). It never repeats.
+    /// How many times this log has been opened, including now. The value never repeats (R5).
     pub starts: u64,
-    /// The last run ended with [`Log::close_clean`](crate::Log::close_clean).
+    /// The last run ended with [`LogScan::close_clean`](crate::Log::close_clean).
     pub clean: bool,
-    /// The operating system has been restarted since the last run, which did not end cleanly.
+    /// The last run did not shut down cleanly, and the operating system has rebooted since.
     pub os_crashed: bool,
-    /// The durability in force when the last run ended.
+    /// The fsync policy at the end of the last run.
     pub durability: Durability,
-    /// Bytes of an unfinished tail that were cut.
+    /// The size of the torn tail that was truncated.
     pub torn_tail_bytes: u64,
-    /// The first damage, if any. With `below_durable` the log is read-only, and readable up to there, until
-    /// [`Log::discard_damaged`](crate::Log::discard_damaged).
+    /// The first damage, if any. With `below_durable`, the log is readable up to that point and read-only until
+    /// [`LogScan::discard_damaged`](crate::Log::discard_damaged).
     pub damage: Option<Damage>,
-    /// The last fsync group is incomplete or damaged: nothing tells whether it was acknowledged (R6).
+    /// The last group commit is incomplete or damaged, and it is unknown whether it was acknowledged (R6).
     pub last_group_damaged: bool,
-    /// It was found so after a crash of the operating system. A process that was killed has handed over all that it
-    /// had acknowledged, so that alone says nothing.
+    /// The last group was found damaged after an operating system crash. A mere process kill loses nothing acknowledged, because those
+    /// writes had reached the operating system.
     pub torn_by_crash: bool,
-    /// The operating system crashed in [`Durability::EverySecond`]: acknowledged entries may be gone (R8).
+    /// The operating system crashed under [`Durability::EverySecond`], so acknowledged entries may be lost (R8).
     pub unsynced_lost: bool,
-    /// A vote that was saved cannot be read: a replica without one may have voted (R6).
+    /// A saved vote is unreadable, so a replica that has no vote may still have voted (R6).
     pub vote_lost: bool,
-    /// Acknowledged entries were given up by [`Log::discard_damaged`](crate::Log::discard_damaged).
+    /// [`LogScan::discard_damaged`](crate::Log::discard_damaged) discarded acknowledged entries.
     pub discarded: bool,
-    /// What each shard's log holds.
+    /// The range of each shard's log.
     pub shards: Vec<(ShardId, ShardState)>,
-    /// The last entry of each shard that is on disk for certain, by what stands behind it. None of those that are
-    /// live, for a shard that is not listed.
+    /// For each shard, the last index that later records prove durable. A shard is omitted if none of its live entries is.
     pub durable: Vec<(ShardId, u64)>,
 }
 
 impl Recovery {
-    /// Whether everything this log ever acknowledged is certainly still there: if not, its replicas catch up
-    /// before they vote.
-    pub fn is_sound(&self) -> bool {
+    /// Whether the log certainly still has everything it ever acknowledged. If not, its replicas must catch up before they vote.
+    pub fn is_intact(&self) -> bool {
         !(self.last_group_damaged
             || self.unsynced_lost
             || self.vote_lost
@@ -107,31 +105,31 @@ impl Recovery {
     }
 }
 
-/// Counters since the log was opened, and sizes now.
+/// Counters since the log was opened, and current sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
     /// Entries appended.
     pub appends: u64,
-    /// Groups written: each is one submission to the disk.
+    /// Group commits. Each is one disk submission.
     pub groups: u64,
-    /// Fsyncs of segments (not of votes and folders).
+    /// Fsyncs of segments, not counting votes and directories.
     pub fsyncs: u64,
-    /// How long the disk took for what it was handed, one after the other.
+    /// The total time that submissions spent at the disk.
     pub disk_time: Duration,
     /// Bytes written to segments.
     pub bytes_written: u64,
     /// Votes saved; each costs two fsyncs, shared by those saved together.
     pub votes: u64,
-    /// Bytes appended and not yet handed to the disk or not yet finished there.
+    /// Bytes appended whose write has not completed.
     pub bytes_pending: u64,
-    /// Bytes of entries in memory.
+    /// Bytes of cached entries.
     pub bytes_cached: u64,
-    /// Bytes that the places of entries, in memory or not, take in memory.
+    /// Memory used by the index of all live entries, in bytes.
     pub bytes_indexed: u64,
     /// Segment files.
     pub segments: u64,
-    /// Bytes that the segment files take, with what is reserved.
+    /// The size of the segment files, including preallocated space.
     pub bytes_on_disk: u64,
-    /// The shard whose oldest entry keeps the oldest segment alive: to purge it frees space.
+    /// The shard with the oldest live entry, which pins the oldest segment. Purging this shard frees space.
     pub held_by: Option<ShardId>,
 }

@@ -1,4 +1,4 @@
-//! The file `run`: what one start of the node tells the next.
+//! The `run` file: state that one run of the node leaves for the next, like PostgreSQL's control file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const MAGIC: [u8; 8] = *b"QUORRUN\n";
 const FIXED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 1 + 1 + 2 + 24 + 2;
 const BOOT_ID_BYTES_MAX: usize = 1024;
 
-/// The most bytes the file has.
+/// The maximum size of the file.
 pub(crate) const RUN_FILE_BYTES_MAX: usize = FIXED_BYTES + BOOT_ID_BYTES_MAX;
 
 /// Where the log ended at a clean shutdown.
@@ -27,14 +27,14 @@ pub(crate) struct CleanEnd {
     pub(crate) chain: u32,
 }
 
-/// Why the replicas of this log catch up before they vote; kept until they have.
+/// The reasons to suspect that acknowledged data was lost. They are kept until the replicas have caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Suspicion {
     pub(crate) last_group_damaged: bool,
     pub(crate) unsynced_lost: bool,
     pub(crate) vote_lost: bool,
     pub(crate) discarded: bool,
-    /// The last group was damaged when the operating system had crashed.
+    /// The last group was found damaged after an operating system crash.
     pub(crate) torn_by_crash: bool,
 }
 
@@ -58,12 +58,12 @@ impl Suspicion {
     }
 }
 
-/// What one start of the node tells the next.
+/// The contents of the `run` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
-    /// Counts starts.
+pub(crate) struct RunFile {
+    /// The run number, incremented at each start.
     pub(crate) number: u64,
-    /// The newest segment when this was written: if it is gone, files were lost.
+    /// The newest segment when this was written. If it is missing, files were lost.
     pub(crate) newest_segment: u64,
     pub(crate) durability: Durability,
     pub(crate) suspicion: Suspicion,
@@ -72,12 +72,12 @@ pub(crate) struct Run {
     pub(crate) boot_id: String,
 }
 
-impl Run {
+impl RunFile {
     pub(crate) fn path(dir: &Path) -> PathBuf {
         dir.join(NAME)
     }
 
-    /// What replaces the file, durably and at once.
+    /// The operations that replace the file atomically and durably.
     pub(crate) fn replace_ops(&self, dir: &Path) -> Vec<Op> {
         let new: Arc<Path> = dir.join(NEW_NAME).into();
         vec![
@@ -85,7 +85,7 @@ impl Run {
             Op::Write { path: new.clone(), offset: 0, bufs: vec![self.encode()] },
             Op::Sync { path: new.clone() },
             Op::Close { path: new.clone() },
-            Op::Rename { from: new.to_path_buf(), to: Run::path(dir) },
+            Op::Rename { from: new.to_path_buf(), to: RunFile::path(dir) },
             Op::SyncDir { path: dir.to_path_buf() },
         ]
     }
@@ -115,8 +115,8 @@ impl Run {
         out.freeze()
     }
 
-    /// `Err` with the format of a later release; `None` if damaged.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Run>, u32> {
+    /// Returns `None` if the file is damaged, and `Err` with the format version of a newer release.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Option<RunFile>, u32> {
         if bytes.len() < FIXED_BYTES || !bytes.starts_with(&MAGIC) {
             return Ok(None);
         }
@@ -137,7 +137,7 @@ impl Run {
         let clean = is_clean.then_some(CleanEnd { segment, lsn, chain });
         let boot_id_len = usize::from(rest.get_u16_le());
         let boot_id = rest.get(..boot_id_len).and_then(|b| std::str::from_utf8(b).ok());
-        Ok(boot_id.map(|boot_id| Run {
+        Ok(boot_id.map(|boot_id| RunFile {
             number,
             newest_segment,
             durability,
@@ -148,12 +148,12 @@ impl Run {
     }
 }
 
-/// Over everything but the checksum itself.
+/// The CRC of everything except the checksum field.
 fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
-/// A boot id as the file can hold it; compare these.
+/// Truncates a boot ID to the length that the file stores. Compare only truncated IDs.
 pub(crate) fn truncated(boot_id: &str) -> &str {
     let mut end = boot_id.len().min(BOOT_ID_BYTES_MAX);
     while !boot_id.is_char_boundary(end) {
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn it_reads_back_and_every_flipped_bit_is_seen() {
-        let run = Run {
+        let run = RunFile {
             number: 3,
             newest_segment: 9,
             durability: Durability::EverySecond,
@@ -177,14 +177,14 @@ mod tests {
             boot_id: "a boot".to_owned(),
         };
         let bytes = run.encode();
-        assert_eq!(Run::decode(&bytes), Ok(Some(run)));
+        assert_eq!(RunFile::decode(&bytes), Ok(Some(run)));
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Run::decode(&damaged), Ok(None), "bit {bit}");
+            assert_eq!(RunFile::decode(&damaged), Ok(None), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert_eq!(Run::decode(&bytes[..len]), Ok(None), "cut to {len}");
+            assert_eq!(RunFile::decode(&bytes[..len]), Ok(None), "cut to {len}");
         }
     }
 }

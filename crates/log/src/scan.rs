@@ -1,4 +1,4 @@
-//! Reading segments from front to back without trusting a byte of them.
+//! Scans segments sequentially for recovery, verifying every byte.
 
 use std::io;
 use std::path::Path;
@@ -6,18 +6,18 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
 use quorate_env::Disk;
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
 use crate::entry::PAYLOAD_BYTES_MAX;
 use crate::record::{
-    GROUP_BYTES, GROUP_MAGIC, GroupMark, HEADER_BYTES, Header, START_PAYLOAD_BYTES_MAX, StartMark, Tag,
+    GROUP_BYTES, GROUP_MAGIC, GroupMark, HEADER_BYTES, Header, RecordType, START_PAYLOAD_BYTES_MAX, StartMark,
 };
 use crate::segment::{SEGMENT_HEADER_BYTES, SegmentId};
 
-/// How much is read at once; the most that a damaged length can make us allocate.
+/// The size of one read, and the most that a corrupt length field can make recovery allocate.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// A file, read through a window.
+/// A buffered file reader.
 pub(crate) struct Reader<'a> {
     disk: &'a dyn Disk,
     path: &'a Path,
@@ -36,7 +36,7 @@ impl<'a> Reader<'a> {
         self.len
     }
 
-    /// Exactly `len` bytes; `None` if the file ends before.
+    /// Reads exactly `len` bytes, or returns `None` if the file is too short.
     pub(crate) fn bytes(&mut self, at: u64, len: usize) -> io::Result<Option<Bytes>> {
         if at.checked_add(len as u64).is_none_or(|end| end > self.len) {
             return Ok(None);
@@ -52,7 +52,7 @@ impl<'a> Reader<'a> {
         Ok((self.window.len() >= len).then(|| self.window.slice(..len)))
     }
 
-    /// The checksum of `len` bytes, however many; `None` if the file ends before.
+    /// The checksum of `len` bytes, read in chunks, or `None` if the file is too short.
     fn checksum(&mut self, mut at: u64, len: u64) -> io::Result<Option<u32>> {
         let (mut crc, mut rest) = (0, len);
         if at.checked_add(len).is_none_or(|end| end > self.len) {
@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
         Ok(Some(crc))
     }
 
-    /// The end of the last byte from `at` on that is not zero; `at` if there is none.
+    /// The offset after the last nonzero byte from `at` on, or `at` if there is none.
     pub(crate) fn end_of_content(&mut self, at: u64) -> io::Result<u64> {
         let (mut at, mut end) = (at, at);
         while at < self.len {
@@ -100,14 +100,14 @@ pub(crate) fn read_full(disk: &dyn Disk, path: &Path, at: u64, len: usize) -> io
     Ok(all.freeze())
 }
 
-/// Reads the start record behind a segment's header: its own header and what it says.
+/// Reads the start record that follows a segment's header, and returns its record header and payload.
 pub(crate) fn read_start(reader: &mut Reader<'_>, id: SegmentId) -> io::Result<Option<(Header, StartMark)>> {
-    // It is valid only at its own position, and that position stands in its payload.
+    // Verifying the record needs its LSN, which is stored in its payload.
     let at = SEGMENT_HEADER_BYTES;
     let Some(bytes) = reader.bytes(at, HEADER_BYTES + 16)? else { return Ok(None) };
     let lsn = u64::from_le_bytes(bytes[HEADER_BYTES + 8..].try_into().expect("eight bytes"));
-    let Some(header) = Header::open(&bytes, id.seed(), lsn) else { return Ok(None) };
-    if header.tag != Tag::Start || header.len as usize > START_PAYLOAD_BYTES_MAX {
+    let Some(header) = Header::decode(&bytes, id.seed(), lsn) else { return Ok(None) };
+    if header.tag != RecordType::Start || header.len as usize > START_PAYLOAD_BYTES_MAX {
         return Ok(None);
     }
     let Some(payload) = reader.bytes(at + HEADER_BYTES as u64, header.len as usize)? else { return Ok(None) };
@@ -117,38 +117,38 @@ pub(crate) fn read_start(reader: &mut Reader<'_>, id: SegmentId) -> io::Result<O
     Ok(StartMark::decode(&payload).map(|start| (header, start)))
 }
 
-/// Where a segment is scanned from and to.
+/// The LSN range of a segment to scan.
 pub(crate) struct Extent {
     pub(crate) id: SegmentId,
-    /// Position of its start record.
+    /// The LSN of its start record.
     pub(crate) start: u64,
-    /// Where the next segment says that it ends.
+    /// Its end according to the next segment.
     pub(crate) end: Option<u64>,
 }
 
-/// How a scan ended.
+/// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Scanned {
-    /// The end of the last good record.
+    /// The end of the last valid record.
     pub(crate) end: u64,
     /// Its header's checksum.
     pub(crate) chain: u32,
-    /// The highest position that a group record said was durable.
+    /// The highest LSN that any group record reports as durable.
     pub(crate) durable: u64,
-    /// Where the last group ends by its own word.
+    /// The end of the last group according to its group record.
     pub(crate) group_end: u64,
-    /// The last record ends a write: see [`GroupMark::end_of_write`].
+    /// The last record is an end-of-write mark. See [`GroupMark::end_of_write`].
     pub(crate) ends_write: bool,
-    /// Why no record follows, unless the extent's end was reached.
+    /// Why the scan stopped, or `None` if it reached the end of the extent.
     pub(crate) stop: Option<Stop>,
 }
 
-/// Why a scan ended before its extent.
+/// Why a scan stopped before the end of its extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// What follows is not a record that belongs there.
+    /// The next bytes are not a valid record at this position.
     NoRecord(&'static str),
-    /// It is a record with a valid checksum that makes no sense: no crash leaves one.
+    /// The next record has a valid checksum but inconsistent contents, which a crash cannot cause.
     Impossible(&'static str),
 }
 
@@ -160,7 +160,7 @@ impl Stop {
     }
 }
 
-/// Scans a segment. `apply` gets each good record but the start and group records, and may refuse it.
+/// Scans a segment. Calls `apply` for each valid record except start and group records; `apply` may reject it.
 pub(crate) fn scan(
     reader: &mut Reader<'_>,
     extent: &Extent,
@@ -186,9 +186,9 @@ pub(crate) fn scan(
         };
         scanned.ends_write = false;
         let outcome = match header.tag {
-            Tag::Start if scanned.end == extent.start => Ok(()),
-            Tag::Start => Err("a start record inside a segment"),
-            Tag::Group => read_group(reader, extent, scanned.end).map(|mark| {
+            RecordType::Start if scanned.end == extent.start => Ok(()),
+            RecordType::Start => Err("a start record inside a segment"),
+            RecordType::Group => read_group(reader, extent, scanned.end).map(|mark| {
                 mark.map_or(Err("a group record that does not belong here"), |mark| {
                     scanned.durable = scanned.durable.max(mark.durable);
                     scanned.group_end = mark.end;
@@ -209,7 +209,7 @@ pub(crate) fn scan(
     Ok(scanned)
 }
 
-/// A record's header, once its checksums, its place in the chain and its length have been verified.
+/// Reads a record's header and verifies both checksums, the checksum chain and the length.
 fn read_record(
     reader: &mut Reader<'_>,
     extent: &Extent,
@@ -218,7 +218,7 @@ fn read_record(
 ) -> io::Result<Result<Header, &'static str>> {
     let at = SEGMENT_HEADER_BYTES + (lsn - extent.start);
     let Some(bytes) = reader.bytes(at, HEADER_BYTES)? else { return Ok(Err("the file ends")) };
-    let Some(header) = Header::open(&bytes, extent.id.seed(), lsn) else {
+    let Some(header) = Header::decode(&bytes, extent.id.seed(), lsn) else {
         return Ok(Err("the checksum of the record's header is wrong"));
     };
     if chain.is_some_and(|chain| chain != header.prev) {
@@ -231,7 +231,7 @@ fn read_record(
         return Ok(Err("the record reaches beyond the end of the segment"));
     }
     match reader.checksum(at + HEADER_BYTES as u64, u64::from(header.len))? {
-        Some(crc) if crc == header.payload_crc || is_planted(Bug::IgnoreChecksum) => Ok(Ok(header)),
+        Some(crc) if crc == header.payload_crc || is_injected(Bug::IgnoreChecksum) => Ok(Ok(header)),
         Some(_) => Ok(Err("the checksum of the record's payload is wrong")),
         None => Ok(Err("the file ends inside the record")),
     }
@@ -244,29 +244,30 @@ fn read_group(reader: &mut Reader<'_>, extent: &Extent, lsn: u64) -> io::Result<
     Ok(mark.filter(|mark| mark.lsn == lsn && mark.segment == extent.id.number && mark.durable <= lsn))
 }
 
-/// What stands behind the last good record.
+/// The result of searching the bytes after the last valid record.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Survey {
-    /// Bytes up to the last one that is not zero; in a file that was another segment before, up to the last group record of this one.
+pub(crate) struct TailSearch {
+    /// The bytes up to the last nonzero one or, in a recycled file, up to the last group record of this segment.
     pub(crate) content_bytes: u64,
-    /// The highest position that an intact group record there says was durable.
+    /// The highest LSN that an intact group record there reports as durable.
     pub(crate) durable: u64,
-    /// Where the segment starts, by the word of that group record.
+    /// The segment's start LSN according to that group record.
     pub(crate) start: u64,
 }
 
-/// Looks behind the last good record for group records: one of a later group proves that what is damaged
-/// was durable (R6). The search trusts nothing but a group record's own checksum, which holds only at
-/// its own place in its own segment.
-pub(crate) fn survey(
+/// Searches for group records after the last valid record. A later group can prove that the damaged bytes were durable (R6). The search
+/// relies only on a group record's own checksum, which is valid only at its original position in its original segment.
+pub(crate) fn search_tail(
     reader: &mut Reader<'_>,
     id: SegmentId,
     from: u64,
-    is_reused: bool,
-) -> io::Result<Survey> {
-    let content_end = if is_reused { reader.len().max(from) } else { reader.end_of_content(from)? };
-    let mut found =
-        Survey { content_bytes: if is_reused { 0 } else { content_end - from }, ..Survey::default() };
+    is_recycled: bool,
+) -> io::Result<TailSearch> {
+    let content_end = if is_recycled { reader.len().max(from) } else { reader.end_of_content(from)? };
+    let mut found = TailSearch {
+        content_bytes: if is_recycled { 0 } else { content_end - from },
+        ..TailSearch::default()
+    };
     let is_other = |bytes: &[u8], hit: usize| {
         let number = bytes.get(hit + GROUP_MAGIC.len()..hit + GROUP_MAGIC.len() + 8);
         number.is_some_and(|number| number != id.number.to_le_bytes())
@@ -278,7 +279,7 @@ pub(crate) fn survey(
         let Some(bytes) = reader.bytes(at, piece)? else { break };
         for hit in finder.find_iter(&bytes).filter(|hit| !is_other(&bytes, *hit)) {
             let Some((mark, offset)) = group_at(reader, id, at + hit as u64)? else { continue };
-            if is_reused {
+            if is_recycled {
                 found.content_bytes = found.content_bytes.max(offset + GROUP_BYTES - from);
             }
             if mark.durable > found.durable {
@@ -286,25 +287,26 @@ pub(crate) fn survey(
                 found.start = mark.lsn - (offset - SEGMENT_HEADER_BYTES);
             }
         }
-        // The magic may stand across two windows.
+        // Overlap the windows, because the magic may span two of them.
         at += if piece < WINDOW_BYTES { piece } else { piece - (GROUP_MAGIC.len() - 1) } as u64;
     }
     Ok(found)
 }
 
-/// The group record whose payload begins at `magic_at`, and where it stands in the file.
+/// The group record whose payload starts at `magic_at`, and its file offset.
 fn group_at(reader: &Reader<'_>, id: SegmentId, magic_at: u64) -> io::Result<Option<(GroupMark, u64)>> {
     let Some(offset) = magic_at.checked_sub(HEADER_BYTES as u64).filter(|o| *o >= SEGMENT_HEADER_BYTES)
     else {
         return Ok(None);
     };
-    // Not through the window, which is being searched.
+    // Bypass the reader's window, which the caller is searching.
     let bytes = read_full(reader.disk, reader.path, offset, GROUP_BYTES as usize)?;
     let Some(payload) = bytes.get(HEADER_BYTES..GROUP_BYTES as usize) else { return Ok(None) };
     let Some(mark) = GroupMark::decode(payload) else { return Ok(None) };
     let valid = mark.segment == id.number
         && mark.lsn >= offset - SEGMENT_HEADER_BYTES
-        && Header::open(&bytes, id.seed(), mark.lsn)
-            .is_some_and(|header| header.tag == Tag::Group && header.payload_crc == crc32c::crc32c(payload));
+        && Header::decode(&bytes, id.seed(), mark.lsn).is_some_and(|header| {
+            header.tag == RecordType::Group && header.payload_crc == crc32c::crc32c(payload)
+        });
     Ok(valid.then_some((mark, offset)))
 }

@@ -1,19 +1,19 @@
-//! Segments: the files of the log.
+//! Segments: the files of the write-ahead log.
 //!
-//! A segment is a header of one page, made durable with its folder before the first record, and records behind
-//! it. Positions in the log (LSN) count the bytes of records over all segments. Segments are only ever appended
-//! to: what a crash left behind is cut by the start record of the next segment, which says where this one ends.
+//! A segment is a one-page header followed by records. The header and the directory entry are fsynced before the first record is written.
+//! LSNs count record bytes across all segments. Segments are append-only: a torn tail is cut off by the next segment's start record, which
+//! states where this one ends.
 //!
-//! A file whose entries are all purged becomes a spare, and later another segment: a disk syncs blocks that were written before in two
-//! thirds of the time that it needs for reserved ones. What it held is still behind the new records. So the header says that, and each
-//! write ends with a [mark](crate::record::GroupMark::end_of_write) that the next one takes the place of.
+//! A segment whose entries are all purged becomes a spare and is later recycled, because an fsync of previously written blocks takes two
+//! thirds as long as one of preallocated blocks. A recycled file still has stale records after the new ones. Its header therefore has a
+//! flag, and each write ends with a [mark](crate::record::GroupMark::end_of_write) that the next write overwrites.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The format of everything in a log folder.
+/// The format version of all files in a log directory.
 pub(crate) const FORMAT: u32 = 1;
 
 /// Length of a segment's header: one page, so that no write of records touches it.
@@ -24,29 +24,29 @@ const HEADER_FIELDS_BYTES: usize = 32;
 const HEADER_USED_BYTES: usize = HEADER_FIELDS_BYTES + 4;
 const SUFFIX: &str = ".log";
 
-/// Spares are called so, with a number behind it. Programs that know none leave them alone.
+/// The file name prefix of spares, followed by a number. Releases that do not recycle segments ignore these files.
 const SPARE: &str = "spare-";
 
-/// What sets a segment's records apart from those of every other segment, past or future.
+/// The identity of a segment, which distinguishes its records from those of all past and future segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentId {
-    /// The number in its name.
+    /// The number in its file name.
     pub(crate) number: u64,
-    /// The start of the node that made it ([`Recovery::starts`](crate::Recovery::starts)).
+    /// The run that created it ([`Recovery::starts`](crate::Recovery::starts)).
     pub(crate) run: u64,
 }
 
-/// A segment's header as found.
+/// The result of decoding a segment header.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum FoundHeader {
-    /// And whether the file was another segment before.
+pub(crate) enum DecodedHeader {
+    /// The segment's identity, and whether its file is recycled.
     Valid(SegmentId, bool),
     Version(u32),
     Damaged,
 }
 
 impl SegmentId {
-    /// The start of its chain of checksums.
+    /// The seed of the segment's record checksums.
     pub(crate) fn seed(self) -> u32 {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.number.to_le_bytes());
@@ -58,12 +58,12 @@ impl SegmentId {
         path_of(dir, self.number)
     }
 
-    pub(crate) fn encode_header(self, is_reused: bool) -> Bytes {
+    pub(crate) fn encode_header(self, is_recycled: bool) -> Bytes {
         let mut out = BytesMut::zeroed(SEGMENT_HEADER_BYTES as usize);
         let mut fields = &mut out[..];
         fields.put_slice(&MAGIC);
         fields.put_u32_le(FORMAT);
-        fields.put_u32_le(u32::from(is_reused));
+        fields.put_u32_le(u32::from(is_recycled));
         fields.put_u64_le(self.number);
         fields.put_u64_le(self.run);
         let crc = crc32c::crc32c(&out[..HEADER_FIELDS_BYTES]);
@@ -71,20 +71,20 @@ impl SegmentId {
         out.freeze()
     }
 
-    pub(crate) fn decode_header(bytes: &[u8], number: u64) -> FoundHeader {
-        let Some(mut fields) = bytes.get(..HEADER_USED_BYTES) else { return FoundHeader::Damaged };
+    pub(crate) fn decode_header(bytes: &[u8], number: u64) -> DecodedHeader {
+        let Some(mut fields) = bytes.get(..HEADER_USED_BYTES) else { return DecodedHeader::Damaged };
         let crc = crc32c::crc32c(&fields[..HEADER_FIELDS_BYTES]);
         if !fields.starts_with(&MAGIC) {
-            return FoundHeader::Damaged;
+            return DecodedHeader::Damaged;
         }
         fields.advance(MAGIC.len());
         let format = fields.get_u32_le();
-        let is_reused = fields.get_u32_le() == 1;
+        let is_recycled = fields.get_u32_le() == 1;
         let id = SegmentId { number: fields.get_u64_le(), run: fields.get_u64_le() };
         if crc != fields.get_u32_le() || id.number != number {
-            return FoundHeader::Damaged;
+            return DecodedHeader::Damaged;
         }
-        if format != FORMAT { FoundHeader::Version(format) } else { FoundHeader::Valid(id, is_reused) }
+        if format != FORMAT { DecodedHeader::Version(format) } else { DecodedHeader::Valid(id, is_recycled) }
     }
 }
 
@@ -117,20 +117,20 @@ pub(crate) fn number_of(name: &str) -> Option<u64> {
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     pub(crate) path: Arc<Path>,
-    /// Where it starts in the log.
+    /// The LSN of its start record.
     pub(crate) start: u64,
-    /// Where its start record ends.
+    /// The LSN after its start record.
     pub(crate) first: u64,
     /// How many entries in it are live.
     pub(crate) live: u64,
-    /// The log's end when `live` last shrank: once that is durable, so is what made them dead.
+    /// The end of the log when `live` last decreased. Once this LSN is durable, so is the record that removed those entries.
     pub(crate) dead_at: u64,
-    /// Bytes of the file, as far as known.
+    /// The file size, as far as it is known.
     pub(crate) file_bytes: u64,
 }
 
 impl Segment {
-    /// Where the byte at `lsn` stands in the file.
+    /// The file offset of `lsn`.
     pub(crate) fn offset(&self, lsn: u64) -> u64 {
         debug_assert!(lsn >= self.start);
         SEGMENT_HEADER_BYTES + (lsn - self.start)
@@ -145,13 +145,13 @@ mod tests {
     fn a_header_reads_back_and_every_flipped_bit_is_seen() {
         let id = SegmentId { number: 5, run: 2 };
         let bytes = id.encode_header(true);
-        assert_eq!(SegmentId::decode_header(&bytes, 5), FoundHeader::Valid(id, true));
-        assert_eq!(SegmentId::decode_header(&id.encode_header(false), 5), FoundHeader::Valid(id, false));
-        assert_eq!(SegmentId::decode_header(&bytes, 6), FoundHeader::Damaged, "another file's name");
+        assert_eq!(SegmentId::decode_header(&bytes, 5), DecodedHeader::Valid(id, true));
+        assert_eq!(SegmentId::decode_header(&id.encode_header(false), 5), DecodedHeader::Valid(id, false));
+        assert_eq!(SegmentId::decode_header(&bytes, 6), DecodedHeader::Damaged, "another file's name");
         for bit in 0..HEADER_USED_BYTES * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentId::decode_header(&damaged, 5), FoundHeader::Damaged, "bit {bit}");
+            assert_eq!(SegmentId::decode_header(&damaged, 5), DecodedHeader::Damaged, "bit {bit}");
         }
     }
 

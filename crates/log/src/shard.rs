@@ -1,20 +1,20 @@
-//! One shard's log in memory: where each entry stands, and the recent entries themselves.
+//! The in-memory index and entry cache of one shard's log.
 
 use std::collections::VecDeque;
 
 use crate::entry::{Entry, IndexTerm, ShardState};
 use crate::record::HEADER_BYTES;
 
-/// Where an entry stands in the log.
+/// The location of an entry in the write-ahead log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) lsn: u64,
     pub(crate) term: u64,
-    /// Bytes of its payload.
+    /// The payload length.
     pub(crate) len: u32,
 }
 
-impl Place {
+impl Location {
     pub(crate) fn size(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.len)
     }
@@ -24,31 +24,30 @@ impl Place {
     }
 }
 
-/// One shard's log in memory.
+/// The locations of a shard's live entries, and a cache of the most recent ones.
 #[derive(Debug, Default)]
 pub(crate) struct Shard {
     purged: Option<IndexTerm>,
-    /// Only while recovering: the last entry that stood in segments that are gone. Unless a later purge
-    /// forgets it, entries are missing.
+    /// Used only during recovery: the last entry in segments that no longer exist. Unless a later purge record covers it, entries are lost.
     missing: Option<IndexTerm>,
-    /// Index of the first place.
+    /// The Raft index of the first element of `places`.
     first: u64,
-    places: VecDeque<Place>,
-    /// The most recent entries: the last of `places`, in the same order.
+    locations: VecDeque<Location>,
+    /// The most recent entries, which correspond to the tail of `places`.
     cached: VecDeque<Entry>,
-    /// Entries below have been handed to who applies them; `None`: nobody says.
+    /// Entries below this index have been handed to apply. `None` if the owner does not report that.
     released: Option<u64>,
-    bytes: u64,
+    pub bytes: u64,
 }
 
 impl Shard {
-    /// What a start record says of a shard.
+    /// Creates a shard from its range in a start record.
     pub(crate) fn from_start(purged: Option<IndexTerm>, last: Option<IndexTerm>) -> Shard {
         let missing = if last.map(|l| l.0) > purged.map(|p| p.0) { last } else { None };
         Shard { purged, missing, ..Shard::default() }
     }
 
-    /// Whether entries stood in segments that are gone, and nothing has purged them yet.
+    /// Whether unpurged entries are in segments that no longer exist.
     pub(crate) fn has_gap(&self) -> bool {
         self.missing.is_some()
     }
@@ -58,8 +57,8 @@ impl Shard {
     }
 
     pub(crate) fn last(&self) -> Option<IndexTerm> {
-        match self.places.back() {
-            Some(place) => Some((self.first + self.places.len() as u64 - 1, place.term)),
+        match self.locations.back() {
+            Some(location) => Some((self.first + self.locations.len() as u64 - 1, location.term)),
             None => self.missing.or(self.purged),
         }
     }
@@ -75,50 +74,50 @@ impl Shard {
 
     /// The end of the range of live indexes.
     pub(crate) fn end(&self) -> u64 {
-        self.first + self.places.len() as u64
+        self.first + self.locations.len() as u64
     }
 
-    pub(crate) fn places(&self) -> impl Iterator<Item = &Place> {
-        self.places.iter()
+    pub(crate) fn locations(&self) -> impl Iterator<Item = &Location> {
+        self.locations.iter()
     }
 
-    /// What the places take in memory.
+    /// The memory used by the index, in bytes.
     pub(crate) fn index_bytes(&self) -> usize {
-        self.places.capacity() * size_of::<Place>() + self.cached.capacity() * size_of::<Entry>()
+        self.locations.capacity() * size_of::<Location>() + self.cached.capacity() * size_of::<Entry>()
     }
 
     /// The last entry that ends at or before `lsn`.
     pub(crate) fn last_before(&self, lsn: u64) -> Option<u64> {
-        let count = self.places.partition_point(|place| place.end() <= lsn) as u64;
+        let count = self.locations.partition_point(|location| location.end() <= lsn) as u64;
         count.checked_sub(1).map(|last| self.first + last)
     }
 
-    pub(crate) fn place(&self, index: u64) -> Option<&Place> {
-        self.places.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(crate) fn location(&self, index: u64) -> Option<&Location> {
+        self.locations.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
         match self.purged {
             Some((purged, term)) if purged == index => Some(term),
-            _ => self.place(index).map(|place| place.term),
+            _ => self.location(index).map(|location| location.term),
         }
     }
 
-    /// Whether an entry with `index` may come next: behind the last one, or anywhere in a log that never had one.
+    /// Whether `index` may be appended next. It must follow the last entry, but a log that never had one can start anywhere.
     pub(crate) fn may_append(&self, index: u64) -> bool {
         self.last().is_none_or(|(last, _)| last.checked_add(1) == Some(index))
     }
 
-    pub(crate) fn push(&mut self, index: u64, place: Place) {
+    pub(crate) fn push(&mut self, index: u64, location: Location) {
         assert!(self.may_append(index), "entries are contiguous");
-        if self.places.is_empty() {
+        if self.locations.is_empty() {
             self.first = index;
         }
-        self.bytes += place.size();
-        self.places.push_back(place);
+        self.bytes += location.size();
+        self.locations.push_back(location);
     }
 
-    /// Keeps an entry that was just pushed in memory.
+    /// Caches the entry that was just pushed.
     pub(crate) fn cache(&mut self, entry: Entry) {
         debug_assert_eq!(entry.index + 1, self.end());
         self.cached.push_back(entry);
@@ -130,26 +129,26 @@ impl Shard {
         self.cached.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    /// Where the oldest entry in memory stands.
-    pub(crate) fn cached_from(&self) -> Option<&Place> {
+    /// The location of the oldest cached entry.
+    pub(crate) fn cached_from(&self) -> Option<&Location> {
         if self.cached.is_empty() {
             return None;
         }
-        self.places.get(self.places.len() - self.cached.len())
+        self.locations.get(self.locations.len() - self.cached.len())
     }
 
-    /// Whether the entry that stands at `lsn` is live and in memory.
+    /// Whether the entry at `lsn` is live and cached.
     pub(crate) fn has_cached_at(&self, lsn: u64) -> bool {
         self.cached_from().is_some_and(|from| from.lsn <= lsn)
-            && self.places.binary_search_by_key(&lsn, |place| place.lsn).is_ok()
+            && self.locations.binary_search_by_key(&lsn, |location| location.lsn).is_ok()
     }
 
-    /// Entries below `index` have been handed to who applies them.
+    /// Records that the entries below `index` have been handed to apply.
     pub(crate) fn release(&mut self, index: u64) {
         self.released = self.released.max(Some(index));
     }
 
-    /// Whether the oldest entry in memory has been handed to who applies it.
+    /// Whether the oldest cached entry has been handed to apply.
     pub(crate) fn oldest_cached_is_released(&self) -> bool {
         self.released.is_none_or(|below| self.end() - (self.cached.len() as u64) < below)
     }
@@ -159,53 +158,53 @@ impl Shard {
         self.cached.pop_front()
     }
 
-    /// Removes entries from `from` on; `gone` gets the place of each and what memory held of it.
-    pub(crate) fn truncate(&mut self, from: u64, mut gone: impl FnMut(Place, Option<Entry>)) {
-        while !self.places.is_empty() && self.end() > from {
-            self.bytes -= self.places.back().map_or(0, Place::size);
+    /// Removes the entries from `from` on, calling `gone` with the location and any cached copy of each.
+    pub(crate) fn truncate(&mut self, from: u64, mut on_removed: impl FnMut(Location, Option<Entry>)) {
+        while !self.locations.is_empty() && self.end() > from {
+            self.bytes -= self.locations.back().map_or(0, Location::size);
             let entry = self.cached.pop_back();
-            self.places.pop_back().into_iter().for_each(|place| gone(place, entry.clone()));
+            self.locations.pop_back().into_iter().for_each(|location| on_removed(location, entry.clone()));
         }
         if let Some((missing, _)) = self.missing
             && missing >= from
         {
-            // The term of the new last entry stood in a segment that is gone; whatever comes of it, an entry
-            // that is missing for good is reported as damage.
+            // The term of the new last entry was in a deleted segment, so use 0. If that entry is still missing at the end of recovery, it
+            // is reported as corruption anyway.
             let below = from.checked_sub(1).filter(|b| self.purged.is_none_or(|(purged, _)| *b > purged));
             self.missing = below.map(|index| (index, 0));
         }
     }
 
-    /// Forgets entries up to `upto`; behind the last one, the log is empty and goes on from there.
-    pub(crate) fn purge(&mut self, upto: IndexTerm, mut gone: impl FnMut(Place, Option<Entry>)) {
+    /// Removes the entries up to `upto`. If that is past the last entry, the log becomes empty and continues after `upto`.
+    pub(crate) fn purge(&mut self, upto: IndexTerm, mut on_removed: impl FnMut(Location, Option<Entry>)) {
         if self.purged.is_some_and(|(purged, _)| purged >= upto.0) {
             return;
         }
-        while !self.places.is_empty() && self.first <= upto.0 {
-            let in_memory = self.cached.len() == self.places.len();
+        while !self.locations.is_empty() && self.first <= upto.0 {
+            let in_memory = self.cached.len() == self.locations.len();
             let entry = if in_memory { self.cached.pop_front() } else { None };
-            self.bytes -= self.places.front().map_or(0, Place::size);
-            self.places.pop_front().into_iter().for_each(|place| gone(place, entry.clone()));
+            self.bytes -= self.locations.front().map_or(0, Location::size);
+            self.locations.pop_front().into_iter().for_each(|location| on_removed(location, entry.clone()));
             self.first += 1;
         }
         self.purged = Some(upto);
         self.missing = self.missing.filter(|(index, _)| *index > upto.0);
-        if self.places.is_empty() {
+        if self.locations.is_empty() {
             self.first = upto.0.saturating_add(1);
         }
     }
 
-    /// Forgets everything; the next entry is behind `last`.
-    pub(crate) fn reset(&mut self, last: IndexTerm, gone: impl FnMut(Place, Option<Entry>)) {
-        self.truncate(0, gone);
+    /// Removes all entries. The next entry follows `last`.
+    pub(crate) fn reset(&mut self, last: IndexTerm, on_removed: impl FnMut(Location, Option<Entry>)) {
+        self.truncate(0, on_removed);
         self.purged = Some(last);
         self.missing = None;
         self.first = last.0.saturating_add(1);
     }
 
-    /// After recovery: whether entries are missing between `purged` and the first place. If so the log is
-    /// emptied, as an intact prefix has no gap. Returns the last missing index.
-    pub(crate) fn drop_behind_gap(&mut self) -> Option<u64> {
+    /// Called after recovery. If entries are missing between `purged` and the first live entry, empties the shard, because an intact prefix
+    /// has no gap, and returns the last missing index.
+    pub(crate) fn clear_if_gap(&mut self) -> Option<u64> {
         let (missing, _) = self.missing.take()?;
         self.truncate(0, |_, _| ());
         self.first = self.purged.map_or(0, |(index, _)| index + 1);
@@ -222,7 +221,7 @@ mod tests {
     fn shard(range: std::ops::Range<u64>) -> Shard {
         let mut shard = Shard::default();
         for index in range {
-            shard.push(index, Place { lsn: index * 100, term: 1, len: 10 });
+            shard.push(index, Location { lsn: index * 100, term: 1, len: 10 });
             shard.cache(Entry { index, term: 1, kind: 0, payload: Bytes::new() });
         }
         shard
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_purge_behind_the_end_empties_the_log_and_moves_it() {
+    fn a_purge_past_the_end_empties_and_advances_the_log() {
         let mut shard = shard(0..3);
         shard.purge((9, 4), |_, _| ());
         assert_eq!(shard.state(), ShardState { purged: Some((9, 4)), last: Some((9, 4)), bytes: 0 });
@@ -251,25 +250,25 @@ mod tests {
     fn evicted_entries_keep_their_place() {
         let mut shard = shard(0..3);
         shard.evict();
-        assert!(shard.cached(0).is_none() && shard.place(0).is_some());
-        assert_eq!(shard.cached_from().map(|place| place.lsn), Some(100));
-        let mut gone = Vec::new();
-        shard.purge((1, 1), |place, entry| gone.push((place.lsn, entry.is_some())));
-        assert_eq!(gone, [(0, false), (100, true)]);
+        assert!(shard.cached(0).is_none() && shard.location(0).is_some());
+        assert_eq!(shard.cached_from().map(|location| location.lsn), Some(100));
+        let mut on_removed = Vec::new();
+        shard.purge((1, 1), |location, entry| on_removed.push((location.lsn, entry.is_some())));
+        assert_eq!(on_removed, [(0, false), (100, true)]);
     }
 
     #[test]
     fn what_an_older_segment_held_is_missing_until_a_purge_forgets_it() {
         let mut shard = Shard::from_start(Some((4, 1)), Some((9, 1)));
-        shard.push(10, Place { lsn: 0, term: 1, len: 0 });
+        shard.push(10, Location { lsn: 0, term: 1, len: 0 });
         shard.purge((8, 1), |_, _| ());
-        assert_eq!(shard.drop_behind_gap(), Some(9));
+        assert_eq!(shard.clear_if_gap(), Some(9));
         assert_eq!(shard.state().last, Some((8, 1)));
 
         let mut shard = Shard::from_start(Some((4, 1)), Some((9, 1)));
-        shard.push(10, Place { lsn: 0, term: 1, len: 0 });
+        shard.push(10, Location { lsn: 0, term: 1, len: 0 });
         shard.purge((9, 1), |_, _| ());
-        assert_eq!(shard.drop_behind_gap(), None);
+        assert_eq!(shard.clear_if_gap(), None);
         assert_eq!(shard.state().last, Some((10, 1)));
     }
 }

@@ -1,8 +1,7 @@
-//! The file `votes`: the last vote of each shard, in two copies.
+//! The `votes` file: the latest Raft vote of each shard, in two copies.
 //!
-//! Each shard has a slot of two pages, one for each copy. A vote is written to copy A and fsynced, then to copy
-//! B and fsynced, and only then complete: at every moment one copy is whole, and a vote that was completed
-//! stands in both, so that no single damaged page makes a node forget it.
+//! Each shard has a slot of two pages, one per copy. A save writes and fsyncs copy A, then writes and fsyncs copy B, and only then
+//! completes. One copy is therefore always intact, and a completed vote is in both, so a single damaged page cannot lose it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +26,7 @@ const FIXED_BYTES: usize = 4 + 4 + 4 + 4 + 8;
 #[derive(Debug, Default)]
 pub(crate) struct Votes {
     saved: BTreeMap<ShardId, Saved>,
-    /// Slots without an owner, to be used again.
+    /// Unused slots, available for reuse.
     free: Vec<u32>,
     /// Slots in the file.
     count: u32,
@@ -40,16 +39,16 @@ struct Saved {
     vote: Bytes,
 }
 
-/// Votes to write in one go: slot and page.
+/// Vote pages to write together, by slot.
 pub(crate) type VotePages = BTreeMap<u32, Bytes>;
 
-/// What the file was found to hold.
+/// The result of reading the file.
 #[derive(Debug, Default)]
-pub(crate) struct FoundVotes {
+pub(crate) struct RecoveredVotes {
     pub(crate) votes: Votes,
     /// A completed vote cannot be read.
     pub(crate) lost: bool,
-    /// What makes both copies of every vote whole and durable.
+    /// The operations that make both copies of every vote intact and durable.
     pub(crate) repair: Vec<Op>,
 }
 
@@ -62,7 +61,7 @@ impl Votes {
         self.saved.get(&shard).map(|saved| saved.vote.clone())
     }
 
-    /// Notes a vote and returns where it is written.
+    /// Updates a vote in memory and returns the slot and page to write.
     pub(crate) fn set(&mut self, shard: ShardId, vote: Bytes) -> (u32, Bytes) {
         assert!(vote.len() <= VOTE_BYTES_MAX);
         let (slot, sequence) = match self.saved.get(&shard) {
@@ -85,14 +84,14 @@ impl Votes {
         self.saved.contains_key(&shard) || self.saved.len() < SHARDS_MAX
     }
 
-    /// What empties slots without an owner, whose contents would be taken for a lost vote again.
+    /// The operations that zero unused slots, whose contents would otherwise be reported as a lost vote again.
     pub(crate) fn clear_free_slots(&self, dir: &Path) -> Vec<Op> {
         let zeros = Bytes::from(vec![0; PAGE_BYTES]);
         save_ops(dir, &self.free.iter().map(|slot| (*slot, zeros.clone())).collect())
     }
 }
 
-/// What writes votes durably: all copies A, then all copies B.
+/// The operations that save votes durably: all A copies first, then all B copies.
 pub(crate) fn save_ops(dir: &Path, pages: &VotePages) -> Vec<Op> {
     if pages.is_empty() {
         return Vec::new();
@@ -116,13 +115,13 @@ fn offset(slot: u32, copy: u64) -> u64 {
     u64::from(slot) * SLOT_BYTES + copy * PAGE_BYTES as u64
 }
 
-/// Reads the file. One that is not there holds no votes.
-pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<FoundVotes> {
+/// Reads the file. A missing file has no votes.
+pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<RecoveredVotes> {
     let path: Arc<Path> = Votes::path(dir).into();
     let len = disk.len(&path)?.unwrap_or(0);
-    let mut found = FoundVotes::default();
+    let mut found = RecoveredVotes::default();
     found.votes.count = u32::try_from(len.div_ceil(SLOT_BYTES).min(2 * SHARDS_MAX as u64)).expect("limited");
-    // The copy that is worse is made whole first, and the better one only when that is durable.
+    // Repair the older or damaged copy first, and rewrite the other only after that is durable.
     let (mut first, mut second) = (Vec::new(), Vec::new());
     for slot in 0..found.votes.count {
         let a = read_page(disk, &path, offset(slot, 0))?;
@@ -130,7 +129,7 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<FoundVotes> {
         let (vote_a, vote_b) = (decode(&a), decode(&b));
         let (sequence_a, sequence_b) = (sequence(&vote_a), sequence(&vote_b));
         let Some((shard, sequence, vote)) = (if sequence_a > sequence_b { vote_a } else { vote_b }) else {
-            // A vote is complete when copy B is durable: before the first one, copy B has never been written.
+            // A vote completes when copy B is durable, so an all-zero copy B means that no vote ever completed.
             found.lost |= b.iter().any(|byte| *byte != 0);
             found.votes.free.push(slot);
             continue;
@@ -150,7 +149,7 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<FoundVotes> {
 
 impl Votes {
     fn note(&mut self, shard: ShardId, saved: Saved) {
-        // A slot that was free and held a former vote of the same shard loses to the newer one.
+        // If a freed slot still has an older vote of the same shard, the newer vote wins.
         match self.saved.get(&shard) {
             Some(other) if other.sequence >= saved.sequence => self.free.push(saved.slot),
             _ => self.saved.insert(shard, saved).into_iter().for_each(|old| self.free.push(old.slot)),

@@ -1,4 +1,4 @@
-//! Recovery of folders that were damaged at will: no panic, and never an entry that was not appended (R6).
+//! Recovery of randomly corrupted log directories must not panic or return an entry that was never appended (R6).
 
 #![allow(unreachable_pub, reason = "the disk is shared by test files")]
 
@@ -26,11 +26,11 @@ fn payload(index: u64, len: usize) -> Vec<u8> {
     (0..len).map(|at| (index as u8).wrapping_mul(31).wrapping_add(at as u8)).collect()
 }
 
-/// A folder with some segments, and every payload that it ever held.
-#[allow(clippy::type_complexity, reason = "a disk, and what is on it by shard and index")]
+/// A log directory with several segments, and every payload that was ever appended to it.
+#[allow(clippy::type_complexity, reason = "a disk and its payloads by index and term")]
 fn written(rng: &mut Rng) -> (Arc<TestDisk>, BTreeMap<(u64, u64), Vec<u8>>) {
     let disk = TestDisk::inline();
-    let (log, _) = Log::open(disk.clone(), Path::new("log"), options()).expect("an empty folder");
+    let (log, _) = Log::open(disk.clone(), Path::new("log"), options()).expect("an empty directory");
     let (mut known, mut next, mut term) = (BTreeMap::new(), 0, 1);
     for _ in 0..20 + rng.below(20) {
         if rng.percent(10) && next > 2 {
@@ -75,7 +75,7 @@ fn damage(disk: &TestDisk, rng: &mut Rng) -> String {
         2 => disk.overwrite(path, at, &rng.next().to_le_bytes()),
         3 => disk.overwrite(path, at, &vec![0; rng.below(5_000) as usize]),
         4 => {
-            // A piece of the same or another file, as misdirected writes make it.
+            // A misdirected write: a chunk of this or another file.
             let other = disk.content(&files[rng.below(files.len() as u64) as usize]);
             let from = rng.below(other.len().max(1) as u64) as usize;
             let piece = &other[from.min(other.len())..(from + rng.below(2_000) as usize).min(other.len())];
@@ -88,7 +88,7 @@ fn damage(disk: &TestDisk, rng: &mut Rng) -> String {
 }
 
 #[test]
-fn damaged_folders_open_or_are_refused() {
+fn damaged_dirs_open_or_are_refused() {
     let (mut opened, mut refused) = (0, 0);
     for seed in 0..300 {
         let rng = &mut Rng(seed);
@@ -98,13 +98,13 @@ fn damaged_folders_open_or_are_refused() {
             refused += 1;
             continue;
         };
-        // The node would not start with it.
+        // A node would refuse to start with this log.
         let is_lost = recovery.damage.is_some_and(|damage| damage.below_durable);
         *(if is_lost { &mut refused } else { &mut opened }) += 1;
         let state = log.state(S);
         let end = state.last.map_or(0, |(index, _)| index + 1);
         let first = state.purged.map_or(0, |(index, _)| index + 1);
-        // A read may say that the disk has damaged it since; it never makes up an entry.
+        // A read may report corruption, but must never return a wrong entry.
         if let Ok(entries) = log.read(S, first..end, usize::MAX) {
             for entry in entries {
                 let appended = known.get(&(entry.index, entry.term));
@@ -116,7 +116,7 @@ fn damaged_folders_open_or_are_refused() {
                 );
             }
         }
-        // And it can be used, or says that it cannot.
+        // An append must succeed or fail without panicking.
         log.append(S, vec![Entry { index: end, term: 99, kind: 1, payload: vec![1; 100].into() }], done());
     }
     assert!(opened > 20 && refused > 20, "{opened} opened, {refused} refused");

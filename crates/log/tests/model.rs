@@ -1,5 +1,5 @@
-//! The log against a model of it, over random histories of requests, crashes, faults and bit flips. Each seed is
-//! one history; a failure names its seed, and `QUORATE_LOG_SEED=n` runs only that one.
+//! Model-based test of the write-ahead log, over random histories of requests, crashes, I/O errors and bit flips. Each seed is one history.
+//! A failure prints its seed, and `QUORATE_LOG_SEED=n` runs only that one.
 
 #![allow(unreachable_pub, reason = "the disk is shared by test files")]
 
@@ -16,9 +16,9 @@ use quorate_log::{Durability, Entry, IndexTerm, Log, Options, Recovery, ShardId}
 const DIR: &str = "log";
 const SHARDS: u64 = 3;
 
-/// One record.
+/// An operation that writes one record.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Append(u32, Entry),
     Truncate(u32, u64),
     Purge(u32, IndexTerm),
@@ -39,36 +39,36 @@ impl Shard {
 
 type Shards = BTreeMap<u32, Shard>;
 
-fn apply(shards: &mut Shards, act: &Act) {
+fn apply(shards: &mut Shards, act: &Action) {
     match act {
-        Act::Append(shard, entry) => {
+        Action::Append(shard, entry) => {
             shards.entry(*shard).or_default().entries.insert(entry.index, entry.clone());
         }
-        Act::Truncate(shard, from) => {
+        Action::Truncate(shard, from) => {
             shards.entry(*shard).or_default().entries.split_off(from);
         }
-        Act::Purge(shard, upto) => {
+        Action::Purge(shard, upto) => {
             let shard = shards.entry(*shard).or_default();
             if shard.purged.is_none_or(|(index, _)| index < upto.0) {
                 shard.entries = shard.entries.split_off(&(upto.0 + 1));
                 shard.purged = Some(*upto);
             }
         }
-        Act::Reset(shard, last) => {
+        Action::Reset(shard, last) => {
             *shards.entry(*shard).or_default() = Shard { purged: Some(*last), entries: BTreeMap::new() };
         }
     }
 }
 
-/// What completions said.
+/// The results that completions have reported.
 #[derive(Default)]
-struct Heard {
-    /// Acts up to here are complete.
+struct Completed {
+    /// The number of actions that have completed.
     complete: usize,
-    /// Acts up to here survive the operating system.
+    /// The number of actions that survive an operating system crash.
     durable: usize,
     votes: BTreeMap<u32, u64>,
-    /// The relaxed mode is in force for certain.
+    /// `Durability::EverySecond` is certainly in effect.
     relaxed: bool,
     wants_relaxed: bool,
     /// The number of the last request that was completed.
@@ -81,19 +81,19 @@ struct World {
     disk: Arc<TestDisk>,
     log: Log,
     options: Options,
-    /// Where the last recovery left off.
+    /// The state after the last recovery.
     base: Shards,
-    /// What was asked since.
-    acts: Vec<Act>,
+    /// The actions requested since then.
+    acts: Vec<Action>,
     now: Shards,
-    heard: Arc<Mutex<Heard>>,
+    completed: Arc<Mutex<Completed>>,
     requests: u64,
-    /// Votes are numbers here: the last one asked for.
+    /// The last vote requested for each shard. Votes are counters here.
     votes: BTreeMap<u32, u64>,
-    /// Appends are complete when durable, as far as the caller knows.
+    /// From the caller's view, `Durability::Always` is in effect.
     always: bool,
     nonce: u64,
-    /// Every entry that ever was.
+    /// Every entry ever appended.
     history: BTreeMap<(u32, u64, u64), Vec<Entry>>,
     suspect: bool,
 }
@@ -112,8 +112,8 @@ impl World {
         let disk = TestDisk::manual();
         let options = options(&mut rng);
         let (log, recovery) = Log::open(disk.clone(), Path::new(DIR), options.clone()).unwrap();
-        log.set_prompt(rng.percent(50));
-        assert!(recovery.fresh && recovery.is_sound() && recovery.starts == 1, "{recovery:?}");
+        log.set_inline_writes(rng.percent(50));
+        assert!(recovery.fresh && recovery.is_intact() && recovery.starts == 1, "{recovery:?}");
         let always = options.durability == Durability::Always;
         World {
             rng,
@@ -123,10 +123,10 @@ impl World {
             base: Shards::new(),
             acts: Vec::new(),
             now: Shards::new(),
-            heard: Arc::new(Mutex::new(Heard {
+            completed: Arc::new(Mutex::new(Completed {
                 relaxed: !always,
                 wants_relaxed: !always,
-                ..Heard::default()
+                ..Completed::default()
             })),
             requests: 0,
             votes: BTreeMap::new(),
@@ -137,34 +137,34 @@ impl World {
         }
     }
 
-    fn done(&mut self, hear: impl FnOnce(&mut Heard) + Send + 'static) -> quorate_env::Completion {
+    fn done(&mut self, on_complete: impl FnOnce(&mut Completed) + Send + 'static) -> quorate_env::Completion {
         self.requests += 1;
-        let (heard, order) = (self.heard.clone(), self.requests);
+        let (completed, order) = (self.completed.clone(), self.requests);
         Box::new(move |result| {
-            let mut heard = heard.lock().unwrap();
+            let mut completed = completed.lock().unwrap();
             match result {
                 Ok(()) => {
-                    assert!(order > heard.order, "completions come in order");
-                    assert!(!heard.failed, "nothing succeeds after a failure");
-                    heard.order = order;
-                    hear(&mut heard);
+                    assert!(order > completed.order, "completions come in order");
+                    assert!(!completed.failed, "nothing succeeds after a failure");
+                    completed.order = order;
+                    on_complete(&mut completed);
                 }
-                Err(_) => heard.failed = true,
+                Err(_) => completed.failed = true,
             }
         })
     }
 
     fn done_acts(&mut self) -> quorate_env::Completion {
         let (acts, always) = (self.acts.len(), self.always);
-        self.done(move |heard| {
-            heard.complete = acts;
+        self.done(move |completed| {
+            completed.complete = acts;
             if always {
-                heard.durable = acts;
+                completed.durable = acts;
             }
         })
     }
 
-    fn act(&mut self, act: Act) {
+    fn act(&mut self, act: Action) {
         apply(&mut self.now, &act);
         self.acts.push(act);
     }
@@ -178,7 +178,7 @@ impl World {
             60..68 => {
                 let low = purged.map_or(0, |p| p.0 + 1);
                 let from = low + self.rng.below(last.map_or(0, |l| l.0 + 2).saturating_sub(low));
-                self.act(Act::Truncate(id, from));
+                self.act(Action::Truncate(id, from));
                 let done = self.done_acts();
                 self.log.truncate(ShardId(id), from, done);
             }
@@ -187,13 +187,13 @@ impl World {
                 let first = shard.entries.keys().next().copied().unwrap_or(last);
                 let at = first + self.rng.below(last - first + 3);
                 let upto = (at, shard.entries.get(&at).map_or(term, |e| e.term));
-                self.act(Act::Purge(id, upto));
+                self.act(Action::Purge(id, upto));
                 let done = self.done_acts();
                 self.log.purge(ShardId(id), upto, done);
             }
             80..82 => {
                 let to = (last.map_or(0, |l| l.0) + self.rng.below(20), last.map_or(1, |l| l.1) + 1);
-                self.act(Act::Reset(id, to));
+                self.act(Action::Reset(id, to));
                 let done = self.done_acts();
                 self.log.reset(ShardId(id), to, done);
             }
@@ -201,14 +201,14 @@ impl World {
                 let vote = self.votes.entry(id).or_default();
                 *vote += 1;
                 let vote = *vote;
-                let done = self.done(move |heard| {
-                    heard.votes.insert(id, vote);
+                let done = self.done(move |completed| {
+                    completed.votes.insert(id, vote);
                 });
                 self.log.save_vote(ShardId(id), Bytes::from(vote.to_string()), done);
             }
             88..92 => {
                 let acts = self.acts.len();
-                let done = self.done(move |heard| (heard.complete, heard.durable) = (acts, acts));
+                let done = self.done(move |completed| (completed.complete, completed.durable) = (acts, acts));
                 match self.rng.percent(50) {
                     true => self.log.sync(done),
                     false => self.log.sync_written(),
@@ -231,7 +231,7 @@ impl World {
             payload.resize(8 + size as usize, self.nonce as u8);
             let entry = Entry { index, term, kind: self.nonce as u8, payload: payload.into() };
             self.history.entry((id, index, term)).or_default().push(entry.clone());
-            self.act(Act::Append(id, entry.clone()));
+            self.act(Action::Append(id, entry.clone()));
             entries.push(entry);
         }
         let done = self.done_acts();
@@ -242,21 +242,21 @@ impl World {
         let acts = self.acts.len();
         if self.always {
             self.always = false;
-            self.heard.lock().unwrap().wants_relaxed = true;
-            let done = self.done(|heard| heard.relaxed = heard.wants_relaxed);
+            self.completed.lock().unwrap().wants_relaxed = true;
+            let done = self.done(|completed| completed.relaxed = completed.wants_relaxed);
             self.log.set_durability(Durability::EverySecond, done);
         } else {
-            // Requests that follow are in the new mode: they are carried out in order.
+            // Requests execute in order, so later ones use the new mode.
             self.always = true;
-            let mut heard = self.heard.lock().unwrap();
-            (heard.relaxed, heard.wants_relaxed) = (false, false);
-            drop(heard);
-            let done = self.done(move |heard| (heard.complete, heard.durable) = (acts, acts));
+            let mut completed = self.completed.lock().unwrap();
+            (completed.relaxed, completed.wants_relaxed) = (false, false);
+            drop(completed);
+            let done = self.done(move |completed| (completed.complete, completed.durable) = (acts, acts));
             self.log.set_durability(Durability::Always, done);
         }
     }
 
-    /// Everything is visible at once, from memory or from disk.
+    /// Checks that every change is readable immediately, from the cache or from disk.
     fn check_reads(&mut self) {
         if self.log.failed().is_some() {
             assert!(self.log.read(ShardId(0), 0..1, 1).is_err());
@@ -286,7 +286,7 @@ impl World {
         }
     }
 
-    /// Opens again, possibly through crashes of the opening itself.
+    /// Reopens the log, possibly crashing during recovery.
     fn reopen(&mut self) -> (Recovery, bool) {
         self.options = options(&mut self.rng);
         let mut lost_power = false;
@@ -298,7 +298,7 @@ impl World {
             let stopped = self.disk.has_stopped();
             assert_eq!(opened.is_err(), stopped);
             if !stopped {
-                // What is left of the fuse must not hit the world.
+                // Disarm the pending halt.
                 self.disk.stop_after(u64::MAX);
                 let (log, recovery) = opened.unwrap();
                 self.log = log;
@@ -312,13 +312,13 @@ impl World {
             }
         }
         let (log, recovery) = Log::open(self.disk.clone(), Path::new(DIR), self.options.clone()).unwrap();
-        log.set_prompt(self.rng.percent(50));
+        log.set_inline_writes(self.rng.percent(50));
         self.log = log;
         (recovery, lost_power)
     }
 
     fn restart(&mut self) {
-        // A member that failed an fsync may die with its machine at once.
+        // The machine may lose power right after a failed fsync.
         let power = self.rng.percent(60);
         match power {
             true => self.disk.crash(&mut self.rng),
@@ -326,36 +326,36 @@ impl World {
         }
         let (recovery, also_power) = self.reopen();
         self.check_recovery(&recovery, power, power || also_power);
-        self.go_on(contents(&self.log));
+        self.continue_from(contents(&self.log));
     }
 
-    /// `at_once`: power was lost before anything was opened again; `power`: at any time.
+    /// `at_once`: power was lost before any reopen. `power`: power was lost at any point.
     fn check_recovery(&mut self, recovery: &Recovery, at_once: bool, power: bool) {
-        let heard = self.heard.lock().unwrap();
+        let completed = self.completed.lock().unwrap();
         assert!(recovery.damage.as_ref().is_none_or(|d| !d.below_durable), "{recovery:?}");
         assert!(
             !recovery.vote_lost && !recovery.discarded && !recovery.clean && !recovery.fresh,
             "{recovery:?}"
         );
-        if at_once && heard.relaxed {
+        if at_once && completed.relaxed {
             assert!(recovery.unsynced_lost, "{recovery:?}");
         }
         if self.suspect {
-            assert!(!recovery.is_sound(), "suspicion outlives restarts");
+            assert!(!recovery.is_intact(), "suspicion outlives restarts");
         }
-        let least = if power { heard.durable } else { heard.complete };
+        let least = if power { completed.durable } else { completed.complete };
         let found = contents(&self.log);
         self.assert_is_prefix(&found, least, recovery);
         for (shard, asked) in &self.votes {
             let vote =
                 self.log.vote(ShardId(*shard)).map_or(0, |v| str::from_utf8(&v).unwrap().parse().unwrap());
-            let least = heard.votes.get(shard).copied().unwrap_or(0);
+            let least = completed.votes.get(shard).copied().unwrap_or(0);
             assert!((least..=*asked).contains(&vote), "vote {vote} of shard {shard}, complete is {least}");
         }
-        self.suspect = !recovery.is_sound();
+        self.suspect = !recovery.is_intact();
     }
 
-    /// What was found is what the first so many acts left, and at least `least` of them.
+    /// Asserts that `found` is the result of a prefix of the actions that has at least `least` of them.
     fn assert_is_prefix(&self, found: &Shards, least: usize, recovery: &Recovery) {
         let mut state = self.base.clone();
         let mut matches = Vec::new();
@@ -369,13 +369,13 @@ impl World {
         }
         assert!(
             matches.iter().any(|count| *count >= least),
-            "{least} of {} acts are complete, found what {matches:?} left: {recovery:?}",
+            "{least} of {} actions completed, but the recovered state matches prefixes {matches:?}: {recovery:?}",
             self.acts.len()
         );
     }
 
-    /// Takes what was found as the beginning.
-    fn go_on(&mut self, found: Shards) {
+    /// Continues with the recovered state as the new base.
+    fn continue_from(&mut self, found: Shards) {
         self.base = found;
         self.now = self.base.clone();
         self.acts.clear();
@@ -387,16 +387,16 @@ impl World {
             self.votes.insert(shard, vote);
         }
         let votes = self.votes.clone();
-        self.heard = Arc::new(Mutex::new(Heard {
+        self.completed = Arc::new(Mutex::new(Completed {
             votes,
             relaxed: !self.always,
             wants_relaxed: !self.always,
-            ..Heard::default()
+            ..Completed::default()
         }));
         self.requests = 0;
         if self.suspect && self.rng.percent(50) {
             let done = self.done(|_| ());
-            self.log.trust(done);
+            self.log.clear_suspicion(done);
             self.disk.settle();
             self.suspect = false;
         }
@@ -475,7 +475,7 @@ fn a_failed_write_or_fsync_stops_everything_and_still_loses_nothing() {
             world.disk.settle();
             let failed = world.log.failed().is_some();
             assert!(failed || !failed_before);
-            assert_eq!(failed, world.heard.lock().unwrap().failed, "after a failure every request fails");
+            assert_eq!(failed, world.completed.lock().unwrap().failed, "after a failure every request fails");
             world.restart();
         }
     });
@@ -491,23 +491,23 @@ fn a_clean_end_is_found_clean_and_complete() {
                 world.step();
             }
             let acts = world.acts.len();
-            let done = world.done(move |heard| heard.durable = acts);
+            let done = world.done(move |completed| completed.durable = acts);
             world.log.close_clean(done);
             world.disk.settle();
-            assert_eq!(world.heard.lock().unwrap().durable, acts);
+            assert_eq!(world.completed.lock().unwrap().durable, acts);
             world.disk.crash(&mut world.rng);
             let (log, recovery) =
                 Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
             world.log = log;
-            assert!(recovery.clean && recovery.is_sound() && recovery.damage.is_none(), "{recovery:?}");
+            assert!(recovery.clean && recovery.is_intact() && recovery.damage.is_none(), "{recovery:?}");
             assert!(!recovery.os_crashed && recovery.torn_tail_bytes == 0, "{recovery:?}");
             assert_eq!(contents(&world.log), without_empty(&world.now));
-            world.go_on(contents(&world.log));
+            world.continue_from(contents(&world.log));
         }
     });
 }
 
-/// Flips one bit anywhere, restarts, and looks: either it is reported, or it changed nothing.
+/// Flips one random bit and restarts. Recovery must report the flip unless it had no effect.
 #[test]
 fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
     seeds("flips", 600, |seed| {
@@ -520,7 +520,8 @@ fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
             let clean = world.rng.percent(30);
             if clean {
                 let acts = world.acts.len();
-                let done = world.done(move |heard| (heard.complete, heard.durable) = (acts, acts));
+                let done =
+                    world.done(move |completed| (completed.complete, completed.durable) = (acts, acts));
                 world.log.close_clean(done);
                 world.disk.settle();
             }
@@ -543,14 +544,14 @@ fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
                     assert!(known.contains(entry), "round {round}: wrong data in {entry:?}");
                 }
             }
-            if recovery.is_sound() {
-                // Only `clean` or a tail that was never complete may be the less for it.
-                let least = world.heard.lock().unwrap().durable;
+            if recovery.is_intact() {
+                // Only the clean-shutdown marker or an unacknowledged tail may be lost.
+                let least = world.completed.lock().unwrap().durable;
                 world.assert_is_prefix(&found, least, &recovery);
             }
             if let Some(damage) = recovery.damage.as_ref().filter(|d| d.below_durable) {
                 assert!(
-                    file == damage.file || damage.file.exists() || !recovery.is_sound(),
+                    file == damage.file || damage.file.exists() || !recovery.is_intact(),
                     "{damage} for {at}"
                 );
                 let refused = Arc::new(Mutex::new(None));
@@ -560,7 +561,7 @@ fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
                 let done = Box::new(move |r: std::io::Result<()>| *answer.lock().unwrap() = Some(r.is_err()));
                 world.log.append(ShardId(0), vec![entry], done);
                 assert_eq!(*refused.lock().unwrap(), Some(true), "a damaged log is read-only");
-                // Killed before it is discarded, it is as damaged as before.
+                // After a kill before the discard, the same damage is reported again.
                 world.disk.kill(&mut world.rng);
                 let (log, again) =
                     Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
@@ -577,10 +578,10 @@ fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
                 assert_eq!(contents(&world.log), found);
             }
             world.suspect = true;
-            world.go_on(found);
-            world.log.trust(Box::new(|r| r.unwrap()));
+            world.continue_from(found);
+            world.log.clear_suspicion(Box::new(|r| r.unwrap()));
             world.disk.settle();
-            world.heard.lock().unwrap().votes.clear();
+            world.completed.lock().unwrap().votes.clear();
         }
     });
 }

@@ -1,4 +1,4 @@
-//! What the log promises, one scenario each.
+//! One scenario for each guarantee of the write-ahead log.
 
 #![allow(unreachable_pub, reason = "the disk is shared by test files")]
 
@@ -36,12 +36,12 @@ fn entry(index: u64, len: usize) -> Entry {
     Entry { index, term: 1, kind: index as u8, payload: vec![(index as u8).wrapping_add(1); len].into() }
 }
 
-/// A request's number and what its completion said.
-type Told = Vec<(u64, Result<(), io::ErrorKind>)>;
+/// Request numbers and their results.
+type Results = Vec<(u64, Result<(), io::ErrorKind>)>;
 
-/// Collects outcomes in the order they are told.
+/// Collects results in completion order.
 #[derive(Clone, Default)]
-struct Outcomes(Arc<Mutex<Told>>);
+struct Outcomes(Arc<Mutex<Results>>);
 
 impl Outcomes {
     fn done(&self, number: u64) -> Completion {
@@ -49,7 +49,7 @@ impl Outcomes {
         Box::new(move |result| outcomes.lock().unwrap().push((number, result.map_err(|e| e.kind()))))
     }
 
-    fn take(&self) -> Told {
+    fn take(&self) -> Results {
         std::mem::take(&mut *self.0.lock().unwrap())
     }
 }
@@ -62,7 +62,7 @@ fn segments(disk: &TestDisk) -> Vec<PathBuf> {
     disk.files().into_iter().filter(|file| file.extension().is_some_and(|e| e == "log")).collect()
 }
 
-/// Where a payload stands: the file and the byte.
+/// The file and offset of a payload.
 fn find(disk: &TestDisk, payload: &[u8]) -> (PathBuf, u64) {
     let place = segments(disk).into_iter().find_map(|file| {
         let content = disk.content(&file);
@@ -73,7 +73,7 @@ fn find(disk: &TestDisk, payload: &[u8]) -> (PathBuf, u64) {
 }
 
 #[test]
-fn appends_that_arrive_while_one_is_at_the_disk_share_one_fsync() {
+fn group_commit_shares_one_fsync_among_waiting_appends() {
     let disk = TestDisk::manual();
     let (log, _) = open(&disk);
     let (before, outcomes) = (log.stats(), Outcomes::default());
@@ -81,7 +81,7 @@ fn appends_that_arrive_while_one_is_at_the_disk_share_one_fsync() {
     for index in 1..=100 {
         log.append(S, vec![entry(index, 1000)], outcomes.done(index));
     }
-    assert_eq!(disk.submissions(), 1, "one at the disk, the others gather");
+    assert_eq!(disk.submissions(), 1, "one group is in flight and the other appends form the next");
     assert_eq!(outcomes.take(), []);
     disk.settle();
     assert_eq!(disk.submissions(), 2);
@@ -96,8 +96,8 @@ fn shards_share_fsyncs_and_a_completion_may_append_again() {
     let disk = TestDisk::inline();
     let (log, _) = open(&disk);
     let again = log.clone();
-    let told = Outcomes::default();
-    let second = told.done(2);
+    let outcomes = Outcomes::default();
+    let second = outcomes.done(2);
     log.append(
         ShardId(1),
         vec![entry(0, 5)],
@@ -106,7 +106,7 @@ fn shards_share_fsyncs_and_a_completion_may_append_again() {
             again.append(ShardId(2), vec![entry(0, 5)], second);
         }),
     );
-    assert_eq!(told.take(), [(2, Ok(()))]);
+    assert_eq!(outcomes.take(), [(2, Ok(()))]);
     assert_eq!(log.state(ShardId(2)).last, Some((0, 1)));
 }
 
@@ -124,7 +124,7 @@ fn an_append_is_complete_only_after_the_fsync_and_in_every_second_mode_before_it
         log.append(S, vec![entry(1, 10)], outcomes.done(1));
         log.sync(outcomes.done(2));
         disk.settle();
-        // In `Always` the append brings its own fsync, and the sync behind it finds nothing left to do.
+        // Under `Always` the append has its own fsync, and the following sync has nothing to do.
         assert_eq!(log.stats().fsyncs - synced, 1);
         disk.crash(&mut Rng(3));
         let (log, recovery) = open(&disk);
@@ -159,7 +159,7 @@ fn appends_do_not_wait_for_the_sync_of_each_second() {
 }
 
 #[test]
-fn a_failed_sync_of_a_second_stops_everything() {
+fn a_failed_background_fsync_stops_the_log() {
     let disk = TestDisk::manual();
     let (log, _) = open_with(&disk, options(1 << 20, Durability::EverySecond));
     let outcomes = Outcomes::default();
@@ -173,29 +173,29 @@ fn a_failed_sync_of_a_second_stops_everything() {
 }
 
 #[test]
-fn a_prompt_log_has_written_when_it_is_asked_unless_something_is_to_be_fsynced() {
+fn inline_appends_complete_at_once_unless_an_fsync_is_needed() {
     let disk = TestDisk::manual();
     let (log, _) = open_with(&disk, options(1 << 20, Durability::EverySecond));
     let outcomes = Outcomes::default();
     log.append(S, vec![entry(0, 10)], outcomes.done(0));
-    assert_eq!((outcomes.take(), log.is_prompt()), (vec![], false), "it is not yet");
+    assert_eq!((outcomes.take(), log.appends_inline()), (vec![], false), "inline writes are off by default");
     disk.settle();
     outcomes.take();
-    log.set_prompt(true);
-    assert!(log.is_prompt());
+    log.set_inline_writes(true);
+    assert!(log.appends_inline());
     let synced = log.stats().fsyncs;
     log.append(S, vec![entry(1, 10)], outcomes.done(1));
     assert_eq!(outcomes.take(), [(1, Ok(()))]);
     log.sync(outcomes.done(2));
     log.append(S, vec![entry(2, 10)], outcomes.done(3));
-    assert_eq!(outcomes.take(), [], "what comes behind an fsync waits for it");
+    assert_eq!(outcomes.take(), [], "a write queued after an fsync waits for it");
     disk.settle();
     assert_eq!(outcomes.take(), [(2, Ok(())), (3, Ok(()))]);
     assert_eq!(log.stats().fsyncs - synced, 1);
 
     log.set_durability(Durability::Always, outcomes.done(4));
     disk.settle();
-    assert!(!log.is_prompt());
+    assert!(!log.appends_inline());
     outcomes.take();
     log.append(S, vec![entry(3, 10)], outcomes.done(5));
     assert_eq!(outcomes.take(), []);
@@ -240,7 +240,7 @@ fn a_bit_flipped_below_a_later_group_is_corruption_and_is_not_cut() {
     for _ in 0..2 {
         let (log, recovery) = open(&disk);
         let damage = recovery.damage.as_ref().unwrap();
-        assert!(damage.below_durable && !recovery.is_sound(), "{recovery:?}");
+        assert!(damage.below_durable && !recovery.is_intact(), "{recovery:?}");
         assert_eq!((&damage.file, damage.offset), (&file, at - 40), "where the record begins");
         assert_eq!(
             log.read(S, 0..9, usize::MAX).unwrap(),
@@ -259,10 +259,10 @@ fn a_bit_flipped_below_a_later_group_is_corruption_and_is_not_cut() {
     log.append(S, vec![entry(2, 50)], ok());
     disk.crash(&mut Rng(1));
     let (log, recovery) = open(&disk);
-    assert!(recovery.discarded && recovery.damage.is_none() && !recovery.is_sound(), "{recovery:?}");
+    assert!(recovery.discarded && recovery.damage.is_none() && !recovery.is_intact(), "{recovery:?}");
     assert_eq!(log.read(S, 0..9, usize::MAX).unwrap().len(), 3, "entries 3 and 4 stay gone");
-    log.trust(ok());
-    assert!(open(&disk).1.is_sound());
+    log.clear_suspicion(ok());
+    assert!(open(&disk).1.is_intact());
 }
 
 #[test]
@@ -282,12 +282,12 @@ fn a_damaged_last_group_is_cut_and_the_suspicion_stays_until_trusted() {
         let (_, recovery) = open(&disk);
         assert!(recovery.last_group_damaged && recovery.torn_tail_bytes == 0, "{recovery:?}");
     }
-    log.trust(ok());
-    assert!(open(&disk).1.is_sound());
+    log.clear_suspicion(ok());
+    assert!(open(&disk).1.is_intact());
 }
 
 #[test]
-fn a_group_torn_by_a_crash_of_the_system_stays_suspect_across_restarts_that_are_none() {
+fn a_group_torn_by_an_os_crash_stays_suspect_across_process_restarts() {
     for by_the_system in [false, true] {
         let disk = TestDisk::inline();
         let (log, _) = open(&disk);
@@ -305,13 +305,13 @@ fn a_group_torn_by_a_crash_of_the_system_stays_suspect_across_restarts_that_are_
         let (log, second) = open(&disk);
         assert!(first.last_group_damaged && second.last_group_damaged && !second.os_crashed);
         assert_eq!((first.torn_by_crash, second.torn_by_crash), (by_the_system, by_the_system));
-        log.trust(ok());
+        log.clear_suspicion(ok());
         assert!(!open(&disk).1.torn_by_crash);
     }
 }
 
 #[test]
-fn a_look_finds_what_the_next_start_finds_and_changes_nothing() {
+fn a_read_only_open_matches_the_next_start_and_changes_nothing() {
     let disk = TestDisk::inline();
     let (log, _) = open_with(&disk, options(1 << 20, Durability::EverySecond));
     log.append(S, vec![entry(0, 100)], ok());
@@ -322,15 +322,16 @@ fn a_look_finds_what_the_next_start_finds_and_changes_nothing() {
     let (file, at) = find(&disk, &[3; 100]);
     disk.flip(&file, at * 8);
     let before: Vec<_> = disk.files().iter().map(|path| disk.content(path)).collect();
-    let (looked, found) = Log::look(disk.clone(), dir(), options(1 << 20, Durability::Always)).unwrap();
+    let (looked, found) =
+        Log::open_read_only(disk.clone(), dir(), options(1 << 20, Durability::Always)).unwrap();
     assert_eq!(looked.read(S, 0..9, 1 << 20).unwrap(), [entry(0, 100), entry(1, 100)]);
     let refused = Outcomes::default();
     looked.append(S, vec![entry(2, 1)], refused.done(0));
     looked.save_vote(S, Bytes::from_static(b"v"), refused.done(1));
-    looked.trust(refused.done(2));
+    looked.clear_suspicion(refused.done(2));
     assert!(refused.take().iter().all(|(_, result)| result.is_err()));
     assert_eq!(disk.files().iter().map(|path| disk.content(path)).collect::<Vec<_>>(), before);
-    assert_eq!(found.durable, [(S, 0)], "nothing stands behind the second entry that proves it");
+    assert_eq!(found.durable, [(S, 0)], "no later record proves the second entry durable");
     let (_, next) = open(&disk);
     assert_eq!(next, found);
 }
@@ -404,7 +405,7 @@ fn purging_removes_whole_segments_once_every_shard_allows_it() {
     assert_eq!(log.read(S, 45..50, 10).unwrap_err().kind(), io::ErrorKind::NotFound);
     disk.crash(&mut Rng(0));
     let (log, recovery) = open(&disk);
-    assert!(recovery.is_sound(), "{recovery:?}");
+    assert!(recovery.is_intact(), "{recovery:?}");
     assert_eq!(log.state(S).purged, Some((45, 1)));
     assert_eq!(
         log.read(S, 46..99, usize::MAX).unwrap(),
@@ -455,14 +456,14 @@ fn an_entry_larger_than_a_segment_gets_its_own() {
 }
 
 #[test]
-fn a_prepared_segment_makes_rolling_cost_no_folder_fsync() {
+fn a_prepared_segment_makes_rolling_cost_no_dir_fsync() {
     let disk = TestDisk::manual();
     let (log, _) = open_with(&disk, options(20_000, Durability::Always));
     for index in 0..11 {
         log.append(S, vec![entry(index, 1000)], ok());
         disk.settle();
     }
-    assert_eq!(segments(&disk).len(), 2, "half of the first is used: the second is there");
+    assert_eq!(segments(&disk).len(), 2, "the second segment is preallocated once the first is half full");
     assert_eq!(log.stats().segments, 1, "but not in use");
 }
 
@@ -478,7 +479,7 @@ fn the_next_segment_is_made_while_the_disk_is_never_idle() {
             disk.step_of(0);
         }
     }
-    assert!(disk.step_of(2), "it is being made");
+    assert!(disk.step_of(2), "preallocation is in progress");
     assert_eq!((segments(&disk).len(), log.stats().segments), (2, 1));
 }
 
@@ -499,7 +500,7 @@ fn a_segment_that_is_being_synced_keeps_its_name() {
     log.purge(S, (23, 1), ok());
     log.sync(ok());
     disk.settle_without_syncs();
-    assert_eq!(log.stats().segments, 2, "the first one is nobody's, but being synced");
+    assert_eq!(log.stats().segments, 2, "the first segment is obsolete but still being fsynced");
     disk.settle();
     assert_eq!((log.failed(), log.stats().segments), (None, 1));
 }
@@ -559,7 +560,7 @@ fn votes_survive_the_loss_of_either_copy_and_the_loss_of_both_is_reported() {
         if recovery.vote_lost {
             assert!(open(&disk).1.vote_lost, "until trusted");
             log.save_vote(S, Bytes::from_static(b"new"), ok());
-            log.trust(ok());
+            log.clear_suspicion(ok());
             let (log, recovery) = open(&disk);
             assert!(!recovery.vote_lost);
             assert_eq!(log.vote(S), Some(Bytes::from_static(b"new")));
@@ -572,17 +573,17 @@ fn votes_survive_the_loss_of_either_copy_and_the_loss_of_both_is_reported() {
 }
 
 #[test]
-fn lost_votes_of_nobody_in_particular_are_forgotten_when_trusted() {
+fn clearing_the_suspicion_zeroes_unreadable_vote_slots() {
     let disk = TestDisk::inline();
     let (log, _) = open(&disk);
     log.save_vote(S, Bytes::from_static(b"vote"), ok());
     disk.overwrite(&dir().join("votes"), 0, &[9; 8192]);
     let (log_again, recovery) = open(&disk);
     assert!(recovery.vote_lost);
-    log_again.trust(ok());
+    log_again.clear_suspicion(ok());
     assert!(!open(&disk).1.vote_lost);
     disk.delete(&dir().join("votes"));
-    assert!(open(&disk).1.vote_lost, "so is a file that is gone");
+    assert!(open(&disk).1.vote_lost, "a missing votes file also counts as a lost vote");
     drop(log);
 }
 
@@ -615,14 +616,14 @@ fn switching_to_always_makes_everything_before_it_durable() {
     disk.crash(&mut Rng(0));
     let (log, recovery) = open(&disk);
     assert_eq!(log.state(S).last, Some((1, 1)));
-    assert!(recovery.os_crashed && recovery.is_sound(), "{recovery:?}");
+    assert!(recovery.os_crashed && recovery.is_intact(), "{recovery:?}");
     log.set_durability(Durability::EverySecond, ok());
     disk.crash(&mut Rng(0));
     assert!(open(&disk).1.unsynced_lost);
 }
 
 #[test]
-fn a_folder_of_a_later_release_is_refused_and_left_alone() {
+fn a_dir_of_a_later_release_is_refused_and_left_alone() {
     let disk = TestDisk::inline();
     let (log, _) = open(&disk);
     log.close_clean(ok());
@@ -654,7 +655,7 @@ fn a_start_that_fails_half_way_does_not_hide_what_the_run_before_it_risked() {
 }
 
 #[test]
-fn what_proves_damage_stays_until_the_damaged_part_is_given_up() {
+fn evidence_of_corruption_is_kept_until_the_discard() {
     for seed in 0..60 {
         let disk = TestDisk::manual();
         let (log, _) = open_with(&disk, options(8_000, Durability::Always));
@@ -663,7 +664,7 @@ fn what_proves_damage_stays_until_the_damaged_part_is_given_up() {
             disk.settle();
         }
         disk.kill(&mut Rng(0));
-        // The last group of the first segment: only the segments behind it prove that it was durable.
+        // Corrupt the last group of the first segment. Only later segments prove that it was durable.
         let first = &segments(&disk)[0];
         let end = disk.content(first).iter().rposition(|byte| *byte != 0).unwrap() as u64;
         disk.flip(first, end * 8);
@@ -680,14 +681,14 @@ fn what_proves_damage_stays_until_the_damaged_part_is_given_up() {
         let (_, again) = open_with(&disk, options(8_000, Durability::Always));
         let damaged = again.damage.as_ref().is_some_and(|damage| damage.below_durable);
         assert!(damaged || again.discarded, "seed {seed}: {again:?}");
-        assert!(!again.is_sound());
+        assert!(!again.is_intact());
         if !damaged {
             assert_eq!(segments(&disk).len(), 2, "seed {seed}: the intact part and the new one");
         }
     }
 }
 
-/// A log whose last segment was another one before, with entries up to `count`.
+/// A log with `count` entries whose last segment is recycled.
 fn with_reused_segment(disk: &Arc<TestDisk>, count: u64) -> Log {
     let (log, _) = open_with(disk, options(16_000, Durability::Always));
     for index in 0..count {
@@ -700,7 +701,7 @@ fn with_reused_segment(disk: &Arc<TestDisk>, count: u64) -> Log {
 }
 
 #[test]
-fn a_segment_is_used_again_and_what_it_held_stays_dead() {
+fn stale_records_of_a_recycled_segment_stay_dead() {
     for seed in 0..60 {
         let (disk, mut rng) = (TestDisk::inline(), Rng(seed));
         let count = 100 + rng.below(30);
@@ -708,21 +709,21 @@ fn a_segment_is_used_again_and_what_it_held_stays_dead() {
         let last = segments(&disk).pop().unwrap();
         let spares = disk.files().iter().filter(|file| file.to_string_lossy().contains("spare-")).count();
         assert!(spares <= 4 && log.stats().bytes_on_disk >= 16_000 * spares as u64);
-        assert_eq!(disk.content(&last)[12], 1, "seed {seed}: {last:?} was another one before");
+        assert_eq!(disk.content(&last)[12], 1, "seed {seed}: {last:?} is recycled");
         if rng.percent(50) {
             disk.crash(&mut rng);
         } else {
             disk.kill(&mut rng);
         }
         let (log, recovery) = open_with(&disk, options(16_000, Durability::Always));
-        assert!(recovery.is_sound() && recovery.torn_tail_bytes == 0, "seed {seed}: {recovery:?}");
+        assert!(recovery.is_intact() && recovery.torn_tail_bytes == 0, "seed {seed}: {recovery:?}");
         let entries = log.read(S, count - 5..count + 9, usize::MAX).unwrap();
         assert_eq!(entries, (count - 5..count).map(|i| entry(i, 1000)).collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn a_write_that_lost_its_beginning_is_told_from_what_was_there_before() {
+fn a_torn_write_in_a_recycled_segment_is_detected() {
     let disk = TestDisk::inline();
     let log = with_reused_segment(&disk, 103);
     let file =

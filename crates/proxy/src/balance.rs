@@ -1,24 +1,24 @@
-//! Which of the nodes that are fit gets a read.
+//! Load-balancing policies: which of the eligible nodes gets a read.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::nodes::NodeSeen;
+use crate::nodes::NodeHealth;
 
-/// How reads of READONLY connections are spread.
+/// How the reads of READONLY connections are distributed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Balance {
-    /// In turn among those of the proxy's zone, or of the zone that answers soonest.
+    /// Round robin within the proxy's zone, or else within the zone with the lowest round-trip time.
     NearestZone,
-    /// In turn.
+    /// Round robin over all eligible nodes.
     RoundRobin,
-    /// To the one that owes this proxy the fewest replies.
+    /// The node with the fewest outstanding requests from this proxy.
     LeastOutstanding,
-    /// By the slot of the key. A node that comes takes its share from all others, and nothing else changes its place.
+    /// By the slot of the key. A new node takes its share from all others, and no other slot changes its node.
     ConsistentHash,
 }
 
 impl Balance {
-    /// All, with their names.
+    /// All policies, with their names.
     pub const ALL: [(&str, Self); 4] = [
         ("nearest-zone", Self::NearestZone),
         ("round-robin", Self::RoundRobin),
@@ -26,28 +26,35 @@ impl Balance {
         ("consistent-hash", Self::ConsistentHash),
     ];
 
-    /// `turn` counts the choices.
-    pub(crate) fn pick(self, mut fit: Vec<&NodeSeen>, zone: &str, slot: u16, turn: usize) -> Option<u64> {
+    /// Chooses one of the eligible nodes. `turn` is the round-robin counter.
+    pub(crate) fn pick(
+        self,
+        mut eligible: Vec<&NodeHealth>,
+        zone: &str,
+        slot: u16,
+        turn: usize,
+    ) -> Option<u64> {
         match self {
             Self::RoundRobin => {}
             Self::NearestZone => {
-                let nearest =
-                    *fit.iter().min_by_key(|node| (zone.is_empty() || node.zone != zone, node.round_trip))?;
-                fit.retain(|node| node.zone == nearest.zone);
+                let nearest = *eligible
+                    .iter()
+                    .min_by_key(|node| (zone.is_empty() || node.zone != zone, node.round_trip))?;
+                eligible.retain(|node| node.zone == nearest.zone);
             }
             Self::LeastOutstanding => {
-                let least = fit.iter().map(|node| node.outstanding).min()?;
-                fit.retain(|node| node.outstanding == least);
+                let least = eligible.iter().map(|node| node.outstanding).min()?;
+                eligible.retain(|node| node.outstanding == least);
             }
-            // Rendezvous hashing: it needs no ring, and no virtual nodes to be even.
+            // Rendezvous hashing is balanced without a ring or virtual nodes.
             Self::ConsistentHash => {
-                return fit
+                return eligible
                     .iter()
                     .map(|node| node.id)
                     .max_by_key(|id| xxh3_64_with_seed(&id.to_le_bytes(), slot.into()));
             }
         }
-        Some(fit[turn.checked_rem(fit.len())?].id)
+        Some(eligible[turn.checked_rem(eligible.len())?].id)
     }
 }
 
@@ -59,19 +66,19 @@ mod tests {
 
     fn picks(balance: Balance, count: usize, zone: &str, reads: u16) -> Vec<u64> {
         let nodes = [(1, "a", 9, 4), (2, "b", 1, 4), (3, "b", 2, 0), (4, "c", 5, 0)].map(
-            |(id, zone, ms, outstanding)| NodeSeen {
+            |(id, zone, ms, outstanding)| NodeHealth {
                 id,
                 zone: zone.to_owned(),
                 round_trip: Duration::from_millis(ms),
                 outstanding,
-                ..NodeSeen::default()
+                ..NodeHealth::default()
             },
         );
         (0..reads).filter_map(|n| balance.pick(nodes[..count].iter().collect(), zone, n, n.into())).collect()
     }
 
     #[test]
-    fn each_way_takes_turns_among_the_nodes_that_it_prefers() {
+    fn each_policy_rotates_among_its_preferred_nodes() {
         assert_eq!(picks(Balance::RoundRobin, 4, "a", 4), [1, 2, 3, 4]);
         assert_eq!(picks(Balance::NearestZone, 4, "a", 4), [1; 4]);
         assert_eq!(picks(Balance::NearestZone, 4, "elsewhere", 4), [2, 3, 2, 3]);
@@ -80,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fourth_node_takes_a_fourth_of_the_slots_and_no_others_move() {
+    fn a_fourth_node_takes_a_quarter_of_the_slots_and_no_others_move() {
         let [before, after] = [3, 4].map(|count| picks(Balance::ConsistentHash, count, "", 16384));
         let moved: Vec<_> = before.iter().zip(&after).filter(|(old, new)| old != new).collect();
         assert!(

@@ -1,4 +1,4 @@
-//! The connection of a client.
+//! The proxy's connection to a client.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,56 +8,56 @@ use quorate_resp::{Decoder, Limits, encode_command};
 use smallvec::SmallVec;
 
 use crate::Proxy;
-use crate::habits::Kind;
-use crate::link::Wire;
+use crate::link::BufferedStream;
+use crate::session_state::Kind;
 
-/// So many commands, or bytes of them, go to a node at once.
-const RUN_MAX: usize = 1024;
-pub(crate) const RUN_BYTES_MAX: usize = 1 << 20;
+/// The most commands, and bytes, that are sent to a node in one batch.
+const BATCH_MAX: usize = 1024;
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Commands that go to one node together.
+/// A batch of pipelined commands that go to one node together.
 #[derive(Default)]
-pub(crate) struct Run {
+pub(crate) struct Batch {
     bytes: Vec<u8>,
-    /// Those that are not answered yet, and where each begins.
-    pub(crate) open: VecDeque<(Kind, usize)>,
-    /// Of one that stands alone.
+    /// The commands that have no reply yet, each with its offset in `bytes`.
+    pub(crate) pending: VecDeque<(Kind, usize)>,
+    /// The arguments, if the batch is a single command that must be sent alone.
     pub(crate) line: Vec<Vec<u8>>,
 }
 
-impl Run {
-    /// What is not answered yet.
-    pub(crate) fn rest(&self) -> &[u8] {
-        self.open.front().map_or(&[], |(_, at)| &self.bytes[*at..])
+impl Batch {
+    /// The encoded commands that have no reply yet.
+    pub(crate) fn pending_bytes(&self) -> &[u8] {
+        self.pending.front().map_or(&[], |(_, at)| &self.bytes[*at..])
     }
 
     pub(crate) fn kinds(&self) -> impl Iterator<Item = Kind> {
-        self.open.iter().map(|(kind, _)| *kind)
+        self.pending.iter().map(|(kind, _)| *kind)
     }
 
     fn push(&mut self, kind: Kind, args: &[&[u8]]) {
-        self.open.push_back((kind, self.bytes.len()));
+        self.pending.push_back((kind, self.bytes.len()));
         encode_command(&mut self.bytes, args);
     }
 }
 
-/// See the module.
+/// A client connection, which splits its input into batches.
 pub(crate) struct Client {
-    pub(crate) wire: Wire,
+    pub(crate) wire: BufferedStream,
     decoder: Decoder,
-    /// What has ended the last run.
-    next: Option<Run>,
-    /// Why nothing more is understood.
-    pub(crate) fault: Option<String>,
+    /// The command that ended the previous batch because it must be sent alone.
+    next: Option<Batch>,
+    /// The protocol error after which no more input is parsed.
+    pub(crate) protocol_error: Option<String>,
 }
 
 impl Client {
     pub(crate) fn new(proxy: &Proxy, stream: Stream) -> Self {
         Self {
-            wire: Wire::new(proxy, stream),
+            wire: BufferedStream::new(proxy, stream),
             decoder: Decoder::new(Limits::default()),
             next: None,
-            fault: None,
+            protocol_error: None,
         }
     }
 
@@ -65,47 +65,49 @@ impl Client {
         self.wire.out.extend_from_slice(format!("-{text}\r\n").as_bytes());
     }
 
-    /// Writes or reads some; while commands are under way it reads only a little ahead. It may be cancelled.
-    pub(crate) async fn turn(&mut self, is_idle: bool) -> io::Result<()> {
-        self.wire.count(self.decoder.buffered_bytes())?;
-        let reads = self.fault.is_none() && (is_idle || self.decoder.buffered_bytes() < RUN_BYTES_MAX);
-        self.wire.turn(reads.then(|| self.decoder.buffer())).await
+    /// Makes progress on writing or reading. While commands are in flight, read-ahead is limited. Cancel safe.
+    pub(crate) async fn drive_io(&mut self, is_idle: bool) -> io::Result<()> {
+        self.wire.charge_memory(self.decoder.buffered_bytes())?;
+        let reads =
+            self.protocol_error.is_none() && (is_idle || self.decoder.buffered_bytes() < BATCH_BYTES_MAX);
+        self.wire.drive_io(reads.then(|| self.decoder.buffer())).await
     }
 
-    /// Whether no command follows those that have arrived.
+    /// Whether no more commands will arrive.
     pub(crate) fn has_ended(&self) -> bool {
-        self.wire.has_ended || self.fault.is_some()
+        self.wire.has_ended || self.protocol_error.is_some()
     }
 
-    /// The next commands that have arrived.
-    pub(crate) fn take_run(&mut self, is_logged_in: bool) -> Option<Run> {
+    /// Takes the next batch of commands that have arrived.
+    pub(crate) fn take_batch(&mut self, is_logged_in: bool) -> Option<Batch> {
         self.decoder.set_limits(if is_logged_in {
             Limits::default()
         } else {
             Limits::default().unauthenticated()
         });
-        let mut run = Run::default();
+        let mut batch = Batch::default();
         while self.next.is_none()
-            && self.fault.is_none()
-            && run.open.len() < RUN_MAX
-            && run.bytes.len() < RUN_BYTES_MAX
+            && self.protocol_error.is_none()
+            && batch.pending.len() < BATCH_MAX
+            && batch.bytes.len() < BATCH_BYTES_MAX
         {
-            let request = self.decoder.next().map_err(|error| self.fault = Some(format!("ERR {error}")));
+            let request =
+                self.decoder.next().map_err(|error| self.protocol_error = Some(format!("ERR {error}")));
             let Ok(Some(request)) = request else { break };
             let args: SmallVec<[&[u8]; 8]> = request.iter().collect();
             let kind = Kind::of(&args);
             if kind.stands_alone() {
                 self.next
-                    .insert(Run { line: args.iter().map(|arg| arg.to_vec()).collect(), ..Run::default() })
+                    .insert(Batch { line: args.iter().map(|arg| arg.to_vec()).collect(), ..Batch::default() })
                     .push(kind, &args);
             } else {
-                run.push(kind, &args);
+                batch.push(kind, &args);
             }
-            if kind == Kind::Wait {
+            if kind == Kind::Blocking {
                 break;
             }
         }
         self.decoder.release();
-        if run.open.is_empty() { self.next.take() } else { Some(run) }
+        if batch.pending.is_empty() { self.next.take() } else { Some(batch) }
     }
 }

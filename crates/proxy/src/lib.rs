@@ -1,21 +1,24 @@
-//! A proxy without data. Each client has a session at one node, its *home*, which judges and answers all that it sends. The proxy finds another
-//! home when that one goes, and sends the reads of READONLY connections to the nodes that are fit for them.
+//! A stateless proxy that gives a cluster one address.
 //!
-//! | module | holds |
+//! Each client has a *primary session* at one node, which checks its ACL permissions and executes its commands. If that node fails, the
+//! proxy opens a new primary session elsewhere and replays the session state. The reads of READONLY connections are balanced across the
+//! nodes that are ready and not lagging.
+//!
+//! | module | contents |
 //! |---|---|
-//! | [`nodes`], [`watch`] | what is known of the cluster, and how it is found out |
-//! | [`balance`] | which node gets a read |
-//! | [`relay`] | the way of a client's commands |
-//! | [`habits`] | what commands do to a session, and how another node is told |
-//! | [`client`], [`link`] | the two kinds of connections |
+//! | `nodes`, `discovery` | the proxy's view of the cluster; topology polling and health checks |
+//! | `balance` | load-balancing policies for reads |
+//! | `relay` | forwards a client's commands, and handles retries and failover |
+//! | `session_state` | classifies commands, and records the session state to replay |
+//! | `client`, `link` | the connections to clients and to nodes |
 
 mod balance;
 mod client;
-mod habits;
+pub(crate) mod discovery;
 mod link;
 mod nodes;
 mod relay;
-mod watch;
+pub(crate) mod session_state;
 
 use std::convert::Infallible;
 use std::io;
@@ -27,89 +30,90 @@ use quorate_env::{BoxFuture, Budget, Listener, Stream, clock};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 
-pub use balance::Balance;
-pub use nodes::NodeSeen;
 use nodes::Nodes;
 
-/// Connects to a node's port for clients.
+pub use balance::Balance;
+pub use nodes::NodeHealth;
+
+/// Connects to the client port of a node.
 pub type Dial = Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Stream>> + Send + Sync>;
 
-/// What a proxy is started with.
+/// The configuration of a proxy.
 pub struct Options {
-    /// Addresses of some nodes. They tell of the others.
+    /// Seed addresses. The other nodes are discovered through them.
     pub cluster: Vec<String>,
-    /// See the type.
+    /// Opens connections to nodes.
     pub dial: Dial,
-    /// What follows AUTH when the proxy asks about the cluster; empty: no login. Clients log in themselves.
+    /// The AUTH arguments for the proxy's own queries; empty for no authentication. Clients authenticate themselves.
     pub login: Vec<String>,
-    /// See the type.
+    /// The load-balancing policy for reads.
     pub balance: Balance,
-    /// Where the proxy stands; empty: not known.
+    /// The proxy's zone; empty if unknown.
     pub zone: String,
-    /// A node gets no reads while it lacks what another one had so long ago.
+    /// A node gets no reads while its replication lag exceeds this.
     pub lag_max: Duration,
-    /// How many clients there may be.
+    /// The maximum number of clients.
     pub clients_max: usize,
     /// Whether the proxy's TLS port accepts only clients with a certificate.
     pub requires_certificates: bool,
-    /// For commands and replies that wait here.
+    /// The memory budget for buffered commands and replies.
     pub memory: Budget,
 }
 
-/// See the crate.
+/// A running proxy, shared by all its client connections.
 pub struct Proxy {
     options: Options,
     nodes: Nodes,
-    places: Arc<Semaphore>,
+    client_permits: Arc<Semaphore>,
     accepted: AtomicU64,
     rejected: AtomicU64,
 }
 
-/// The clients of a proxy.
+/// Connection counters of a proxy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clients {
-    /// Those that are connected.
+    /// Clients connected now.
     pub connected: usize,
-    /// How many may be.
+    /// The maximum number of clients.
     pub most: usize,
-    /// Those that have connected since the start.
+    /// Connections accepted since the start.
     pub accepted: u64,
-    /// Those that were refused because there were too many.
+    /// Connections rejected because the maximum was reached.
     pub rejected: u64,
 }
 
 impl Proxy {
-    /// Begins to watch the cluster, on the present runtime.
+    /// Creates a proxy and starts cluster discovery on the current runtime.
     #[must_use]
     pub fn start(options: Options) -> Arc<Self> {
-        let places = Arc::new(Semaphore::new(options.clients_max));
+        let client_permits = Arc::new(Semaphore::new(options.clients_max));
         let proxy = Arc::new(Self {
             options,
             nodes: Nodes::default(),
-            places,
+            client_permits,
             accepted: 0.into(),
             rejected: 0.into(),
         });
-        tokio::spawn(watch::watch_cluster(proxy.clone()));
+        tokio::spawn(discovery::watch_cluster(proxy.clone()));
         proxy
     }
 
-    /// Takes clients.
+    /// Accepts and serves clients.
     pub fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>) -> BoxFuture<'static, Infallible> {
         Box::pin(async move {
             loop {
-                match (listener.accept().await, self.places.clone().try_acquire_owned()) {
-                    (Ok((stream, from)), Ok(place)) => {
+                match (listener.accept().await, self.client_permits.clone().try_acquire_owned()) {
+                    (Ok((stream, from)), Ok(permit)) => {
                         self.accepted.fetch_add(1, Ordering::Relaxed);
-                        let has_certificate = stream.secured().is_some_and(|secured| {
+                        let has_certificate = stream.tls_peer().is_some_and(|secured| {
                             self.options.requires_certificates || secured.name.is_some()
                         });
                         let peer =
                             link::Peer { is_local: from.ip().to_canonical().is_loopback(), has_certificate };
                         let relay = relay::Relay::new(self.clone(), stream, peer);
                         tokio::spawn(async move {
-                            relay.run().await;
-                            drop(place);
+                            relay.serve_client().await;
+                            drop(permit);
                         });
                     }
                     (Ok((mut stream, _)), Err(_)) => {
@@ -128,22 +132,22 @@ impl Proxy {
         })
     }
 
-    /// See the type.
+    /// The current connection counters.
     #[must_use]
     pub fn clients(&self) -> Clients {
         let [accepted, rejected] =
             [&self.accepted, &self.rejected].map(|count| count.load(Ordering::Relaxed));
         let most = self.options.clients_max;
-        Clients { connected: most - self.places.available_permits(), most, accepted, rejected }
+        Clients { connected: most - self.client_permits.available_permits(), most, accepted, rejected }
     }
 
     /// The nodes that serve clients.
     #[must_use]
-    pub fn nodes(&self) -> Vec<NodeSeen> {
-        self.nodes.seen()
+    pub fn nodes(&self) -> Vec<NodeHealth> {
+        self.nodes.all()
     }
 
-    /// Why clients should not come here now, if so.
+    /// Why the proxy is not ready for clients, or `None` if it is.
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         self.nodes.not_ready()

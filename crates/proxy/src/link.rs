@@ -1,29 +1,29 @@
-//! A connection to a node.
+//! The proxy's connection to a node.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use quorate_env::{Charge, Part, Stream, timeout};
+use quorate_env::{Charge, MemoryUse, Stream, timeout};
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command, parse_integer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use crate::Proxy;
 use crate::nodes::Position;
 
-/// For connecting, and for what the proxy asks by itself.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// The timeout for connecting, and for the proxy's own requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_BYTES: usize = 8 << 10;
-/// A larger buffer is given back when it is empty, and counts in the budget.
+/// A larger buffer counts against the memory budget, and is freed when it is empty.
 const SMALL_BYTES: usize = 64 << 10;
 
-pub(crate) async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_TIME, work)
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(REQUEST_TIMEOUT, work)
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))?
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the request timed out"))?
 }
 
-/// The node has answered with this error.
+/// Wraps an error reply of the node.
 fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
@@ -41,8 +41,8 @@ impl Peer {
     /// The proxy itself.
     pub(crate) const PROXY: Self = Self { is_local: true, has_certificate: false };
 
-    /// Refuses a client of another machine that would pass the node's certificate check with the proxy's certificate.
-    /// `required` is the fifth element of the reply to QUORATE VIA, which older nodes omit.
+    /// Refuses a client on another host that would pass the node's certificate check only with the proxy's certificate. `required` is the
+    /// fifth element of the reply to QUORATE VIA, which older nodes omit.
     fn check_certificate(self, required: Option<&Value>) -> io::Result<()> {
         if required.and_then(Value::as_int) == Some(1) && !self.is_local && !self.has_certificate {
             return Err(refused(
@@ -53,21 +53,21 @@ impl Peer {
     }
 }
 
-/// A stream that writes what it is given while somebody waits for it. Neither end has to read first.
-pub(crate) struct Wire {
+/// A full-duplex stream with an output buffer, which is written while the stream is polled. Neither end has to read first.
+pub(crate) struct BufferedStream {
     reader: ReadHalf<Stream>,
     writer: WriteHalf<Stream>,
     pub(crate) out: BytesMut,
     is_flushed: bool,
     charge: Charge,
-    /// The other end sends no more.
+    /// The other end has closed its sending side.
     pub(crate) has_ended: bool,
 }
 
-impl Wire {
+impl BufferedStream {
     pub(crate) fn new(proxy: &Proxy, stream: Stream) -> Self {
         let ((reader, writer), charge) =
-            (tokio::io::split(stream), proxy.options.memory.charge(Part::Replies));
+            (tokio::io::split(stream), proxy.options.memory.charge(MemoryUse::Replies));
         Self { reader, writer, out: BytesMut::new(), is_flushed: true, charge, has_ended: false }
     }
 
@@ -75,8 +75,8 @@ impl Wire {
         self.out.is_empty() && self.is_flushed
     }
 
-    /// Counts what waits to be written, and so many bytes that were read.
-    pub(crate) fn count(&mut self, read: usize) -> io::Result<()> {
+    /// Charges the output buffer and `read` bytes of input to the memory budget.
+    pub(crate) fn charge_memory(&mut self, read: usize) -> io::Result<()> {
         let bytes = (self.out.len() + read) / SMALL_BYTES * SMALL_BYTES;
         if bytes > self.charge.bytes() {
             return self.charge.try_set(bytes).then_some(()).ok_or(io::ErrorKind::OutOfMemory.into());
@@ -85,8 +85,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Writes some, or reads some. It may be cancelled.
-    pub(crate) async fn turn(&mut self, into: Option<&mut BytesMut>) -> io::Result<()> {
+    /// Makes progress on writing, or on reading into `into`. Cancel safe.
+    pub(crate) async fn drive_io(&mut self, into: Option<&mut BytesMut>) -> io::Result<()> {
         let (writes, into) = (!self.is_written(), into.filter(|_| !self.has_ended));
         let write = async {
             while !self.out.is_empty() {
@@ -112,60 +112,60 @@ impl Wire {
         }
     }
 
-    /// Writes the rest, and says that nothing follows.
-    pub(crate) async fn end(&mut self) -> io::Result<()> {
+    /// Writes the remaining output and shuts down the sending side.
+    pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
         while !self.is_written() {
-            self.turn(None).await?;
+            self.drive_io(None).await?;
         }
         self.writer.shutdown().await
     }
 }
 
-/// See the module.
+/// A connection to a node, after the QUORATE VIA handshake.
 pub(crate) struct Link {
-    pub(crate) wire: Wire,
+    pub(crate) wire: BufferedStream,
     pub(crate) input: BytesMut,
     frames: Frames,
     pub(crate) node: u64,
-    /// Which start of the node this is.
+    /// The node's start number, which changes with each restart.
     pub(crate) start: u64,
     pub(crate) is_logged_in: bool,
-    /// How far the node is at least.
+    /// A lower bound of the node's applied position.
     pub(crate) position: Position,
 }
 
 impl Link {
-    /// For a client of the proxy's machine, or of another one.
+    /// Connects on behalf of `peer`, and checks that the node belongs to the proxy's cluster.
     pub(crate) async fn open(proxy: &Proxy, addr: &str, peer: Peer) -> io::Result<Self> {
-        let wire = Wire::new(proxy, in_time((proxy.options.dial)(addr.to_owned())).await?);
+        let wire = BufferedStream::new(proxy, with_timeout((proxy.options.dial)(addr.to_owned())).await?);
         let (input, frames, node, start, is_logged_in, position) = Default::default();
         let mut link = Self { wire, input, frames, node, start, is_logged_in, position };
-        let told = link.ask(&["QUORATE", "VIA", if peer.is_local { "LOCAL" } else { "REMOTE" }]).await;
-        let told = told.or_else(|error| {
+        let response = link.query(&["QUORATE", "VIA", if peer.is_local { "LOCAL" } else { "REMOTE" }]).await;
+        let response = response.or_else(|error| {
             if error.to_string().starts_with("ERR unknown") { Ok(Value::Null) } else { Err(error) }
         })?;
         let Some([Value::Simple(cluster), Value::Int(node), Value::Int(start), Value::Int(is_in), more @ ..]) =
-            told.as_array()
+            response.as_array()
         else {
             return Err(io::Error::other(
-                "it is no node of Quorate, or one of a version that knows no proxies",
+                "the server is not a Quorate node, or its version does not support proxies",
             ));
         };
-        if proxy.nodes.known().cluster.get_or_insert_with(|| cluster.clone()) != cluster {
+        if proxy.nodes.topology().cluster.get_or_insert_with(|| cluster.clone()) != cluster {
             return Err(io::Error::other(
-                "it belongs to another cluster than the one that this proxy has begun with",
+                "the node belongs to another cluster than the one that this proxy first connected to",
             ));
         }
         peer.check_certificate(more.first())?;
         Ok(Self { node: *node as u64, start: *start as u64, is_logged_in: *is_in == 1, ..link })
     }
 
-    /// Itself, if it leads to this node.
-    pub(crate) fn of_node(self, id: u64) -> io::Result<Self> {
+    /// Fails unless the connection leads to node `id`.
+    pub(crate) fn expect_node(self, id: u64) -> io::Result<Self> {
         if self.node == id {
             Ok(self)
         } else {
-            Err(io::Error::other(format!("node {} answers at its address", self.node)))
+            Err(io::Error::other(format!("its address now belongs to node {}", self.node)))
         }
     }
 
@@ -175,25 +175,25 @@ impl Link {
         self.wire.out.extend_from_slice(&line);
     }
 
-    /// Writes or reads some. It may be cancelled.
-    pub(crate) async fn turn(&mut self) -> io::Result<()> {
-        self.wire.count(self.input.len())?;
+    /// Makes progress on writing or reading. Cancel safe.
+    pub(crate) async fn drive_io(&mut self) -> io::Result<()> {
+        self.wire.charge_memory(self.input.len())?;
         self.input.reserve(READ_BYTES);
-        self.wire.turn(Some(&mut self.input)).await?;
+        self.wire.drive_io(Some(&mut self.input)).await?;
         if self.wire.has_ended {
-            Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection"))
+            Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the node closed the connection"))
         } else {
             Ok(())
         }
     }
 
-    /// The next reply, if it is there.
+    /// The next reply, if it has arrived completely.
     pub(crate) fn take_reply(&mut self) -> io::Result<Option<Bytes>> {
         let Some(length) = self.frames.next(&self.input)? else { return Ok(None) };
         let reply = self.input.split_to(length).freeze();
         if length > SMALL_BYTES {
             self.input = BytesMut::from(&self.input[..]);
-            self.wire.count(self.input.len())?;
+            self.wire.charge_memory(self.input.len())?;
         }
         Ok(Some(reply))
     }
@@ -203,15 +203,15 @@ impl Link {
         loop {
             match self.take_reply()? {
                 Some(reply) => return Ok(reply),
-                None => self.turn().await?,
+                None => self.drive_io().await?,
             }
         }
     }
 
-    /// The same in time, with a reply that is no error.
-    pub(crate) async fn ask(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<Value> {
+    /// Sends a command and decodes its reply, with a timeout. An error reply becomes `Err`.
+    pub(crate) async fn query(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<Value> {
         let mut decoder = ValueDecoder::new(ValueLimits::default());
-        decoder.feed(&in_time(self.call(args)).await?);
+        decoder.feed(&with_timeout(self.call(args)).await?);
         match decoder.next().map_err(io::Error::other)?.unwrap_or(Value::Null) {
             Value::Error(text) => Err(refused(&text)),
             value => Ok(value),
@@ -219,16 +219,16 @@ impl Link {
     }
 }
 
-/// Finds where replies end. Attributes and pushes belong to the reply behind them.
+/// Finds the boundaries of RESP replies. Attributes and pushes count as part of the reply that follows them.
 #[derive(Default)]
 struct Frames {
     at: usize,
-    /// Elements of the reply at hand that have not begun before there.
+    /// The elements of the current reply that start at or after `at`.
     missing: usize,
 }
 
 impl Frames {
-    /// The length of the first reply, if it is whole. Until then `bytes` may only grow.
+    /// The length of the first reply, if it is complete. Until then the caller may only append to `bytes`.
     fn next(&mut self, bytes: &[u8]) -> io::Result<Option<usize>> {
         if self.at == 0 {
             self.missing = 1;
@@ -249,7 +249,7 @@ impl Frames {
                 b'|' => (0, 2 * count().unwrap_or(0) + 1),
                 b'>' => (0, count().unwrap_or(0) + 1),
                 b'+' | b'-' | b':' | b'_' | b',' | b'#' | b'(' => (0, 0),
-                _ => return Err(io::Error::other("it does not speak the Redis protocol")),
+                _ => return Err(io::Error::other("the server does not speak the Redis protocol")),
             };
             (self.at, self.missing) = (self.at + end + 1 + body, self.missing - 1 + elements);
         }

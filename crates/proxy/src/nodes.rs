@@ -1,4 +1,4 @@
-//! What the proxy knows of the nodes.
+//! The proxy's view of the nodes and shards, and the choice of a node for a session or a read.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -9,12 +9,12 @@ use quorate_env::Instant;
 
 use crate::Options;
 
-/// The last entry of each shard that a node has applied, or that a client has seen.
+/// The last log index of each shard that a node has applied, or that a client has seen.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Position(pub(crate) Vec<u64>);
 
 impl Position {
-    /// Of the reply to `QUORATE POSITION`, as it is sent.
+    /// Parses the raw reply to `QUORATE POSITION`.
     pub(crate) fn parse(reply: &[u8]) -> Option<Self> {
         let text = str::from_utf8(reply.strip_prefix(b"+")?).ok()?;
         text.trim_end().split(',').map(|index| index.parse().ok()).collect::<Option<_>>().map(Self)
@@ -31,104 +31,107 @@ impl Position {
 
 /// A node, as the proxy sees it.
 #[derive(Debug, Clone, Default)]
-pub struct NodeSeen {
-    /// Its number.
+pub struct NodeHealth {
+    /// The node ID.
     pub id: u64,
-    /// Where clients connect.
+    /// The address for clients.
     pub addr: String,
     /// Its `--zone`.
     pub zone: String,
-    /// It answers, and says that it is ready.
+    /// The node responds and reports that it is ready.
     pub is_ready: bool,
-    /// It lacks what another node had longer ago than it may.
+    /// Its replication lag exceeds the limit.
     pub lags: bool,
-    /// It leads the first shard.
+    /// It leads shard 0.
     pub leads: bool,
-    /// How many clients are at home there.
+    /// The number of clients that have their primary session there.
     pub clients: usize,
-    /// Reads that were spread to it,
+    /// The balanced reads that it has served.
     pub reads: u64,
-    /// and those that it has not answered yet.
+    /// The balanced reads that are in flight to it.
     pub outstanding: usize,
-    /// How long it takes to answer.
+    /// The smoothed round-trip time.
     pub round_trip: Duration,
-    pub(crate) heard: Option<Instant>,
+    pub(crate) last_reply: Option<Instant>,
 }
 
-/// Of `QUORATE SHARDS`.
+/// A shard, as `QUORATE SHARDS` describes it.
 pub(crate) struct Shard {
-    pub(crate) slots: Vec<RangeInclusive<u16>>,
-    pub(crate) leader: Option<u64>,
-    pub(crate) nodes: Vec<u64>,
+    pub slots: Vec<RangeInclusive<u16>>,
+    pub leader: Option<u64>,
+    /// The number of its log.
+    pub(crate) log: Option<u64>,
+    pub nodes: Vec<u64>,
 }
 
 #[derive(Default)]
-pub(crate) struct Nodes(Mutex<Known>);
+pub(crate) struct Nodes(Mutex<Topology>);
 
 #[derive(Default)]
-pub(crate) struct Known {
-    /// The number of the cluster that has answered first. No client is taken to another one.
+pub(crate) struct Topology {
+    /// The ID of the first cluster that replied. Clients are never connected to another cluster.
     pub(crate) cluster: Option<String>,
-    pub(crate) nodes: BTreeMap<u64, NodeSeen>,
+    pub(crate) nodes: BTreeMap<u64, NodeHealth>,
     pub(crate) shards: Vec<Shard>,
-    /// Why the cluster could not be asked last time.
-    pub(crate) trouble: String,
-    /// What nodes have said lately, and when.
+    /// The error of the last topology query; empty if it succeeded.
+    pub(crate) last_error: String,
+    /// The positions that nodes have recently reported, and when.
     positions: VecDeque<(Instant, Position)>,
     turn: usize,
 }
 
 impl Nodes {
-    pub(crate) fn known(&self) -> MutexGuard<'_, Known> {
+    pub(crate) fn topology(&self) -> MutexGuard<'_, Topology> {
         self.0.lock().expect("not poisoned")
     }
 
-    pub(crate) fn with<T>(&self, id: u64, f: impl FnOnce(&mut NodeSeen) -> T) -> Option<T> {
-        self.known().nodes.get_mut(&id).map(f)
+    pub(crate) fn with<T>(&self, id: u64, f: impl FnOnce(&mut NodeHealth) -> T) -> Option<T> {
+        self.topology().nodes.get_mut(&id).map(f)
     }
 
-    pub(crate) fn seen(&self) -> Vec<NodeSeen> {
-        self.known().nodes.values().cloned().collect()
+    pub(crate) fn all(&self) -> Vec<NodeHealth> {
+        self.topology().nodes.values().cloned().collect()
     }
 
     pub(crate) fn not_ready(&self) -> Option<String> {
-        let known = self.known();
-        let why = if known.trouble.is_empty() { "no node is ready" } else { &known.trouble };
+        let known = self.topology();
+        let why = if known.last_error.is_empty() { "no node is ready" } else { &known.last_error };
         known.nodes.values().all(|node| !node.is_ready).then(|| why.to_owned())
     }
 
-    /// Notes how far a node is. Whether it lags.
+    /// Records a node's position. Returns whether it lacks an entry that some node had more than `lag_max` earlier.
     pub(crate) fn lags(&self, position: Position, asked: Instant, lag_max: Duration) -> bool {
-        let positions = &mut self.known().positions;
+        let positions = &mut self.topology().positions;
         while positions.pop_front_if(|(at, _)| at.elapsed() > lag_max + Duration::from_secs(1)).is_some() {}
         let lags = positions.iter().any(|(at, other)| *at + lag_max < asked && !position.reaches(other));
         positions.push_back((Instant::now(), position));
         lags
     }
 
-    /// Whether a node is not ready while another one is, and has been silent for so long.
-    pub(crate) fn is_out(&self, id: u64, silence: Duration) -> bool {
-        let nodes = &self.known().nodes;
+    /// Whether a node should be abandoned: it is not ready, it has been silent for `silence`, and another node is ready.
+    pub(crate) fn is_unavailable(&self, id: u64, silence: Duration) -> bool {
+        let nodes = &self.topology().nodes;
         nodes
             .get(&id)
-            .is_none_or(|node| !node.is_ready && node.heard.is_none_or(|at| at.elapsed() >= silence))
+            .is_none_or(|node| !node.is_ready && node.last_reply.is_none_or(|at| at.elapsed() >= silence))
             && nodes.values().any(|node| node.is_ready)
     }
 
-    /// Where a client may be at home, the best first. The leader of an only shard saves it a hop.
-    pub(crate) fn homes(&self, zone: &str) -> Vec<u64> {
-        let known = self.known();
+    /// The candidates for a primary session, best first. With a single log the leader is preferred, which saves a hop.
+    pub(crate) fn primary_candidates(&self, zone: &str) -> Vec<u64> {
+        let known = self.topology();
         let mut nodes: Vec<_> = known.nodes.values().collect();
-        let is_far = |node: &NodeSeen| !zone.is_empty() && node.zone != zone;
+        let is_far = |node: &NodeHealth| !zone.is_empty() && node.zone != zone;
+        let has_one_log = known.shards.iter().all(|shard| shard.log == Some(0));
         nodes.sort_by_key(|node| {
-            (!node.is_ready, node.lags, !(node.leads && known.shards.len() == 1), is_far(node), node.clients)
+            (!node.is_ready, node.lags, !(node.leads && has_one_log), is_far(node), node.clients)
         });
         nodes.into_iter().map(|node| node.id).collect()
     }
 
-    /// Who reads a slot: a follower of its shard that is fit, or the leader.
+    /// Chooses the node for a read of `slot`: an eligible follower of its shard, or else the leader.
     pub(crate) fn reader(&self, options: &Options, slot: u16, failed: &[u64]) -> Option<u64> {
-        let mut known = self.known();
+        let mut known = self.topology();
         known.turn += 1;
         let shard =
             known.shards.iter().find(|shard| shard.slots.iter().any(|slots| slots.contains(&slot)))?;

@@ -1,4 +1,4 @@
-//! Times for messages and file names, in UTC.
+//! Formats timestamps for messages and file names, in UTC.
 
 use jiff::Timestamp;
 
@@ -7,7 +7,7 @@ fn format(ms: u64, form: &str) -> String {
     time.unwrap_or(Timestamp::MAX).strftime(form).to_string()
 }
 
-/// For a message: `2026-12-18 10:15:30.412 UTC`.
+/// Formats Unix milliseconds for a message: `2026-12-18 10:15:30.412 UTC`.
 #[must_use]
 pub fn utc(ms: u64) -> String {
     format(ms, "%Y-%m-%d %H:%M:%S%.3f UTC")
@@ -15,13 +15,13 @@ pub fn utc(ms: u64) -> String {
 
 const STAMP: &str = "%Y-%m-%d-%H-%M-%S";
 
-/// For the name of a backup: `2026-12-18-10-15-30`.
+/// Formats Unix milliseconds for the name of a backup: `2026-12-18-10-15-30`.
 #[must_use]
 pub fn stamp(ms: u64) -> String {
     format(ms, STAMP)
 }
 
-/// The start of the second that a [`stamp`] names.
+/// Parses a [`stamp`] into Unix milliseconds.
 #[must_use]
 pub fn stamp_ms(stamp: &str) -> Option<u64> {
     let time = jiff::civil::DateTime::strptime(STAMP, stamp).ok()?;

@@ -1,47 +1,46 @@
-//! What time it is for the log (R2, R66).
+//! The clock that timestamps log entries (R2, R66).
 //!
-//! That is this machine's wall clock, paced by the monotonic one, as long as most members' clocks agree with it; otherwise it is what
-//! those show. Each answer on a control connection has the wall clock of whoever answers behind it, a vote, too. So nobody leads who
-//! has not heard of most clocks.
+//! It follows this host's wall clock, checked against the monotonic clock, as long as the majority of the members' clocks agree. Otherwise
+//! it follows the majority. Every response on a control connection, including a vote, carries the sender's wall clock. So a node cannot
+//! become leader without having seen a majority of the clocks.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
 use crate::types::{Member, NodeId};
 
-/// Clocks that differ by less are left alone, and by less than `clock-step-max`.
-const APART_MIN_MS: u64 = 1000;
-/// A clock that was not heard of for so long does not count: it may have been set right. Members ask each other twice a second.
-const KNOWN_FOR: Duration = Duration::from_secs(2);
-/// No machine's clock shows more.
+/// Clock skew is tolerated up to this value or `clock-step-max`, whichever is larger.
+const SKEW_TOLERANCE_MIN_MS: u64 = 1000;
+/// An older sample of a peer's clock is ignored, because the clock may have been corrected. Members poll each other twice a second.
+const SAMPLE_TTL: Duration = Duration::from_secs(2);
+/// Upper bound on any plausible clock reading.
 const LATEST_MS: u64 = 1 << 53;
 
-/// The leader's clock: wall time that only ever moves on, unless most other clocks say that it was wrong.
+/// The leader's clock: wall time that never goes backwards, unless a majority of the clocks shows that it was wrong.
 pub struct Clock {
     state: Mutex<State>,
     step_max_ms: u64,
 }
 
 struct State {
-    /// At this moment it was this time, in Unix milliseconds. From there on monotonic time counts.
+    /// A monotonic instant and the Unix milliseconds at that instant. Later times are extrapolated from it.
     base: (Instant, u64),
-    /// The latest that anybody was told.
+    /// The latest time returned to a caller.
     last: u64,
-    /// The wall clock is too far away to be followed, and that was reported.
-    strays: bool,
-    /// The log's time, and when this node learnt it.
+    /// The wall clock is too far off to be followed, and a warning was logged.
+    is_diverged: bool,
+    /// When this node last saw the log's time change, and that time.
     log: (Instant, u64),
-    /// Other members' clocks: when each was last heard of, and the Unix time, in milliseconds, that it showed when this machine was
-    /// booted.
+    /// For each other member: when its clock was last sampled, and the Unix milliseconds that it showed when this host booted.
     others: BTreeMap<NodeId, (Instant, i64)>,
 }
 
-/// What a clock shows now that showed something at a moment.
-fn paced((since, time): (Instant, u64), now: Instant) -> u64 {
+/// Extrapolates an earlier clock reading to `now`.
+fn extrapolate((since, time): (Instant, u64), now: Instant) -> u64 {
     time + ms(now - since)
 }
 
@@ -55,27 +54,27 @@ fn since_boot_ms(now: Instant) -> i64 {
 
 impl State {
     fn others(&self, now: Instant) -> impl Iterator<Item = (NodeId, i64)> {
-        let is_known = move |heard: Instant| now - heard < KNOWN_FOR;
+        let is_known = move |heard: Instant| now - heard < SAMPLE_TTL;
         self.others
             .iter()
             .filter(move |(_, (heard, _))| is_known(*heard))
             .map(|(id, (_, there))| (*id, *there))
     }
 
-    /// Follows the wall clock where that is near.
+    /// Returns the wall clock if it is close to the extrapolated time, otherwise the extrapolated time.
     fn now_ms(&mut self, now: Instant, wall: u64, step_max_ms: u64) -> u64 {
-        let paced = paced(self.base, now);
-        // One that is just as far away as it may be would be followed and left again and again.
-        let near = if self.strays { step_max_ms / 2 } else { step_max_ms };
+        let paced = extrapolate(self.base, now);
+        // Hysteresis: a clock right at the limit would otherwise flap.
+        let near = if self.is_diverged { step_max_ms / 2 } else { step_max_ms };
         let time = if wall.abs_diff(paced) <= near {
-            (self.base, self.strays) = ((now, wall), false);
+            (self.base, self.is_diverged) = ((now, wall), false);
             wall
         } else {
-            if !std::mem::replace(&mut self.strays, true) {
+            if !std::mem::replace(&mut self.is_diverged, true) {
                 tracing::warn!(
                     wall,
                     paced,
-                    "the wall clock was stepped; keys go on expiring by the clock before the step"
+                    "the wall clock was stepped; key expiry continues by the clock from before the step"
                 );
             }
             paced
@@ -84,33 +83,33 @@ impl State {
         self.last
     }
 
-    /// Goes by what most clocks show, if this one is far from it.
-    fn follow(&mut self, now: Instant, wall: u64, apart_min_ms: u64) {
+    /// Switches to the median of all clocks if this clock is far from it.
+    fn follow_majority(&mut self, now: Instant, wall: u64, apart_min_ms: u64) {
         let booted = since_boot_ms(now);
         let mut clocks: Vec<i64> = self.others(now).map(|(_, there)| there).collect();
         clocks.push(wall.cast_signed() - booted);
         clocks.sort_unstable();
-        // If their number is even, there are two in the middle. Whichever is right, the log's time neither leaps nor stands still if it
-        // goes on as it was; behind both, as after a long outage, it goes no further than to the earlier one.
+        // An even number of clocks has two medians. If the log's time lies between them, it continues without a jump or a standstill. If it
+        // is behind both, as after a long outage, it advances only to the earlier one.
         let (low, high) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-        let [own, log] = [self.base, self.log].map(|clock| paced(clock, now).cast_signed() - booted);
+        let [own, log] = [self.base, self.log].map(|clock| extrapolate(clock, now).cast_signed() - booted);
         let right = log.clamp(low, high);
-        if own.abs_diff(right) <= apart_min_ms || is_planted(Bug::LeaderFromTomorrow) {
+        if own.abs_diff(right) <= apart_min_ms || is_injected(Bug::SkewedLeaderClock) {
             return;
         }
         tracing::warn!(
             ahead_ms = own - right,
-            "this node's clock is far from what most members' clocks show, and they count"
+            "this node's clock is far from the clocks of most members; using their time instead"
         );
         let time = u64::try_from(right + booted).unwrap_or(0);
-        (self.base, self.last, self.strays) = ((now, time), time, true);
+        (self.base, self.last, self.is_diverged) = ((now, time), time, true);
     }
 }
 
 impl Clock {
     pub(crate) fn new(step_max: Duration) -> Self {
         let base = (Instant::now(), clock::wall_ms());
-        let state = State { base, last: 0, strays: false, log: (base.0, 0), others: BTreeMap::new() };
+        let state = State { base, last: 0, is_diverged: false, log: (base.0, 0), others: BTreeMap::new() };
         Self { state: Mutex::new(state), step_max_ms: ms(step_max) }
     }
 
@@ -118,53 +117,56 @@ impl Clock {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn apart_min_ms(&self) -> u64 {
-        self.step_max_ms.max(APART_MIN_MS)
+    fn skew_tolerance_ms(&self) -> u64 {
+        self.step_max_ms.max(SKEW_TOLERANCE_MIN_MS)
     }
 
-    /// Unix time in milliseconds, never less than before while most clocks agree.
+    /// Unix time in milliseconds. It never decreases while a majority of the clocks agree.
     pub fn now_ms(&self) -> u64 {
         let (now, wall) = (Instant::now(), clock::wall_ms());
         self.state().now_ms(now, wall, self.step_max_ms)
     }
 
-    /// The clock of another member showed `shown_ms` at some moment of the last `round_trip`.
-    pub(crate) fn heard(&self, from: NodeId, shown_ms: u64, round_trip: Duration) {
+    /// Records that another member's clock showed `shown_ms` at some point during the last `round_trip`.
+    pub(crate) fn record_peer_clock(&self, from: NodeId, shown_ms: u64, round_trip: Duration) {
         let (now, wall) = (Instant::now(), clock::wall_ms());
         let (mut state, shown_ms) = (self.state(), shown_ms.min(LATEST_MS));
-        // In doubt both show the same.
-        let there = paced(state.base, now).clamp(shown_ms, shown_ms.saturating_add(ms(round_trip)));
+        // Within the uncertainty of the round trip, assume that the clocks agree.
+        let there = extrapolate(state.base, now).clamp(shown_ms, shown_ms.saturating_add(ms(round_trip)));
         state.others.insert(from, (now, there.cast_signed().saturating_sub(since_boot_ms(now))));
-        state.follow(now, wall, self.apart_min_ms());
+        state.follow_majority(now, wall, self.skew_tolerance_ms());
     }
 
-    /// The log's time, as far as this node has applied it.
-    pub(crate) fn note_log(&self, time_ms: u64) {
+    /// Records the timestamp of the last applied entry.
+    pub(crate) fn record_log_time(&self, time_ms: u64) {
         let mut state = self.state();
         if state.log.1 != time_ms {
             state.log = (Instant::now(), time_ms);
         }
     }
 
-    /// Forgets the clocks of whoever is no member any more.
+    /// Drops the samples of nodes that are no longer members.
     pub(crate) fn retain(&self, members: &BTreeMap<NodeId, Member>) {
         self.state().others.retain(|id, _| members.contains_key(id));
     }
 
-    /// By how many milliseconds this machine's wall clock is ahead of this one.
+    /// How many milliseconds this host's wall clock is ahead of this clock.
     #[must_use]
     pub fn ahead_ms(&self) -> i64 {
         let (now, wall) = (Instant::now(), clock::wall_ms());
-        wall.cast_signed() - paced(self.state().base, now).cast_signed()
+        wall.cast_signed() - extrapolate(self.state().base, now).cast_signed()
     }
 
-    /// The members whose wall clocks are far away, and by how many milliseconds they are ahead; `me` is this node.
+    /// The members whose wall clocks are skewed, and how many milliseconds each is ahead. `me` is this node.
     #[must_use]
-    pub fn far_away(&self, me: NodeId) -> BTreeMap<NodeId, i64> {
+    pub fn skewed_members(&self, me: NodeId) -> BTreeMap<NodeId, i64> {
         let (own, now, state) = (self.ahead_ms(), Instant::now(), self.state());
-        let here = paced(state.base, now).cast_signed() - since_boot_ms(now);
+        let here = extrapolate(state.base, now).cast_signed() - since_boot_ms(now);
         let others = state.others(now).map(|(id, there)| (id, there - here));
-        others.chain([(me, own)]).filter(|(_, ahead)| ahead.unsigned_abs() > self.apart_min_ms()).collect()
+        others
+            .chain([(me, own)])
+            .filter(|(_, ahead)| ahead.unsigned_abs() > self.skew_tolerance_ms())
+            .collect()
     }
 }
 
@@ -176,7 +178,7 @@ mod tests {
 
     const DAY: i64 = 86_400_000;
 
-    /// This machine, whose wall clock is `ahead` milliseconds ahead of the true time.
+    /// Runs `act` on a host whose wall clock is `ahead` milliseconds ahead of the true time.
     fn at<T>(true_ms: u64, ahead: i64, act: impl FnOnce() -> T) -> T {
         let wall_ms = (1_000 * DAY).cast_unsigned() + true_ms;
         let _clock = install(Simulated {
@@ -186,12 +188,12 @@ mod tests {
         act()
     }
 
-    /// How far the log's time is from the true one, after others have told theirs.
+    /// The error of the log's time after the other members have reported their clocks.
     fn off(clock: &Clock, true_ms: u64, ahead: i64, others: &[(NodeId, i64)]) -> i64 {
         let truth = 1_000 * DAY + true_ms.cast_signed();
         at(true_ms, ahead, || {
             for (id, ahead) in others {
-                clock.heard(*id, (truth + ahead).cast_unsigned(), Duration::ZERO);
+                clock.record_peer_clock(*id, (truth + ahead).cast_unsigned(), Duration::ZERO);
             }
             clock.now_ms().cast_signed() - truth
         })
@@ -205,22 +207,22 @@ mod tests {
     fn a_clock_that_is_far_from_most_does_not_count() {
         for wrong in [DAY, -DAY] {
             let clock = clock(wrong);
-            assert_eq!(off(&clock, 10, wrong, &[]), wrong, "nobody else is there");
+            assert_eq!(off(&clock, 10, wrong, &[]), wrong, "no other clock is known");
             assert_eq!(off(&clock, 20, wrong, &[(2, 0), (3, 0)]), 0);
-            assert_eq!(at(20, wrong, || clock.far_away(1)), BTreeMap::from([(1, wrong)]));
-            // It is set right, and followed again.
+            assert_eq!(at(20, wrong, || clock.skewed_members(1)), BTreeMap::from([(1, wrong)]));
+            // The wall clock is corrected, and followed again.
             assert_eq!(off(&clock, 500, 0, &[]), 0);
             assert_eq!(off(&clock, 600, 40, &[]), 40);
-            assert!(at(600, 40, || clock.far_away(1)).is_empty());
+            assert!(at(600, 40, || clock.skewed_members(1)).is_empty());
         }
     }
 
     #[test]
     fn clocks_that_are_right_are_left_alone() {
         let clock = clock(0);
-        assert_eq!(off(&clock, 30, 0, &[(2, 900), (3, 900)]), 0, "that is near enough");
+        assert_eq!(off(&clock, 30, 0, &[(2, 900), (3, 900)]), 0, "within the tolerance");
         assert_eq!(off(&clock, 40, 0, &[(3, -DAY)]), 0);
-        assert_eq!(at(40, 0, || clock.far_away(1)), BTreeMap::from([(3, -DAY)]));
+        assert_eq!(at(40, 0, || clock.skewed_members(1)), BTreeMap::from([(3, -DAY)]));
         assert_eq!(off(&clock, 50, 3_600_000, &[]), 0, "a step of this clock alone");
     }
 
@@ -228,27 +230,27 @@ mod tests {
     fn between_two_clocks_the_logs_time_goes_on() {
         for (own, other) in [(0, DAY), (0, -DAY), (DAY, 0), (-DAY, 0)] {
             let clock = clock(own);
-            at(10, own, || clock.note_log((1_000 * DAY - 3_000).cast_unsigned()));
+            at(10, own, || clock.record_log_time((1_000 * DAY - 3_000).cast_unsigned()));
             let expected = if own.min(other) < 0 { -3_010 } else { 0 };
             assert_eq!(off(&clock, 20, own, &[(2, other)]), expected, "{own} {other}");
-            assert_eq!(off(&clock, 30, own, &[(3, 0)]), 0, "a third one is heard of");
+            assert_eq!(off(&clock, 30, own, &[(3, 0)]), 0, "a third clock decides");
         }
     }
 
     #[test]
-    fn a_clock_that_was_wrong_when_last_heard_of_does_not_count_for_long() {
+    fn a_stale_clock_sample_expires() {
         let clock = clock(0);
-        at(10, 0, || clock.note_log((1_000 * DAY).cast_unsigned()));
+        at(10, 0, || clock.record_log_time((1_000 * DAY).cast_unsigned()));
         assert_eq!(off(&clock, 10, 0, &[(2, 0), (3, DAY)]), 0);
         assert!(off(&clock, 2_100, 0, &[(2, DAY)]).abs() <= 10, "the third one may be right again");
     }
 
     #[test]
-    fn an_answer_that_was_late_says_little() {
+    fn a_late_response_does_not_move_the_clock() {
         let clock = clock(0);
         at(7_200_000, 0, || {
             let shown = quorate_env::wall_ms() - 7_000_000;
-            [2, 3].into_iter().for_each(|id| clock.heard(id, shown, Duration::from_secs(7_100)));
+            [2, 3].into_iter().for_each(|id| clock.record_peer_clock(id, shown, Duration::from_secs(7_100)));
         });
         assert_eq!(off(&clock, 7_200_001, 0, &[]), 0);
     }

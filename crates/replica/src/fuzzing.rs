@@ -1,5 +1,5 @@
-//! What `fuzz/` calls: readers of bytes that come from other nodes, each with a promise that is checked. Only in builds
-//! of the feature `fuzzing`, which nothing but `fuzz/` asks for.
+//! Entry points for `fuzz/`: the decoders of bytes from other nodes, each with a property that is checked. Only compiled with the feature
+//! `fuzzing`, which only `fuzz/` enables.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,26 +11,29 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::bus::frame::{MessageReader, MessageWriter, append_message};
-use crate::bus::handshake::{Challenge, Proof, Welcome};
-use crate::bus::{
-    Admin, Class, Credentials, Hello, JoinRequest, MAGIC, PROTOCOL_VERSION, Probe, ReadIndex, Request,
-    Response, SnapshotHeader, caller, decode_append, decode_append_reply, encode_append, encode_append_reply,
-};
+use crate::codec::{decode, encode};
+use crate::identity::credentials::Credentials;
 use crate::snapshot::Verifier;
-use crate::storage::{decode, encode};
-use crate::timing::Pace;
+use crate::timing::SharedTiming;
+use crate::transport::frame::{MessageReader, MessageWriter, append_message};
+use crate::transport::handshake::{Challenge, Proof, Welcome};
+use crate::transport::messages::{Admin, JoinRequest, Probe, ReadIndex, Request, Response, SnapshotHeader};
+use crate::transport::{
+    Class, Hello, MAGIC, PROTOCOL_VERSION, caller, decode_append, decode_append_reply, encode_append,
+    encode_append_reply,
+};
 use crate::types::{
     Batch, Entry, LeaderId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
 };
 
-/// The largest message that is taken here.
+/// The message size limit used here.
 const LIMIT: usize = 1 << 20;
 
-/// A stream that arrives in pieces, which end at these places.
+/// A stream that is delivered in chunks, which end at the offsets in `cuts`.
 struct Pieces<'a> {
     bytes: &'a [u8],
     cuts: &'a [usize],
@@ -46,14 +49,14 @@ impl AsyncRead for Pieces<'_> {
         let at = self.at;
         let next_cut = self.cuts.iter().copied().find(|cut| *cut > at).unwrap_or(usize::MAX);
         let end = next_cut.min(self.bytes.len()).min(at + buf.remaining());
-        let piece = &self.bytes[at..end];
-        buf.put_slice(piece);
-        self.at += piece.len();
+        let chunk = &self.bytes[at..end];
+        buf.put_slice(chunk);
+        self.at += chunk.len();
         Poll::Ready(Ok(()))
     }
 }
 
-/// The messages of a stream, and whether it ended between two of them.
+/// Returns the messages of a stream, and whether it ended at a message boundary.
 fn read(bytes: &[u8], cuts: &[usize]) -> (Vec<Bytes>, bool) {
     let mut reader = MessageReader::new(Pieces { bytes, cuts, at: 0 }, LIMIT);
     let mut messages = Vec::new();
@@ -69,21 +72,21 @@ fn read(bytes: &[u8], cuts: &[usize]) -> (Vec<Bytes>, bool) {
     }
 }
 
-/// Any bytes as a stream of frames: the same messages, whatever the pieces.
+/// Reads arbitrary bytes as frames. The messages must not depend on how the stream is chunked.
 pub fn stream(bytes: &[u8], cuts: &[usize]) {
     let whole = read(bytes, &[]);
     assert_eq!(read(bytes, cuts), whole, "cut at {cuts:?}");
     if let Ok(Some((from, to))) = caller(bytes) {
-        // What stands between two nodes reads the greeting as they do.
-        let hello: Hello = decode(&whole.0[0]).expect("it was understood");
+        // A proxy between two nodes must parse the handshake as the nodes do.
+        let hello: Hello = decode(&whole.0[0]).expect("it was decoded before");
         assert_eq!((hello.from, hello.to), (from, to));
     }
 }
 
-/// Messages of any bytes arrive as they were sent, whatever the pieces. `seed` decides how they are made of the bytes.
+/// Frames arbitrary messages, which must arrive unchanged however the stream is chunked. `seed` decides how `bytes` is split into messages.
 pub fn round_trip(bytes: &[u8], cuts: &[usize], seed: u64) {
     let len = 1 + (seed % 50) as usize;
-    // Some that take several frames.
+    // Some messages span several frames.
     let filler = vec![seed as u8; if seed & 63 == 0 { 600_000 } else { 0 }];
     let messages: Vec<Vec<u8>> = bytes.chunks(len).take(40).map(|part| [part, &filler].concat()).collect();
     let mut wire = Vec::new();
@@ -94,23 +97,23 @@ pub fn round_trip(bytes: &[u8], cuts: &[usize], seed: u64) {
     assert!(whole && arrived.iter().map(|m| &m[..]).eq(messages.iter().map(|m| &m[..])));
 }
 
-/// What is understood means the same once it is written again.
-fn again<T: Serialize + DeserializeOwned + Debug>(bytes: &[u8]) {
+/// A value that decodes must survive another round trip.
+fn check_round_trip<T: Serialize + DeserializeOwned + Debug>(bytes: &[u8]) {
     let Ok(value) = decode::<T>(bytes) else { return };
     let written = encode(&value);
     let value_again: T = decode(&written).unwrap_or_else(|error| panic!("{error}: {value:?}"));
     assert_eq!(encode(&value_again), written, "{value:?}");
 }
 
-/// Any bytes as a message of each kind.
+/// Decodes arbitrary bytes as every type of message.
 pub fn message(bytes: &[u8]) {
-    again::<Hello>(bytes);
-    again::<Challenge>(bytes);
-    again::<Proof>(bytes);
-    again::<Welcome>(bytes);
-    again::<Request>(bytes);
-    again::<Response>(bytes);
-    again::<SnapshotHeader>(bytes);
+    check_round_trip::<Hello>(bytes);
+    check_round_trip::<Challenge>(bytes);
+    check_round_trip::<Proof>(bytes);
+    check_round_trip::<Welcome>(bytes);
+    check_round_trip::<Request>(bytes);
+    check_round_trip::<Response>(bytes);
+    check_round_trip::<SnapshotHeader>(bytes);
     if let Ok(reply) = decode_append_reply(bytes) {
         assert_eq!(decode_append_reply(&encode_append_reply(&reply)).ok(), Some(reply));
     }
@@ -118,7 +121,7 @@ pub fn message(bytes: &[u8]) {
         let wire = append_wire(&request);
         let (messages, whole) = read(&wire, &[]);
         assert!(whole && messages.len() == 1);
-        let request_again = decode_append(messages[0].clone()).expect("it was understood before");
+        let request_again = decode_append(messages[0].clone()).expect("it was decoded before");
         assert_eq!(format!("{request:?}"), format!("{request_again:?}"));
     }
 }
@@ -127,14 +130,14 @@ fn append_wire(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let mut wire = Vec::new();
     let mut writer = MessageWriter::new(&mut wire);
     encode_append(&mut writer, request);
-    writer.flush().now_or_never().expect("memory does not wait").expect("nor fail");
+    writer.flush().now_or_never().expect("writing to memory does not block").expect("nor fail");
     drop(writer);
     wire
 }
 
-/// Any bytes as a snapshot file on its way: the same verdict, whatever the pieces. And as a part of a log that was kept elsewhere.
+/// Verifies arbitrary bytes as a streamed snapshot file and as archived log. The result must not depend on the chunking.
 pub fn snapshot(bytes: &[u8], cuts: &[usize]) {
-    let _judged = crate::archive::check(bytes);
+    let _judged = crate::backup::log_archive::verify_chunk(bytes);
     let verdict = |cuts: &[usize]| {
         let mut verifier = Verifier::default();
         let mut at = 0;
@@ -186,11 +189,11 @@ fn hello() -> Bytes {
         to: 3,
         class: Class::Log,
         nonce: [9; 32],
-        tail: None,
+        extension: None,
     })
 }
 
-/// Good messages, to begin with.
+/// Valid messages for the seed corpus.
 pub fn messages() -> Vec<Vec<u8>> {
     let probe = Probe { matched: BTreeMap::from([(1, 5), (2, 1 << 40)]), ..Probe::default() };
     let (append_message, _) = read(&append_wire(&append()), &[]);
@@ -201,7 +204,12 @@ pub fn messages() -> Vec<Vec<u8>> {
         encode(&Proof { caller: Credentials::default(), tag: [7; 32] }),
         encode(&Welcome::Proven { answer: Err("a reason".to_owned().into()), tag: [7; 32] }),
         encode(&Request::Vote(openraft::raft::VoteRequest::new(vote(), Some(log_id(2, 6))))),
-        encode(&Request::Join(JoinRequest { id: 0, member: member(), pace: Pace::default(), newest: 0 })),
+        encode(&Request::Join(JoinRequest {
+            id: 0,
+            member: member(),
+            pace: SharedTiming::default(),
+            newest: 0,
+        })),
         encode(&Request::Admin(Admin::Readdress(3, member()))),
         encode(&Response::Probe(probe)),
         encode(&Response::NotLeader(Some((2, member())))),
@@ -212,7 +220,7 @@ pub fn messages() -> Vec<Vec<u8>> {
     all.iter().map(|message| message.to_vec()).collect()
 }
 
-/// A good stream.
+/// A valid stream for the seed corpus.
 pub fn frames() -> Vec<u8> {
     let mut wire = Vec::new();
     append_message(&mut wire, &[&hello()]);
@@ -221,13 +229,13 @@ pub fn frames() -> Vec<u8> {
     wire
 }
 
-/// A good snapshot file of made-up pieces.
+/// A well-formed snapshot file with dummy chunks, for the seed corpus.
 pub fn snapshot_file() -> Vec<u8> {
     let mut file = BytesMut::from(&crate::snapshot::MAGIC[..]);
-    for piece in [&b"what it covers"[..], b"a piece", b""] {
-        file.put_u32_le(piece.len() as u32);
-        file.put_u32_le(crc32c::crc32c(piece));
-        file.put_slice(piece);
+    for chunk in [&b"what it covers"[..], b"a piece", b""] {
+        file.put_u32_le(chunk.len() as u32);
+        file.put_u32_le(crc32c::crc32c(chunk));
+        file.put_slice(chunk);
     }
     file.to_vec()
 }

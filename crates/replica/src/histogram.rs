@@ -1,127 +1,109 @@
-//! How long something took, many times: counted in buckets of about 3 %.
+//! Latency histograms in nanoseconds, with the views that INFO, LATENCY and the metrics need.
 
-/// Each doubling of the time has this many buckets (as a power of two).
-const FINE_BITS: u32 = 5;
-const FINE: usize = 1 << FINE_BITS;
-/// Longer times than this power of two, in nanoseconds (18 minutes), count as that long.
-const LONGEST_BITS: u32 = 40;
-const BUCKETS: usize = (LONGEST_BITS - FINE_BITS + 1) as usize * FINE;
-/// The shortest time that LATENCY HISTOGRAM tells apart, in nanoseconds.
+use base2histogram::LogScale;
+
+/// Longer durations count as this long (18 minutes).
+const LONGEST_NS: u64 = (1 << 40) - 1;
+/// The first bucket of LATENCY HISTOGRAM ends here.
 const FIRST_DOUBLING_NS: u64 = 1024;
 
-/// See the module.
+/// A histogram of durations with a precision of 3 %. It has a fixed size of 9 KB, because its memory counts towards `maxmemory`.
 #[derive(Debug, Clone)]
 pub struct Histogram {
     counts: Box<[u64]>,
-    total: u64,
     sum_ns: u64,
+}
+
+/// 32 buckets for each power of two.
+fn scale() -> &'static LogScale {
+    LogScale::get(6)
 }
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self { counts: vec![0; BUCKETS].into(), total: 0, sum_ns: 0 }
+        Self { counts: vec![0; scale().calculate_bucket(LONGEST_NS) + 1].into(), sum_ns: 0 }
     }
-}
-
-/// The bucket of a time: one each for the shortest, then [`FINE`] for each doubling.
-fn bucket(ns: u64) -> usize {
-    let ns = ns.min((1 << LONGEST_BITS) - 1);
-    let bits = u64::BITS - ns.leading_zeros();
-    let coarse = bits.saturating_sub(FINE_BITS + 1);
-    coarse as usize * FINE + (ns >> coarse) as usize
-}
-
-/// The longest time that a bucket counts.
-fn longest(bucket: usize) -> u64 {
-    let coarse = (bucket / FINE).saturating_sub(1);
-    let fine = (bucket - coarse * FINE) as u64;
-    ((fine + 1) << coarse) - 1
 }
 
 impl Histogram {
-    /// It took so long, once more.
-    pub fn count(&mut self, ns: u64) {
-        self.count_many(ns, 1);
+    /// Counts one duration.
+    pub fn record(&mut self, ns: u64) {
+        self.record_many(ns, 1);
     }
 
-    /// It took so long, so often.
-    pub fn count_many(&mut self, ns: u64, times: u64) {
-        self.counts[bucket(ns)] += times;
-        self.total += times;
+    /// Counts a duration several times.
+    pub fn record_many(&mut self, ns: u64, times: u64) {
+        self.counts[scale().calculate_bucket(ns.min(LONGEST_NS))] += times;
         self.sum_ns = self.sum_ns.saturating_add(ns.saturating_mul(times));
     }
 
-    /// Adds what was counted elsewhere.
+    /// Adds the counts of another histogram.
     pub fn add(&mut self, other: &Self) {
-        self.counts.iter_mut().zip(&other.counts).for_each(|(mine, more)| *mine += more);
-        self.total += other.total;
+        self.counts.iter_mut().zip(&other.counts).for_each(|(own, more)| *own += more);
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// What was counted since it was as `before`; all of it if it was set back meanwhile.
+    /// The counts added since the histogram was `before`, or all counts if it was reset in between.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
-        if before.total > self.total {
-            return self.clone();
+        let counts = self.counts.iter().zip(&before.counts).map(|(now, then)| now.checked_sub(*then));
+        match counts.collect() {
+            Some(counts) => Self { counts, sum_ns: self.sum_ns.saturating_sub(before.sum_ns) },
+            None => self.clone(),
         }
-        let counts = self.counts.iter().zip(&before.counts).map(|(now, then)| now.saturating_sub(*then));
-        let sum_ns = self.sum_ns.saturating_sub(before.sum_ns);
-        Self { counts: counts.collect(), total: self.total - before.total, sum_ns }
     }
 
-    /// How often it was counted.
+    /// The number of durations.
     #[must_use]
     pub fn total(&self) -> u64 {
-        self.total
+        self.counts.iter().sum()
     }
 
-    /// How long it took, all in all.
+    /// The sum of all durations.
     #[must_use]
     pub fn sum_ns(&self) -> u64 {
         self.sum_ns
     }
 
-    /// How many were longer than the bound before, and not than this one; the last number is that of longer ones.
+    /// The counts in the buckets that end at `bounds_ns`, and last the count of longer durations.
     #[must_use]
     pub fn between(&self, bounds_ns: &[u64]) -> Vec<u64> {
         let mut found = vec![0; bounds_ns.len() + 1];
-        for (i, count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-            found[bounds_ns.partition_point(|bound| *bound < longest(i))] += count;
+        for (ns, count) in self.recorded() {
+            found[bounds_ns.partition_point(|bound| *bound < ns)] += count;
         }
         found
     }
 
-    /// The time that so many percent did not exceed, in nanoseconds, rounded up by a bucket at the most.
+    /// A percentile in nanoseconds, rounded up.
     #[must_use]
     pub fn percentile(&self, percent: f64) -> u64 {
-        let wanted = ((percent / 100.0 * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
-        let mut seen = 0;
-        let found = self.counts.iter().position(|count| {
-            seen += count;
-            seen >= wanted
+        let total = self.total();
+        let mut rank = ((percent / 100.0 * total as f64).ceil() as u64).clamp(1, total.max(1));
+        let found = self.recorded().find(|(_, count)| {
+            rank = rank.saturating_sub(*count);
+            rank == 0
         });
-        found.map_or(0, longest)
+        found.map_or(0, |(ns, _)| ns)
     }
 
-    /// For each doubling in which there is something, its end in microseconds, and how many were not longer.
+    /// The buckets of LATENCY HISTOGRAM: for each power of two that has durations, its end in microseconds and the cumulative count.
     #[must_use]
-    pub fn doublings(&self) -> Vec<(u64, u64)> {
-        let (mut found, mut seen, mut end) = (Vec::new(), 0, FIRST_DOUBLING_NS);
-        let mut added = 0;
-        for (i, count) in self.counts.iter().enumerate() {
-            while longest(i) >= end {
-                if added > 0 {
-                    found.push((end / 1000, seen));
-                    added = 0;
-                }
-                end *= 2;
-            }
-            (seen, added) = (seen + count, added + count);
-        }
-        if added > 0 {
-            found.push((end / 1000, seen));
+    pub fn power_of_two_buckets(&self) -> Vec<(u64, u64)> {
+        let (mut found, mut seen) = (Vec::<(u64, u64)>::new(), 0);
+        for (ns, count) in self.recorded() {
+            let end_us = (ns + 1).next_power_of_two().max(FIRST_DOUBLING_NS) / 1000;
+            seen += count;
+            found.pop_if(|(last, _)| *last == end_us);
+            found.push((end_us, seen));
         }
         found
+    }
+
+    /// The upper bound and the count of each bucket that is not empty.
+    fn recorded(&self) -> impl Iterator<Item = (u64, u64)> {
+        let used = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
+        used.map(|(bucket, count)| (scale().bucket_span(bucket).right() - 1, *count))
     }
 }
 
@@ -130,33 +112,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_time_is_in_the_bucket_that_ends_at_or_a_little_behind_it() {
-        let times = (0..200).chain((8..40).flat_map(|bits| {
-            let power = 1_u64 << bits;
-            [power - 1, power, power + 1, power + power / 3]
-        }));
-        for ns in times {
-            let end = longest(bucket(ns));
-            assert!(end >= ns && end - ns <= ns / FINE as u64, "{ns} {end}");
-            assert_eq!(bucket(end), bucket(ns));
-            assert_eq!(bucket(end + 1), bucket(ns) + 1);
+    fn a_duration_is_rounded_up_by_about_three_percent() {
+        for ns in
+            (0..200).chain((8..39).flat_map(|bits| [(1 << bits) - 1, 1 << bits, (1_u64 << bits) / 3 * 4]))
+        {
+            let mut histogram = Histogram::default();
+            histogram.record(ns);
+            let found = histogram.percentile(100.0);
+            assert!(found >= ns && found - ns <= ns / 32, "{ns} {found}");
         }
-        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
-        assert_eq!(longest(BUCKETS - 1), (1 << LONGEST_BITS) - 1);
+        let mut histogram = Histogram::default();
+        histogram.record(u64::MAX);
+        assert_eq!(histogram.percentile(100.0), LONGEST_NS);
     }
 
     #[test]
-    fn a_part_of_time_and_what_lies_between_bounds() {
+    fn differences_and_counts_between_bounds() {
         let mut before = Histogram::default();
-        before.count_many(50_000, 3);
+        before.record_many(50_000, 3);
         let mut now = before.clone();
-        now.count(1_500_000);
-        now.count(9_000_000_000);
+        now.record(1_500_000);
+        now.record(9_000_000_000);
         assert_eq!(now.between(&[100_000, 10_000_000]), [3, 1, 1]);
         let part = now.since(&before);
         assert_eq!((part.total(), part.sum_ns()), (2, 9_001_500_000));
         assert_eq!(part.between(&[100_000, 10_000_000]), [0, 1, 1]);
-        assert_eq!(before.since(&now).total(), 3, "it was set back");
+        assert_eq!(before.since(&now).total(), 3, "it was reset");
         before.add(&part);
         assert_eq!(before.between(&[100_000, 10_000_000]), [3, 1, 1]);
     }
@@ -166,7 +147,7 @@ mod tests {
         let mut histogram = Histogram::default();
         assert_eq!(histogram.percentile(50.0), 0);
         for us in 1..=1000 {
-            histogram.count(us * 1000);
+            histogram.record(us * 1000);
         }
         let close = |percent, us: u64| {
             let found = histogram.percentile(percent);
@@ -180,10 +161,10 @@ mod tests {
     }
 
     #[test]
-    fn doublings_add_up_and_leave_out_what_is_empty() {
+    fn power_of_two_buckets_are_cumulative_and_skip_empty_ones() {
         let mut histogram = Histogram::default();
-        [10, 1000, 1023, 1024, 5000, 5001, 100_000].iter().for_each(|ns| histogram.count(*ns));
-        assert_eq!(histogram.doublings(), [(1, 3), (2, 4), (8, 6), (131, 7)]);
+        [10, 1000, 1023, 1024, 5000, 5001, 100_000].iter().for_each(|ns| histogram.record(*ns));
+        assert_eq!(histogram.power_of_two_buckets(), [(1, 3), (2, 4), (8, 6), (131, 7)]);
         assert_eq!(histogram.total(), 7);
     }
 }

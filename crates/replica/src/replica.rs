@@ -1,17 +1,33 @@
-//! The serving half of a replica: gathers what clients send, applies what is committed, answers.
+//! The replica: batches client commands, applies committed entries, executes reads and replies.
 //!
-//! It belongs to the thread of the sessions. A turn of [`Runner::run`] takes everything that has
-//! happened: applies entries, executes reads, sends what gathered meanwhile. All costs are per turn or batch.
+//! It runs on the thread of the client sessions. Each iteration of its event loop ([`EventLoop::run`]) handles everything that is pending, so
+//! fixed costs are paid per iteration or per batch, not per command. This file has the API that sessions call.
 //!
-//! Here is what sessions ask of it. [`turn`] drives it, [`apply`] and [`answers`] carry out, with the [`crew`] on several cores;
-//! [`snapshots`] keep the log short. A node that does not hold the shard is its [`guest`].
+//! | module | purpose |
+//! |---|---|
+//! | `event_loop` | the event loop and its periodic work |
+//! | `apply` | applies entries, on several cores where that pays |
+//! | `replies` | executes reads, and fails commands that time out |
+//! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
+//! | `executor` | runs slow work without blocking Raft |
+//! | `log_compaction` | writes and installs snapshots, and purges the log |
+//! | `backup` | streams a backup |
+//! | `full_digest` | computes a digest of all contents |
+//! | `stall_detection` | reports disk and CPU stalls |
+//! | `non_hosting` | serves a shard of which this node has no copy |
+//! | `witness` | the replica of a witness |
 
-mod answers;
-mod apply;
-mod crew;
-mod guest;
-mod snapshots;
-mod turn;
+pub(crate) mod apply;
+pub(crate) mod backup;
+pub(crate) mod event_loop;
+pub(crate) mod events;
+pub(crate) mod executor;
+pub(crate) mod full_digest;
+pub(crate) mod log_compaction;
+pub(crate) mod non_hosting;
+pub(crate) mod parallel;
+mod replies;
+pub(crate) mod stall_detection;
 mod witness;
 
 use std::cell::{Cell, RefCell};
@@ -23,133 +39,127 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use quorate_env::{Budget, Charge, Instant, Part, clock, wall_ms};
+use quorate_env::{Budget, Charge, Instant, MemoryUse, clock, wall_ms};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::{Acl, NODE_USER};
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::mirror::Mirroring;
-use quorate_keyspace::{DATABASES_DEFAULT, DueCall, Keyspace, Release, Reply, WaiterId};
-use quorate_planted::{Bug, is_planted};
+use quorate_keyspace::psync::PsyncSource;
+use quorate_keyspace::{BlockedId, DATABASES_DEFAULT, DueCall, Keyspace, Reply, UnblockReason};
 use quorate_resp::Protocol;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::aside::{Aside, Run, Strayed};
-use crate::bus::{Forwarder, Probe, Publication, ReadIndex};
-use crate::consensus::{Consensus, Feed};
-use crate::full_digest::Digests;
+use crate::client::{Client, OrderedCallback};
 use crate::histogram::Histogram;
 use crate::identity::Identity;
-use crate::line::Pace;
-use crate::memory::{Evictor, LookAtMemory, Memory};
-use crate::news::{Audience, Desk};
-use crate::origins::Origins;
-use crate::outbox::{Local, Outbox, Target, Transaction, bytes_of};
-use crate::reads::Reads;
-use crate::rhythm::Rhythm;
+use crate::raft::consensus::{Consensus, ReplicaFeed};
+use crate::raft::forwarder::Forwarder;
+use crate::raft::witness::WitnessMetadata;
+use crate::read::read_index::ReadQueue;
 use crate::snapshot::SnapshotStore;
-use crate::stage::{Inline, Stage, on_stage};
+use crate::snapshot::load::load_as;
 use crate::trace::Tracer;
+use crate::transport::Publication;
+use crate::transport::messages::{Probe, ReadIndex};
 use crate::types::{NodeId, StoredMembership};
-use crate::vigil::Vigil;
-use crate::waiting::Waiting;
-use crate::{AtPlace, Client, Manner};
+use crate::write::adaptive_batching::BatchPacer;
+use crate::write::blocked_clients::BlockedClientTable;
+use crate::write::command_buffer::CopyPacer;
+use crate::write::gateways::GatewayMonitor;
+use crate::write::maxmemory::{Evictor, Memory, MemoryProbe};
+use crate::write::outbox::{LocalStep, Outbox, Target, Transaction, bytes_of};
+use crate::write::parked::{ParkedCommands, ParkedPipeline, Rerouted};
+use apply::report_user_changes;
+use events::{EventDispatcher, EventSink};
+use executor::{Executor, Inline, on_executor};
+use full_digest::Digests;
+use log_compaction::{LogGrowth, SnapshotInProgress, check_level, must_be_metadata_only, usage_seed};
+use non_hosting::{Hosting, NonHosting};
+use quorate_keyspace::ReplyFormat;
+use stall_detection::StallDetector;
 
-use apply::follow_users;
-use guest::{Guest, Hosting};
-use snapshots::{Building, Growth, check_level, load_as, must_be_hollow, use_seed};
+pub use event_loop::EventLoop;
+pub use non_hosting::ShardSize;
+pub use parallel::Cores;
+use parallel::CostEstimate;
 
-pub use crew::{Cores, Crew, Lending, Task};
-pub use guest::Figures;
-pub(crate) use snapshots::load;
-pub use turn::Runner;
-pub(crate) use witness::Told;
+/// Called with the replicated settings at startup and after each change, before anything else runs.
+pub type OnMetadata = Rc<dyn Fn(&BTreeMap<String, Vec<u8>>)>;
 
-/// Is told of the replicated directory at the start and after each change of it, before anything else happens.
-pub type OnDirectory = Rc<dyn Fn(&BTreeMap<String, Vec<u8>>)>;
-
-/// Is told of the users at the start and after each change of them, before anything else happens.
+/// Called with the ACL users at startup and after each change, before anything else runs.
 pub type OnUsers = Rc<dyn Fn(&Arc<Acl>)>;
 
-/// Is told the number of a node that leads.
+/// Called with the node ID of a new leader.
 pub type OnLeader = Rc<dyn Fn(u64)>;
 
-/// Which entry of which log.
+/// Identifies a log entry across shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryId {
-    /// The number of its shard.
+    /// The shard.
     pub shard: u32,
-    /// Its place in the log of that shard.
+    /// The index in that shard's log.
     pub index: u64,
 }
 
-/// Where the execution of an entry or of reads has come to.
+/// A milestone in the execution of an entry or a batch of reads, for latency measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lap {
-    /// It begins: of this entry, or of reads.
+pub enum Milestone {
+    /// Execution starts: of this entry, or of reads if `None`.
     Begin(Option<EntryId>),
-    /// The keys whose deadline an entry brings are gone; its commands follow.
+    /// The keys that expire at the entry's time have been removed. Its commands follow.
     Reclaimed,
-    /// It goes on after a wait for another core, which is no command's time.
+    /// Worker threads have finished. Their time is charged to the commands that they executed, not to the next one.
     Resumed,
-    /// Another core has applied the entry.
-    Elsewhere {
-        /// How long it took there until [`Lap::Reclaimed`].
-        reclaimed: Duration,
-        /// And altogether.
-        applied: Duration,
-    },
-    /// The entry is applied.
+    /// The entry has been applied.
     Applied,
-    /// A write or fsync of the log, which has taken so long that this was noticed, is done.
+    /// A write or fsync of the log that was reported as stalled has completed after this long.
     DiskDone(Duration),
 }
 
-/// Called at each of these moments, by whoever measures.
-pub type OnLap = Rc<dyn Fn(Lap)>;
+/// Called at each milestone.
+pub type OnMilestone = Rc<dyn Fn(Milestone)>;
 
-/// Limits and habits of the serving half.
+/// The limits and callbacks of a replica.
 #[derive(Clone)]
 pub struct Options {
-    /// Where commands are executed.
-    pub stage: Rc<dyn Stage>,
-    /// Follows the directory.
-    pub on_directory: OnDirectory,
-    /// Follows the users.
+    /// Runs apply and reads.
+    pub executor: Rc<dyn Executor>,
+    /// Called when the replicated settings change.
+    pub on_metadata: OnMetadata,
+    /// Called when the ACL users change.
     pub on_users: OnUsers,
-    /// Is given what needs keys of other shards than this one.
-    pub on_strayed: Rc<dyn Fn(Strayed)>,
-    /// Is told when another node leads. It must not ask the replica.
+    /// Receives the commands that need keys of other shards.
+    pub on_rerouted: Rc<dyn Fn(Rerouted)>,
+    /// Called when the leader changes. It must not call back into the replica.
     pub on_leader: OnLeader,
-    /// Follows the execution.
-    pub on_lap: OnLap,
-    /// Is told of batches that are traced.
+    /// Called at each milestone of execution.
+    pub on_milestone: OnMilestone,
+    /// Receives the batches that are traced.
     pub tracer: Option<Tracer>,
-    /// Whom to tell what happens.
-    pub audience: Audience,
-    /// Looks at the memory of the process.
-    pub memory: LookAtMemory,
-    /// How many bytes of writes may wait before clients get -OVERLOADED.
+    /// Receives the events for this node's clients.
+    pub event_sink: EventSink,
+    /// Reports the memory usage of the process.
+    pub memory: MemoryProbe,
+    /// The limit on bytes of pending writes. Above it, clients get `CLUSTERDOWN OVERLOADED`.
     pub pending_bytes_max: usize,
-    /// A snapshot is due when the log has grown by this many bytes since the last one, or by the size of that
-    /// one if it is larger.
+    /// A snapshot is due when the log has grown by this many bytes since the last one, or by that snapshot's size if it is larger.
     pub snapshot_log_bytes: u64,
-    /// How many bytes of log stay behind a snapshot, for followers that are a little behind.
+    /// How many bytes of log are kept by log compaction, for followers that lag a little.
     pub log_keep_bytes: u64,
-    /// How many bytes of log are kept for a follower that is slower than the writes, or as many as a snapshot has, if
-    /// those are more.
+    /// The limit on bytes of log kept for a follower that cannot keep up. The size of the last snapshot applies if it is larger.
     pub follower_log_max: u64,
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
-            stage: Rc::new(Inline),
-            on_directory: Rc::new(|_| ()),
+            executor: Rc::new(Inline),
+            on_metadata: Rc::new(|_| ()),
             on_users: Rc::new(|_| ()),
-            on_strayed: Rc::new(|_| unreachable!("there is one shard")),
+            on_rerouted: Rc::new(|_| unreachable!("a single shard reroutes nothing")),
             on_leader: Rc::new(|_| ()),
-            on_lap: Rc::new(|_| ()),
+            on_milestone: Rc::new(|_| ()),
             tracer: None,
-            audience: Audience::default(),
+            event_sink: EventSink::default(),
             memory: Rc::new(Memory::default),
             pending_bytes_max: 1 << 30,
             snapshot_log_bytes: 256 << 20,
@@ -159,10 +169,10 @@ impl Default for Options {
     }
 }
 
-/// Room for the header of a batch, and for what a command adds to its arguments.
+/// Extra capacity for the batch header and the framing of a command.
 const BATCH_HEAD_BYTES: usize = 128;
 
-/// The serving half. Single-threaded; cheap to clone.
+/// One shard's replica on this node. Single-threaded, and cheap to clone.
 #[derive(Clone)]
 pub struct Replica {
     shared: Rc<Shared>,
@@ -170,107 +180,112 @@ pub struct Replica {
 
 struct Shared {
     consensus: Consensus,
-    kick: Notify,
-    /// Where the answers to read questions come back.
-    answers: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
+    wakeup: Notify,
+    /// Delivers read index responses to the event loop.
+    read_indexes: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
     inner: RefCell<Inner>,
     ready: Cell<bool>,
-    /// Up to which entry a witness knows settings and users; of anybody else the greatest number.
-    outlined: Cell<u64>,
-    /// How often [`Replica::read_now`] was called.
+    /// On a witness: the index as of which it has the settings and users. Otherwise `u64::MAX`.
+    metadata_index: Cell<u64>,
+    /// The number of calls of [`Replica::read_now`].
     read_now: Cell<u64>,
-    /// Commands that are to wait no longer, as sessions have asked.
-    released: RefCell<Vec<(WaiterId, Release)>>,
+    /// Blocked commands that sessions have asked to unblock.
+    released: RefCell<Vec<(BlockedId, UnblockReason)>>,
 }
 
 pub(crate) struct Inner {
     pub(crate) keyspace: Keyspace,
     pub(crate) digests: Digests,
+    /// The recent cost of entries and of reads, on a node with several cores.
+    apply_cost: CostEstimate,
+    read_cost: CostEstimate,
     shard: u32,
     options: Options,
     is_witness: bool,
-    told: Arc<Told>,
-    guest: Option<Box<Guest>>,
+    witness_metadata: Arc<WitnessMetadata>,
+    non_hosting: Option<Box<NonHosting>>,
     hosting: Hosting,
     outbox: Outbox,
-    waiting: Waiting,
-    aside: Aside,
+    blocked: BlockedClientTable,
+    parked: ParkedCommands,
     write_timeout: Duration,
     evictor: Evictor,
-    /// The index when expired keys were last looked at: see `Replica::reclaim`.
+    /// The applied index at the last check for expired keys.
     reclaimed_at: u64,
-    origins: Origins,
-    reads: Reads,
-    /// What both hold, in the node's budget.
+    gateways: GatewayMonitor,
+    reads: ReadQueue,
+    /// The memory of pending writes and reads, charged to the node's budget.
     queued: Charge,
     target: Target,
-    /// Who leads, as this node's own consensus says. A guest does not go by it.
+    /// The leader according to this node's own Raft instance. A non-hosting node ignores it.
     elected: Target,
     forwarder: Option<Forwarder>,
-    /// Whether the forwarder has a connection to the leader.
-    way_open: bool,
+    /// Whether the forwarder is connected to the leader.
+    is_forwarder_connected: bool,
     applied_term: u64,
     identity: Arc<Identity>,
     membership: StoredMembership,
-    building: Option<Building>,
-    /// How many snapshots are made, and not yet durable.
+    snapshot_in_progress: Option<SnapshotInProgress>,
+    /// The number of snapshots that are written but not durable yet.
     syncing: u64,
     snapshots: SnapshotStore,
-    growth: Growth,
-    /// The follower that keeps the leader from giving up its log, and how many bytes are kept for it.
+    growth: LogGrowth,
+    /// The follower that holds back log compaction on this leader, and the bytes kept for it.
     log_kept: Option<(NodeId, u64)>,
-    /// Starts of members that this node has proposed to write down.
+    /// The start records that this node has proposed: term, node ID, start count and nonce.
     starts_proposed: BTreeSet<(u64, u64, u64, u64)>,
     next_sweep: Instant,
-    vigil: Vigil,
-    desk: Desk,
-    /// The changes of the directory that [`Options::on_directory`] was told of.
-    directory_seen: Option<u64>,
-    /// The changes of users that [`Options::on_users`] was told of.
+    stall_detector: StallDetector,
+    dispatcher: EventDispatcher,
+    /// The change count of the replicated settings when they were last reported.
+    metadata_seen: Option<u64>,
+    /// The change count of the users when they were last reported.
     users_seen: Option<u64>,
-    /// Those of both that witnesses can be told of.
-    told_seen: Option<(u64, u64)>,
-    /// The writes that [`Inner::answered`] has told of.
+    /// Both change counts when the metadata for witnesses and non-hosting nodes was last updated.
+    shared_metadata_seen: Option<(u64, u64)>,
+    /// The write count when the batch pacer was last updated.
     writes_seen: u64,
     stats: Stats,
-    /// When this replica was made.
+    /// When this replica was created, in Unix milliseconds.
     started_ms: u64,
-    /// The latest time in the log before that.
+    /// The latest timestamp in the log from before that.
     time_before_start: u64,
-    /// How long writes and reads took.
-    took: (Histogram, Histogram),
+    /// The latencies of writes and of reads.
+    latencies: (Histogram, Histogram),
     last_snapshot_ms: u64,
-    /// How many writes were in the last snapshot.
+    /// The keyspace's write count at the last snapshot.
     saved_version: u64,
 }
 
 /// Counters of a replica, for INFO.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Entries applied since the start.
+    /// Entries applied since startup.
     pub entries: u64,
-    /// Write commands of this node's own clients executed.
+    /// Write commands executed for this node's clients.
     pub writes: u64,
     /// Reads executed.
     pub reads: u64,
     /// Snapshots written.
     pub snapshots: u64,
-    /// Snapshots taken over from a leader.
+    /// Snapshots installed from a leader.
     pub installs: u64,
-    /// Commands answered NOQUORUM.
+    /// Commands that failed with NOQUORUM or HELD.
     pub not_applied: u64,
-    /// Commands answered UNKNOWN.
+    /// Commands that failed with UNKNOWN.
     pub unknown: u64,
-    /// Commands answered OVERLOADED.
+    /// Commands that failed with OVERLOADED.
     pub overloaded: u64,
-    /// How often the leader changed.
+    /// Leader changes.
     pub leader_changes: u64,
+    /// Commands that were executed in parallel with others.
+    pub parallel: u64,
 }
 
 impl std::ops::Add for Stats {
     type Output = Self;
 
-    /// Of two shards.
+    /// Sums the counters of two shards.
     fn add(self, other: Self) -> Self {
         Self {
             entries: self.entries + other.entries,
@@ -282,23 +297,24 @@ impl std::ops::Add for Stats {
             unknown: self.unknown + other.unknown,
             overloaded: self.overloaded + other.overloaded,
             leader_changes: self.leader_changes + other.leader_changes,
+            parallel: self.parallel + other.parallel,
         }
     }
 }
 
 impl Replica {
-    /// Loads the snapshot that consensus began with. Then [`Runner::run`] must be driven.
-    pub fn new(consensus: Consensus, feed: Feed, options: Options) -> io::Result<(Self, Runner)> {
+    /// Creates the replica and loads the startup snapshot. The caller must then drive [`EventLoop::run`].
+    pub fn new(consensus: Consensus, feed: ReplicaFeed, options: Options) -> io::Result<(Self, EventLoop)> {
         let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
         let is_witness = consensus.identity.is_witness();
         if is_witness {
-            keyspace.take_outline(keyspace.outline());
+            keyspace.install_metadata(keyspace.shard_metadata());
         }
         let mut membership = StoredMembership::default();
-        let mut growth = Growth::default();
+        let mut growth = LogGrowth::default();
         if let Some((meta, file)) = &feed.snapshot {
             tracing::info!(bytes = file.bytes, "loading the snapshot");
-            keyspace = load_as(feed.snapshots.reader(file)?, must_be_hollow(&consensus.identity))?;
+            keyspace = load_as(feed.snapshots.reader(file)?, must_be_metadata_only(&consensus.identity))?;
             check_level(&keyspace, &consensus.identity)?;
             membership = meta.last_membership.clone();
             growth.last_snapshot_bytes = file.bytes;
@@ -313,27 +329,29 @@ impl Replica {
             identity: consensus.identity.clone(),
             keyspace,
             digests: Digests::default(),
+            apply_cost: CostEstimate::default(),
+            read_cost: CostEstimate::default(),
             is_witness,
-            told: consensus.told.clone(),
-            guest: None,
+            witness_metadata: consensus.witness_metadata.clone(),
+            non_hosting: None,
             hosting: Hosting::new(consensus.env.memory.clone()),
             elected: Target::default(),
             shard: consensus.shard().0,
-            desk: Desk::new(options.audience.clone(), consensus.shard().0 as usize),
+            dispatcher: EventDispatcher::new(options.event_sink.clone(), consensus.shard().0 as usize),
             options,
             outbox,
-            waiting: Waiting::default(),
-            aside: Aside::default(),
+            blocked: BlockedClientTable::default(),
+            parked: ParkedCommands::default(),
             write_timeout: consensus.timing.write_timeout,
-            evictor: Evictor::new(use_seed(&consensus.identity)),
-            origins: Origins::default(),
-            reads: Reads::new(consensus.freshness.clone()),
-            queued: consensus.env.memory.charge(Part::Commands),
+            evictor: Evictor::new(usage_seed(&consensus.identity)),
+            gateways: GatewayMonitor::default(),
+            reads: ReadQueue::new(consensus.freshness.clone()),
+            queued: consensus.env.memory.charge(MemoryUse::Commands),
             target: Target::default(),
             forwarder: None,
-            way_open: false,
+            is_forwarder_connected: false,
             membership,
-            building: None,
+            snapshot_in_progress: None,
             syncing: 0,
             reclaimed_at: 0,
             snapshots: feed.snapshots,
@@ -341,90 +359,94 @@ impl Replica {
             log_kept: None,
             starts_proposed: BTreeSet::new(),
             next_sweep: Instant::now(),
-            vigil: Vigil::new(),
-            directory_seen: None,
+            stall_detector: StallDetector::new(),
+            metadata_seen: None,
             users_seen: None,
-            told_seen: None,
+            shared_metadata_seen: None,
             writes_seen: 0,
             stats: Stats::default(),
             started_ms: wall_ms(),
             time_before_start,
-            took: Default::default(),
+            latencies: Default::default(),
             last_snapshot_ms: consensus.clock().now_ms(),
             saved_version,
         };
         let shared = Shared {
-            outlined: Cell::new(if is_witness && consensus.identity.is_first() { 0 } else { u64::MAX }),
+            metadata_index: Cell::new(if is_witness && consensus.identity.is_shard_zero() {
+                0
+            } else {
+                u64::MAX
+            }),
             consensus,
-            kick: Notify::new(),
-            answers,
+            wakeup: Notify::new(),
+            read_indexes: answers,
             inner: RefCell::new(inner),
             ready: Cell::new(false),
             read_now: Cell::new(0),
             released: RefCell::default(),
         };
         let this = Self { shared: Rc::new(shared) };
-        this.shared.inner.borrow_mut().follow_directory()?;
+        this.shared.inner.borrow_mut().report_metadata_changes()?;
         this.note_clock(&mut this.shared.inner.borrow_mut());
         Ok((
             this.clone(),
-            Runner {
+            EventLoop {
                 replica: this,
-                rhythm: Rhythm::default(),
+                batch_pacer: BatchPacer::default(),
                 events: feed.events,
-                answers: answers_rx,
-                aside_due: Instant::now(),
+                read_indexes: answers_rx,
+                background_due: Instant::now(),
             },
         ))
     }
 
-    /// The consensus half.
+    /// The Raft side of this replica.
     #[must_use]
     pub fn consensus(&self) -> &Consensus {
         &self.shared.consensus
     }
 
-    /// What the queues of this node may take together, and take.
+    /// The memory budget that all queues of this node share.
     #[must_use]
     pub fn memory(&self) -> &Budget {
         &self.shared.consensus.env.memory
     }
 
-    /// Whether this node leads, as far as it knows. Never to be relied on for correctness.
+    /// Whether this node believes that it is the leader. Never rely on this for correctness.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.shared.inner.borrow().target.leader == Some(self.shared.consensus.identity.node_id())
     }
 
-    /// Whether the node has applied, since it started, what was committed before: until then it knows neither
-    /// the data nor the password, and answers -LOADING.
+    /// Whether the node has applied everything that was committed before it started. Until then it knows neither the data nor the password,
+    /// and replies with `LOADING`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.shared.ready.get()
     }
 
-    /// Has the entry say how many listen to what, for a command that may publish and is written next, before anything else is: each
-    /// by its kind, its name and their number.
-    pub fn tell_listeners(&self, all: &[[Vec<u8>; 3]]) {
+    /// Puts subscriber counts into the entry, for a command that may publish. That command must be the very next write. Each item is a
+    /// subscription kind, a name and a count.
+    pub fn announce_subscriber_counts(&self, all: &[[Vec<u8>; 3]]) {
         let words = all.iter().flatten().map(Vec::as_slice);
         let line: Vec<&[u8]> = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
         self.shared.inner.borrow_mut().outbox.announce(&line);
     }
 
-    /// Puts a write into the gathering batch. The client is answered when it was applied, or got an error.
+    /// Adds a write to the open batch. The client gets its reply when the write is applied or fails.
     pub fn write(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         let mut inner = self.shared.inner.borrow_mut();
         if let Err(failure) = inner.outbox.write(client.clone(), db, args) {
             inner.refuse(client.clone(), failure);
         }
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// The same for a command that is so large that copying it takes a while: everybody else goes on meanwhile (R20).
+    /// Like [`Self::write`], for a very large command. It yields to other tasks while it copies the command (R20).
     pub async fn write_large(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         let copy = async |batch: &mut BatchBuilder| {
             batch.open_command(client.user(), db, args.len());
-            Pace::steps().put_args(batch, args).await;
+            CopyPacer::steps().put_args(batch, args).await;
             Vec::new()
         };
         self.put_large(client, bytes_of(args), copy).await;
@@ -434,7 +456,7 @@ impl Replica {
         &self,
         client: &Rc<dyn Client>,
         bytes: usize,
-        copy: impl AsyncFnOnce(&mut BatchBuilder) -> Vec<Local>,
+        copy: impl AsyncFnOnce(&mut BatchBuilder) -> Vec<LocalStep>,
     ) {
         let shared = &self.shared;
         let reserved = shared.inner.borrow_mut().outbox.reserve_large(bytes);
@@ -442,55 +464,56 @@ impl Replica {
             Ok(bytes) => Reserved { shared, bytes },
             Err(failure) => {
                 shared.inner.borrow_mut().refuse(client.clone(), failure);
-                return shared.kick.notify_one();
+                return shared.wakeup.notify_one();
             }
         };
         let mut batch = BatchBuilder::with_buffer(Vec::with_capacity(reserved.bytes + BATCH_HEAD_BYTES));
         let locals = copy(&mut batch).await;
         let bytes = reserved.keep();
         shared.inner.borrow_mut().outbox.put_large(client.clone(), batch, locals, bytes);
-        shared.kick.notify_one();
+        shared.wakeup.notify_one();
     }
 
-    /// Writes on the node's own behalf, whether anybody waits for it or not; the encoded answer (RESP2).
+    /// Submits an internal write, which runs even if the future is dropped. Resolves to the reply in RESP2.
     pub fn write_internal(&self, args: &[&[u8]]) -> impl Future<Output = Vec<u8>> + use<> {
         self.write_internal_by(NODE_USER, args)
     }
 
-    /// The same for a user who has asked for it.
+    /// Submits an internal write on behalf of an ACL user.
     pub fn write_internal_by(&self, user: u64, args: &[&[u8]]) -> impl Future<Output = Vec<u8>> + use<> {
-        let waiter = Rc::new(Waiter { user, ..Waiter::default() });
+        let waiter = Rc::new(InternalClient { user, ..InternalClient::default() });
         self.write(&(waiter.clone() as Rc<dyn Client>), 0, args);
-        waiter.answered()
+        waiter.wait_for_reply()
     }
 
-    /// Reads on the node's own behalf, with the rights of a user; the encoded answer (RESP2).
+    /// Submits an internal read with the permissions of an ACL user. Resolves to the reply in RESP2.
     pub fn read_internal_by(
         &self,
         user: u64,
         db: usize,
         args: &[&[u8]],
     ) -> impl Future<Output = Vec<u8>> + use<> {
-        let waiter = Rc::new(Waiter { user, ..Waiter::default() });
+        let waiter = Rc::new(InternalClient { user, ..InternalClient::default() });
         self.read(&(waiter.clone() as Rc<dyn Client>), db, args);
-        waiter.answered()
+        waiter.wait_for_reply()
     }
 
-    /// Answers a read with what is here. The caller knows that this is right, and that none of its keys expires until `now_ms`.
+    /// Executes a read on the local state, without a read index. The caller must know that this is correct, and that none of the keys
+    /// expires by `now_ms`.
     pub fn read_now(&self, client: &dyn Client, db: usize, args: &[&[u8]], now_ms: u64) {
         let (keyspace, seed) = (&self.shared.inner.borrow().keyspace, self.seed());
-        let read = |now_ms| answers::read_for(keyspace, client, (db, args), now_ms, seed);
+        let read = |now_ms| replies::write_read_reply(keyspace, client, (db, args), now_ms, seed);
         read(now_ms).or_else(|| read(keyspace.time_ms()));
         self.shared.read_now.set(self.shared.read_now.get() + 1);
         client.done(keyspace.index());
     }
 
-    /// The next job whose command needs a transaction over shards.
+    /// Takes the next due job whose command needs a cross-shard transaction.
     pub fn take_due_call(&self) -> Option<DueCall> {
         self.shared.inner.borrow_mut().keyspace.take_due_call()
     }
 
-    /// How many other replicas have entry `index` on disk, as far as the leader tells.
+    /// The number of other replicas that have the entry `index` on disk, according to the leader.
     pub async fn replicas_with(&self, index: u64) -> i64 {
         let consensus = &self.shared.consensus;
         let me = consensus.identity.node_id();
@@ -503,15 +526,15 @@ impl Replica {
         matched.iter().filter(|(id, m)| **id != me && **m >= index).count() as i64
     }
 
-    /// Makes this node's log durable up to here, whatever `appendfsync` says. False: it is not, the disk has failed.
+    /// Fsyncs this node's log, regardless of `appendfsync`. Returns false if the disk has failed.
     pub async fn sync_log(&self) -> bool {
         let (tx, rx) = oneshot::channel();
         self.shared.consensus.log.sync(Box::new(move |result| drop(tx.send(result))));
         matches!(rx.await, Ok(Ok(())))
     }
 
-    /// How many other replicas have made their logs durable at least up to entry `index`, now that they are asked to;
-    /// stops asking once there are `wanted`. Takes `limit` at most.
+    /// Asks the other replicas to fsync their logs, and counts those that have at least `index`. Stops when `wanted` have, or after
+    /// `limit`.
     pub async fn replicas_synced(&self, index: u64, wanted: i64, limit: Duration) -> i64 {
         let consensus = &self.shared.consensus;
         let me = consensus.identity.node_id();
@@ -527,7 +550,7 @@ impl Replica {
         have
     }
 
-    /// What other members say of themselves, side by side; `None` for those that do not answer.
+    /// Requests the status of several members concurrently. `None` stands for a member that does not respond.
     pub async fn probe_all(&self, ids: &[u64]) -> Vec<Option<Probe>> {
         let probe = |id: &u64| {
             let (consensus, id) = (self.shared.consensus.clone(), *id);
@@ -541,165 +564,166 @@ impl Replica {
         probes
     }
 
-    /// What `write` adds stands in one entry.
-    pub fn together(&self, write: impl FnOnce()) {
+    /// Puts everything that `write` submits into one entry.
+    pub fn in_one_entry(&self, write: impl FnOnce()) {
         self.shared.inner.borrow_mut().outbox.keep_together(true);
         write();
         self.shared.inner.borrow_mut().outbox.keep_together(false);
     }
 
-    /// Whether a command that a client with commands under way adds now stands right behind its last one. With several shards none may
-    /// stand elsewhere: if the one before it cannot run, it must not run either (R40).
+    /// Whether the client's next command would directly follow its previous one in the batch. With several shards, pipelined commands must:
+    /// if one cannot run, those after it must not run either (R40).
     #[must_use]
-    pub fn continues(&self, client: u64) -> bool {
+    pub fn continues_pipeline(&self, client: u64) -> bool {
         self.shared.inner.borrow().outbox.continues(client)
     }
 
-    /// What was sent behind a command that has strayed goes on.
-    pub fn go_on(&self, rest: Run) {
+    /// Resubmits the commands that were pipelined behind a rerouted command.
+    pub fn resubmit(&self, rest: ParkedPipeline) {
         if !rest.items.is_empty() {
-            self.shared.inner.borrow_mut().go_on(rest);
-            self.shared.kick.notify_one();
+            self.shared.inner.borrow_mut().resubmit(rest);
+            self.shared.wakeup.notify_one();
         }
     }
 
-    /// Puts a transaction into the gathering batch.
+    /// Adds a transaction to the open batch.
     pub fn transaction(&self, client: &Rc<dyn Client>, transaction: Transaction) {
         let mut inner = self.shared.inner.borrow_mut();
         if let Err(failure) = inner.outbox.transaction(client.clone(), transaction) {
             inner.refuse(client.clone(), failure);
         }
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// The same for one that is so large that copying it takes a while (R20).
+    /// Adds a very large transaction. It yields to other tasks while it copies the commands (R20).
     pub async fn transaction_large(&self, client: &Rc<dyn Client>, transaction: Transaction) {
         let bytes = transaction.bytes();
         let copy =
-            async |batch: &mut BatchBuilder| transaction.put(batch, client.user(), Pace::steps()).await;
+            async |batch: &mut BatchBuilder| transaction.put(batch, client.user(), CopyPacer::steps()).await;
         self.put_large(client, bytes, copy).await;
     }
 
-    /// Has a command that waits for a key end soon, unless it is served before. From anywhere, apply too.
-    pub fn release(&self, waiter: WaiterId, release: Release) {
+    /// Unblocks a blocked command soon, unless it is served first. Safe to call from within apply.
+    pub fn release(&self, waiter: BlockedId, release: UnblockReason) {
         self.shared.released.borrow_mut().push((waiter, release));
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// Has all clients of this node that wait for keys answered, for at most `limit`: the node stops.
+    /// Unblocks all blocked clients of this node for shutdown. Waits at most `limit` for their replies.
     pub async fn release_all(&self, limit: Duration) {
-        self.shared.inner.borrow_mut().waiting.release_all(Release::Stopped);
-        self.shared.kick.notify_one();
+        self.shared.inner.borrow_mut().blocked.release_all(UnblockReason::Shutdown);
+        self.shared.wakeup.notify_one();
         let until = Instant::now() + limit;
-        while self.shared.inner.borrow().waiting.clients() > 0 && Instant::now() < until {
+        while self.shared.inner.borrow().blocked.clients() > 0 && Instant::now() < until {
             clock::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    /// Puts a read behind the writes of its connection that are under way (R1).
+    /// Queues a read behind the pending writes of its connection (R1).
     pub fn read_behind_writes(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
-        if is_planted(Bug::ReadOutOfOrder) {
+        if is_injected(Bug::ReadOutOfOrder) {
             return self.read(client, db, args);
         }
         self.shared.inner.borrow_mut().outbox.read(client.clone(), db, args);
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// Executes a linearizable read as soon as this node knows that it has seen everything acknowledged.
+    /// Queues a linearizable read. It executes once this node has applied its read index.
     pub fn read(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         self.shared.inner.borrow_mut().reads.command(client.clone(), db, args);
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// Calls `f` with the state and its index behind the writes of its connection that are under way.
-    pub fn local_behind_writes(&self, client: u64, f: AtPlace) {
+    /// Calls `f` with the keyspace and the applied index, after the pending writes of the connection.
+    pub fn local_behind_writes(&self, client: u64, f: OrderedCallback) {
         self.shared.inner.borrow_mut().outbox.local(client, f);
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// Calls `f` with the state and its index as if it were a linearizable read of this client; 0 is none.
-    pub fn local(&self, client: u64, f: AtPlace) {
+    /// Calls `f` with the keyspace and the applied index, ordered like a linearizable read of `client`. Pass 0 for no client.
+    pub fn local(&self, client: u64, f: OrderedCallback) {
         self.shared.inner.borrow_mut().reads.local(client, f);
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// Looks at the state as this node has applied it: never older than what this node's clients wrote or
-    /// read (session-reads), for READONLY connections and for what is not data.
+    /// Calls `f` with the locally applied state. That is never older than anything this node's clients have written or read (session
+    /// reads). Used for READONLY connections and for metadata.
     pub fn with_keyspace<R>(&self, f: impl FnOnce(&Keyspace) -> R) -> R {
         f(&self.shared.inner.borrow().keyspace)
     }
 
-    /// The same for a look that may take long.
-    pub async fn look<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
+    /// Like `with_keyspace`, but on the executor, for an `f` that may be slow.
+    pub async fn with_keyspace_on_executor<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
         let this = self.clone();
-        self.on_stage(move || this.with_keyspace(f)).await
+        self.on_executor(move || this.with_keyspace(f)).await
     }
 
-    /// Has `f` called where it may take long.
-    async fn on_stage<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
-        let stage = self.shared.inner.borrow().options.stage.clone();
-        on_stage(&*stage, f).await
+    /// Runs `f` on the executor.
+    async fn on_executor<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
+        let executor = self.shared.inner.borrow().options.executor.clone();
+        on_executor(&*executor, f).await
     }
 
-    /// What replicas of Redis need of the state. Not from within apply.
-    pub fn mirroring<R>(&self, f: impl FnOnce(&mut Mirroring<'_>) -> R) -> R {
-        f(&mut self.shared.inner.borrow_mut().keyspace.mirroring())
+    /// Gives access to the state that serves Redis replicas (PSYNC). Do not call it from within apply.
+    pub fn mirroring<R>(&self, f: impl FnOnce(&mut PsyncSource<'_>) -> R) -> R {
+        f(&mut self.shared.inner.borrow_mut().keyspace.psync_source())
     }
 
-    /// Looks at who waits for a full digest, and goes on with it.
+    /// Calls `f` with the pending full digest requests, and wakes the event loop.
     pub(crate) fn with_digests(&self, f: impl FnOnce(&mut Digests)) {
         f(&mut self.shared.inner.borrow_mut().digests);
-        self.shared.kick.notify_one();
+        self.shared.wakeup.notify_one();
     }
 
-    /// A seed for reads that pick at random.
+    /// A seed for reads that pick elements at random.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.shared.consensus.env.random.next_u64()
     }
 
-    /// Counters since the start.
+    /// The counters since startup.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.shared.inner.borrow().stats + Stats { reads: self.shared.read_now.get(), ..Stats::default() }
     }
 
-    /// Whether the next start would take long, for want of a newer snapshot.
+    /// Whether the next startup would be slow without a newer snapshot.
     #[must_use]
     pub fn starts_slowly(&self) -> bool {
-        self.shared.inner.borrow().growth.is_long()
+        self.shared.inner.borrow().growth.is_replay_slow()
     }
 
-    /// The latest time in the log from before this node was started, in milliseconds since 1970, as far as it is applied; 0: there is none.
+    /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is none.
     #[must_use]
     pub fn time_before_start(&self) -> u64 {
         self.shared.inner.borrow().time_before_start
     }
 
-    /// How long writes, and reads, of this node's clients took, from when they came until they were answered.
+    /// The latencies of this node's writes and reads, from arrival to reply.
     #[must_use]
-    pub fn took(&self) -> (Histogram, Histogram) {
-        self.shared.inner.borrow().took.clone()
+    pub fn latencies(&self) -> (Histogram, Histogram) {
+        self.shared.inner.borrow().latencies.clone()
     }
 
-    /// The follower for which this node, which leads, keeps log that it could give up otherwise, and how many bytes.
+    /// On the leader: the follower that holds back log compaction, and the bytes of log kept for it.
     #[must_use]
     pub fn log_kept(&self) -> Option<(NodeId, u64)> {
         self.shared.inner.borrow().log_kept
     }
 
-    /// How many bytes of writes wait.
+    /// The size of the pending writes, in bytes.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.shared.inner.borrow().outbox.bytes()
     }
 
-    /// Waits until this node has applied everything that was committed when it began to wait.
+    /// Waits until this node has applied everything that was committed before the call.
     pub async fn catch_up(&self) {
         loop {
             let leader = self.shared.inner.borrow().target.leader;
             if let Some(read) = self.shared.consensus.read_index(leader).await {
-                while self.shared.inner.borrow().keyspace.index().min(self.shared.outlined.get()) < read.index
+                while self.shared.inner.borrow().keyspace.index().min(self.shared.metadata_index.get())
+                    < read.index
                 {
                     self.shared.consensus.pause(Duration::from_millis(1)).await;
                 }
@@ -710,69 +734,69 @@ impl Replica {
         }
     }
 
-    /// Sends a message of one of this node's clients to the clients of other nodes: at most once, after what its connection
-    /// has written (R18). This node's own clients are the caller's business.
+    /// Sends a client's Pub/Sub message to the other nodes. It is delivered at most once, and after the earlier writes of its connection
+    /// (R18). The caller delivers it to this node's own clients.
     pub fn publish(&self, publication: &Publication) {
         self.shared.consensus.publisher.publish(publication);
     }
 
-    /// How many published messages did not reach another node, each counted once for each node.
+    /// The number of published messages that were dropped, counted once per destination node.
     #[must_use]
     pub fn publications_dropped(&self) -> u64 {
         self.shared.consensus.publisher.dropped()
     }
 
-    /// Asks for a snapshot now. False: the disk has no room for one.
+    /// Requests a snapshot. Returns false if the disk has no space for one.
     #[must_use]
     pub fn snapshot(&self) -> bool {
-        let fits = self.shared.inner.borrow().fits_snapshot(self.shared.consensus.room());
-        if fits && !self.is_guest() {
+        let fits = self.shared.inner.borrow().fits_snapshot(self.shared.consensus.disk_space());
+        if fits && !self.is_non_hosting() {
             self.shared.consensus.trigger_snapshot();
         }
         fits
     }
 
-    /// When this node last finished a snapshot, or was started if it has not since, in milliseconds since 1970.
+    /// When this node last finished a snapshot, or else when it started, in Unix milliseconds.
     #[must_use]
     pub fn last_snapshot_ms(&self) -> u64 {
         self.shared.inner.borrow().last_snapshot_ms
     }
 
-    /// How large the last one is.
+    /// The size of the last snapshot.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         self.shared.inner.borrow().growth.last_snapshot_bytes
     }
 
-    /// How many writes have changed something since this node's last snapshot.
+    /// The number of writes that have changed data since this node's last snapshot.
     #[must_use]
     pub fn changes_since_snapshot(&self) -> u64 {
         let inner = self.shared.inner.borrow();
         inner.keyspace.version().saturating_sub(inner.saved_version)
     }
 
-    /// Whether a snapshot is being made of the state. Then it is synced.
+    /// Whether a snapshot scan is running. False during the final fsync.
     #[must_use]
     pub fn is_snapshotting(&self) -> bool {
-        self.shared.inner.borrow().building.is_some()
+        self.shared.inner.borrow().snapshot_in_progress.is_some()
     }
 
-    /// How many have begun and are not counted yet: they are being made, or synced.
+    /// The number of snapshots that are being written or fsynced.
     #[must_use]
-    pub fn snapshots_under_way(&self) -> u64 {
+    pub fn snapshots_in_progress(&self) -> u64 {
         let inner = self.shared.inner.borrow();
-        u64::from(inner.building.is_some()) + inner.syncing
+        u64::from(inner.snapshot_in_progress.is_some()) + inner.syncing
     }
 }
 
-/// Room in the outbox for a command that is being copied.
+/// Capacity reserved in the outbox for a command that is being copied.
 struct Reserved<'a> {
     shared: &'a Shared,
     bytes: usize,
 }
 
 impl Reserved<'_> {
-    /// The command is whole: the room goes with it.
+    /// Transfers the reservation to the completed command.
     fn keep(mut self) -> usize {
         std::mem::take(&mut self.bytes)
     }
@@ -781,33 +805,33 @@ impl Reserved<'_> {
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.shared.inner.borrow_mut().outbox.give_up_large(self.bytes);
+            self.shared.inner.borrow_mut().outbox.release_large(self.bytes);
         }
     }
 }
 
-/// Waits for the answer to a write of the node itself.
+/// The client of an internal command. It buffers the reply.
 #[derive(Default)]
-struct Waiter {
+struct InternalClient {
     user: u64,
-    answer: RefCell<Vec<u8>>,
+    reply: RefCell<Vec<u8>>,
     done: Notify,
 }
 
-impl Waiter {
-    async fn answered(self: Rc<Self>) -> Vec<u8> {
+impl InternalClient {
+    async fn wait_for_reply(self: Rc<Self>) -> Vec<u8> {
         self.done.notified().await;
-        self.answer.take()
+        self.reply.take()
     }
 }
 
-impl Client for Waiter {
-    fn manner(&self) -> Option<Manner> {
-        Some(Manner::PLAIN)
+impl Client for InternalClient {
+    fn reply_format(&self) -> Option<ReplyFormat> {
+        Some(ReplyFormat::PLAIN)
     }
 
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(&mut Reply::new(&mut self.answer.borrow_mut(), Protocol::Resp2));
+        run(&mut Reply::new(&mut self.reply.borrow_mut(), Protocol::Resp2));
     }
 
     fn done(&self, _index: u64) {

@@ -1,10 +1,12 @@
-//! Snapshot files: the complete state at one index, in checksummed pieces (R9).
+//! Snapshot files: the complete state at one log index, in checksummed chunks (R9).
 //!
-//! A file is a header (magic, what it covers), pieces, and an end mark; each with its length and CRC-32C. It is
-//! written under a temporary name and renamed when it is durable, so a snapshot either is there or is not. The log is made
-//! durable first, also where `appendfsync` leaves that to the next second: entries that were cut, and came back with a loss of
-//! power, would contradict the snapshot.
+//! A file consists of the magic, a chunk of metadata, the data chunks and an empty chunk as the end mark. Each chunk has a length and a
+//! CRC-32C. The file is written under a temporary name and renamed once it is durable, so it appears atomically. The log is fsynced first,
+//! even under `everysec`. Otherwise a power failure could bring back truncated entries that contradict the snapshot.
+//!
+//! This file writes and manages snapshots. `read` reads and verifies them, and `load` builds a keyspace from one.
 
+pub(crate) mod load;
 mod read;
 
 use std::collections::BTreeMap;
@@ -14,34 +16,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_env::{Env, Instant, Op, Part, Queue};
-use quorate_keyspace::Outline;
+use quorate_env::{Env, Instant, MemoryUse, Op, Queue};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::ShardMetadata;
 use quorate_log::{Log, ShardId};
-use quorate_planted::{Bug, is_planted};
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::storage::durable;
-use crate::types::{SnapshotMeta, WITNESS_LEVEL, term_of};
-use crate::wire5;
+use crate::codec::v5;
+use crate::durable::durable;
+use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
 
 pub(crate) use read::{Reader, Verifier};
 
-/// What a snapshot file begins with. The last byte is the format, and frozen: 9da9938 takes any other for damage. What is new
-/// goes into the pieces, whose first one has a format and a level of its own.
+/// The first bytes of a snapshot file. The last byte is the format version. It is frozen, because release 9da9938 treats any other value as
+/// damage. Changes go into the data chunks, the first of which has its own format and cluster version.
 pub(crate) const MAGIC: &[u8; 8] = b"QUORSNP\x01";
-/// How much may be on its way to the disk.
+/// The limit on bytes queued for the disk.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// So much is written between two syncs: the disk is never left with much to write at once, behind which the fsync of the log
-/// would wait. While the log is written, too, the disk is its own for as long as each of these syncs took.
+/// The file is fsynced after this many bytes, so that the log's fsync never waits behind a large backlog. While the log is being written,
+/// the snapshot then pauses for as long as its fsync took.
 const SYNC_BYTES: u64 = 2 << 20;
-/// The largest piece; larger ones are damage.
-const PIECE_BYTES_MAX: usize = 64 << 20;
-/// How much of a file is read at once.
+/// The maximum chunk size. A larger length indicates corruption.
+const CHUNK_BYTES_MAX: usize = 64 << 20;
+/// How many bytes of a file are read at once.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 
-/// What to do when the snapshot of a node is damaged.
-const GONE_FROM_LOG: &str = "The log no longer holds what it covers: remove this node from the cluster (QUORATE NODE REMOVE), \
-                             empty its folder and join again";
+/// Advice for the operator when a node's snapshot is damaged.
+const DAMAGE_ADVICE: &str = "The log no longer has the entries that it covers: remove this node from the cluster \
+    (QUORATE NODE REMOVE), empty its data directory and join again";
 
 /// A finished snapshot on disk.
 #[derive(Debug, Clone)]
@@ -61,10 +63,10 @@ pub(crate) struct SnapshotStore {
     pinned: Pinned,
 }
 
-/// Files that stay though there are newer ones, and how many ask for that.
+/// The files that must not be deleted, with their pin counts.
 type Pinned = Arc<Mutex<BTreeMap<Arc<Path>, usize>>>;
 
-/// While it lives, a snapshot stays. The next one that is written clears up behind it.
+/// Keeps a snapshot on disk while it lives. The file is then cleaned up after the next snapshot.
 pub(crate) struct Pin(Pinned, Arc<Path>);
 
 impl Drop for Pin {
@@ -77,7 +79,7 @@ impl Drop for Pin {
     }
 }
 
-/// While it lives, a snapshot is on its way to a follower.
+/// Marks a snapshot transfer to a follower while it lives.
 pub(crate) struct Sending(Arc<AtomicU64>);
 
 impl Drop for Sending {
@@ -86,23 +88,23 @@ impl Drop for Sending {
     }
 }
 
-/// Before a snapshot gets its name.
+/// Fsyncs the log. Call it before a snapshot gets its final name.
 async fn sync_log(log: &Log) -> io::Result<()> {
-    if is_planted(Bug::SnapshotBeforeLog) {
+    if is_injected(Bug::SnapshotBeforeLog) {
         return Ok(());
     }
     durable(|done| log.sync(done)).await
 }
 
 impl SnapshotStore {
-    /// Opens the folder and removes what was never finished. What stays is made durable: the last process may have died behind a
-    /// rename, and the log will be given up for that snapshot. Blocks; start of a node only.
+    /// Opens the directory and removes unfinished files. The directory is then fsynced, because the previous process may have died right
+    /// after a rename, and log compaction will rely on that snapshot. Blocks; call it only at startup.
     pub(crate) fn open(env: &Env, dir: PathBuf, log: Log) -> io::Result<Self> {
         env.disk.create_dir(&dir)?;
         let (unfinished, named): (Vec<_>, Vec<_>) =
             env.disk.list(&dir)?.into_iter().partition(|n| n.ends_with(".tmp"));
         env.disk.run(unfinished.iter().map(|n| Op::Remove { path: dir.join(n) }).collect())?;
-        if !named.is_empty() && !is_planted(Bug::FoundSnapshotNotSynced) {
+        if !named.is_empty() && !is_injected(Bug::FoundSnapshotNotSynced) {
             env.disk.run(vec![Op::SyncDir { path: dir.clone() }])?;
         }
         Ok(Self {
@@ -115,7 +117,7 @@ impl SnapshotStore {
         })
     }
 
-    /// The newest snapshot. A damaged one is an error: what it covers is no longer in the log.
+    /// The newest snapshot. A damaged one is an error, because the log no longer has the entries that it covers.
     pub(crate) fn newest(&self) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         let mut names = self.env.disk.list(&self.dir)?;
         names.retain(|n| n.ends_with(".snap"));
@@ -127,7 +129,7 @@ impl SnapshotStore {
         Ok(Some((meta, file)))
     }
 
-    /// All of them, oldest first.
+    /// All snapshots, oldest first.
     pub(crate) fn all(&self) -> io::Result<Vec<(SnapshotMeta, SnapshotFile)>> {
         let names = self.env.disk.list(&self.dir)?.into_iter().filter(|n| n.ends_with(".snap"));
         let open = |name: String| {
@@ -139,7 +141,7 @@ impl SnapshotStore {
         names.map(open).collect()
     }
 
-    /// Removes those that cover entry `index`. Blocks; never while a node runs.
+    /// Removes the snapshots that cover `index`. Blocks; never call it while a node runs.
     pub(crate) fn remove_from(&self, index: u64) -> io::Result<()> {
         let covers = |meta: &SnapshotMeta| meta.last_log_id.as_ref().is_some_and(|id| id.index >= index);
         let newer = self.all()?.into_iter().filter(|(meta, _)| covers(meta));
@@ -148,7 +150,7 @@ impl SnapshotStore {
         self.env.disk.run(ops)
     }
 
-    /// The newest snapshot, for a start: with the log it must hold everything.
+    /// The newest snapshot, for startup. Fails if there is a gap between it and the log.
     pub(crate) fn newest_with_log(&self, shard: ShardId) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         let newest = self.newest()?;
         let covered = newest.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
@@ -159,9 +161,9 @@ impl SnapshotStore {
                     |covered| format!("the newest ends with entry {covered}"),
                 );
                 let text = format!(
-                    "a snapshot is missing in {}: the log begins behind entry {purged}, and {what}. If this folder was \
-                     copied or restored, bring the missing files from where it came from. Otherwise remove this node from \
-                     the cluster (QUORATE NODE REMOVE), empty its folder and join again",
+                    "a snapshot is missing in {}: the log starts after entry {purged}, and {what}. If this data directory was \
+                     copied or restored, copy the missing files from the original. Otherwise remove this node from the cluster \
+                     (QUORATE NODE REMOVE), empty its data directory and join again",
                     self.dir.display()
                 );
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
@@ -170,12 +172,12 @@ impl SnapshotStore {
         }
     }
 
-    /// Removes all but the newest two: the one before may still be on its way to a follower.
+    /// Removes all but the newest two snapshots. The older of them may still be in transfer to a follower.
     pub(crate) fn remove_old(&self) {
         self.keep_newest(2);
     }
 
-    /// Removes all but so many.
+    /// Removes all but the newest `count` snapshots, except pinned ones.
     pub(crate) fn keep_newest(&self, count: usize) {
         let Ok(mut names) = self.env.disk.list(&self.dir) else { return };
         names.retain(|n| n.ends_with(".snap"));
@@ -186,24 +188,24 @@ impl SnapshotStore {
         self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
     }
 
-    /// Keeps a snapshot on the disk.
+    /// Protects a snapshot from deletion.
     pub(crate) fn pin(&self, file: &SnapshotFile) -> Pin {
         *self.pinned.lock().expect("not poisoned").entry(file.path.clone()).or_default() += 1;
         Pin(self.pinned.clone(), file.path.clone())
     }
 
-    /// Marks a transfer.
+    /// Registers a transfer until the result is dropped.
     pub(crate) fn send(&self) -> Sending {
         self.sending.fetch_add(1, Ordering::Relaxed);
         Sending(self.sending.clone())
     }
 
-    /// Whether a transfer is under way.
+    /// Whether a transfer is in progress.
     pub(crate) fn is_sending(&self) -> bool {
         self.sending.load(Ordering::Relaxed) > 0
     }
 
-    /// Gives a received snapshot the name under which the next start finds it.
+    /// Gives a received snapshot its final name, under which the next startup finds it.
     pub(crate) async fn publish(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<SnapshotFile> {
         let path = self.path_of(meta);
         sync_log(&self.log).await?;
@@ -223,27 +225,27 @@ impl SnapshotStore {
         Ok(SnapshotFile { path, bytes: file.bytes })
     }
 
-    /// The name sorts by index, which never goes back.
+    /// File names sort by index, which never decreases.
     fn path_of(&self, meta: &SnapshotMeta) -> Arc<Path> {
         let (term, index) = meta.last_log_id.as_ref().map_or((0, 0), |id| (term_of(id), id.index));
         self.dir.join(format!("{index:016x}-{term:016x}.snap")).into()
     }
 
-    /// Begins a snapshot of this replica's own state.
+    /// Starts writing a snapshot of this replica's state.
     pub(crate) fn create(&self, meta: &SnapshotMeta) -> Writer {
         let mut head = BytesMut::new();
         head.put_slice(MAGIC);
-        put_piece(&mut head, &wire5::encode(meta));
+        put_chunk(&mut head, &v5::encode(meta));
         let mut writer = self.writer(meta, self.path_of(meta));
         writer.submit(head.freeze());
         writer
     }
 
-    /// Begins a snapshot that a leader sends: the bytes are a whole file already. They are checked as they come,
-    /// and the file gets its name only with [`Self::publish`].
+    /// Starts receiving a snapshot file from a leader. The bytes are verified as they arrive, and only [`Self::publish`] gives the file its
+    /// final name.
     pub(crate) fn receive(&self, meta: &SnapshotMeta) -> (Writer, Verifier) {
         let n = self.unique.fetch_add(1, Ordering::Relaxed);
-        // A name that the next start removes.
+        // The next startup removes files with this suffix.
         let path: Arc<Path> = self.dir.join(format!("received-{n}.part.tmp")).into();
         (self.writer(meta, path), Verifier::default())
     }
@@ -260,8 +262,8 @@ impl SnapshotStore {
             path,
             offset: 0,
             synced: 0,
-            room: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
-            rest: Rest::default(),
+            capacity: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
+            pause: SyncPause::default(),
             failed: Arc::default(),
             finished: false,
         };
@@ -269,46 +271,46 @@ impl SnapshotStore {
         writer
     }
 
-    /// Reads a snapshot and checks it on the way.
+    /// Opens a snapshot for reading. Checksums are verified as it is read.
     pub(crate) fn reader(&self, file: &SnapshotFile) -> io::Result<Reader> {
-        Reader::open(&self.env, file, GONE_FROM_LOG)
+        Reader::open(&self.env, file, DAMAGE_ADVICE)
     }
 
-    /// A part of a file as it is, for sending it.
+    /// Reads raw bytes of a file, for a transfer.
     pub(crate) fn read_raw(&self, file: &SnapshotFile, offset: u64) -> io::Result<Bytes> {
         self.env.disk.read(&file.path, offset, READ_BYTES)
     }
 }
 
-/// The file that a witness gets in place of a snapshot.
-pub(crate) fn hollow(meta: &SnapshotMeta) -> Bytes {
+/// Builds the metadata-only snapshot file for a witness or a non-hosting node.
+pub(crate) fn metadata_only(meta: &SnapshotMeta) -> Bytes {
     let entry = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
     let mut file = BytesMut::from(&MAGIC[..]);
-    for piece in [&wire5::encode(meta)[..], &Outline::default().into_snapshot(entry, WITNESS_LEVEL), &[]] {
-        put_piece(&mut file, piece);
+    for chunk in [&v5::encode(meta)[..], &ShardMetadata::default().into_snapshot(entry, WITNESS_LEVEL), &[]] {
+        put_chunk(&mut file, chunk);
     }
     file.freeze()
 }
 
-fn put_piece(out: &mut BytesMut, data: &[u8]) {
+fn put_chunk(out: &mut BytesMut, data: &[u8]) {
     out.put_u32_le(data.len() as u32);
     out.put_u32_le(crc32c::crc32c(data));
     out.put_slice(data);
 }
 
-/// The last sync, after which the disk is left to the log for a while.
+/// Tracks the last fsync, after which the snapshot leaves the disk to the log for a while.
 #[derive(Default)]
-struct Rest {
+struct SyncPause {
     begun: Option<Instant>,
-    /// Groups of the log that were written by then.
+    /// The log's group commit count when the fsync started.
     groups: u64,
-    /// When it was done; 0: it is not.
+    /// When the fsync completed, or 0 while it runs.
     done: Arc<AtomicU64>,
 }
 
-impl Rest {
-    /// `groups`: what is written of the log by now.
-    fn lasts(&self, groups: u64) -> bool {
+impl SyncPause {
+    /// Whether the pause is still on. `groups` is the log's current group commit count.
+    fn is_active(&self, groups: u64) -> bool {
         let Some(begun) = self.begun.filter(|_| groups != self.groups) else { return false };
         match self.done.load(Ordering::Relaxed) {
             0 => false,
@@ -329,51 +331,52 @@ pub(crate) struct Writer {
     path: Arc<Path>,
     offset: u64,
     synced: u64,
-    room: Arc<Semaphore>,
-    rest: Rest,
+    capacity: Arc<Semaphore>,
+    pause: SyncPause,
     failed: Arc<std::sync::Mutex<Option<String>>>,
     finished: bool,
 }
 
 impl Writer {
-    /// Whether another piece may be written without waiting.
-    pub(crate) fn has_room(&self) -> bool {
-        self.room.available_permits() > IN_FLIGHT_BYTES_MAX / 2 && !self.rest.lasts(self.log.stats().groups)
+    /// Whether another chunk may be written without waiting.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.capacity.available_permits() > IN_FLIGHT_BYTES_MAX / 2
+            && !self.pause.is_active(self.log.stats().groups)
     }
 
-    /// Adds a piece of the state, framed.
-    pub(crate) fn piece(&mut self, data: &[u8]) {
+    /// Appends a chunk of state, with its length and checksum.
+    pub(crate) fn write_chunk(&mut self, data: &[u8]) {
         let mut framed = BytesMut::with_capacity(data.len() + 8);
-        put_piece(&mut framed, data);
+        put_chunk(&mut framed, data);
         self.submit(framed.freeze());
     }
 
-    /// Adds bytes as they are, when there is room.
+    /// Appends raw bytes, waiting for capacity first.
     pub(crate) async fn write(&mut self, data: Bytes) -> io::Result<()> {
-        self.wait_for_room().await?;
+        self.wait_for_capacity().await?;
         self.submit(data);
         Ok(())
     }
 
-    /// Waits until another piece may be written.
-    pub(crate) async fn wait_for_room(&self) -> io::Result<()> {
-        while !self.has_room() {
+    /// Waits until another chunk may be written.
+    pub(crate) async fn wait_for_capacity(&self) -> io::Result<()> {
+        while !self.has_capacity() {
             quorate_env::sleep(std::time::Duration::from_millis(1)).await;
         }
         self.check()
     }
 
-    /// Ends a snapshot that was made of pieces, then as [`Self::finish`].
-    pub(crate) async fn finish_pieces(mut self) -> io::Result<SnapshotFile> {
-        self.piece(&[]);
+    /// Appends the end mark, and then calls [`Self::finish`].
+    pub(crate) async fn finish_chunks(mut self) -> io::Result<SnapshotFile> {
+        self.write_chunk(&[]);
         self.finish().await
     }
 
-    /// Makes the file durable and gives it its name.
+    /// Makes the file durable and gives it its final name.
     pub(crate) async fn finish(mut self) -> io::Result<SnapshotFile> {
         self.wait_for(vec![Op::Sync { path: self.tmp.clone() }]).await?;
-        // A write that has failed does not keep what is behind it from being carried out: the file gets its name only
-        // when it is known that all are done.
+        // A failed write does not cancel the operations queued after it. So rename the file only once all writes are known to have
+        // succeeded.
         self.check()?;
         sync_log(&self.log).await?;
         self.wait_for(vec![
@@ -386,7 +389,7 @@ impl Writer {
         Ok(SnapshotFile { path: self.path.clone(), bytes: self.offset })
     }
 
-    /// Carries out operations behind all earlier ones, whose outcomes are known then, too.
+    /// Runs operations after all earlier ones, whose results are then known too.
     async fn wait_for(&self, ops: Vec<Op>) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
         let done = |result| {
@@ -411,21 +414,24 @@ impl Writer {
         if self.offset - self.synced >= SYNC_BYTES {
             self.synced = self.offset;
             ops.push(Op::Sync { path: self.tmp.clone() });
-            self.rest =
-                Rest { begun: Some(Instant::now()), groups: self.log.stats().groups, done: Arc::default() };
-            return self.run(ops, len, Some(self.rest.done.clone()));
+            self.pause = SyncPause {
+                begun: Some(Instant::now()),
+                groups: self.log.stats().groups,
+                done: Arc::default(),
+            };
+            return self.run(ops, len, Some(self.pause.done.clone()));
         }
         self.run(ops, len, None);
     }
 
-    /// `noted`: where the time is left when it is done.
+    /// Submits operations. The completion time is stored in `noted`, if given.
     fn run(&self, ops: Vec<Op>, bytes: usize, noted: Option<Arc<AtomicU64>>) {
-        let take = bytes.min(self.room.available_permits()) as u32;
-        if let Ok(permit) = self.room.try_acquire_many(take) {
+        let take = bytes.min(self.capacity.available_permits()) as u32;
+        if let Ok(permit) = self.capacity.try_acquire_many(take) {
             permit.forget();
         }
-        let (room, failed) = (self.room.clone(), self.failed.clone());
-        let mut charge = self.env.memory.charge(Part::Snapshots);
+        let (room, failed) = (self.capacity.clone(), self.failed.clone());
+        let mut charge = self.env.memory.charge(MemoryUse::Snapshots);
         charge.set(bytes);
         let done = move |result: io::Result<()>| {
             drop(charge);
@@ -449,3 +455,6 @@ impl Drop for Writer {
         }
     }
 }
+
+/// A snapshot file with its metadata.
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;

@@ -1,30 +1,29 @@
-//! The timing on which members must agree.
+//! Raft timeouts, and the subset on which all members must agree.
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::consensus::Timing;
-
-/// What members tell each other of their [`Timing`]: with different values leases and elections do not fit together (R3).
+/// The part of [`Timing`] that members compare. With different values, leader leases and elections would not be safe together (R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Pace {
-    /// Milliseconds.
+pub struct SharedTiming {
+    /// The heartbeat interval in milliseconds.
     pub heartbeat: u32,
-    /// Milliseconds.
+    /// The minimum election timeout in milliseconds.
     pub election_min: u32,
-    /// Milliseconds.
+    /// The maximum election timeout in milliseconds.
     pub election_max: u32,
-    /// Parts per million.
+    /// The clock drift bound in parts per million.
     pub drift: u32,
 }
 
 impl Timing {
-    /// The part of it that all members must share.
+    /// The values that all members must share.
     #[must_use]
-    pub fn pace(&self) -> Pace {
+    pub fn shared(&self) -> SharedTiming {
         let ms = |time: std::time::Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        Pace {
+        SharedTiming {
             heartbeat: ms(self.heartbeat),
             election_min: ms(self.election.0),
             election_max: ms(self.election.1),
@@ -33,8 +32,8 @@ impl Timing {
     }
 }
 
-impl Pace {
-    /// Names each value that `other` has differently, by its parameter, with both; empty if there is none.
+impl SharedTiming {
+    /// Lists each parameter in which `other` differs, with both values. Empty if they are equal.
     #[must_use]
     pub fn differences(&self, other: &Self) -> String {
         let pairs = self.values().into_iter().zip(other.values());
@@ -54,13 +53,44 @@ impl Pace {
     }
 }
 
-impl fmt::Display for Pace {
-    /// As a command line would give it.
+impl fmt::Display for SharedTiming {
+    /// Formats the values as command-line flags.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, (name, value)) in self.values().iter().enumerate() {
             write!(f, "{}--set {name}={value}", if i == 0 { "" } else { " " })?;
         }
         Ok(())
+    }
+}
+
+/// The Raft timeouts. They are configured per node, and should be the same on all nodes of a cluster.
+#[derive(Debug, Clone)]
+pub struct Timing {
+    /// The heartbeat interval.
+    pub heartbeat: Duration,
+    /// The minimum and maximum election timeout. The maximum is also the leader lease: a follower waits that long without a leader, and
+    /// then a random time in this range, before it campaigns.
+    pub election: (Duration, Duration),
+    /// The maximum difference between the rates of two clocks, as a fraction (0.01 is 1 %).
+    pub drift: f64,
+    /// A write or read that has no reply after this long fails (R14).
+    pub write_timeout: Duration,
+    /// A larger step of the wall clock is logged and ignored (R2).
+    pub clock_step_max: Duration,
+    /// Whether the leader serves reads under its leader lease, without a round trip. This requires a clock that never stops (R3).
+    pub lease_reads: bool,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(30),
+            election: (Duration::from_millis(120), Duration::from_millis(180)),
+            drift: 0.05,
+            write_timeout: Duration::from_secs(5),
+            clock_step_max: Duration::from_secs(1),
+            lease_reads: true,
+        }
     }
 }
 
@@ -70,9 +100,9 @@ mod tests {
 
     #[test]
     fn differences_name_both_values() {
-        let ours = Timing::default().pace();
+        let ours = Timing::default().shared();
         assert_eq!(ours.differences(&ours), "");
-        let theirs = Pace { election_max: 400, drift: 100_000, ..ours };
+        let theirs = SharedTiming { election_max: 400, drift: 100_000, ..ours };
         let text = ours.differences(&theirs);
         assert_eq!(text, "election-timeout-max 400 instead of 180, clock-drift 0.1 instead of 0.05");
         assert!(theirs.to_string().ends_with("--set election-timeout-max=400 --set clock-drift=0.1"));

@@ -1,50 +1,50 @@
-//! Where the time of a write goes, for whoever traces requests.
+//! Timings of writes, for distributed tracing.
 //!
-//! Clients' commands go through the log in batches. Each entry says which batch it is, so every node that carries it out can name it
-//! alike, and nothing about traces has to be sent from node to node.
+//! Commands go through the log in batches. Each entry identifies its batch, so every node that applies it names it the same way, and no
+//! trace data has to be sent between nodes.
 
 use std::rc::Rc;
 
 use quorate_env::Instant;
 use quorate_keyspace::batch::Header;
 
-/// A request of a client in a trace of its own: W3C Trace Context.
+/// The W3C Trace Context of a client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceParent {
-    /// The trace.
+    /// The trace ID.
     pub trace: [u8; 16],
-    /// What the client does meanwhile.
+    /// The ID of the client's span.
     pub parent: [u8; 8],
 }
 
-/// A batch that this node has carried out.
+/// The timings of a batch that this node has applied.
 #[derive(Debug, Clone)]
-pub struct Passage {
-    /// What names it: node, start and number of who sent it.
+pub struct BatchTrace {
+    /// The batch's ID: gateway node, start count, epoch and sequence number.
     pub origin: (u64, u64, u32, u64),
-    /// The shard in whose log it stands.
+    /// The shard.
     pub shard: u32,
-    /// Its entry and term.
+    /// The entry's index and term.
     pub entry: (u64, u64),
-    /// At the node that sent it: when the first command of it had come, and when it was sent last.
-    pub came: Option<(Instant, Instant)>,
-    /// When it began to be carried out, and when it was done.
+    /// On the gateway node: when the first command arrived, and when the batch was last sent.
+    pub submitted: Option<(Instant, Instant)>,
+    /// When apply started and finished.
     pub applied: (Instant, Instant),
-    /// Traces that clients of this node have it in.
+    /// The trace contexts of this node's clients in the batch.
     pub clients: Vec<TraceParent>,
 }
 
-/// Who wants to know.
+/// The receiver of traced batches.
 #[derive(Clone)]
 pub struct Tracer {
-    /// Of so many batches one is told of; 0: only those in traces of clients.
+    /// The sampling rate: one batch in this many. With 0, only batches in a client's trace are reported.
     pub every: u64,
-    /// Is told.
-    pub tell: Rc<dyn Fn(Passage)>,
+    /// Called for each traced batch.
+    pub report: Rc<dyn Fn(BatchTrace)>,
 }
 
 impl Tracer {
     pub(crate) fn wants(&self, header: &Header, clients: &[TraceParent]) -> bool {
-        !clients.is_empty() || self.every > 0 && header.origin_seq.is_multiple_of(self.every)
+        !clients.is_empty() || self.every > 0 && header.gateway_seq.is_multiple_of(self.every)
     }
 }

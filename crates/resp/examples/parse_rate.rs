@@ -5,7 +5,7 @@
 #![allow(
     clippy::disallowed_types,
     clippy::print_stdout,
-    reason = "a measurement, on a real clock, for people"
+    reason = "a benchmark that uses the real clock and prints its results"
 )]
 
 use std::time::Instant;

@@ -1,22 +1,21 @@
-//! Received bytes that are not decoded yet, shared by both decoders.
+//! The input buffer that both decoders use.
 
 use bytes::BytesMut;
 
-/// Room that a read finds at least half of, in bytes.
+/// The space reserved for a read, in bytes. At least half of it is always free.
 const READ_BYTES: usize = 16 * 1024;
 
-/// A buffer larger than this is given back as soon as nothing needs it: one large message must not make an
-/// otherwise idle connection expensive for ever.
+/// A larger buffer is freed as soon as it is no longer needed, so that one large message does not pin memory on an idle connection.
 const RETAINED_BYTES_MAX: usize = 64 * 1024;
 
-/// A byte queue: the network appends at the back, a decoder takes from the front.
+/// A byte queue: the network appends at the back, and a decoder consumes from the front.
 ///
-/// Taking only moves `start`. The bytes behind it are moved to the front when at least as many have been
-/// taken, so that moving costs O(1) per byte received, however little a caller takes at a time.
+/// Consuming only advances `start`. The unread bytes are moved to the front once at least as many have been consumed. Moving therefore
+/// costs O(1) per byte received, however little the caller consumes at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     bytes: BytesMut,
-    /// Bytes before it have been taken.
+    /// The bytes before this offset have been consumed.
     start: usize,
 }
 
@@ -33,41 +32,40 @@ impl Inbox {
         self.bytes.len() - self.start
     }
 
-    /// Bytes of memory held, used or not.
+    /// The allocated size in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Takes `count` bytes from the front.
+    /// Consumes `count` bytes from the front.
     pub(crate) fn consume(&mut self, count: usize) {
-        assert!(count <= self.len(), "took more than was received");
+        assert!(count <= self.len(), "consumed more than was received");
         self.start += count;
         if self.start == self.bytes.len() {
-            self.make_compact();
+            self.compact();
         }
     }
 
     /// The buffer, for a read to append to.
     pub(crate) fn back(&mut self) -> &mut BytesMut {
-        self.make_compact();
+        self.compact();
         if self.bytes.capacity() - self.bytes.len() < READ_BYTES / 2 {
             self.bytes.reserve(READ_BYTES);
         }
         &mut self.bytes
     }
 
-    /// Makes room for so many bytes, and for the last read to find some as well: or the buffer would double just before
-    /// the end.
-    pub(crate) fn make_room(&mut self, bytes: usize) {
+    /// Reserves `bytes` bytes, plus space for the last read. Without that extra space, the buffer would double just before the end.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
         self.back().reserve(bytes + READ_BYTES);
     }
 
     pub(crate) fn append(&mut self, bytes: &[u8]) {
-        self.make_compact();
+        self.compact();
         self.bytes.extend_from_slice(bytes);
     }
 
-    fn make_compact(&mut self) {
+    fn compact(&mut self) {
         let kept = self.len();
         if self.start < kept || (self.start == 0 && kept > 0) {
             return;
@@ -92,7 +90,7 @@ mod tests {
         inbox.append(&[7; 1000]);
         inbox.consume(400);
         inbox.append(&[]);
-        assert_eq!(inbox.start, 400, "moving 600 bytes for 400 taken would be quadratic");
+        assert_eq!(inbox.start, 400, "moving 600 bytes after consuming 400 would be quadratic");
         inbox.consume(200);
         inbox.append(&[8]);
         assert_eq!(inbox.start, 0);
@@ -113,7 +111,7 @@ mod tests {
     fn what_is_announced_fits_without_growing_again() {
         let mut inbox = Inbox::default();
         inbox.append(b"begun");
-        inbox.make_room(10 << 20);
+        inbox.reserve(10 << 20);
         let capacity = inbox.capacity();
         for _ in 0..10 << 10 {
             inbox.back().extend_from_slice(&[7; 1024]);

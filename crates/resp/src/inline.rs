@@ -1,4 +1,4 @@
-//! Inline commands: a line of words, for people who type into a raw connection.
+//! Inline commands: a line of space-separated words, as typed into telnet.
 
 use crate::request::Span;
 
@@ -6,11 +6,11 @@ use crate::request::Span;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct UnbalancedQuotes;
 
-/// Splits the line `bytes[..len]` into words and appends their places to `words`.
+/// Splits the line `bytes[..len]` into words and appends their spans to `words`.
 ///
-/// Quoting follows Redis: within double quotes `\xHH`, `\n`, `\r`, `\t`, `\b`, `\a` and `\` before any other
-/// character; within single quotes only `\'`. A quote may also open in the middle of a word. Words are
-/// unescaped in place: unescaping only ever shortens.
+/// Quoting follows Redis. Double quotes support `\xHH`, `\n`, `\r`, `\t`, `\b`, `\a`, and `\` before any other character. Single quotes
+/// support only `\'`. A quote may also open in the middle of a word. Words are unescaped in place, which is safe because unescaping never
+/// lengthens them.
 pub(crate) fn split_words(
     bytes: &mut [u8],
     len: usize,
@@ -25,7 +25,7 @@ pub(crate) fn split_words(
     Ok(())
 }
 
-/// The words of a line, as a client that types it into a raw connection means them. `None`: its quotes are not balanced.
+/// Splits a line into words by the rules for inline commands. `None` if its quotes are unbalanced.
 #[must_use]
 pub fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut bytes, mut places) = (line.to_vec(), Vec::new());
@@ -36,7 +36,7 @@ pub fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
 struct Line<'a> {
     bytes: &'a mut [u8],
     read: usize,
-    /// Unescaped words end here; never beyond `read`.
+    /// The end of the unescaped output. It never passes `read`.
     written: usize,
 }
 
@@ -53,7 +53,7 @@ impl Line<'_> {
         self.written += 1;
     }
 
-    /// Whether a word follows.
+    /// Skips whitespace and returns whether a word follows.
     fn skip_spaces(&mut self) -> bool {
         while self.peek(0).is_some_and(is_space) {
             self.read += 1;
@@ -123,7 +123,7 @@ fn unescape(byte: u8) -> u8 {
     }
 }
 
-/// As C's `isspace`.
+/// Matches C's `isspace`.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }

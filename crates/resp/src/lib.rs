@@ -1,16 +1,17 @@
-//! The Redis protocol, RESP2 and RESP3: bytes to values and back.
+//! The Redis protocol, RESP2 and RESP3: encoding and decoding.
 //!
-//! A server needs two types. [`Decoder`] turns what a client sends into [`Request`]s, each a list of byte
-//! strings that borrows from the decoder's buffer: no allocation per command. [`Writer`] appends replies to
-//! a byte vector in the [`Protocol`] that the connection speaks.
+//! A server needs two types. [`Decoder`] parses client input into [`Request`]s. A request is a list of byte strings that borrows from the
+//! decoder's buffer, so there is no allocation per command. [`Writer`] appends replies to a byte vector in the [`Protocol`] of the
+//! connection.
 //!
-//! A client needs the mirror image: [`encode_command`] writes a command, [`ValueDecoder`] turns replies into
-//! [`Value`]s.
+//! A client needs the reverse: [`encode_command`] writes a command, and [`ValueDecoder`] parses replies into [`Value`]s.
 //!
-//! Nothing here reads or writes a socket: bytes are handed in ([`Decoder::feed`], or reading straight into
-//! [`Decoder::buffer`]) and handed out. Both decoders are incremental (a message may arrive in any pieces,
-//! and no byte is looked at twice on that account) and bounded (what a peer announces reserves nothing; only
-//! what it really sends takes memory, up to named limits).
+//! The crate does no I/O. The caller passes bytes to [`Decoder::feed`] or reads directly into [`Decoder::buffer`]. Both decoders are
+//! incremental: a message may arrive in any number of fragments without being parsed twice. Both bound their memory: it follows the bytes
+//! that a peer actually sends, not the lengths that it announces, up to configured limits.
+//!
+//! The modules are `request` and `inline` (commands), `reply` (the writer), `value` and `value_decoder` (the client side), `number`
+//! (integers and doubles) and `inbox` (the input buffer).
 //!
 //! ```
 //! use quorate_resp::{Decoder, Limits, Protocol, Writer};
@@ -43,14 +44,14 @@ pub use request::{
 pub use value::{Value, encode_command};
 pub use value_decoder::{ValueDecoder, ValueError, ValueLimits};
 
-/// The version of the protocol a connection speaks; `HELLO 3` changes it.
+/// The protocol version of a connection, which `HELLO` selects.
 ///
-/// Requests look the same in both: it matters only to replies.
+/// It affects only replies. Requests are the same in both versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Protocol {
-    /// What every connection starts with.
+    /// The default for a new connection.
     #[default]
     Resp2,
-    /// Adds maps, sets, doubles, booleans, pushes and a null of its own.
+    /// Adds maps, sets, doubles, booleans, pushes and a dedicated null.
     Resp3,
 }

@@ -1,10 +1,10 @@
-//! Numbers as Redis writes and reads them.
+//! Parsing of integers and formatting of doubles, compatible with Redis.
 
 use std::fmt::{self, Write as _};
 
-/// Reads a decimal integer in its only canonical form: no sign `+`, no leading zero, no space.
+/// Parses a decimal integer in canonical form: no `+`, no leading zero, no whitespace.
 ///
-/// `None` for everything else, and for what does not fit.
+/// Returns `None` for any other text and on overflow.
 #[must_use]
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
@@ -16,7 +16,7 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    // Counts downwards, because i64::MIN has no positive counterpart.
+    // Accumulate a negative number, because i64::MIN has no positive counterpart.
     let mut value = 0_i64;
     for &byte in digits {
         let digit = byte.wrapping_sub(b'0');
@@ -28,11 +28,11 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
     if negative { Some(value) } else { value.checked_neg() }
 }
 
-/// Room for the longest double: a sign, 17 digits, a point, up to six zeros or an exponent of five characters.
+/// Enough for the longest double: a sign, 17 digits, a point, and up to 6 zeros or a 5-character exponent.
 const DOUBLE_TEXT_BYTES_MAX: usize = 32;
 
-/// A double as Redis 7.2 prints it: the shortest digits that read back as the same number, `inf`, `-inf`,
-/// `nan`; integers without a point, and an exponent only for very large and very small numbers.
+/// A double formatted as by Redis 7.2: the shortest digits that parse back to the same number, or `inf`, `-inf` or `nan`. Integers have no
+/// decimal point. Only very large and very small numbers have an exponent.
 #[derive(Clone, Copy)]
 pub struct DoubleText {
     bytes: [u8; DOUBLE_TEXT_BYTES_MAX],
@@ -64,7 +64,7 @@ impl DoubleText {
         &self.bytes[..self.len]
     }
 
-    /// The shortest digits come from the standard library, in its form `d.ddde-x`; this places the point.
+    /// Takes the shortest digits from the standard library's `d.ddde-x` form, and places the decimal point.
     fn push_finite(&mut self, number: f64) {
         let mut scientific = Self { bytes: [0; DOUBLE_TEXT_BYTES_MAX], len: 0 };
         let written = write!(scientific, "{:e}", number.abs());
@@ -92,7 +92,7 @@ impl DoubleText {
         self.place_point(&digits[..count], exponent);
     }
 
-    /// Writes `digits` as `d.ddd × 10^exponent`: plainly when few zeros are needed, else with an exponent.
+    /// Writes `digits` as `d.ddd × 10^exponent`. Uses positional notation if that needs few zeros, and an exponent otherwise.
     fn place_point(&mut self, digits: &[u8], exponent: i32) {
         let count = digits.len() as i32;
         let last_place = exponent - (count - 1); // the power of ten of the last digit
@@ -143,7 +143,7 @@ impl fmt::Debug for DoubleText {
     }
 }
 
-/// `number` as an integer, if it is one and below 2^62 in size: Redis prints those in full.
+/// `number` as an integer, if it is one with a magnitude of at most 2^62. Redis prints those in full.
 fn exact_integer(number: f64) -> Option<i64> {
     const BOUND: f64 = (1_i64 << 62) as f64;
     let in_range = (-BOUND..=BOUND).contains(&number);

@@ -1,13 +1,12 @@
-//! What the server answers.
+//! Encoding of replies.
 
 use crate::Protocol;
 use crate::number::DoubleText;
 
 /// Appends replies to a byte vector, in the protocol of the connection.
 ///
-/// Aggregates are written head first: after [`array`](Self::array)`(n)` the caller writes *n* values, after
-/// [`map`](Self::map)`(n)` *n* keys each followed by its value. What only RESP3 has becomes the nearest thing
-/// of RESP2, as Redis does it.
+/// An aggregate starts with its header. After [`array`](Self::array)`(n)` the caller writes *n* values, and after [`map`](Self::map)`(n)`
+/// it writes *n* key-value pairs. As in Redis, RESP3-only types are downgraded to the closest RESP2 type.
 #[derive(Debug)]
 pub struct Writer<'a> {
     buf: &'a mut Vec<u8>,
@@ -26,7 +25,7 @@ impl<'a> Writer<'a> {
         self.protocol
     }
 
-    /// `+text`. Line ends within become spaces.
+    /// Writes the simple string `+text`. CR and LF in it become spaces.
     pub fn simple(&mut self, text: &str) {
         self.line(b'+', text);
     }
@@ -36,7 +35,7 @@ impl<'a> Writer<'a> {
         self.buf.extend_from_slice(b"+OK\r\n");
     }
 
-    /// `-text`, where `text` starts with its code, as in `ERR syntax error`. Line ends within become spaces.
+    /// Writes the error `-text`. `text` starts with the error code, as in `ERR syntax error`. CR and LF in it become spaces.
     pub fn error(&mut self, text: &str) {
         self.line(b'-', text);
     }
@@ -47,34 +46,34 @@ impl<'a> Writer<'a> {
         self.head(b':', number);
     }
 
-    /// A byte string.
+    /// Writes a bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.blob(b'$', bytes);
     }
 
-    /// A number as a byte string, as INCR stores it.
+    /// Writes an integer as a bulk string.
     pub fn bulk_int(&mut self, number: i64) {
         self.bulk(itoa::Buffer::new().format(number).as_bytes());
     }
 
-    /// No value: `$-1`, or `_`.
+    /// Writes a null: `$-1` in RESP2, `_` in RESP3.
     pub fn null(&mut self) {
         self.either(b"$-1\r\n", b"_\r\n");
     }
 
-    /// No list of values: `*-1`, or `_`.
+    /// Writes a null array: `*-1` in RESP2, `_` in RESP3.
     pub fn null_array(&mut self) {
         self.either(b"*-1\r\n", b"_\r\n");
     }
 
-    /// The head of a list of `len` values.
+    /// Writes the header of an array of `len` values.
     #[inline]
     pub fn array(&mut self, len: usize) {
         self.count(b'*', len);
     }
 
-    /// The head of a map of `pairs` keys and values; in RESP2 an array of twice as many.
+    /// Writes the header of a map of `pairs` pairs. In RESP2 this is an array of twice that length.
     pub fn map(&mut self, pairs: usize) {
         match self.protocol {
             Protocol::Resp2 => self.count(b'*', pairs * 2),
@@ -82,24 +81,23 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// The head of a set of `len` values; in RESP2 an array.
+    /// Writes the header of a set of `len` values. In RESP2 this is an array.
     pub fn set(&mut self, len: usize) {
         self.aggregate(b'~', len);
     }
 
-    /// The head of a message that answers no request; in RESP2 an array.
+    /// Writes the header of a push message. In RESP2 this is an array.
     pub fn push(&mut self, len: usize) {
         self.aggregate(b'>', len);
     }
 
-    /// The head of `pairs` attributes of the value that follows. RESP2 has nothing like it: there the caller
-    /// must not write any.
+    /// Writes the header of `pairs` attributes for the next value. RESP2 has no attributes, so the caller must not write any there.
     pub fn attribute(&mut self, pairs: usize) {
         assert!(self.protocol == Protocol::Resp3, "RESP2 cannot carry attributes");
         self.count(b'|', pairs);
     }
 
-    /// A floating-point number as [`DoubleText`] spells it; in RESP2 a byte string.
+    /// Writes a double in the format of [`DoubleText`]. In RESP2 this is a bulk string.
     pub fn double(&mut self, number: f64) {
         let text = DoubleText::new(number);
         match self.protocol {
@@ -108,7 +106,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// True or false; in RESP2 1 or 0.
+    /// Writes a boolean. In RESP2 this is 1 or 0.
     pub fn boolean(&mut self, value: bool) {
         match value {
             true => self.either(b":1\r\n", b"#t\r\n"),
@@ -116,7 +114,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Text to be shown as it is, with its format (`txt`, `mkd`); in RESP2 a byte string.
+    /// Writes a verbatim string with its format (`txt`, `mkd`). In RESP2 this is a bulk string.
     pub fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -131,7 +129,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// An integer of any size, in decimal; in RESP2 a byte string. Line ends within become spaces.
+    /// Writes a big number given in decimal. In RESP2 this is a bulk string. In RESP3, CR and LF in it become spaces.
     pub fn big_number(&mut self, decimal: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(decimal.as_bytes()),
@@ -139,7 +137,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Bytes that are encoded already.
+    /// Appends bytes that are already encoded.
     pub fn raw(&mut self, encoded: &[u8]) {
         self.buf.extend_from_slice(encoded);
     }
@@ -184,7 +182,7 @@ impl<'a> Writer<'a> {
         self.buf.extend_from_slice(b"\r\n");
     }
 
-    /// A text from elsewhere must not be able to end the line and start a reply of its own.
+    /// Replaces CR and LF, so that untrusted text cannot end the line and inject a reply.
     fn line(&mut self, kind: u8, text: &str) {
         self.buf.reserve(text.len() + 3);
         self.buf.push(kind);
@@ -199,7 +197,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What surrounds a byte string: its kind, up to 20 digits, two line ends; and the format of a verbatim one.
+/// The framing of a bulk string: the type byte, up to 20 digits, two CRLFs, and the format of a verbatim string.
 const FRAME_BYTES_MAX: usize = 32;
 
 #[cfg(test)]

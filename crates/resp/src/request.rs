@@ -1,4 +1,4 @@
-//! What clients send: arrays of bulk strings, and inline commands.
+//! Decoding of client requests: arrays of bulk strings, and inline commands.
 
 use std::slice;
 
@@ -17,27 +17,26 @@ pub const ARGS_MAX: usize = 1 << 20;
 pub const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Default of [`Limits::query_bytes`]: 1 GiB, as Redis's `client-query-buffer-limit`.
 pub const QUERY_BYTES_MAX: usize = 1 << 30;
-/// The most arguments of a request while [`Limits::authenticated`] is false.
+/// The maximum number of arguments while [`Limits::authenticated`] is false.
 pub const UNAUTHENTICATED_ARGS_MAX: usize = 10;
 /// The longest argument while [`Limits::authenticated`] is false: 16 KiB.
 pub const UNAUTHENTICATED_BULK_BYTES_MAX: usize = 16 << 10;
 
-/// Kept for the next requests, in arguments; what a larger request needed is given back.
+/// The capacity of the span vector that is kept between requests. A larger vector is freed.
 const RETAINED_ARGS_MAX: usize = 1024;
 
-/// How much a client may ask of the server's memory.
+/// Limits on the memory that a client's request may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The longest argument, in bytes.
     pub bulk_bytes: usize,
-    /// The most arguments of a request, its name included.
+    /// The maximum number of arguments, including the command name.
     pub args: usize,
     /// The longest inline command, and the longest line that announces a length, in bytes.
     pub inline_bytes: usize,
-    /// The longest request as sent, framing included, in bytes. More than 4 GiB - 1 counts as that.
+    /// The longest request on the wire, including framing, in bytes. Larger values are clamped to 4 GiB - 1.
     pub query_bytes: usize,
-    /// A client that must still authenticate gets [`UNAUTHENTICATED_ARGS_MAX`] and
-    /// [`UNAUTHENTICATED_BULK_BYTES_MAX`] on top of the limits above.
+    /// If false, [`UNAUTHENTICATED_ARGS_MAX`] and [`UNAUTHENTICATED_BULK_BYTES_MAX`] apply in addition to the limits above.
     pub authenticated: bool,
 }
 
@@ -54,7 +53,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The same limits for a client that must still authenticate.
+    /// The same limits for a client that has not authenticated.
     #[must_use]
     pub fn unauthenticated(self) -> Self {
         Self { authenticated: false, ..self }
@@ -62,7 +61,7 @@ impl Limits {
 
     fn check_args(&self, announced: Option<i64>) -> Result<usize, ProtocolError> {
         let count = announced.ok_or(ProtocolError::InvalidMultibulkLength)?;
-        let count = usize::try_from(count).unwrap_or(0); // `*-1` is as empty as `*0`
+        let count = usize::try_from(count).unwrap_or(0); // `*-1` counts as `*0`
         if count > self.args {
             return Err(ProtocolError::InvalidMultibulkLength);
         }
@@ -72,7 +71,7 @@ impl Limits {
         Ok(count)
     }
 
-    /// `at` is where the argument would start within its request.
+    /// Checks the announced length of an argument that would start at offset `at` of its request.
     fn check_bulk(&self, announced: Option<usize>, at: usize) -> Result<usize, ProtocolError> {
         let len = announced.ok_or(ProtocolError::InvalidBulkLength)?;
         if len > self.bulk_bytes {
@@ -89,10 +88,9 @@ impl Limits {
     }
 }
 
-/// The client does not speak the protocol, or wants too much. The connection cannot go on: what follows in the
-/// stream has no known beginning.
+/// A request is malformed or exceeds a limit. The connection must be closed, because the start of the next request is unknown.
 ///
-/// The text is Redis 7.2's, without the leading `-ERR `.
+/// The text is that of Redis 7.2, without the leading `-ERR `.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// The number of arguments is not a number, or too large.
@@ -101,13 +99,13 @@ pub enum ProtocolError {
     /// The length of an argument is not a number, negative, or too large.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// An argument does not start with `$`, but with this byte.
+    /// An argument starts with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", on_one_line(*.0))]
     ExpectedBulk(u8),
-    /// The line with the number of arguments has no end.
+    /// The line with the number of arguments is too long.
     #[error("Protocol error: too big mbulk count string")]
     MultibulkCountTooBig,
-    /// The line with the length of an argument has no end.
+    /// The line with the length of an argument is too long.
     #[error("Protocol error: too big bulk count string")]
     BulkCountTooBig,
     /// An inline command is too long.
@@ -122,17 +120,17 @@ pub enum ProtocolError {
     /// An argument of more than [`UNAUTHENTICATED_BULK_BYTES_MAX`] before authentication.
     #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// The request is longer than [`Limits::query_bytes`]. Redis closes such a connection without a word.
+    /// The request is longer than [`Limits::query_bytes`]. Redis closes such a connection without a reply.
     #[error("Protocol error: too big query")]
     QueryTooBig,
 }
 
-/// A byte as it appears in a reply and in a log: it must not end the line there.
+/// Converts a byte for use in a reply or a log line. CR and LF become a space.
 fn on_one_line(byte: u8) -> char {
     if matches!(byte, b'\r' | b'\n') { ' ' } else { char::from(byte) }
 }
 
-/// The place of an argument within its request. 32 bits suffice: a request is shorter than 4 GiB.
+/// The byte range of an argument within its request. 32 bits suffice, because a request is shorter than 4 GiB.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     start: u32,
@@ -152,7 +150,7 @@ impl Span {
     }
 }
 
-/// One command with its arguments, at least one (its name). Borrows from the [`Decoder`].
+/// One command: its name and its arguments. It borrows from the [`Decoder`].
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     bytes: &'a [u8],
@@ -241,37 +239,37 @@ impl DoubleEndedIterator for Args<'_> {
 /// How far the request at the front of the inbox has been decoded.
 #[derive(Clone, Copy, Debug)]
 enum Progress {
-    /// Its first line is not complete.
+    /// The first line is incomplete.
     Start,
-    /// Arguments are missing, this many. `bulk` is the length of the next one, once announced.
+    /// `missing` arguments remain. `bulk` is the length of the next one, if its header has been read.
     Bulks { missing: usize, bulk: Option<usize> },
-    /// It is not wanted: `left` more bytes of an argument pass, then `missing` arguments.
+    /// The request is being discarded: `left` more bytes of the current argument, then `missing` arguments.
     Skipping { missing: usize, left: usize },
-    /// It has been handed out, and is taken from the inbox before the next one is looked for.
+    /// The request has been returned to the caller. It is removed from the inbox before the next one is decoded.
     Complete,
 }
 
 /// What the first line of a request announced.
 enum FirstLine {
     Partial,
-    /// No arguments: nothing to do and nothing to answer.
+    /// An empty request, which gets no reply.
     Empty,
-    /// An inline command, complete.
+    /// A complete inline command.
     Inline,
     Bulks(usize),
 }
 
-/// Turns the bytes of one connection into [`Request`]s.
+/// Decodes the input of one connection into [`Request`]s.
 ///
-/// After an error every further call of [`next`](Self::next) returns it again.
+/// Errors are sticky: every later call of [`next`](Self::next) returns the same error.
 #[derive(Debug)]
 pub struct Decoder {
     limits: Limits,
     inbox: Inbox,
     progress: Progress,
-    /// Bytes of the current request that are decoded.
+    /// The number of bytes of the current request that have been decoded.
     decoded: usize,
-    /// Bytes behind `decoded` known not to end the line that starts there: they are not searched again.
+    /// The number of bytes after `decoded` that are known to contain no line end, and need not be searched again.
     searched: usize,
     spans: Vec<Span>,
     failed: Option<ProtocolError>,
@@ -284,7 +282,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// A decoder for a new connection; allocates nothing yet.
+    /// Creates a decoder for a new connection, without allocating.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         let mut decoder = Self {
@@ -300,34 +298,34 @@ impl Decoder {
         decoder
     }
 
-    /// Changes the limits for all that is not decoded yet, e.g. once the client has authenticated.
+    /// Changes the limits for all input that is not yet decoded, for example after the client has authenticated.
     pub fn set_limits(&mut self, limits: Limits) {
         let query_bytes = limits.query_bytes.min(u32::MAX as usize);
         let inline_bytes = limits.inline_bytes.min(query_bytes);
         self.limits = Limits { query_bytes, inline_bytes, ..limits };
     }
 
-    /// The limits in force.
+    /// The current limits.
     #[must_use]
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// The buffer to read into, with at least 8 KiB of spare capacity. Only append to it.
+    /// The buffer to read into, with at least 8 KiB of spare capacity. The caller must only append to it.
     ///
-    /// It grows in proportion to what has arrived, never to what was announced.
+    /// It grows with the bytes received, never with the lengths announced.
     pub fn buffer(&mut self) -> &mut BytesMut {
         self.take_complete();
         self.inbox.back()
     }
 
-    /// Appends received bytes: for those who have them elsewhere already.
+    /// Appends bytes that the caller has read into its own buffer.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.take_complete();
         self.inbox.append(bytes);
     }
 
-    /// Bytes received and not yet handed out in a request.
+    /// The number of bytes received but not yet returned in a request.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         match self.progress {
@@ -336,8 +334,8 @@ impl Decoder {
         }
     }
 
-    /// The length of the incomplete request at hand as far as it is known, in bytes: what has arrived, and the argument
-    /// that is announced. 0 between requests.
+    /// The known length of the current incomplete request, in bytes: the part received plus the rest of the announced argument. 0 between
+    /// requests.
     #[must_use]
     pub fn announced_bytes(&self) -> usize {
         match self.progress {
@@ -350,17 +348,17 @@ impl Decoder {
         }
     }
 
-    /// Makes the buffer large enough for [`Self::announced_bytes`] at once: growing step by step would copy, and end
-    /// with up to twice as much. For callers that have seen to it that there is so much memory.
+    /// Reserves [`Self::announced_bytes`] in one step. Gradual growth would copy the data and use up to twice the memory. The caller must
+    /// have checked that the memory is available.
     pub fn reserve_announced(&mut self) {
         let missing = self.announced_bytes().saturating_sub(self.inbox.len());
         if missing > 0 {
-            self.inbox.make_room(missing);
+            self.inbox.reserve(missing);
         }
     }
 
-    /// Gives up the incomplete request at hand: what has arrived of it is released, what comes is passed over, and
-    /// [`next`](Self::next) goes on behind it. False: there is none whose end is known.
+    /// Discards the current incomplete request, including the part that has yet to arrive. [`next`](Self::next) continues with the
+    /// following request. Returns false if no multibulk request is in progress.
     pub fn skip(&mut self) -> bool {
         let Progress::Bulks { missing, bulk } = self.progress else { return false };
         self.inbox.consume(self.decoded);
@@ -373,13 +371,13 @@ impl Decoder {
         true
     }
 
-    /// Releases the bytes of the request that was handed out last.
+    /// Releases the bytes of the last returned request.
     pub fn release(&mut self) {
         self.take_complete();
     }
 
-    /// Gives its buffers back if nothing is in them: for a connection that is silent.
-    pub fn rest(&mut self) {
+    /// Frees the buffers if they are empty. Intended for idle connections.
+    pub fn free_buffers(&mut self) {
         self.take_complete();
         if self.inbox.len() == 0 {
             self.inbox = Inbox::default();
@@ -387,10 +385,10 @@ impl Decoder {
         }
     }
 
-    /// Whether it holds no buffer. Then who has little to [`feed`](Self::feed) it does so, and
-    /// [`buffer`](Self::buffer) is not needed.
+    /// Whether the decoder has no buffer. A caller with few bytes should then use [`feed`](Self::feed), and avoid the larger allocation of
+    /// [`buffer`](Self::buffer).
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn has_no_buffer(&self) -> bool {
         self.inbox.capacity() == 0
     }
 
@@ -404,7 +402,7 @@ impl Decoder {
     ///
     /// Empty requests (`*0`, `*-1`, an empty line) are skipped, as Redis does. The bytes of a request are
     /// released by the next call of this, [`buffer`](Self::buffer) or [`feed`](Self::feed).
-    #[expect(clippy::should_implement_trait, reason = "an iterator cannot lend")]
+    #[expect(clippy::should_implement_trait, reason = "the request borrows from the decoder")]
     #[inline]
     pub fn next(&mut self) -> Result<Option<Request<'_>>, ProtocolError> {
         self.take_complete();
@@ -431,7 +429,7 @@ impl Decoder {
         }
     }
 
-    /// Removes the current request from the inbox and starts afresh behind it.
+    /// Removes the current request from the inbox and resets the state for the next one.
     #[inline]
     fn take_request(&mut self) {
         self.inbox.consume(self.decoded);
@@ -443,7 +441,7 @@ impl Decoder {
         }
     }
 
-    /// Whether a whole request stands in `inbox[..decoded]` and `spans`.
+    /// Continues decoding. Returns true once `inbox[..decoded]` and `spans` hold a complete request.
     #[inline]
     fn decode(&mut self) -> Result<bool, ProtocolError> {
         loop {
@@ -451,7 +449,7 @@ impl Decoder {
                 return self.decode_bulks(missing, bulk);
             }
             if let Progress::Skipping { missing, left } = self.progress
-                && !self.pass_over(missing, left)?
+                && !self.discard_input(missing, left)?
             {
                 return Ok(false);
             }
@@ -497,15 +495,15 @@ impl Decoder {
         };
         self.searched = 0;
         self.decoded = len + 1;
-        // People's tools end a line with a line feed alone.
+        // Tools such as netcat end a line with a bare LF.
         let text_len = if len > 0 && bytes[len - 1] == b'\r' { len - 1 } else { len };
         split_words(bytes, text_len, &mut self.spans).map_err(|_| ProtocolError::UnbalancedQuotes)?;
         Ok(if self.spans.is_empty() { FirstLine::Empty } else { FirstLine::Inline })
     }
 
-    /// Drops what has arrived of a request that is not wanted. True: all of it has.
+    /// Drops the received bytes of a discarded request. Returns true once the request has ended.
     #[cold]
-    fn pass_over(&mut self, mut missing: usize, mut left: usize) -> Result<bool, ProtocolError> {
+    fn discard_input(&mut self, mut missing: usize, mut left: usize) -> Result<bool, ProtocolError> {
         loop {
             let here = left.min(self.inbox.len());
             self.inbox.consume(here);
@@ -525,7 +523,7 @@ impl Decoder {
         }
     }
 
-    /// Decodes arguments until none is missing (true) or the bytes end (false).
+    /// Decodes arguments. Returns true if the request is complete, and false if the input runs out.
     #[inline]
     fn decode_bulks(&mut self, mut missing: usize, mut bulk: Option<usize>) -> Result<bool, ProtocolError> {
         let bytes = self.inbox.unread();
@@ -541,7 +539,7 @@ impl Decoder {
                     None => break false,
                 },
             };
-            // As in Redis, what stands in the place of the line end is not looked at.
+            // As in Redis, the two bytes of the line end are skipped without being checked.
             if bytes.len() - at < len + LINE_END_BYTES {
                 bulk = Some(len);
                 break false;
@@ -562,8 +560,8 @@ impl Decoder {
 /// Carriage return, line feed.
 const LINE_END_BYTES: usize = 2;
 
-/// Reads `$LEN\r\n` at the front of `bytes`, which is `at` bytes into its request: the length it announces and
-/// its own; `None` if it is not complete.
+/// Parses `$LEN\r\n` at the start of `bytes`, which is at offset `at` of its request. Returns the announced length and the length of the
+/// header, or `None` if the header is incomplete.
 #[inline]
 fn bulk_header(
     bytes: &[u8],
@@ -593,8 +591,8 @@ fn bulk_header(
     }
 }
 
-/// The hot path: a canonical number of at most seven digits with its line end, and the length of both. `None`
-/// when a closer look is needed.
+/// The fast path: parses a canonical number of at most 7 digits and its line end. Returns the number and the bytes consumed, or `None` if
+/// the slow path is needed.
 #[inline]
 fn short_number(line: &[u8]) -> Option<(usize, usize)> {
     let mut value = 0;
@@ -613,10 +611,9 @@ fn short_number(line: &[u8]) -> Option<(usize, usize)> {
 
 pub(crate) struct LineTooLong;
 
-/// The length of the line at the front of `bytes` without its end, or `None` while the end is missing.
+/// The length of the first line of `bytes` without its line end, or `None` if the line is incomplete.
 ///
-/// A line ends with a carriage return and one more byte. `searched` is kept by the caller from one call to the
-/// next, so that each byte is searched once.
+/// A line ends with a CR and one more byte. The caller keeps `searched` between calls, so that each byte is searched only once.
 pub(crate) fn line_len(
     bytes: &[u8],
     searched: &mut usize,
@@ -638,38 +635,38 @@ mod tests {
     type Decoded = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
     #[test]
-    fn a_decoder_at_rest_holds_nothing_and_loses_nothing() {
+    fn freeing_the_buffers_loses_no_input() {
         let mut decoder = Decoder::default();
-        assert!(decoder.is_at_rest());
+        assert!(decoder.has_no_buffer());
         decoder.buffer().extend_from_slice(b"PING\r\nGE");
         assert_eq!(decoder.next().unwrap().unwrap().name(), b"PING");
-        decoder.rest();
-        assert!(!decoder.is_at_rest(), "the beginning of a request is in it");
+        decoder.free_buffers();
+        assert!(!decoder.has_no_buffer(), "the buffer holds the start of a request");
         decoder.feed(b"T\r\n");
         assert_eq!(decoder.next().unwrap().unwrap().name(), b"GET");
-        decoder.rest();
-        assert!(decoder.is_at_rest());
+        decoder.free_buffers();
+        assert!(decoder.has_no_buffer());
         assert_eq!(decoder.allocated_bytes(), 0);
         decoder.feed(b"PING\r\n");
         assert_eq!(decoder.next().unwrap().unwrap().name(), b"PING");
     }
 
     #[test]
-    fn a_request_that_is_given_up_passes_and_the_next_one_is_whole() {
+    fn a_skipped_request_leaves_the_next_one_intact() {
         let huge = b"*4\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n".to_vec();
         let rest = [vec![b'x'; 100_000], b"\r\n$2\r\nEX\r\n".to_vec()].concat();
         let wire = [huge, rest, b"*1\r\n$4\r\nPING\r\n".to_vec()].concat();
-        // Given up at every stage of its arrival, whatever the reads bring.
-        for given_up_at in [4, 13, 20, 29, 500, 60_000, 100_030] {
+        // Skip the request at various offsets, with various read sizes.
+        for skipped_at in [4, 13, 20, 29, 500, 60_000, 100_030] {
             for chunk in [1, 7, 4096, wire.len()] {
                 let mut decoder = Decoder::default();
                 let mut got = Decoded::default();
-                decoder.feed(&wire[..given_up_at]);
+                decoder.feed(&wire[..skipped_at]);
                 drain(&mut decoder, &mut got);
-                assert!(decoder.announced_bytes() >= given_up_at);
-                assert!(decoder.skip(), "at {given_up_at}");
+                assert!(decoder.announced_bytes() >= skipped_at);
+                assert!(decoder.skip(), "at {skipped_at}");
                 assert_eq!(decoder.announced_bytes(), 0);
-                for part in wire[given_up_at..].chunks(chunk) {
+                for part in wire[skipped_at..].chunks(chunk) {
                     decoder.feed(part);
                     drain(&mut decoder, &mut got);
                     assert!(
@@ -678,13 +675,13 @@ mod tests {
                         decoder.allocated_bytes()
                     );
                 }
-                assert_eq!(got, (vec![vec![b"PING".to_vec()]], None), "{given_up_at} {chunk}");
+                assert_eq!(got, (vec![vec![b"PING".to_vec()]], None), "{skipped_at} {chunk}");
             }
         }
     }
 
     #[test]
-    fn room_for_what_is_announced_is_made_at_once_and_released() {
+    fn announced_bytes_are_reserved_at_once_and_released() {
         let mut decoder = Decoder::default();
         decoder.feed(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5000000\r\n");
         assert_eq!(decoder.next().map(|r| r.is_some()), Ok(false));
@@ -720,7 +717,7 @@ mod tests {
         decoded
     }
 
-    /// Whole and byte by byte.
+    /// Decodes `stream` both in one piece and byte by byte.
     #[track_caller]
     fn check_with(limits: Limits, stream: &[u8], requests: &[&[&[u8]]], error: Option<ProtocolError>) {
         let requests = requests.iter().map(|args| args.iter().map(|arg| arg.to_vec()).collect()).collect();
@@ -936,7 +933,11 @@ mod tests {
         for _ in 0..999 {
             assert!(decoder.next().unwrap().is_none());
             assert!(matches!(decoder.progress, Progress::Bulks { missing: 2, bulk: Some(1000) }));
-            assert_eq!((decoder.spans.len(), decoder.decoded), (1, 21), "stands before the bulk");
+            assert_eq!(
+                (decoder.spans.len(), decoder.decoded),
+                (1, 21),
+                "decoding stops at the start of the bulk data"
+            );
             decoder.feed(b"\r");
         }
         decoder.feed(b"\r\r\n$00000");

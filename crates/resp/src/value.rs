@@ -1,51 +1,51 @@
-//! Replies as a client sees them.
+//! Decoded replies, for clients.
 
 use crate::{Protocol, Writer};
 
-/// Any reply of RESP2 or RESP3.
+/// Any RESP2 or RESP3 reply.
 ///
-/// Texts that the protocol means for people ([`Simple`](Self::Simple), [`Error`](Self::Error),
-/// [`BigNumber`](Self::BigNumber)) are UTF-8; invalid bytes in them are replaced by U+FFFD.
+/// The textual types ([`Simple`](Self::Simple), [`Error`](Self::Error), [`BigNumber`](Self::BigNumber)) are UTF-8. Invalid bytes in them
+/// are replaced with U+FFFD.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A status such as `OK`.
     Simple(String),
-    /// An error, its code first; without the leading `-`.
+    /// An error, starting with its code and without the leading `-`.
     Error(String),
     /// An integer.
     Int(i64),
-    /// A byte string.
+    /// A bulk string.
     Bulk(Vec<u8>),
-    /// No value: `$-1` or `_`.
+    /// A null: `$-1` or `_`.
     Null,
-    /// No list of values: `*-1`. RESP3 has only [`Null`](Self::Null).
+    /// A null array: `*-1`. RESP3 has only [`Null`](Self::Null).
     NullArray,
-    /// A list.
+    /// An array.
     Array(Vec<Value>),
     /// Keys and values, in the order sent.
     Map(Vec<(Value, Value)>),
     /// A set, in the order sent.
     Set(Vec<Value>),
-    /// A message that answers no request.
+    /// An out-of-band push message.
     Push(Vec<Value>),
     /// A floating-point number.
     Double(f64),
     /// True or false.
     Boolean(bool),
-    /// Text with its format (`txt`, `mkd`).
+    /// A verbatim string with its format (`txt`, `mkd`).
     Verbatim {
-        /// Three characters.
+        /// The three-character format.
         format: [u8; 3],
         /// The text itself.
         text: Vec<u8>,
     },
     /// An integer of any size, in decimal.
     BigNumber(String),
-    /// A value with remarks about it, which clients may ignore.
+    /// A value with RESP3 attributes, which clients may ignore.
     Attributed {
-        /// The remarks.
+        /// The attributes.
         attributes: Vec<(Value, Value)>,
-        /// What they are about.
+        /// The value that they describe.
         value: Box<Value>,
     },
 }
@@ -60,7 +60,7 @@ impl Value {
         }
     }
 
-    /// The bytes of a string of any kind, errors excepted.
+    /// The bytes of any string type other than an error.
     #[must_use]
     pub fn as_bytes(&self) -> Option<&[u8]> {
         match self {
@@ -70,13 +70,13 @@ impl Value {
         }
     }
 
-    /// The text of a string of any kind, errors excepted, if it is UTF-8.
+    /// The text of any string type other than an error, if it is valid UTF-8.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         self.as_bytes().and_then(|bytes| str::from_utf8(bytes).ok())
     }
 
-    /// An integer.
+    /// The value of an integer.
     #[must_use]
     pub fn as_int(&self) -> Option<i64> {
         match self {
@@ -85,7 +85,7 @@ impl Value {
         }
     }
 
-    /// The values of a list, set or push.
+    /// The elements of an array, set or push.
     #[must_use]
     pub fn as_array(&self) -> Option<&[Value]> {
         match self {
@@ -100,9 +100,9 @@ impl Value {
         matches!(self, Self::Null | Self::NullArray)
     }
 
-    /// Appends this value to `buf`.
+    /// Appends the encoding of this value to `buf`.
     ///
-    /// RESP2 cannot say everything: see [`Writer`] for what becomes of the rest. Attributes are left out.
+    /// In RESP2, attributes are omitted, and other RESP3-only types are downgraded as [`Writer`] describes.
     pub fn encode(&self, buf: &mut Vec<u8>, protocol: Protocol) {
         self.write(&mut Writer::new(buf, protocol));
     }
@@ -149,7 +149,7 @@ fn write_pairs<'a>(pairs: &[(Value, Value)], out: &mut Writer<'a>, head: fn(&mut
     }
 }
 
-/// Appends a command as clients send it: an array of byte strings.
+/// Appends a command as clients send it: an array of bulk strings.
 pub fn encode_command<A: AsRef<[u8]>>(buf: &mut Vec<u8>, args: &[A]) {
     let mut out = Writer::new(buf, Protocol::Resp2);
     out.array(args.len());

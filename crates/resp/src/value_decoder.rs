@@ -1,4 +1,4 @@
-//! Replies from bytes, for clients.
+//! Decoding of replies, for clients.
 
 use bytes::BytesMut;
 
@@ -7,16 +7,16 @@ use crate::inbox::Inbox;
 use crate::number::parse_integer;
 use crate::request::line_len;
 
-/// How much a server may ask of a client's memory.
+/// Limits on the memory that a server's reply may use in a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValueLimits {
     /// The longest string, in bytes.
     pub bulk_bytes: usize,
     /// The longest line (a status, an error, a number), in bytes.
     pub line_bytes: usize,
-    /// The most values in one reply, counted at all depths.
+    /// The maximum number of values in one reply, over all nesting levels.
     pub elements: usize,
-    /// The deepest nesting of lists, maps, sets and attributes.
+    /// The maximum nesting depth of arrays, maps, sets and attributes.
     pub depth: usize,
     /// The longest reply as sent, in bytes.
     pub reply_bytes: usize,
@@ -35,20 +35,19 @@ impl Default for ValueLimits {
     }
 }
 
-/// The server does not speak the protocol, or answers too much. The connection cannot go on.
+/// A reply is malformed or exceeds a limit. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// A reply starts with a byte that no type has.
+    /// A reply starts with an unknown type byte.
     #[error("no reply starts with the byte 0x{0:02x}")]
     UnknownType(u8),
-    /// A length or an integer is not a number, or negative.
+    /// A length or an integer is not a number, or a length is negative.
     #[error("not an integer")]
     InvalidInteger,
     /// A double is not a number.
     #[error("not a floating-point number")]
     InvalidDouble,
-    /// A boolean is neither `t` nor `f`, a null is not empty, a big number not decimal, a verbatim string has
-    /// no format.
+    /// A boolean is neither `t` nor `f`, a null is not empty, a big number is not decimal, or a verbatim string has no format.
     #[error("malformed reply of type '{}'", char::from(*.0))]
     Malformed(u8),
     /// A line or a string does not end with a carriage return and a line feed.
@@ -91,7 +90,7 @@ enum AggregateKind {
 #[derive(Debug)]
 struct Open {
     kind: AggregateKind,
-    /// Elements it will have: keys and values count separately, and attributes are followed by their value.
+    /// The expected number of elements. Keys and values count separately, and the value after attributes counts too.
     wanted: usize,
     elements: Vec<Value>,
 }
@@ -106,7 +105,7 @@ impl Open {
             AggregateKind::Map => Value::Map(into_pairs(elements)),
             AggregateKind::Attributes => {
                 let value = elements.pop().map(Box::new);
-                let value = value.unwrap_or_else(|| unreachable!("attributes want at least their value"));
+                let value = value.unwrap_or_else(|| unreachable!("attributes are followed by their value"));
                 Value::Attributed { attributes: into_pairs(elements), value }
             }
         }
@@ -122,35 +121,35 @@ fn into_pairs(elements: Vec<Value>) -> Vec<(Value, Value)> {
     pairs
 }
 
-/// What the next line of the stream is.
+/// The result of one decoding step.
 enum Step {
-    /// A value without elements, or whose elements are none.
+    /// A scalar or an empty aggregate.
     Leaf(Value),
     Opened(Open),
     String(StringKind, usize),
 }
 
-/// Turns the bytes a server sends into [`Value`]s.
+/// Decodes the bytes from a server into [`Value`]s.
 ///
-/// After an error every further call of [`next`](Self::next) returns it again.
+/// Errors are sticky: every later call of [`next`](Self::next) returns the same error.
 #[derive(Debug, Default)]
 pub struct ValueDecoder {
     limits: ValueLimits,
     inbox: Inbox,
-    /// Bytes at the front of the inbox known not to end its line.
+    /// The number of bytes at the front of the inbox that are known to contain no line end.
     searched: usize,
     /// A string whose length is known and whose bytes are still arriving.
     string: Option<(StringKind, usize)>,
-    /// From the outermost to the innermost.
+    /// The incomplete aggregates, outermost first.
     open: Vec<Open>,
-    /// Of the current reply so far.
+    /// The element count and, in the next field, the size of the current reply so far.
     elements: usize,
     reply_bytes: usize,
     failed: Option<ValueError>,
 }
 
 impl ValueDecoder {
-    /// A decoder for a new connection; allocates nothing yet.
+    /// Creates a decoder for a new connection, without allocating.
     #[must_use]
     pub fn new(limits: ValueLimits) -> Self {
         Self { limits, ..Self::default() }
@@ -166,14 +165,14 @@ impl ValueDecoder {
         self.inbox.append(bytes);
     }
 
-    /// Whether nothing of a further reply has arrived.
+    /// Whether no part of another reply has been received.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.inbox.len() == 0 && self.open.is_empty() && self.string.is_none()
     }
 
     /// The next reply, or `None` until more bytes have arrived.
-    #[expect(clippy::should_implement_trait, reason = "goes on after None")]
+    #[expect(clippy::should_implement_trait, reason = "continues after None")]
     pub fn next(&mut self) -> Result<Option<Value>, ValueError> {
         if let Some(error) = self.failed {
             return Err(error);
@@ -204,8 +203,7 @@ impl ValueDecoder {
         Ok(None)
     }
 
-    /// Adds `value` to the innermost open aggregate and closes those that are full; the reply, if that closes
-    /// the outermost.
+    /// Adds `value` to the innermost open aggregate and closes every aggregate that is complete. Returns the reply once none remains open.
     fn close_full(&mut self, mut value: Value) -> Option<Value> {
         while let Some(mut innermost) = self.open.pop() {
             innermost.elements.push(value);
@@ -233,7 +231,7 @@ impl ValueDecoder {
             [kind, ref text @ ..] => read_line(kind, text, &self.limits)?,
         };
         if let Step::Opened(open) = &step {
-            // `wanted` is at most twice a 63-bit number and one more.
+            // `wanted` can be as large as 2 × (2^63 - 1) + 1, so saturate.
             self.elements = self.elements.saturating_add(open.wanted);
             if self.elements > self.limits.elements {
                 return Err(ValueError::TooManyElements);
@@ -310,7 +308,7 @@ fn aggregate(kind: AggregateKind, text: &[u8]) -> Result<Step, ValueError> {
         AggregateKind::Map => len.saturating_mul(2),
         AggregateKind::Attributes => len.saturating_mul(2).saturating_add(1),
     };
-    // Nothing is reserved: what is announced need never come.
+    // Do not preallocate: the announced elements may never arrive.
     let open = Open { kind, wanted, elements: Vec::new() };
     Ok(if wanted == 0 { Step::Leaf(open.close()) } else { Step::Opened(open) })
 }
@@ -346,7 +344,7 @@ mod tests {
         decoder.next()
     }
 
-    /// Whole and byte by byte; nothing before the last byte.
+    /// Decodes `stream` both in one piece and byte by byte. No value may appear before the last byte.
     #[track_caller]
     fn check(stream: &str, expected: Value) {
         let stream = stream.as_bytes();

@@ -1,4 +1,4 @@
-//! Requests from streams that arrive in any pieces, well-formed or not.
+//! Property tests for decoding well-formed and malformed requests, split at arbitrary points.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -6,11 +6,11 @@ use quorate_resp::{Decoder, Limits, ProtocolError, encode_command};
 
 type Requests = Vec<Vec<Vec<u8>>>;
 
-/// Small enough for random streams to run into each of them.
+/// Small enough that random input reaches every limit.
 const LIMITS: Limits =
     Limits { bulk_bytes: 300, args: 20, inline_bytes: 40, query_bytes: 1000, authenticated: true };
 
-/// Decodes `stream`, cut at `cuts`, and checks after each piece that memory stays in proportion.
+/// Decodes `stream`, split at `cuts`. After each piece, checks that memory use is proportional to the input.
 fn decode(stream: &[u8], cuts: &[usize], limits: Limits) -> (Requests, Option<ProtocolError>) {
     let mut decoder = Decoder::new(limits);
     let mut requests = Vec::new();
@@ -43,7 +43,7 @@ fn any_request() -> impl Strategy<Value = Vec<Vec<u8>>> {
     vec(vec(any::<u8>(), 0..30), 1..6)
 }
 
-/// Pieces of protocol in any order: mostly nonsense, but nonsense that gets far.
+/// Protocol fragments in random order. Most streams are invalid, but they reach deep into the parser.
 fn any_stream() -> impl Strategy<Value = Vec<u8>> {
     let piece = prop_oneof![
         6 => any_request().prop_map(|args| {

@@ -1,4 +1,4 @@
-//! Values through encoding and decoding, in both protocols and any pieces.
+//! Round-trip property tests for values, in both protocols and with any read size.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -34,13 +34,14 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// What is left of `value` after a journey in `protocol`.
-fn carried(value: &Value, protocol: Protocol) -> Value {
-    let all = |values: &[Value]| values.iter().map(|value| carried(value, protocol)).collect::<Vec<_>>();
+/// The expected result of a round trip of `value` in `protocol`.
+fn round_tripped(value: &Value, protocol: Protocol) -> Value {
+    let all =
+        |values: &[Value]| values.iter().map(|value| round_tripped(value, protocol)).collect::<Vec<_>>();
     let both = |pairs: &[(Value, Value)]| {
         pairs
             .iter()
-            .map(|(key, value)| (carried(key, protocol), carried(value, protocol)))
+            .map(|(key, value)| (round_tripped(key, protocol), round_tripped(value, protocol)))
             .collect::<Vec<_>>()
     };
     match (protocol, value) {
@@ -49,14 +50,15 @@ fn carried(value: &Value, protocol: Protocol) -> Value {
         (Protocol::Resp3, Value::Set(values)) => Value::Set(all(values)),
         (Protocol::Resp3, Value::Push(values)) => Value::Push(all(values)),
         (Protocol::Resp3, Value::Map(pairs)) => Value::Map(both(pairs)),
-        (Protocol::Resp3, Value::Attributed { attributes, value }) => {
-            Value::Attributed { attributes: both(attributes), value: Box::new(carried(value, protocol)) }
-        }
+        (Protocol::Resp3, Value::Attributed { attributes, value }) => Value::Attributed {
+            attributes: both(attributes),
+            value: Box::new(round_tripped(value, protocol)),
+        },
         (Protocol::Resp2, Value::Set(values) | Value::Push(values)) => Value::Array(all(values)),
         (Protocol::Resp2, Value::Map(pairs)) => {
             Value::Array(both(pairs).into_iter().flat_map(|(key, value)| [key, value]).collect())
         }
-        (Protocol::Resp2, Value::Attributed { value, .. }) => carried(value, protocol),
+        (Protocol::Resp2, Value::Attributed { value, .. }) => round_tripped(value, protocol),
         (Protocol::Resp2, Value::Double(number)) => Value::Bulk(DoubleText::new(*number).as_bytes().to_vec()),
         (Protocol::Resp2, Value::Boolean(value)) => Value::Int(i64::from(*value)),
         (Protocol::Resp2, Value::Verbatim { text, .. }) => Value::Bulk(text.clone()),
@@ -85,13 +87,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn values_survive_the_journey(values in vec(any_value(), 1..4), piece_bytes in 1..100_usize) {
+    fn values_survive_a_round_trip(values in vec(any_value(), 1..4), piece_bytes in 1..100_usize) {
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
             let mut stream = Vec::new();
             for value in &values {
                 value.encode(&mut stream, protocol);
             }
-            let expected: Vec<Value> = values.iter().map(|value| carried(value, protocol)).collect();
+            let expected: Vec<Value> = values.iter().map(|value| round_tripped(value, protocol)).collect();
             prop_assert_eq!(decode(&stream, piece_bytes, ValueLimits::default()), (expected, None));
         }
     }

@@ -1,40 +1,40 @@
-//! The arguments of functions of Rust.
+//! Argument handling for the Rust functions that Lua calls.
 //!
-//! `mlua` takes a place of its own for each of them, of which there are fewer than Lua lets a script pass arguments: without places it
-//! panics. So they are counted before they are taken.
+//! `mlua` uses one reference slot for each argument, and panics when it runs out. Lua lets a script pass more arguments than there are
+//! slots, so the count is checked before the arguments are converted.
 
 use mlua::{Error, FromLua, Function, IntoLua, IntoLuaMulti, Lua, MultiValue, Value, Variadic};
 
 use super::errors::TOO_MANY_ARGUMENTS;
 
-/// Lua gives a function a stack of 8,000 values. A function of Rust is to leave so many of them, so that it has 7,100 arguments at most.
-const ROOM: usize = 900;
+/// The stack slots that must remain free. Lua's stack limit is 8,000 values, so a Rust function gets at most 7,100 arguments.
+const STACK_RESERVE: usize = 900;
 
-/// A function that does nothing.
+/// A no-op function, called to test how much stack is left.
 #[derive(Debug)]
-struct Probe(Function);
+struct StackProbe(Function);
 
-/// Prepares an interpreter for [`function`].
+/// Prepares an interpreter for [`function()`].
 pub(super) fn prepare(lua: &Lua) -> mlua::Result<()> {
     let probe = lua.create_function(|_, ()| Ok(()))?;
-    lua.set_app_data(Probe(probe));
+    lua.set_app_data(StackProbe(probe));
     Ok(())
 }
 
-/// The first argument. It is taken before the others, when there is still time to count them.
+/// The first argument. It is converted before the others, so its conversion can check the argument count.
 pub(super) struct First(pub(super) Value);
 
 impl FromLua for First {
     fn from_lua(value: Value, lua: &Lua) -> mlua::Result<Self> {
-        let probe = lua.app_data_ref::<Probe>().expect("every interpreter is prepared");
-        match probe.0.call::<()>(Variadic::from(vec![Refused; ROOM])) {
+        let probe = lua.app_data_ref::<StackProbe>().expect("every interpreter is prepared");
+        match probe.0.call::<()>(Variadic::from(vec![Unconvertible; STACK_RESERVE])) {
             Err(Error::StackError) => Err(Error::RuntimeError(TOO_MANY_ARGUMENTS.to_owned())),
             _ => Ok(Self(value)),
         }
     }
 }
 
-/// One of the first arguments of a function.
+/// A leading argument that may be absent.
 pub(super) enum Arg {
     Given(Value),
     Missing,
@@ -51,13 +51,13 @@ impl FromLua for Arg {
         Ok(Self::Given(value))
     }
 
-    /// Here `mlua` asks only for what is missing, and says nil.
+    /// `mlua` calls this only for a missing argument, and passes nil.
     fn from_lua_arg(value: Value, _: usize, _: Option<&str>, _: &Lua) -> mlua::Result<Self> {
         Ok(if value.is_nil() { Self::Missing } else { Self::Given(value) })
     }
 }
 
-/// An argument behind which there may be many. Like [`First`], but if it is missing there is nothing to count.
+/// An argument that may be followed by many more. It checks the count like [`First`], unless it is missing.
 pub(super) struct Next(pub(super) Arg);
 
 impl FromLua for Next {
@@ -70,17 +70,17 @@ impl FromLua for Next {
     }
 }
 
-/// A value that asks for room on the stack, and then does not come.
+/// A value whose conversion always fails. Passing it makes `mlua` check for stack space without pushing anything.
 #[derive(Clone, Copy)]
-struct Refused;
+struct Unconvertible;
 
-impl IntoLua for Refused {
+impl IntoLua for Unconvertible {
     fn into_lua(self, _: &Lua) -> mlua::Result<Value> {
         Err(Error::CoroutineUnresumable)
     }
 }
 
-/// All arguments. Nil alone is taken for none: nobody can tell.
+/// Joins the arguments. A single nil counts as no argument, because the two cases cannot be distinguished.
 pub(super) fn all(First(first): First, rest: MultiValue) -> MultiValue {
     if first.is_nil() && rest.is_empty() { rest } else { all_with_nil(First(first), rest) }
 }
@@ -90,7 +90,7 @@ fn all_with_nil(First(first): First, mut rest: MultiValue) -> MultiValue {
     rest
 }
 
-/// A function of as many arguments as there may be.
+/// Creates a variadic function that checks its argument count.
 pub(super) fn function<F, R>(lua: &Lua, f: F) -> mlua::Result<Function>
 where
     F: Fn(&Lua, MultiValue) -> mlua::Result<R> + 'static,
@@ -99,7 +99,7 @@ where
     lua.create_function(move |lua, (first, rest): (First, MultiValue)| f(lua, all(first, rest)))
 }
 
-/// The same for one to which nil is a value as any other; it has at least one argument.
+/// Like [`function()`], but nil is an ordinary value. `f` always gets at least one argument.
 pub(super) fn function_of_any<F, R>(lua: &Lua, f: F) -> mlua::Result<Function>
 where
     F: Fn(&Lua, MultiValue) -> mlua::Result<R> + 'static,

@@ -1,75 +1,80 @@
-//! What a run may spend, and what the functions of Rust and whoever runs a script tell each other.
+//! The step budget of a script run, and the other state that the Rust callbacks share with the caller.
 
 use std::cell::{Cell, RefCell};
 
 use quorate_data::level::Behaviour;
 
-use super::{errors::CallError, log::Lines, math::Drand48, redis::Registered};
+use super::{errors::CallError, log::LogBuffer, math::Drand48, redis::RegisteredFunction};
 
-/// Why a run that takes too long is ended.
+/// The error for a run that exceeds its budget.
 const TOO_LONG: &str = "ERR the script was ended: it took more steps than a script may take";
 
-/// The same while a library is loaded.
+/// The error for exceeding the budget while a function library is being loaded.
 const LOAD_TOO_LONG: &str = "ERR FUNCTION LOAD timeout";
 
-/// Most functions of Rust within each other.
+/// The maximum nesting depth of Rust functions that call back into Lua.
 const NESTED_MAX: u64 = 50;
 
-/// See [`Shared::nest`].
-pub(super) struct Level<'a>(&'a Shared);
+/// The guard that [`SharedState::nest`] returns. Dropping it leaves the nesting level.
+pub(super) struct NestingGuard<'a>(&'a SharedState);
 
-impl Drop for Level<'_> {
+impl Drop for NestingGuard<'_> {
     fn drop(&mut self) {
         self.0.nested.set(self.0.nested.get() - 1);
     }
 }
 
-/// What is known of the run that is under way.
+/// The state of the current run, shared by an interpreter and its Rust callbacks.
 #[derive(Debug)]
-pub struct Shared {
-    /// What scripts mean.
+pub struct SharedState {
+    /// The feature flags of the cluster version.
     pub(super) level: &'static Behaviour,
-    /// Goes up with each run.
-    run: Cell<u64>,
-    /// Steps that it may take.
+    /// A counter that identifies the run.
+    run_id: Cell<u64>,
+    /// The number of steps that the run may take.
     budget: Cell<u64>,
     /// Steps spent in this run.
     spent: Cell<u64>,
-    /// The part of them that only an interpreter of its own charges. Whether a run needs one can differ between nodes.
-    spent_alone: Cell<u64>,
-    /// Whether a run can outgrow the interpreter: it has not got it alone.
+    /// The part of `spent` that only a dedicated interpreter charges. Whether a run needs one can differ between nodes.
+    spent_dedicated: Cell<u64>,
+    /// Whether this is the shared interpreter, which a run can outgrow.
     can_outgrow: bool,
-    /// The run has to be done again, with an interpreter of its own: whatever it does from here on counts for nothing.
+    /// The run must be repeated in a dedicated interpreter. Everything that it does from now on is discarded.
     outgrown: Cell<bool>,
-    /// How many functions of Rust are under way that call functions of the script.
+    /// The number of active Rust functions that call back into the script.
     nested: Cell<u64>,
-    /// The protocol version in which commands answer to the script.
+    /// The RESP version of the replies that the script receives (`redis.setresp`).
     pub resp: Cell<u8>,
-    /// Commands are not to be carried out: the script asks whether its caller may do that.
-    pub asks: Cell<bool>,
-    /// Whether a library is being loaded.
+    /// Set during `redis.acl_check_cmd`: the command is only checked against the caller's ACL permissions, not executed.
+    pub is_acl_check: Cell<bool>,
+    /// Whether a function library is being loaded.
     pub(crate) loading: Cell<bool>,
     pub(crate) random: RefCell<Drand48>,
-    /// What the library that is being loaded has registered.
-    pub(crate) registered: RefCell<Vec<Registered>>,
-    /// What the script wants in the log of the node.
-    pub(crate) lines: RefCell<Lines>,
+    /// The functions that the library being loaded has registered.
+    pub(crate) registered: RefCell<Vec<RegisteredFunction>>,
+    /// The lines that the script has passed to `redis.log`.
+    pub(crate) lines: RefCell<LogBuffer>,
 }
 
-impl Shared {
-    /// Of an interpreter that a run can outgrow or not.
+impl SharedState {
+    /// Ends the run at its next step, because its result will be discarded.
+    pub fn abandon(&self) {
+        self.budget.set(0);
+    }
+
+    /// Creates the state of a shared (`can_outgrow`) or a dedicated interpreter.
     pub(super) fn new(can_outgrow: bool, level: &'static Behaviour) -> Self {
         Self {
             level,
-            run: Cell::default(),
+            run_id: Cell::default(),
             budget: Cell::default(),
             spent: Cell::default(),
-            spent_alone: Cell::default(),
+            spent_dedicated: Cell::default(),
             can_outgrow,
             outgrown: Cell::default(),
             nested: Cell::default(),
             resp: Cell::default(),
-            asks: Cell::default(),
+            is_acl_check: Cell::default(),
             loading: Cell::default(),
             random: RefCell::default(),
             registered: RefCell::default(),
@@ -77,10 +82,10 @@ impl Shared {
         }
     }
 
-    /// Takes the work of a library function from the budget.
+    /// Charges `steps` to the budget.
     ///
     /// # Errors
-    /// If nothing is left of it, or the run is to end.
+    /// If the budget is exceeded, or the run has outgrown the interpreter.
     pub fn charge(&self, steps: u64) -> mlua::Result<()> {
         let spent = self.spent.get().saturating_add(steps);
         self.spent.set(spent);
@@ -91,24 +96,24 @@ impl Shared {
         Err(CallError::raise(text.to_owned()))
     }
 
-    /// As [`Self::charge`], for work that the shared interpreter does not charge.
-    pub(super) fn charge_alone(&self, steps: u64) -> mlua::Result<()> {
-        self.spent_alone.set(self.spent_alone.get().saturating_add(steps));
+    /// Like [`Self::charge`], for work that only a dedicated interpreter charges.
+    pub(super) fn charge_dedicated(&self, steps: u64) -> mlua::Result<()> {
+        self.spent_dedicated.set(self.spent_dedicated.get().saturating_add(steps));
         self.charge(steps)
     }
 
     /// The steps of this run that are the same in either kind of interpreter, and hence on every node.
-    pub(super) fn spent_everywhere(&self) -> u64 {
+    pub(super) fn deterministic_steps(&self) -> u64 {
         let (spent, budget) = (self.spent(), self.budget.get());
-        if spent > budget { budget } else { spent - self.spent_alone.get() }
+        if spent > budget { budget } else { spent - self.spent_dedicated.get() }
     }
 
-    /// A function of Rust is about to call functions of the script, for as long as the result lives; unless too many do.
-    pub(super) fn nest(&self) -> Option<Level<'_>> {
+    /// Enters a nesting level before a Rust function calls back into the script. `None` if the depth limit is reached.
+    pub(super) fn nest(&self) -> Option<NestingGuard<'_>> {
         let is_free = self.nested.get() < NESTED_MAX;
         is_free.then(|| {
             self.nested.set(self.nested.get() + 1);
-            Level(self)
+            NestingGuard(self)
         })
     }
 
@@ -117,32 +122,32 @@ impl Shared {
         self.spent.get()
     }
 
-    /// What is left of the budget.
-    pub fn left(&self) -> u64 {
+    /// The remaining budget.
+    pub fn remaining(&self) -> u64 {
         self.budget.get().saturating_sub(self.spent())
     }
 
-    /// Which run this is.
-    pub fn run(&self) -> u64 {
-        self.run.get()
+    /// The ID of the current run.
+    pub fn run_id(&self) -> u64 {
+        self.run_id.get()
     }
 
-    /// Ends the run as soon as it spends anything, to be done again in an interpreter of its own, if it has not got one.
+    /// Marks the run for a retry in a dedicated interpreter, which aborts it at its next charge. Has no effect in a dedicated interpreter.
     pub fn outgrow(&self) {
         self.outgrown.set(self.can_outgrow);
     }
 
-    /// Whether this run counts for nothing.
+    /// Whether the run has outgrown the shared interpreter, so that its result is discarded.
     pub fn has_outgrown(&self) -> bool {
         self.outgrown.get()
     }
 
-    /// A new run begins.
+    /// Resets the state for a new run.
     pub fn begin(&self, seed: u64, budget: u64) {
         self.budget.set(budget);
-        self.run.set(self.run() + 1);
+        self.run_id.set(self.run_id() + 1);
         self.spent.set(0);
-        self.spent_alone.set(0);
+        self.spent_dedicated.set(0);
         self.outgrown.set(false);
         self.resp.set(2);
         self.loading.set(false);

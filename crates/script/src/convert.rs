@@ -1,17 +1,17 @@
-//! Between replies and values of Lua.
+//! Conversion of replies to Lua values, and checks on the keys of Lua tables.
 
 use mlua::{Error, Lua, Table, Value};
 use quorate_data::number::parse_i64;
 use quorate_resp::{Value as Resp, ValueDecoder, ValueLimits};
 
-/// A table with an error, as pcall and redis.error_reply give it.
+/// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     table.raw_set("err", text)?;
     Ok(table)
 }
 
-/// An encoded reply as a script sees it; inner error: the text of an error.
+/// Converts an encoded reply to a Lua value. The inner error is the text of an error reply.
 pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Result<Value, String>> {
     if let Some(value) = short_to_lua(lua, reply)? {
         return Ok(Ok(value));
@@ -28,21 +28,21 @@ pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Resul
     }
 }
 
-/// A reply that is a number.
+/// The fast path for a short integer reply.
 pub(super) fn number(reply: &[u8]) -> Option<Value> {
     let line = reply.strip_prefix(b":")?.strip_suffix(b"\r\n").filter(|line| line.len() < 15)?;
     parse_i64(line).map(|n| Value::Number(n as f64))
 }
 
-/// A reply that is a string, and one of characters.
+/// The fast path for a bulk string reply that is valid UTF-8.
 pub(super) fn text(reply: &[u8]) -> Option<&str> {
     let rest = reply.strip_prefix(b"$")?;
     let body = &rest[memchr::memchr(b'\n', rest)? + 1..];
-    // There is none behind `$-1`.
+    // `$-1` has no body, so it fails here.
     str::from_utf8(body.strip_suffix(b"\r\n")?).ok()
 }
 
-/// What most other replies are: a string, a status.
+/// The fast path for other bulk strings and for status replies.
 fn short_to_lua(lua: &Lua, reply: &[u8]) -> mlua::Result<Option<Value>> {
     let Some((kind, rest)) = reply.split_first() else { return Ok(None) };
     let Some(end) = memchr::memchr(b'\r', rest) else { return Ok(None) };
@@ -64,12 +64,12 @@ fn wrapped(lua: &Lua, name: &str, value: Value) -> mlua::Result<Value> {
     Ok(Value::Table(table))
 }
 
-/// What a script sees where nothing is.
+/// The Lua value of a null reply.
 fn null(resp3: bool) -> Value {
     if resp3 { Value::Nil } else { Value::Boolean(false) }
 }
 
-/// A reply as a script sees it. In RESP2 there are no other values than those of its first lines.
+/// Converts a decoded reply to a Lua value. RESP2 needs only the first few cases.
 fn value_to_lua(lua: &Lua, reply: &Resp, resp3: bool) -> mlua::Result<Value> {
     let to_lua = value_to_lua;
     let wrapped = |name: &str, value: Value| wrapped(lua, name, value);
@@ -115,13 +115,13 @@ fn sequence(lua: &Lua, items: &[Resp], resp3: bool) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// How many keys a table has, if all nodes find them in the same order.
+/// Counts the keys of a table, and checks that every node iterates over them in the same order.
 ///
 /// # Errors
-/// A key whose place follows from its address.
+/// If a key is hashed by its address: a table, function, thread or userdata.
 pub fn ordered_len(table: &Table) -> mlua::Result<usize> {
     let mut len = 0;
-    // As a bool a value is not looked at.
+    // Converting the value to a bool avoids inspecting it.
     table.for_each(|key: Value, _: bool| {
         if matches!(key, Value::Table(_) | Value::Function(_) | Value::Thread(_) | Value::UserData(_)) {
             let text = "the order of a table with tables or functions as keys is not the same on every node";
@@ -133,8 +133,8 @@ pub fn ordered_len(table: &Table) -> mlua::Result<usize> {
     Ok(len)
 }
 
-/// The last key of a table, and how many there are, if all are whole numbers from 1 on.
-pub(super) fn numbered(table: &Table) -> mlua::Result<Option<(f64, usize)>> {
+/// The highest key and the number of keys of a table, if all keys are positive integers.
+pub(super) fn integer_keys(table: &Table) -> mlua::Result<Option<(f64, usize)>> {
     let (mut last, mut count, mut has_others) = (0.0_f64, 0, false);
     let looked = table.for_each(|key: Value, _: bool| {
         let number = match key {
@@ -146,7 +146,7 @@ pub(super) fn numbered(table: &Table) -> mlua::Result<Option<(f64, usize)>> {
             true => (last, count) = (last.max(number), count + 1),
             false => {
                 has_others = true;
-                // Only to end this.
+                // This error only stops the iteration.
                 return Err(Error::CoroutineUnresumable);
             }
         }

@@ -1,75 +1,75 @@
-//! Errors of scripts: what the client is told, and what a script catches.
+//! Script errors: the text that the client receives, and the value that a script catches.
 
 use mlua::{Error, Lua, Value};
 
 use super::convert;
 
-/// What Lua says if there is no memory left.
+/// Lua's out-of-memory message.
 pub(super) const NO_MEMORY: &str = "not enough memory";
 
-/// Of a call with more arguments than a function of Rust takes.
+/// The message for a call with more arguments than a Rust function accepts.
 pub(super) const TOO_MANY_ARGUMENTS: &str = "too many arguments";
 
-/// An error with a text for the client, as redis.call raises it.
+/// An error with a text for the client, as `redis.call` raises it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct CallError(pub(crate) String);
 
 impl CallError {
-    /// As an error of Lua.
+    /// Wraps `text` in a Lua error.
     pub(crate) fn raise(text: String) -> Error {
         Error::external(Self(text))
     }
 }
 
-/// An error, and where in the script it was raised.
+/// A script error and its location.
 #[derive(Debug)]
-pub struct Failed {
-    /// Its text, with a code word.
+pub struct ScriptError {
+    /// The text, starting with the error code.
     pub text: String,
-    /// Source and line.
-    pub place: Option<(String, i64)>,
+    /// The source name and the line number.
+    pub location: Option<(String, i64)>,
 }
 
-impl Failed {
+impl ScriptError {
     pub(super) fn of(error: &Error) -> Self {
-        Self { text: text_of(error), place: None }
+        Self { text: text_of(error), location: None }
     }
 
-    /// Whether there was no memory left: whoever says so himself may be taken for it.
-    pub(super) fn is_no_memory(&self) -> bool {
+    /// Whether this is an out-of-memory error. A script's own error with the same text matches too.
+    pub(super) fn is_out_of_memory(&self) -> bool {
         self.text.contains(NO_MEMORY)
     }
 }
 
-/// What `xpcall` in the prelude returns: whether all went well, and the result or the error.
+/// The result of `xpcall` in the prelude: a success flag, and the value or the error.
 pub(super) type Returned = (bool, Value);
 
-/// What came of a run.
-pub(super) fn outcome(returned: mlua::Result<Returned>) -> Result<Value, Failed> {
-    let (ok, value) = returned.map_err(|error| Failed::of(&error))?;
+/// Converts the result of `xpcall` to the value or the error of a run.
+pub(super) fn outcome(returned: mlua::Result<Returned>) -> Result<Value, ScriptError> {
+    let (ok, value) = returned.map_err(|error| ScriptError::of(&error))?;
     if ok {
         return Ok(value);
     }
     match value {
         Value::Table(table) => {
             let text = table.raw_get::<mlua::String>("err").map(|text| text.to_string_lossy());
-            let place = match (table.raw_get::<String>("source"), table.raw_get::<i64>("line")) {
+            let location = match (table.raw_get::<String>("source"), table.raw_get::<i64>("line")) {
                 (Ok(source), Ok(line)) => Some((source, line)),
                 _ => None,
             };
-            Err(Failed { text: text.unwrap_or_else(|error| text_of(&error)), place })
+            Err(ScriptError { text: text.unwrap_or_else(|error| text_of(&error)), location })
         }
-        Value::Error(error) => Err(Failed::of(&error)),
-        // Lua hands this one to no handler.
+        Value::Error(error) => Err(ScriptError::of(&error)),
+        // Lua does not call the error handler for an out-of-memory error.
         Value::String(text) if &*text.as_bytes() == NO_MEMORY.as_bytes() => {
-            Err(Failed { text: format!("ERR {NO_MEMORY}"), place: None })
+            Err(ScriptError { text: format!("ERR {NO_MEMORY}"), location: None })
         }
-        _ => Err(Failed { text: "ERR unknown error".to_owned(), place: None }),
+        _ => Err(ScriptError { text: "ERR unknown error".to_owned(), location: None }),
     }
 }
 
-/// The text of an error, with a code word.
+/// The text of an error, starting with the error code.
 pub(super) fn text_of(error: &Error) -> String {
     match error {
         Error::CallbackError { cause, .. } => text_of(cause),
@@ -78,7 +78,7 @@ pub(super) fn text_of(error: &Error) -> String {
             None => format!("ERR {error}"),
         },
         Error::MemoryError(_) => format!("ERR {NO_MEMORY}"),
-        // Where they are counted is no script's business.
+        // Always name argument 1, so that scripts cannot observe at which argument the count was checked.
         Error::BadArgument { cause, .. } if is_too_many(cause) => format!("ERR bad argument #1: {cause}"),
         Error::RuntimeError(text) => format!("ERR {}", without_traceback(text)),
         error => format!("ERR {}", error.to_string().lines().next().unwrap_or_default()),
@@ -89,12 +89,12 @@ fn is_too_many(error: &Error) -> bool {
     matches!(error, Error::RuntimeError(text) if text == TOO_MANY_ARGUMENTS)
 }
 
-/// Whom Rust's functions have called and been called by is no part of a message.
+/// Strips the stack traceback from a message.
 fn without_traceback(text: &str) -> &str {
     text.split_once("\nstack traceback:").map_or(text, |(text, _)| text)
 }
 
-/// An error as a script catches it: a table if redis.call has raised it, else a text.
+/// The value that a script catches: a table for an error from `redis.call`, and otherwise a string.
 pub(super) fn error_value(lua: &Lua, error: &Error) -> mlua::Result<Value> {
     let text = text_of(error);
     if is_call_error(error) {
@@ -111,14 +111,14 @@ fn is_call_error(error: &Error) -> bool {
     }
 }
 
-/// An error of a library function, which begins with the line of the script that has called it.
+/// Creates the error of a library function, prefixed with the location of the calling script line.
 pub(super) fn error_here(lua: &Lua, text: &str) -> Error {
-    let place =
+    let location =
         caller(lua).map(|(source, line)| format!("{}:{line}: ", source.trim_start_matches(['@', '='])));
-    Error::RuntimeError(format!("{}{text}", place.unwrap_or_default()))
+    Error::RuntimeError(format!("{}{text}", location.unwrap_or_default()))
 }
 
-/// The line that has called a library function. None if it is not a line of a script: `pcall(cjson.decode, 'x')`.
+/// The location of the caller of a library function. `None` if the caller is not script code, as in `pcall(cjson.decode, 'x')`.
 fn caller(lua: &Lua) -> Option<(String, i64)> {
     (1..200).find_map(|level| {
         let frame = lua.inspect_stack(level, |frame| {
@@ -128,13 +128,13 @@ fn caller(lua: &Lua) -> Option<(String, i64)> {
             let is_script = source.what == "Lua" || source.what == "main";
             if name == "=prelude" { None } else { Some(line.filter(|_| is_script).map(|line| (name, line))) }
         });
-        // The end of the stack ends the search, too.
+        // The end of the stack also ends the search.
         frame.unwrap_or(Some(None))
     })?
 }
 
-/// The innermost line of a script that is being carried out.
-pub(super) fn place(lua: &Lua) -> (Option<String>, Option<i64>) {
+/// The source name and the current line of the innermost script frame.
+pub(super) fn location(lua: &Lua) -> (Option<String>, Option<i64>) {
     for level in 1..200 {
         let found = lua.inspect_stack(level, |frame| {
             let source = frame.source();

@@ -1,4 +1,4 @@
-//! Running scripts: in the interpreter that all share, and if one outgrows that, in one of its own.
+//! Script execution. A run starts in the shared interpreter, and is repeated in a dedicated one if it outgrows that.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -6,43 +6,43 @@ use mlua::Function;
 use quorate_data::level::Behaviour;
 
 use super::{
-    Failed,
-    budget::Shared,
+    ScriptError,
+    budget::SharedState,
     calls::{Call, Replies},
-    log::Lines,
-    redis::Registered,
+    log::LogBuffer,
+    redis::RegisteredFunction,
     sha::Sha,
-    vm::{Finish, LOAD_STEPS_MAX, NotCompiled, Run, Vm, Work},
+    vm::{CompileError, Finish, LOAD_STEPS_MAX, RunOptions, Vm, Work},
 };
 
-/// Compiled sources kept by a node.
+/// The interpreter is replaced when it has cached more compiled sources than this.
 const COMPILED_MAX: usize = 300;
 
-/// An interpreter that holds more than this when nothing runs makes place for a new one.
+/// The interpreter is replaced when it uses more memory than this after a garbage collection.
 const CLEAN_BYTES_MAX: usize = 24 << 20;
 
-/// What is compiled.
+/// The source code of a script or a function library.
 #[derive(Clone, Copy, Debug)]
 pub struct Code<'a> {
-    /// Of the whole source.
+    /// The SHA-1 of the whole source.
     pub sha: Sha,
-    /// Without what stands in the first line.
+    /// The source without its shebang.
     pub text: &'a [u8],
-    /// A library of functions, not a script.
+    /// Whether this is a function library instead of a script.
     pub is_library: bool,
 }
 
 impl Code<'_> {
-    /// Where errors say they come from.
+    /// The chunk name that appears in error messages.
     fn name(&self) -> &'static str {
         if self.is_library { "user_function" } else { "user_script" }
     }
 }
 
-/// A call of a script or a function.
+/// An invocation of a script or a function.
 #[derive(Clone, Copy, Debug)]
-pub struct Job<'a> {
-    /// The function of the library; else the code is a script.
+pub struct Invocation<'a> {
+    /// The name of the library function to call, or `None` for a script.
     pub function: Option<&'a str>,
     /// `KEYS`
     pub keys: &'a [&'a [u8]],
@@ -50,7 +50,7 @@ pub struct Job<'a> {
     pub args: &'a [&'a [u8]],
 }
 
-impl<'a> Job<'a> {
+impl<'a> Invocation<'a> {
     fn work(&self, library: Sha) -> Work<'a> {
         let (keys, args) = (self.keys, self.args);
         match self.function {
@@ -60,22 +60,22 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Whether it is a library, and what it was compiled from.
+/// The cache of compiled code, keyed by `is_library` and the SHA-1.
 type Compiled = BTreeMap<(bool, Sha), Function>;
 
-/// The interpreter and what it has compiled.
+/// The shared interpreter and its cache of compiled code.
 #[derive(Debug)]
 pub struct Interpreter {
     vm: Vm,
     compiled: Compiled,
     replies: Replies,
     level: &'static Behaviour,
-    /// What the last run has spent.
+    /// The steps spent by the last run.
     pub(super) steps: u64,
 }
 
 impl Interpreter {
-    /// One that nothing has run in.
+    /// Creates a fresh interpreter.
     pub(super) fn new(level: &'static Behaviour) -> Self {
         Self {
             vm: Vm::shared(level),
@@ -86,42 +86,44 @@ impl Interpreter {
         }
     }
 
-    /// What scripts mean here.
+    /// The feature flags that the interpreter was created for.
     pub(super) fn level(&self) -> &'static Behaviour {
         self.level
     }
 
-    /// Whether a new one should take its place.
+    /// Whether the interpreter has grown enough to be replaced.
     pub(super) fn is_full(&self) -> bool {
         self.compiled.len() > COMPILED_MAX || self.vm.clean_bytes() > CLEAN_BYTES_MAX
     }
 
-    /// Compiles what will be run.
+    /// Compiles `code` ahead of a run.
     ///
     /// # Errors
     /// The compiler's message.
     pub fn compile(&mut self, code: &Code<'_>, memory: usize) -> Result<(), String> {
         match compiled(&self.vm, &mut self.compiled, code) {
             Ok(_) => Ok(()),
-            Err(NotCompiled::Message(message)) => Err(message),
-            Err(NotCompiled::NoMemory) => compile_alone(&Vm::alone(memory, self.level), code).map(|_| ()),
+            Err(CompileError::Message(message)) => Err(message),
+            Err(CompileError::NoMemory) => {
+                compile_dedicated(&Vm::dedicated(memory, self.level), code).map(|_| ())
+            }
         }
     }
 
-    /// Runs a script or a function, and hands its result to `finish`. `lines` gets what it says to the log.
+    /// Runs a script or a function, and passes its result to `finish`. Its `redis.log` output is appended to `lines`.
     ///
     /// # Errors
     /// The compiler's message.
     pub fn run(
         &mut self,
         code: &Code<'_>,
-        job: &Job<'_>,
-        run: Run,
+        invocation: &Invocation<'_>,
+        run: RunOptions,
         call: &mut Call<'_>,
-        lines: Option<&mut Lines>,
+        lines: Option<&mut LogBuffer>,
         finish: &mut Finish<'_>,
     ) -> Result<(), String> {
-        let vm = self.carry_out(code, job.work(code.sha), run, call, finish)?;
+        let vm = self.execute(code, invocation.work(code.sha), run, call, finish)?;
         let vm = vm.as_ref().unwrap_or(&self.vm);
         self.steps = vm.steps();
         if let Some(lines) = lines {
@@ -130,19 +132,19 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Runs a library to see what it registers.
+    /// Loads a library and returns the functions that it registers.
     ///
     /// # Errors
-    /// The compiler's message, or the library's.
+    /// The outer error is the compiler's message. The inner error is raised by the library.
     pub fn functions_of(
         &mut self,
         code: &Code<'_>,
         memory: usize,
-    ) -> Result<Result<Vec<Registered>, Failed>, String> {
+    ) -> Result<Result<Vec<RegisteredFunction>, ScriptError>, String> {
         let mut failed = None;
-        let mut no_call = |_: &[&[u8]], _: &Shared, _: &mut Vec<u8>| {};
-        let run = Run { seed: 0, steps: LOAD_STEPS_MAX, memory };
-        let vm = self.carry_out(code, Work::Library, run, &mut no_call, &mut |result| {
+        let mut no_call = |_: &[&[u8]], _: &SharedState, _: &mut Vec<u8>| {};
+        let run = RunOptions { seed: 0, steps: LOAD_STEPS_MAX, memory };
+        let vm = self.execute(code, Work::Library, run, &mut no_call, &mut |result| {
             failed = result.err();
             Ok(())
         })?;
@@ -150,12 +152,12 @@ impl Interpreter {
         Ok(failed.map_or(Ok(registered), Err))
     }
 
-    /// Returns the interpreter that it was done in, if it had to be one of its own.
-    fn carry_out(
+    /// Runs `work`, and returns the dedicated interpreter if one was needed.
+    fn execute(
         &mut self,
         code: &Code<'_>,
         work: Work<'_>,
-        run: Run,
+        run: RunOptions,
         call: &mut Call<'_>,
         finish: &mut Finish<'_>,
     ) -> Result<Option<Vm>, String> {
@@ -166,28 +168,28 @@ impl Interpreter {
                     return Ok(None);
                 }
             }
-            Err(NotCompiled::Message(message)) => return Err(message),
-            Err(NotCompiled::NoMemory) => {}
+            Err(CompileError::Message(message)) => return Err(message),
+            Err(CompileError::NoMemory) => {}
         }
-        self.replies.begin_again();
-        let mut alone = Vm::alone(run.memory, self.level);
-        let function = compile_alone(&alone, code)?;
-        let done = alone.run(&function, work, run, &mut self.replies, call, finish);
-        assert!(done, "nothing outgrows an interpreter of its own");
-        Ok(Some(alone))
+        self.replies.begin_replay();
+        let mut dedicated = Vm::dedicated(run.memory, self.level);
+        let function = compile_dedicated(&dedicated, code)?;
+        let done = dedicated.run(&function, work, run, &mut self.replies, call, finish);
+        assert!(done, "a run cannot outgrow a dedicated interpreter");
+        Ok(Some(dedicated))
     }
 }
 
-fn compiled<'a>(vm: &Vm, compiled: &'a mut Compiled, code: &Code<'_>) -> Result<&'a Function, NotCompiled> {
+fn compiled<'a>(vm: &Vm, compiled: &'a mut Compiled, code: &Code<'_>) -> Result<&'a Function, CompileError> {
     match compiled.entry((code.is_library, code.sha)) {
         Entry::Occupied(known) => Ok(known.into_mut()),
         Entry::Vacant(free) => Ok(free.insert(vm.compile(code.text, code.name())?)),
     }
 }
 
-fn compile_alone(vm: &Vm, code: &Code<'_>) -> Result<Function, String> {
+fn compile_dedicated(vm: &Vm, code: &Code<'_>) -> Result<Function, String> {
     vm.compile(code.text, code.name()).map_err(|error| match error {
-        NotCompiled::Message(message) => message,
-        NotCompiled::NoMemory => super::errors::NO_MEMORY.to_owned(),
+        CompileError::Message(message) => message,
+        CompileError::NoMemory => super::errors::NO_MEMORY.to_owned(),
     })
 }

@@ -1,124 +1,130 @@
-//! Scripts and functions (R13).
+//! Deterministic Lua scripts and functions (R13).
 //!
-//! Their sources are part of the state: of scripts by their SHA-1, of libraries by their names. What they compile to is not: the
-//! interpreter ([`vm`]) belongs to a node. Every replica carries a script out, at its place in the log, and gets the same
-//! effects and the same reply, because all that a script can see follows from the state and its arguments.
+//! Source code is replicated state: scripts are stored by SHA-1, and function libraries by name. Compiled code and the interpreter are
+//! local to a node. Every replica executes a script at its position in the log. All get the same effects and the same reply, because a
+//! script can observe only the state and its arguments.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `interpreter`, `vm`, `pool` | script execution, the sandboxed Lua state, and the per-thread pool of interpreters |
+//! | `budget` | the step budget and the state of a run |
+//! | `redis`, `calls`, `convert`, `log` | the `redis` table, command calls, reply conversion, and `redis.log` |
+//! | `libraries`, `math`, `power` | `cjson`, `cmsgpack`, `bit`, `struct`, string patterns, and deterministic math |
+//! | `args`, `errors`, `sha` | argument limits, error texts, and script digests |
 
 mod args;
 mod budget;
 mod calls;
 mod convert;
 mod errors;
-mod idle;
 mod interpreter;
 mod libraries;
 mod log;
 mod math;
+pub(crate) mod pool;
 mod power;
 mod redis;
 mod sha;
 mod vm;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_data::level::Behaviour;
 
+use pool::InterpreterSlot;
+
 pub use mlua;
 
-use self::idle::Idle;
 pub use self::log::{LogLevel, LogLine};
 pub use self::{
-    budget::Shared,
+    budget::SharedState,
     convert::ordered_len,
-    errors::Failed,
-    interpreter::{Code, Interpreter, Job},
-    log::Lines,
+    errors::ScriptError,
+    interpreter::{Code, Interpreter, Invocation},
+    log::LogBuffer,
     redis::FLAGS,
     sha::Sha,
-    vm::Run,
+    vm::RunOptions,
 };
 
-/// So many scripts that EVAL has brought are kept for EVALSHA: those used last. What SCRIPT LOAD has brought stays.
+/// The number of scripts from EVAL that are cached for EVALSHA, with LRU eviction. Scripts from SCRIPT LOAD are never evicted.
 const EVALUATED_MAX: usize = 500;
 
-/// So many scripts are known by their text.
-const NAMED_MAX: usize = 8;
+/// The size of the cache that maps recent script texts to their SHA-1.
+const RECENT_MAX: usize = 8;
 
-/// Longest source of a script or a library.
+/// The maximum source size of a script or a library, in bytes.
 pub const SOURCE_BYTES_MAX: usize = 16 << 20;
 
-/// Sources of scripts and libraries, and what runs them.
+/// The script cache, the function libraries, and the interpreter that runs them.
 #[derive(Debug, Default)]
 pub struct Scripts {
     sources: BTreeMap<Sha, Source>,
-    /// Those that EVAL has brought, in the order in which they go.
+    /// The scripts from EVAL, in eviction order.
     evaluated: VecDeque<Sha>,
-    /// While things can be put back: how the sources stood before each change.
-    before: Option<Vec<Before>>,
-    /// By name.
+    /// The undo log of the script cache, while changes can be rolled back.
+    undo_log: Option<Vec<UndoRecord>>,
+    /// The function libraries, by name.
     pub libraries: BTreeMap<String, Library>,
-    /// Those of the sources that were asked for last, and their names; not part of the state.
-    named: Vec<(Sha, Arc<[u8]>)>,
-    interpreter: Idle,
-    /// What was spent in the interpreter that was given back last.
+    /// The most recently looked-up sources with their SHA-1. This is not replicated state.
+    recent: Vec<(Sha, Arc<[u8]>)>,
+    interpreter: InterpreterSlot,
+    /// The steps spent by the last run, saved when the interpreter is returned.
     steps: AtomicU64,
-    /// Whether a script or a function runs.
+    /// Whether a script or a function is running.
     pub running: bool,
-    /// What scripts have said to the log of this node.
-    pub lines: Lines,
+    /// The `redis.log` output that is waiting to be written to this node's log.
+    pub lines: LogBuffer,
 }
 
-/// How sources stood before a change.
+/// An undo record for one change of the script cache.
 #[derive(Debug)]
-enum Before {
-    /// One that EVAL has brought stood at this place.
-    Place(usize, Sha),
-    /// SCRIPT LOAD had not brought this one, which stood at this place.
-    Evaluated(usize, Sha),
-    /// This one was not there, and the other one was the first to go.
-    Missing(Sha, Option<(Sha, Source)>),
-    /// All.
-    All(BTreeMap<Sha, Source>, VecDeque<Sha>),
+enum UndoRecord {
+    /// A script from EVAL moved from this position to the end of the eviction order.
+    Moved(usize, Sha),
+    /// SCRIPT LOAD pinned a script from EVAL, which was at this position in the eviction order.
+    Pinned(usize, Sha),
+    /// A script was added, and may have evicted another one.
+    Added(Sha, Option<(Sha, Source)>),
+    /// The cache was flushed.
+    Flushed(BTreeMap<Sha, Source>, VecDeque<Sha>),
 }
 
 #[derive(Clone, Debug)]
 struct Source {
     code: Arc<[u8]>,
-    /// Whether SCRIPT LOAD has brought it.
+    /// Whether SCRIPT LOAD has loaded it, which exempts it from eviction.
     loaded: bool,
 }
 
-/// A library of functions.
+/// A function library.
 #[derive(Clone, Debug)]
 pub struct Library {
-    /// Its source, with the first line.
+    /// The source code, including the shebang.
     pub code: Arc<[u8]>,
-    /// Of its source.
+    /// The SHA-1 of the source code.
     pub sha: Sha,
-    /// By name.
+    /// The registered functions, by name.
     pub functions: BTreeMap<String, FunctionInfo>,
 }
 
 impl Library {
-    /// The function of this name, in whatever case.
+    /// Looks up a function by name, ignoring case.
     pub fn function(&self, name: &str) -> Option<(&String, &FunctionInfo)> {
         let exact = self.functions.get_key_value(name);
         exact.or_else(|| self.functions.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)))
     }
 }
 
-/// What is known of a function without running it.
+/// The metadata of a registered function.
 #[derive(Clone, Debug, Default)]
 pub struct FunctionInfo {
-    /// In the author's words.
+    /// The description given at registration.
     pub description: Option<String>,
-    /// What it promises.
+    /// The declared flags, such as `no-writes`.
     pub flags: Vec<String>,
 }
 
@@ -128,7 +134,7 @@ impl Scripts {
         self.sources.get(sha).map(|source| source.code.clone())
     }
 
-    /// Remembers a source. `loaded`: until SCRIPT FLUSH. True if that changes anything.
+    /// Adds a script to the cache. With `loaded`, it stays until SCRIPT FLUSH. Returns whether the cache changed.
     pub fn remember(&mut self, sha: Sha, code: &[u8], loaded: bool) -> bool {
         if let Some(source) = self.sources.get_mut(&sha) {
             let changes = loaded && !source.loaded;
@@ -136,7 +142,7 @@ impl Scripts {
                 source.loaded = true;
                 let place = self.evaluated.iter().position(|other| *other == sha);
                 place.map(|place| self.evaluated.remove(place));
-                self.note(|| Before::Evaluated(place.unwrap_or(0), sha));
+                self.record_undo(|| UndoRecord::Pinned(place.unwrap_or(0), sha));
             }
             return changes;
         }
@@ -148,14 +154,14 @@ impl Scripts {
                 && let Some(oldest) = self.evaluated.pop_front()
             {
                 gone = self.sources.remove_entry(&oldest);
-                self.named.retain(|(sha, _)| *sha != oldest);
+                self.recent.retain(|(sha, _)| *sha != oldest);
             }
         }
-        self.note(|| Before::Missing(sha, gone));
+        self.record_undo(|| UndoRecord::Added(sha, gone));
         true
     }
 
-    /// A script is carried out: of those that EVAL has brought, it will be the last to go.
+    /// Records a use of a script. A script from EVAL moves to the end of the eviction order.
     pub fn note_use(&mut self, sha: &Sha) {
         if self.evaluated.back() == Some(sha) || self.sources.get(sha).is_none_or(|source| source.loaded) {
             return;
@@ -163,78 +169,78 @@ impl Scripts {
         if let Some(place) = self.evaluated.iter().rposition(|other| other == sha) {
             self.evaluated.remove(place);
             self.evaluated.push_back(*sha);
-            self.note(|| Before::Place(place, *sha));
+            self.record_undo(|| UndoRecord::Moved(place, *sha));
         }
     }
 
-    /// What changes of the sources from now on can be put back.
+    /// Starts recording changes of the script cache, so that they can be rolled back.
     pub fn begin_undo(&mut self) {
-        self.before = Some(Vec::new());
+        self.undo_log = Some(Vec::new());
     }
 
-    /// Puts back what has changed, if that is wanted.
+    /// Stops recording changes, and rolls them back if `undone` is set.
     pub fn end_undo(&mut self, undone: bool) {
-        for before in self.before.take().into_iter().flatten().rev().filter(|_| undone) {
+        for before in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
             match before {
-                Before::Place(place, sha) => {
+                UndoRecord::Moved(place, sha) => {
                     self.evaluated.pop_back();
                     self.evaluated.insert(place, sha);
                 }
-                Before::Evaluated(place, sha) => {
+                UndoRecord::Pinned(place, sha) => {
                     self.evaluated.insert(place, sha);
                     self.sources.entry(sha).and_modify(|source| source.loaded = false);
                 }
-                Before::Missing(sha, gone) => {
+                UndoRecord::Added(sha, gone) => {
                     let is_loaded = self.sources.remove(&sha).is_some_and(|source| source.loaded);
                     if !is_loaded {
                         self.evaluated.pop_back();
                     }
-                    self.named.retain(|(named, _)| *named != sha);
+                    self.recent.retain(|(named, _)| *named != sha);
                     if let Some((oldest, source)) = gone {
                         self.evaluated.push_front(oldest);
                         self.sources.insert(oldest, source);
                     }
                 }
-                Before::All(sources, evaluated) => {
+                UndoRecord::Flushed(sources, evaluated) => {
                     (self.sources, self.evaluated) = (sources, evaluated);
-                    self.named.clear();
+                    self.recent.clear();
                 }
             }
         }
     }
 
-    fn note(&mut self, before: impl FnOnce() -> Before) {
-        if let Some(all) = &mut self.before {
+    fn record_undo(&mut self, before: impl FnOnce() -> UndoRecord) {
+        if let Some(all) = &mut self.undo_log {
             all.push(before());
         }
     }
 
-    /// How many sources are known.
+    /// The number of cached scripts.
     pub fn sources_len(&self) -> usize {
         self.sources.len()
     }
 
-    /// Forgets all scripts. True if there were any.
-    pub fn forget_all(&mut self) -> bool {
+    /// Flushes the script cache. Returns whether it contained any scripts.
+    pub fn flush(&mut self) -> bool {
         let had = !self.sources.is_empty();
         let (sources, evaluated) = (std::mem::take(&mut self.sources), std::mem::take(&mut self.evaluated));
-        self.note(|| Before::All(sources, evaluated));
-        self.named.clear();
+        self.record_undo(|| UndoRecord::Flushed(sources, evaluated));
+        self.recent.clear();
         had
     }
 
-    /// Knows from now on what others know. None of these sources goes to make room for another one.
-    pub fn follow(&mut self, others: &Self) {
+    /// Copies the scripts and libraries of `others`. The copied scripts are never evicted here.
+    pub fn copy_from(&mut self, others: &Self) {
         fn sources(all: &Scripts) -> impl Iterator<Item = (&Sha, bool)> {
             all.sources.iter().map(|(sha, source)| (sha, source.loaded))
         }
         fn libraries(all: &Scripts) -> impl Iterator<Item = (&String, Sha)> {
             all.libraries.iter().map(|(name, library)| (name, library.sha))
         }
-        // Mostly nothing has changed.
+        // Usually nothing has changed.
         if !sources(self).eq(sources(others)) {
             self.sources = others.sources.clone();
-            self.named.clear();
+            self.recent.clear();
         }
         if !libraries(self).eq(libraries(others)) {
             self.libraries = others.libraries.clone();
@@ -242,38 +248,38 @@ impl Scripts {
         self.evaluated.clear();
     }
 
-    /// All sources for a snapshot: those that EVAL has brought in the order in which they go.
+    /// All sources with their `loaded` flag, for a snapshot. The scripts from EVAL come last, in eviction order.
     pub fn all_sources(&self) -> impl Iterator<Item = (bool, &[u8])> {
         let loaded = self.sources.values().filter(|source| source.loaded);
         let evaluated = self.evaluated.iter().map(|sha| &self.sources[sha]);
         loaded.chain(evaluated).map(|source| (source.loaded, &source.code[..]))
     }
 
-    /// The name of a script, and whether its source is remembered: it has compiled then. Mostly it is one of those that were asked for last:
-    /// comparing is faster than hashing.
+    /// The SHA-1 of a script, and whether the script is cached, which implies that it compiles. Recently used sources are compared first,
+    /// because that is faster than hashing.
     pub fn look_up(&mut self, code: &[u8]) -> (Sha, bool) {
-        if let Some(place) = self.named.iter().position(|(_, known)| **known == *code) {
-            self.named[..=place].rotate_right(1);
-            return (self.named[0].0, true);
+        if let Some(place) = self.recent.iter().position(|(_, known)| **known == *code) {
+            self.recent[..=place].rotate_right(1);
+            return (self.recent[0].0, true);
         }
         let sha = Sha::of(code);
         let known = self.source(&sha);
         let is_known = known.is_some();
         if let Some(known) = known {
-            self.named.truncate(NAMED_MAX - 1);
-            self.named.insert(0, (sha, known));
+            self.recent.truncate(RECENT_MAX - 1);
+            self.recent.insert(0, (sha, known));
         }
         (sha, is_known)
     }
 
-    /// The interpreter, for the time of a run; give it back.
+    /// Checks out the interpreter for one run. Return it with [`Self::return_interpreter`].
     pub fn take_interpreter(&self, level: &'static Behaviour) -> Box<Interpreter> {
         let kept = self.interpreter.take().filter(|kept| kept.level() == level);
         kept.unwrap_or_else(|| Box::new(Interpreter::new(level)))
     }
 
-    /// See [`Self::take_interpreter`].
-    pub fn give_back(&self, mut interpreter: Box<Interpreter>) {
+    /// Returns an interpreter to the pool, or drops it if it has grown too large.
+    pub fn return_interpreter(&self, mut interpreter: Box<Interpreter>) {
         self.steps.store(std::mem::take(&mut interpreter.steps), Relaxed);
         if !interpreter.is_full() {
             self.interpreter.put(interpreter);
@@ -285,7 +291,7 @@ impl Scripts {
         std::mem::take(self.steps.get_mut())
     }
 
-    /// The library that has a function of this name, in whatever case, and the name as it was registered.
+    /// Finds a function by name, ignoring case. Returns its library, its registered name and its metadata.
     pub fn registered(&self, function: &str) -> Option<(&Library, &String, &FunctionInfo)> {
         let exact = |library: &&Library| library.functions.contains_key(function);
         let library = self.libraries.values().find(exact);
@@ -301,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_is_known_as_long_as_it_is_remembered() {
+    fn a_source_is_known_as_long_as_it_is_cached() {
         let mut scripts = Scripts::default();
         let code = |n: usize| format!("return {n}").into_bytes();
         let known = |scripts: &mut Scripts, n: usize| {
@@ -316,11 +322,11 @@ mod tests {
             scripts.remember(Sha::of(&code(n)), &code(n), false);
             assert!(known(&mut scripts, n));
         }
-        assert!(!known(&mut scripts, 0), "others have taken its place");
-        for n in 1..=2 * NAMED_MAX {
+        assert!(!known(&mut scripts, 0), "the oldest script is evicted");
+        for n in 1..=2 * RECENT_MAX {
             assert!(known(&mut scripts, n) && known(&mut scripts, 1));
         }
-        scripts.forget_all();
+        scripts.flush();
         assert!((0..=EVALUATED_MAX).all(|n| !known(&mut scripts, n)));
     }
 }

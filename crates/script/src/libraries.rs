@@ -1,10 +1,12 @@
-//! The libraries of scripts: `cjson`, `cmsgpack`, `bit`, `struct`, and the functions of `string` that look for patterns.
+//! The Lua libraries for scripts: `cjson`, `cmsgpack`, `bit`, `struct` (module `structs`), and the pattern functions of `string` (modules
+//! `strings` and `pattern`).
 //!
-//! Each takes from the budget of its script in proportion to its work (R13).
+//! Each library charges the script's budget in proportion to its work (R13).
 
 mod bit;
 mod cjson;
 mod cmsgpack;
+mod output;
 mod pattern;
 mod strings;
 mod structs;
@@ -13,24 +15,24 @@ use std::rc::Rc;
 
 use mlua::{Lua, Table, Value};
 
-use super::{budget::Shared, errors::error_here};
+use super::{budget::SharedState, errors::error_here};
 
-/// Each library by its name, for an interpreter that may hold `memory` bytes.
-pub(super) fn tables(lua: &Lua, shared: &Rc<Shared>, memory: usize) -> mlua::Result<Table> {
+/// Creates a table of the libraries by name, for an interpreter with a limit of `memory` bytes.
+pub(super) fn tables(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let tables = lua.create_table()?;
     tables.set("bit", bit::table(lua)?)?;
     tables.set("cjson", cjson::table(lua, shared, memory)?)?;
-    tables.set("cmsgpack", cmsgpack::table(lua, shared)?)?;
+    tables.set("cmsgpack", cmsgpack::table(lua, shared, memory)?)?;
     tables.set("struct", structs::table(lua, shared)?)?;
     Ok(tables)
 }
 
-/// Functions that take the places of Lua's own in `string`.
-pub(super) fn string_functions(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
-    strings::table(lua, shared)
+/// The functions that replace Lua's own in `string`.
+pub(super) fn string_functions(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
+    strings::table(lua, shared, memory)
 }
 
-/// Argument `n` as a number: a text may be one, as everywhere in Lua.
+/// Converts argument `n` to a number. As everywhere in Lua, a numeric string is accepted.
 fn number_arg(lua: &Lua, value: Option<&Value>, n: usize, function: &str) -> mlua::Result<f64> {
     let number = match value {
         Some(value) => lua.coerce_number(value.clone())?,
@@ -39,7 +41,7 @@ fn number_arg(lua: &Lua, value: Option<&Value>, n: usize, function: &str) -> mlu
     number.ok_or_else(|| bad_arg(lua, value, n, function, "number"))
 }
 
-/// Argument `n` as a string: a number is one, too.
+/// Converts argument `n` to a string. A number is accepted too.
 fn string_arg(lua: &Lua, value: Option<&Value>, n: usize, function: &str) -> mlua::Result<mlua::String> {
     let string = match value {
         Some(value) => lua.coerce_string(value.clone())?,

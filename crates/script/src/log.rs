@@ -1,13 +1,13 @@
-//! What scripts say to the log of the node that they run on first. It is no part of the state: only the node whose client waits for the
-//! reply keeps the lines, until whoever applies entries takes them.
+//! The output of `redis.log`. It is not replicated state. Only the node whose client waits for the reply buffers the lines, until the code
+//! that applies entries collects them.
 
-/// Longest line, in bytes.
+/// The maximum length of a line, in bytes.
 const LINE_BYTES_MAX: usize = 1024;
 
-/// Most lines of one run, and most that wait to be taken.
+/// The maximum number of lines per run, and of lines waiting to be collected.
 const LINES_MAX: usize = 100;
 
-/// How much a line matters.
+/// The severity of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
     /// `redis.LOG_DEBUG`
@@ -21,7 +21,7 @@ pub enum LogLevel {
 }
 
 impl LogLevel {
-    /// Of a number that a script gives.
+    /// Converts the level argument of `redis.log`.
     pub(super) fn of(number: f64) -> Option<Self> {
         match number as i64 {
             0 => Some(Self::Debug),
@@ -33,25 +33,25 @@ impl LogLevel {
     }
 }
 
-/// A line that a script wants in the log.
+/// A line that a script has logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
-    /// How much it matters.
+    /// The severity.
     pub level: LogLevel,
-    /// On one line, whatever the script has put into it.
+    /// The text, with control characters replaced by spaces.
     pub text: String,
 }
 
-/// Lines that wait, as many as may.
+/// A bounded buffer of log lines.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LogBuffer {
     kept: Vec<LogLine>,
-    /// How many more there were.
+    /// The number of lines dropped because the buffer was full.
     dropped: usize,
 }
 
-impl Lines {
-    /// Adds a line, made of these parts.
+impl LogBuffer {
+    /// Adds a line that consists of `parts`, separated by spaces.
     pub(super) fn push(&mut self, level: LogLevel, parts: &[Vec<u8>]) {
         if self.kept.len() >= LINES_MAX {
             self.dropped += 1;
@@ -68,12 +68,12 @@ impl Lines {
         self.dropped = 0;
     }
 
-    /// Whether there is nothing to take.
+    /// Whether there is nothing to collect.
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty() && self.dropped == 0
     }
 
-    /// Moves the lines of a run behind these.
+    /// Moves the lines of a run to the end of this buffer.
     pub fn append(&mut self, run: &mut Self) {
         if run.is_empty() {
             return;
@@ -84,12 +84,12 @@ impl Lines {
         run.clear();
     }
 
-    /// The lines, and one more that says how many were dropped.
+    /// Drains the buffer. If lines were dropped, a final warning reports their number.
     pub fn take(&mut self) -> Vec<LogLine> {
         let mut lines = std::mem::take(&mut self.kept);
         let dropped = std::mem::take(&mut self.dropped);
         if dropped > 0 {
-            let text = format!("{dropped} more lines of scripts were dropped");
+            let text = format!("{dropped} more script log lines were dropped");
             lines.push(LogLine { level: LogLevel::Warning, text });
         }
         lines
@@ -102,11 +102,11 @@ mod tests {
 
     #[test]
     fn lines_are_bounded_in_number_and_size() {
-        let mut run = Lines::default();
+        let mut run = LogBuffer::default();
         for _ in 0..LINES_MAX + 7 {
             run.push(LogLevel::Notice, &[vec![b'x'; 5000], b"more".to_vec()]);
         }
-        let mut lines = Lines::default();
+        let mut lines = LogBuffer::default();
         lines.push(LogLevel::Debug, &[b"one\r\ntwo\x1b[0m".to_vec(), b"three".to_vec()]);
         lines.append(&mut run);
         assert!(run.is_empty() && !lines.is_empty());
@@ -115,6 +115,6 @@ mod tests {
         assert_eq!(taken[0], LogLine { level: LogLevel::Debug, text: "one  two [0m three".to_owned() });
         assert_eq!(taken.len(), LINES_MAX + 1);
         assert!(taken.iter().all(|line| line.text.len() <= LINE_BYTES_MAX));
-        assert_eq!(taken[LINES_MAX].text, "8 more lines of scripts were dropped");
+        assert_eq!(taken[LINES_MAX].text, "8 more script log lines were dropped");
     }
 }

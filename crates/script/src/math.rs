@@ -1,18 +1,20 @@
-//! `math`: the functions that differ from machine to machine, in software (R12), and `math.random`: numbers that follow from the seed of the command, the same on every replica, unless the script brings a seed of its
-//! own.
+//! Deterministic replacements for functions of Lua's `math` library.
+//!
+//! Functions whose results vary between platforms are implemented in software (R12). `math.random` is seeded from the command, so it is the
+//! same on every replica. A script can also set its own seed.
 
 use std::rc::Rc;
 
 use mlua::{Lua, Table, Value};
 
-use super::{budget::Shared, errors::CallError};
+use super::{budget::SharedState, errors::CallError};
 
-/// The generator of POSIX's `drand48` family, which Redis has: 48 bits, linear congruential.
+/// The 48-bit linear congruential generator of POSIX's `drand48` family, which Redis uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drand48(u64);
 
 const MASK: u64 = (1 << 48) - 1;
-/// The largest result of `lrand48`, plus one.
+/// The modulus that Redis applies to a result of `lrand48`: 2^31 - 1.
 const RANGE: f64 = 2_147_483_647.0;
 
 impl Default for Drand48 {
@@ -22,30 +24,30 @@ impl Default for Drand48 {
 }
 
 impl Drand48 {
-    /// Numbers of a seed of 64 bits.
+    /// Creates a generator from the low 48 bits of `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed & MASK)
     }
 
-    /// As `srand48` does it.
+    /// Seeds the generator like `srand48`.
     fn seeded(seed: u32) -> Self {
         Self(u64::from(seed) << 16 | 0x330e)
     }
 
-    /// As `lrand48`: 31 bits.
+    /// The next 31 bits, like `lrand48`.
     fn next(&mut self) -> u32 {
         self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & MASK;
         (self.0 >> 17) as u32
     }
 
-    /// At least 0, below 1.
+    /// The next number in `[0, 1)`.
     fn next_unit(&mut self) -> f64 {
         f64::from(self.next() % 2_147_483_647) / RANGE
     }
 }
 
-/// Functions that take the places of Lua's own.
-pub(super) fn functions(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+/// The functions that replace Lua's own in `math`.
+pub(super) fn functions(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Table> {
     type One = fn(f64) -> f64;
     let table = lua.create_table()?;
     let ones: [(&str, One); 13] = [

@@ -1,13 +1,13 @@
-//! The power of numbers, which Lua's operator `^` asks the machine for (R12).
+//! A deterministic `pow` for Lua's `^` operator (R12).
 //!
-//! The platform's function differs from platform to platform, even from processor to processor, in the last digit. Lua offers no way to
-//! replace an operator, but it calls the function by its name. So this program has a function of that name of its own.
+//! The C library's `pow` can differ in the last digit between platforms, and even between CPUs. Lua cannot override the operator, but it
+//! calls `pow` by name. This binary therefore defines that symbol itself.
 
-/// What C calls `pow`: everything in this program that calls it gets this one, the same on every machine.
+/// Replaces C's `pow` for the whole binary, with the same result on every machine.
 #[allow(
     unsafe_code,
     unreachable_pub,
-    reason = "the name is the point: it takes the place of the platform's function, with the same signature and meaning"
+    reason = "the symbol must replace the C library's function, which has the same signature and meaning"
 )]
 #[unsafe(no_mangle)]
 pub extern "C" fn pow(base: f64, exponent: f64) -> f64 {

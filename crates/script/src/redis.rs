@@ -1,4 +1,4 @@
-//! The table `redis` of scripts.
+//! The `redis` table that scripts use.
 
 use std::rc::Rc;
 
@@ -8,37 +8,37 @@ use smallvec::SmallVec;
 
 use super::{
     args::{Arg, First, Next, function},
-    budget::Shared,
+    budget::SharedState,
     calls, convert,
     errors::CallError,
     log::LogLevel,
     sha::Sha,
-    vm::{Held, Limit},
+    vm::{LimitRestorer, MemoryLimit},
 };
 
 const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
 
 /// A function that a library has registered.
 #[derive(Debug)]
-pub struct Registered {
+pub struct RegisteredFunction {
     /// Its name.
     pub name: String,
-    /// What it is for, in the author's words.
+    /// The description given at registration.
     pub description: Option<String>,
-    /// What it promises, in the order given.
+    /// The declared flags, in the order given.
     pub flags: Vec<String>,
     /// The function itself.
     pub callback: Function,
 }
 
-/// What a call counts, beside what its words and its reply take.
+/// The fixed cost of a command call in steps. The sizes of its arguments and its reply are charged in addition.
 const CALL_STEPS: u64 = 500;
 
-/// What may be promised of a script or a function.
+/// The flags that a script or a function can declare.
 pub const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
-/// All that is in it, also what only a library that is being loaded may see.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<Table> {
+/// Creates the full table, including the entries that are visible only while a library is being loaded.
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
     for (level, name) in ["LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"].into_iter().enumerate() {
         redis.set(name, level)?;
@@ -72,24 +72,24 @@ pub(super) fn table(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Resul
     Ok(redis)
 }
 
-/// A word of a command.
+/// A command argument: a Lua string, or a formatted number.
 enum Word<'a> {
     Text(BorrowedBytes<'a>),
-    Made(Vec<u8>),
+    Formatted(Vec<u8>),
 }
 
 impl<'a> Word<'a> {
-    fn of(value: &'a Value, shared: &Shared) -> Option<Self> {
+    fn of(value: &'a Value, shared: &SharedState) -> Option<Self> {
         Some(match value {
             Value::String(string) => Self::Text(string.as_bytes()),
-            value => Self::Made(number_text(number_of(value)?, shared)),
+            value => Self::Formatted(number_text(number_of(value)?, shared)),
         })
     }
 
     fn bytes(&self) -> &[u8] {
         match self {
             Self::Text(bytes) => bytes,
-            Self::Made(bytes) => bytes,
+            Self::Formatted(bytes) => bytes,
         }
     }
 }
@@ -97,13 +97,13 @@ impl<'a> Word<'a> {
 const NO_WORDS: &str = "ERR Please specify at least one argument for this redis lib call";
 const BAD_WORD: &str = "ERR Lua redis lib command arguments must be strings or integers";
 
-/// What carries out commands, or asks whether they may be. Scripts call these functions of Rust themselves, with nothing of Lua between:
-/// the place of an error is that of their caller, also where a script returns what a call returns.
-fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<()> {
+/// Adds `call`, `pcall` and `acl_check_cmd`. Scripts call these Rust functions directly, without a Lua wrapper, so that an error reports
+/// the caller's line even in a tail call.
+fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Result<()> {
     for (name, protected) in [("call", false), ("pcall", true)] {
         let state = shared.clone();
         let function = if limit.is_shared {
-            // Mostly there are few words, which need not be counted.
+            // Most calls have few arguments, which need no count check.
             lua.create_function(
                 move |lua, (a, b, c, d, Next(next), rest): (Arg, Arg, Arg, Arg, Next, MultiValue)| {
                     let first = [&a, &b, &c, &d, &next].into_iter().map_while(Arg::given);
@@ -111,7 +111,8 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<Shared>, limit: Limit) -> mlu
                 },
             )
         } else {
-            // Counting takes memory of Lua, which is to be the same on every node: where a run is alone, it is done for each call.
+            // The count check allocates Lua memory. A dedicated interpreter must use the same memory on every node, so it checks on every
+            // call.
             lua.create_function(move |lua, (First(first), rest): (First, MultiValue)| {
                 call(lua, protected, [&first].into_iter().chain(&rest), &state, limit)
             })
@@ -119,28 +120,29 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<Shared>, limit: Limit) -> mlu
         redis.set(name, function?)?;
     }
     let state = shared.clone();
-    redis.set("acl_check_cmd", function(lua, move |_, args: MultiValue| ask(&args, &state))?)
+    redis.set("acl_check_cmd", function(lua, move |_, args: MultiValue| acl_check_cmd(&args, &state))?)
 }
 
-/// What a script gets of a call. Text is handed over without a place being taken for it; then the limit is to hold again.
-type Answer = (Either<String, Value>, Held);
+/// The result of a command call. A short string is passed without using an `mlua` reference slot. The second element then restores the
+/// memory limit.
+type CallResult = (Either<String, Value>, LimitRestorer);
 
-/// Longest text that is handed over that way, because it is copied once more.
+/// The maximum length of a reply that is passed as a `String`, which costs an extra copy.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Calls a command for the run that is under way.
+/// Implements `redis.call` and, with `protected`, `redis.pcall`.
 fn call<'v>(
     lua: &Lua,
     protected: bool,
     mut args: impl Iterator<Item = &'v Value>,
-    shared: &Shared,
-    limit: Limit,
-) -> mlua::Result<Answer> {
+    shared: &SharedState,
+    limit: MemoryLimit,
+) -> mlua::Result<CallResult> {
     let mut words: SmallVec<[Word<'_>; 5]> = SmallVec::new();
     let refused = loop {
         match args.next().map(|value| (value, Word::of(value, shared))) {
             Some((_, Some(word))) => words.push(word),
-            // Nil alone is taken for none: see `args::all`.
+            // A single nil counts as no argument, as in `args::all`.
             Some((value, None)) if value.is_nil() && words.is_empty() && args.next().is_none() => {
                 break Some(NO_WORDS);
             }
@@ -151,25 +153,25 @@ fn call<'v>(
     };
     let reply = match refused {
         Some(text) => Err(text.to_owned()),
-        None => carry_out_words(lua, &words, shared, limit)?,
+        None => execute_command(lua, &words, shared, limit)?,
     };
     match reply {
         Ok(answer) => Ok(answer),
         Err(text) if protected => {
             let table = limit.lifted(lua, || convert::error_table(lua, &text))?;
-            Ok((Either::Right(Value::Table(table)), Held::default()))
+            Ok((Either::Right(Value::Table(table)), LimitRestorer::default()))
         }
         Err(text) => Err(CallError::raise(text)),
     }
 }
 
-/// Inner error: the error of the command.
-fn carry_out_words(
+/// Executes a command and converts its reply. The inner error is the command's error reply.
+fn execute_command(
     lua: &Lua,
     words: &[Word<'_>],
-    shared: &Shared,
-    limit: Limit,
-) -> mlua::Result<Result<Answer, String>> {
+    shared: &SharedState,
+    limit: MemoryLimit,
+) -> mlua::Result<Result<CallResult, String>> {
     let mut bytes: SmallVec<[&[u8]; 8]> = SmallVec::new();
     let mut steps = CALL_STEPS;
     for word in words {
@@ -178,9 +180,9 @@ fn carry_out_words(
         bytes.push(word);
     }
     shared.charge(steps)?;
-    calls::carry_out(&bytes, shared, |reply| {
+    calls::execute(&bytes, shared, |reply| {
         shared.charge(reply.len() as u64 / 16)?;
-        let value = |value| (Either::Right(value), Held::default());
+        let value = |value| (Either::Right(value), LimitRestorer::default());
         if let Some(number) = convert::number(reply) {
             return Ok(Ok(value(number)));
         }
@@ -188,7 +190,7 @@ fn carry_out_words(
             convert::text(reply).filter(|text| limit.is_shared && text.len() <= TEXT_BYTES_MAX)
         {
             limit.lift(lua)?;
-            return Ok(Ok((Either::Left(text.to_owned()), Held::again(limit))));
+            return Ok(Ok((Either::Left(text.to_owned()), LimitRestorer::again(limit))));
         }
         let reply = limit.lifted(lua, || convert::to_lua(lua, reply, shared.resp.get() == 3))?;
         Ok(reply.map(value))
@@ -203,8 +205,8 @@ fn number_of(value: &Value) -> Option<f64> {
     }
 }
 
-/// A number as an argument: an integer without a point.
-fn number_text(x: f64, shared: &Shared) -> Vec<u8> {
+/// Formats a number as a command argument. An integer has no decimal point.
+fn number_text(x: f64, shared: &SharedState) -> Vec<u8> {
     let is_integer = match shared.level.keeps_large_numbers {
         true => (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&x),
         false => x.abs() < 9.3e18,
@@ -233,7 +235,7 @@ fn status_reply(lua: &Lua, args: MultiValue) -> mlua::Result<Table> {
     Ok(table)
 }
 
-fn sha1_hex(args: &MultiValue, shared: &Shared) -> mlua::Result<String> {
+fn sha1_hex(args: &MultiValue, shared: &SharedState) -> mlua::Result<String> {
     if args.len() != 1 {
         return Err(CallError::raise("ERR wrong number of arguments".to_owned()));
     }
@@ -246,8 +248,8 @@ fn sha1_hex(args: &MultiValue, shared: &Shared) -> mlua::Result<String> {
     Ok(Sha::of(&text).to_string())
 }
 
-/// Notes a line; whoever runs the script knows whether anybody wants it.
-fn log(args: &MultiValue, shared: &Shared) -> mlua::Result<()> {
+/// `redis.log`: buffers a line. The caller of the script decides whether it is written.
+fn log(args: &MultiValue, shared: &SharedState) -> mlua::Result<()> {
     if args.len() < 2 {
         return Err(CallError::raise("ERR redis.log() requires two arguments or more.".to_owned()));
     }
@@ -268,7 +270,7 @@ fn log(args: &MultiValue, shared: &Shared) -> mlua::Result<()> {
     Ok(())
 }
 
-/// The log holds the call of the script, whatever a script wants replicated.
+/// `redis.set_repl`: only validates its argument. The Raft log holds the script invocation, whatever the script asks to replicate.
 fn set_repl(_: &Lua, args: MultiValue) -> mlua::Result<()> {
     if args.len() != 1 {
         return Err(CallError::raise("ERR redis.set_repl() requires one argument.".to_owned()));
@@ -282,8 +284,8 @@ fn set_repl(_: &Lua, args: MultiValue) -> mlua::Result<()> {
     }
 }
 
-/// `redis.acl_check_cmd`: whether the caller of the script may do what these words say. The reply is 1 or 0.
-fn ask(args: &MultiValue, shared: &Shared) -> mlua::Result<bool> {
+/// `redis.acl_check_cmd`: whether the script's user may execute the given command. The internal reply is 1 or 0.
+fn acl_check_cmd(args: &MultiValue, shared: &SharedState) -> mlua::Result<bool> {
     let words: Option<SmallVec<[Word<'_>; 8]>> = args.iter().map(|value| Word::of(value, shared)).collect();
     let words = words.ok_or_else(|| CallError::raise(BAD_WORD.to_owned()))?;
     let words: SmallVec<[&[u8]; 8]> = words.iter().map(Word::bytes).collect();
@@ -291,16 +293,16 @@ fn ask(args: &MultiValue, shared: &Shared) -> mlua::Result<bool> {
         return Err(CallError::raise(NO_WORDS.to_owned()));
     }
     shared.charge(CALL_STEPS + words.iter().map(|word| word.len() as u64 / 16).sum::<u64>())?;
-    shared.asks.set(true);
-    let answer = calls::carry_out(&words, shared, |reply| match reply.strip_prefix(b"-") {
+    shared.is_acl_check.set(true);
+    let answer = calls::execute(&words, shared, |reply| match reply.strip_prefix(b"-") {
         Some(text) => Err(CallError::raise(String::from_utf8_lossy(text.trim_ascii_end()).into_owned())),
         None => Ok(reply.starts_with(b":1")),
     });
-    shared.asks.set(false);
+    shared.is_acl_check.set(false);
     answer
 }
 
-fn set_resp(args: &MultiValue, shared: &Shared) -> mlua::Result<()> {
+fn set_resp(args: &MultiValue, shared: &SharedState) -> mlua::Result<()> {
     if args.len() != 1 {
         return Err(CallError::raise("ERR redis.setresp() requires one argument.".to_owned()));
     }
@@ -321,7 +323,7 @@ fn one_string(args: &MultiValue) -> Option<Vec<u8>> {
 }
 
 /// `redis.register_function(name, callback)`, or with one table of named arguments.
-fn register(args: MultiValue, shared: &Shared) -> mlua::Result<()> {
+fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
     let raise = |text: &str| Err(CallError::raise(format!("ERR {text}")));
     if !shared.loading.get() {
         return raise("redis.register_function can only be called on FUNCTION LOAD command");
@@ -334,7 +336,7 @@ fn register(args: MultiValue, shared: &Shared) -> mlua::Result<()> {
         },
         (Some(Value::String(name)), Some(Value::Function(callback)), None) => {
             let name = name.to_string_lossy();
-            Registered { name, description: None, flags: Vec::new(), callback }
+            RegisteredFunction { name, description: None, flags: Vec::new(), callback }
         }
         (Some(Value::String(_)), Some(_), None) => {
             return raise("second argument to redis.register_function must be a function");
@@ -363,7 +365,7 @@ fn register(args: MultiValue, shared: &Shared) -> mlua::Result<()> {
     Ok(())
 }
 
-fn named_arguments(named: &Table) -> mlua::Result<Result<Registered, &'static str>> {
+fn named_arguments(named: &Table) -> mlua::Result<Result<RegisteredFunction, &'static str>> {
     let (mut name, mut callback, mut description, mut flags) = (None, None, None, Vec::new());
     for pair in named.pairs::<Value, Value>() {
         let (key, value) = pair?;
@@ -407,5 +409,5 @@ fn named_arguments(named: &Table) -> mlua::Result<Result<Registered, &'static st
     let Some(callback) = callback else {
         return Ok(Err("redis.register_function must get a callback argument"));
     };
-    Ok(Ok(Registered { name, description, flags, callback }))
+    Ok(Ok(RegisteredFunction { name, description, flags, callback }))
 }

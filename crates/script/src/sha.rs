@@ -1,36 +1,30 @@
-//! The names of scripts.
+//! The SHA-1 digests that identify scripts.
 
 use std::fmt;
 
 use sha1::{Digest, Sha1};
 
-/// A SHA-1, shown in hexadecimal.
+/// A SHA-1 digest, displayed in hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sha([u8; 20]);
 
 impl Sha {
-    /// The name of a script.
+    /// Computes the digest of a script.
     pub fn of(code: &[u8]) -> Self {
         Self(Sha1::digest(code).into())
     }
 
-    /// Of a name as clients write it.
+    /// Parses 40 hexadecimal digits in either case.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
         let mut bytes = [0; 20];
-        if text.len() != 2 * bytes.len() {
-            return None;
-        }
-        for (byte, digits) in bytes.iter_mut().zip(text.chunks_exact(2)) {
-            *byte = digit(digits[0])? << 4 | digit(digits[1])?;
-        }
+        hex::decode_to_slice(text, &mut bytes).ok()?;
         Some(Self(bytes))
     }
 }
 
 impl fmt::Display for Sha {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

@@ -1,15 +1,16 @@
-//! The Lua interpreter: before each run as if it were new.
+//! The sandboxed Lua state. To each run it appears as if it were new.
 //!
-//! What a script may see of others, of memory, of addresses and of the clock is taken away in `prelude.lua`. What it may
-//! spend is counted here: instructions by a hook, and the work of library functions by `charge`, so that a script ends at
-//! the same instruction on every node (R13).
+//! `prelude.lua` hides other runs, memory usage, addresses and the clock from scripts. This module meters their work: a hook counts
+//! instructions, and library functions call `charge`. A script that exceeds its budget therefore stops at the same instruction on every
+//! node (R13).
 //!
-//! Memory is harder, because what an interpreter holds depends on all that ran in it before. So there are two kinds. One is
-//! *shared* by all runs, and small: a run that outgrows it counts for nothing. It is done again in one that is made for it
-//! *alone*, where memory is the same on every node at each step, and only there a run can hit the limit of the cluster.
+//! Memory is harder to limit deterministically, because the usage of an interpreter depends on everything that has run in it. There are
+//! therefore two kinds of interpreter. The *shared* one serves all runs and has a small limit. A run that outgrows it is discarded and
+//! repeated in a fresh, *dedicated* interpreter, where memory usage is the same on every node at each step. Only there can a run hit the
+//! cluster's memory limit for scripts.
 //!
-//! A value of Lua that Rust holds takes one of some thousands of places; whoever takes more of them panics. So whatever may be
-//! many is taken one by one, and the prelude bounds the arguments of all functions of Rust.
+//! Each Lua value that Rust holds uses one of a few thousand `mlua` reference slots, and `mlua` panics when they run out. Collections are
+//! therefore processed one element at a time, and the prelude bounds the arguments of all Rust functions.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,105 +27,106 @@ use smallvec::SmallVec;
 
 use super::{
     args,
-    budget::Shared,
+    budget::SharedState,
     calls::{Call, Replies, running},
-    errors::{CallError, Failed, NO_MEMORY, Returned, error_value, outcome, place},
+    errors::{CallError, NO_MEMORY, Returned, ScriptError, error_value, location, outcome},
     libraries, redis,
     sha::Sha,
 };
 
-/// Instructions between two looks at the budget.
+/// The number of instructions between two budget checks.
 const STEP: u64 = 1_000;
 
-/// Steps between two collections of garbage. They are the same on every node: tables with weak keys show them.
+/// The number of steps between two garbage collections. Weak tables expose collections, so they must happen at the same step on every node.
 const COLLECT_STEPS: u64 = 2_000_000;
 
-/// Most keys and arguments that are handed over as texts.
+/// Up to this many keys and arguments are passed as `&str`, which needs no reference slots.
 const TEXTS_MAX: usize = 4;
 
-/// Most keys and arguments that are handed over one by one.
+/// Up to this many keys and arguments are passed individually instead of in tables.
 const WORDS_MAX: usize = 30;
 
-/// What loading a library may spend, in instructions.
+/// The step budget for loading a library.
 pub(super) const LOAD_STEPS_MAX: u64 = 50_000_000;
 
-/// What a shared interpreter may hold, in bytes. One that a run has alone begins to collect garbage all the time when it holds more.
+/// The memory limit of the shared interpreter, in bytes. A dedicated interpreter turns on automatic garbage collection above it.
 const SHARED_BYTES_MAX: usize = 64 << 20;
 
-/// Garbage that runs may leave behind before it is collected, in bytes, or half of what is no garbage: little enough to stay in the
-/// processor's cache, much enough that collecting takes little of the time.
+/// Garbage left by earlier runs is collected once it exceeds both this size and half of the live memory. That is small enough to stay in
+/// the CPU cache, and large enough to keep collections cheap.
 const GARBAGE_BYTES_MIN: usize = 256 << 10;
 
-/// What a run gets.
+/// The seed and the limits of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
-    /// Its random numbers follow from it.
+pub struct RunOptions {
+    /// The seed of `math.random`.
     pub seed: u64,
-    /// What it may spend, in instructions.
+    /// The step budget. One Lua instruction is one step.
     pub steps: u64,
-    /// What it may allocate, in bytes.
+    /// The memory limit, in bytes.
     pub memory: usize,
 }
 
-/// What is to be run.
+/// The kind of run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Work<'a> {
     /// A script, with KEYS and ARGV.
     Script { keys: &'a [&'a [u8]], args: &'a [&'a [u8]] },
-    /// A function of a library, which remembers nothing of other calls.
+    /// A library function. It keeps no state between calls.
     Function { library: Sha, name: &'a str, keys: &'a [&'a [u8]], args: &'a [&'a [u8]] },
-    /// A library, to see what it registers.
+    /// The loading of a library, to collect the functions that it registers.
     Library,
 }
 
-/// Takes what came of a run: a value, and whether it is meant for RESP3. If it cannot take a value it gets the error.
-pub(crate) type Finish<'a> = dyn FnMut(Result<(&Value, bool), Failed>) -> mlua::Result<()> + 'a;
+/// Receives the result of a run: a value and whether the script selected RESP3, or an error. If it rejects the value, it is called again
+/// with the resulting error.
+pub(crate) type Finish<'a> = dyn FnMut(Result<(&Value, bool), ScriptError>) -> mlua::Result<()> + 'a;
 
-/// Why a source is refused.
+/// The reason why compilation failed.
 #[derive(Debug)]
-pub(super) enum NotCompiled {
+pub(super) enum CompileError {
     /// The compiler's message.
     Message(String),
-    /// There is no room for it here.
+    /// The interpreter ran out of memory.
     NoMemory,
 }
 
-/// See the module.
+/// A sandboxed Lua state, either shared or dedicated to one run.
 #[derive(Debug)]
 pub(super) struct Vm {
     lua: Lua,
-    run: Carrier,
-    call: Carrier,
+    run: EntryPoints,
+    call: EntryPoints,
     load: Function,
-    /// What is added to Lua (vendor/lua-src/lua-5.1.5/lguard.h), from level 6 on.
+    /// Quorate's extension of Lua (vendor/lua-src/lua-5.1.5/lguard.h). Set from cluster version 6 on.
     guard: Option<Function>,
-    /// Functions by their names of libraries that are as they were when they were loaded.
+    /// The functions, by name, of each library that is unmodified since it was loaded.
     loaded: BTreeMap<Sha, Table>,
-    /// The function of them that was called last.
+    /// The function from `loaded` that was called last.
     last: Option<(Sha, String, Function)>,
-    shared: Rc<Shared>,
-    limit: Limit,
-    watch: Rc<Watch>,
-    /// Memory in use when there was no garbage.
+    shared: Rc<SharedState>,
+    limit: MemoryLimit,
+    hook: Rc<StepHook>,
+    /// The memory in use after the last garbage collection.
     clean_bytes: usize,
 }
 
-/// What an interpreter may hold.
+/// The memory limit of an interpreter.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limit {
+pub(super) struct MemoryLimit {
     bytes: usize,
-    /// A run that outgrows it is done again in another interpreter.
+    /// Whether this is the shared interpreter. A run that outgrows it is repeated in a dedicated one.
     pub(super) is_shared: bool,
 }
 
-impl Limit {
-    /// From here on it holds.
+impl MemoryLimit {
+    /// Enables the limit.
     fn set(self, lua: &Lua) -> mlua::Result<()> {
         lua.set_memory_limit(self.bytes).map(drop)
     }
 
-    /// Lifts the limit of an interpreter that is shared, for what Rust does there: with a limit `mlua` guards every step against it, which
-    /// takes much of the time of a short run. What goes beyond it is noticed as soon as Lua goes on.
+    /// Disables the limit of the shared interpreter while Rust code uses it. With a limit, `mlua` protects every operation against
+    /// allocation failure, which dominates the time of a short run. Any excess is detected as soon as Lua resumes.
     pub(super) fn lift(self, lua: &Lua) -> mlua::Result<()> {
         if self.is_shared {
             lua.set_memory_limit(0)?;
@@ -132,15 +134,15 @@ impl Limit {
         Ok(())
     }
 
-    /// Lets Lua run within the limit.
-    fn held<T>(self, lua: &Lua, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+    /// Enables the limit for the duration of `run`.
+    fn enforced<T>(self, lua: &Lua, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
         self.set(lua)?;
         let result = run();
         self.lift(lua)?;
         result
     }
 
-    /// Lets Rust do something while Lua runs.
+    /// Lifts the limit for the duration of `run`, which is Rust code called from Lua.
     pub(super) fn lifted<T>(self, lua: &Lua, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
         self.lift(lua)?;
         let result = run();
@@ -149,18 +151,18 @@ impl Limit {
     }
 }
 
-/// The functions of the prelude that carry something out.
+/// The prelude's entry points for running a script or calling a function.
 #[derive(Debug)]
-struct Carrier {
-    /// With a table of keys and one of arguments.
+struct EntryPoints {
+    /// Takes a table of keys and a table of arguments.
     tables: Function,
-    /// With the number of keys, the keys, and the arguments.
+    /// Takes the number of keys, then the keys and the arguments individually.
     words: Function,
-    /// The same for one key and a few arguments, if there is a shorter way for that.
+    /// An optional fast path of `words`, for one key and few arguments.
     short: Option<Function>,
 }
 
-impl Carrier {
+impl EntryPoints {
     fn of(parts: &Table, name: &str) -> mlua::Result<Self> {
         Ok(Self {
             tables: parts.get(name)?,
@@ -169,27 +171,35 @@ impl Carrier {
         })
     }
 
-    /// Hands over what is carried out with its keys and arguments. When they are in Lua, the limit holds.
-    fn call(&self, lua: &Lua, limit: Limit, code: &Function, words: &Words<'_>) -> mlua::Result<Returned> {
+    /// Calls `code` with its keys and arguments. The memory limit is enabled once they have been passed to Lua.
+    fn call(
+        &self,
+        lua: &Lua,
+        limit: MemoryLimit,
+        code: &Function,
+        words: &Words<'_>,
+    ) -> mlua::Result<Returned> {
         let (texts, count) = (words.texts(), words.keys.len());
         let function = match &self.short {
             Some(short) if texts.is_some() && count == 1 => short,
             _ => &self.words,
         };
-        let held = Held::again(limit);
-        // Text is handed over without a place being taken for each word.
+        let restorer = LimitRestorer::again(limit);
+        // A `&str` is passed without using a reference slot.
         let returned = match texts.as_deref() {
-            Some([]) => function.call((code, count, held)),
-            Some(&[a]) => function.call((code, count, a, held)),
-            Some(&[a, b]) => function.call((code, count, a, b, held)),
-            Some(&[a, b, c]) => function.call((code, count, a, b, c, held)),
-            Some(&[a, b, c, d]) => function.call((code, count, a, b, c, d, held)),
-            _ if words.len() <= WORDS_MAX => {
-                function.call((code, count, Held { limit: Some(limit), values: words.strings(lua)? }))
-            }
+            Some([]) => function.call((code, count, restorer)),
+            Some(&[a]) => function.call((code, count, a, restorer)),
+            Some(&[a, b]) => function.call((code, count, a, b, restorer)),
+            Some(&[a, b, c]) => function.call((code, count, a, b, c, restorer)),
+            Some(&[a, b, c, d]) => function.call((code, count, a, b, c, d, restorer)),
+            _ if words.len() <= WORDS_MAX => function.call((
+                code,
+                count,
+                LimitRestorer { limit: Some(limit), values: words.strings(lua)? },
+            )),
             _ => {
                 let (keys, args) = (table_of(lua, words.keys)?, table_of(lua, words.args)?);
-                self.tables.call((code, keys, args, held))
+                self.tables.call((code, keys, args, restorer))
             }
         };
         limit.lift(lua)?;
@@ -197,7 +207,7 @@ impl Carrier {
     }
 }
 
-/// Keys and arguments.
+/// The keys and the arguments of a run.
 struct Words<'a> {
     keys: &'a [&'a [u8]],
     args: &'a [&'a [u8]],
@@ -212,7 +222,7 @@ impl<'a> Words<'a> {
         self.keys.iter().chain(self.args).copied()
     }
 
-    /// If there are few of them, and all are texts.
+    /// The keys and arguments as `&str`, if there are few and all are valid UTF-8.
     fn texts(&self) -> Option<SmallVec<[&'a str; TEXTS_MAX]>> {
         let mut texts = SmallVec::new();
         if self.len() > TEXTS_MAX {
@@ -231,21 +241,21 @@ impl<'a> Words<'a> {
     }
 }
 
-/// The last of what is handed over to Lua. From here on the limit holds.
+/// The last values passed to Lua. Converting them enables the memory limit.
 #[derive(Default)]
-pub(super) struct Held {
-    limit: Option<Limit>,
+pub(super) struct LimitRestorer {
+    limit: Option<MemoryLimit>,
     values: MultiValue,
 }
 
-impl Held {
-    /// Nothing more is handed over, and the limit holds again.
-    pub(super) fn again(limit: Limit) -> Self {
+impl LimitRestorer {
+    /// Passes no values, and only enables the limit again.
+    pub(super) fn again(limit: MemoryLimit) -> Self {
         Self { limit: Some(limit), values: MultiValue::new() }
     }
 }
 
-impl IntoLuaMulti for Held {
+impl IntoLuaMulti for LimitRestorer {
     fn into_lua_multi(self, lua: &Lua) -> mlua::Result<MultiValue> {
         if let Some(limit) = self.limit {
             limit.set(lua)?;
@@ -263,29 +273,29 @@ fn table_of(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
 }
 
 impl Vm {
-    /// An interpreter for all runs.
+    /// Creates the shared interpreter.
     pub(super) fn shared(level: &'static Behaviour) -> Self {
         Self::new(true, SHARED_BYTES_MAX, level)
     }
 
-    /// An interpreter for one run that may hold so many bytes.
-    pub(super) fn alone(memory: usize, level: &'static Behaviour) -> Self {
+    /// Creates a dedicated interpreter for one run, with a limit of `memory` bytes.
+    pub(super) fn dedicated(memory: usize, level: &'static Behaviour) -> Self {
         Self::new(false, memory, level)
     }
 
     fn new(is_shared: bool, memory: usize, level: &'static Behaviour) -> Self {
-        Self::try_new(is_shared, memory, level).expect("the prelude runs everywhere alike")
+        Self::try_new(is_shared, memory, level).expect("the prelude always loads")
     }
 
     fn try_new(is_shared: bool, memory: usize, level: &'static Behaviour) -> mlua::Result<Self> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let shared = Rc::new(Shared::new(is_shared, level));
+        let shared = Rc::new(SharedState::new(is_shared, level));
         shared.begin(0, LOAD_STEPS_MAX);
         args::prepare(&lua)?;
-        let limit = Limit { bytes: memory, is_shared };
+        let limit = MemoryLimit { bytes: memory, is_shared };
         let native = native(&lua, &shared, limit)?;
-        let prelude = match (level.guards_scripts, is_shared) {
+        let prelude = match (level.isolates_scripts, is_shared) {
             (true, true) => concat!(include_str!("prelude.lua"), include_str!("shared.lua")),
             (true, false) => concat!(include_str!("prelude.lua"), include_str!("alone.lua")),
             (false, _) => include_str!("prelude5.lua"),
@@ -294,13 +304,13 @@ impl Vm {
         let parts: Table = prelude.call(native)?;
         lua.set_globals(parts.get("globals")?)?;
         let mut vm = Self {
-            run: Carrier::of(&parts, "run")?,
-            call: Carrier::of(&parts, "call")?,
+            run: EntryPoints::of(&parts, "run")?,
+            call: EntryPoints::of(&parts, "call")?,
             load: parts.get("load")?,
             guard: parts.get("guard")?,
             loaded: BTreeMap::new(),
             last: None,
-            watch: Rc::new(Watch::new(shared.clone(), limit)),
+            hook: Rc::new(StepHook::new(shared.clone(), limit)),
             lua,
             shared,
             limit,
@@ -311,31 +321,31 @@ impl Vm {
         Ok(vm)
     }
 
-    /// Compiles a script; `name` is where errors say they come from.
-    pub(super) fn compile(&self, code: &[u8], name: &str) -> Result<Function, NotCompiled> {
+    /// Compiles a script. `name` is the chunk name in error messages.
+    pub(super) fn compile(&self, code: &[u8], name: &str) -> Result<Function, CompileError> {
         let chunk = self.lua.load(code).set_name(format!("@{name}")).set_mode(ChunkMode::Text);
-        self.limit.held(&self.lua, || chunk.into_function()).map_err(|error| match error {
-            Error::MemoryError(_) => NotCompiled::NoMemory,
-            Error::SyntaxError { message, .. } if message.contains(NO_MEMORY) => NotCompiled::NoMemory,
-            Error::SyntaxError { message, .. } => NotCompiled::Message(message),
-            error => NotCompiled::Message(error.to_string()),
+        self.limit.enforced(&self.lua, || chunk.into_function()).map_err(|error| match error {
+            Error::MemoryError(_) => CompileError::NoMemory,
+            Error::SyntaxError { message, .. } if message.contains(NO_MEMORY) => CompileError::NoMemory,
+            Error::SyntaxError { message, .. } => CompileError::Message(message),
+            error => CompileError::Message(error.to_string()),
         })
     }
 
-    /// Carries out what `code` was compiled to. False: it has outgrown this interpreter, and must be done again in one of its own.
+    /// Runs compiled code. Returns false if the run has outgrown this interpreter and must be repeated in a dedicated one.
     pub(super) fn run(
         &mut self,
         code: &Function,
         work: Work<'_>,
-        run: Run,
+        run: RunOptions,
         replies: &mut Replies,
         call: &mut Call<'_>,
         finish: &mut Finish<'_>,
     ) -> bool {
         self.shared.begin(run.seed, run.steps);
         let returned = running(replies, call, || {
-            self.watch()?;
-            self.carry_out(code, work, run)
+            self.hook()?;
+            self.execute(code, work, run)
         });
         self.finish(outcome(returned), finish);
         let garbage_max = GARBAGE_BYTES_MIN.max(self.clean_bytes / 2);
@@ -345,7 +355,7 @@ impl Vm {
         !self.shared.has_outgrown()
     }
 
-    fn carry_out(&mut self, code: &Function, work: Work<'_>, run: Run) -> mlua::Result<Returned> {
+    fn execute(&mut self, code: &Function, work: Work<'_>, run: RunOptions) -> mlua::Result<Returned> {
         let (library, name, keys, args) = match work {
             Work::Script { keys, args } => {
                 return self.run.call(&self.lua, self.limit, code, &Words { keys, args });
@@ -365,15 +375,15 @@ impl Vm {
         self.call.call(&self.lua, self.limit, &function.callback, &Words { keys, args })
     }
 
-    /// Calls a function of a library that is loaded once, however many functions it has: it is loaded again only after a call that has changed
-    /// something of it. What loading takes counts for no call, because not every node has to do it.
+    /// Calls a library function. The library is loaded once for all its functions, and again only after a call has modified its state.
+    /// Loading is not charged to any call, because not every node has to do it.
     fn call_loaded(
         &mut self,
         code: &Function,
         library: Sha,
         name: &str,
         words: &Words<'_>,
-        run: Run,
+        run: RunOptions,
         guard: &Function,
     ) -> mlua::Result<Returned> {
         if self.last.as_ref().is_none_or(|(last, ..)| *last != library) && !self.loaded.contains_key(&library)
@@ -390,7 +400,7 @@ impl Vm {
             guard.call::<bool>("settle")?;
             self.loaded.insert(library, functions);
             self.shared.begin(run.seed, run.steps);
-            self.watch()?;
+            self.hook()?;
         }
         if !matches!(&self.last, Some((last, function, _)) if *last == library && function == name) {
             self.last = None;
@@ -398,7 +408,7 @@ impl Vm {
             let function = function.ok_or_else(|| CallError::raise("ERR Function not found".to_owned()))?;
             self.last = Some((library, name.to_owned(), function));
         }
-        let (_, _, function) = self.last.as_ref().expect("it was looked up");
+        let (_, _, function) = self.last.as_ref().expect("the function was just looked up");
         let returned = self.call.call(&self.lua, self.limit, function, words);
         if guard.call::<bool>("touched").unwrap_or(true) {
             self.loaded.remove(&library);
@@ -409,64 +419,64 @@ impl Vm {
 
     fn load_library(&self, library: &Function) -> mlua::Result<Returned> {
         self.shared.loading.set(true);
-        let loaded = self.limit.held(&self.lua, || self.load.call(library));
+        let loaded = self.limit.enforced(&self.lua, || self.load.call(library));
         self.shared.loading.set(false);
         loaded
     }
 
-    /// What the last library has registered.
-    pub(super) fn registered(&self) -> Vec<redis::Registered> {
+    /// Takes the functions that the last loaded library has registered.
+    pub(super) fn registered(&self) -> Vec<redis::RegisteredFunction> {
         std::mem::take(&mut *self.shared.registered.borrow_mut())
     }
 
-    /// What the last run has spent; the same on every node.
+    /// The steps spent by the last run. They are the same on every node.
     pub(super) fn steps(&self) -> u64 {
-        self.shared.spent_everywhere()
+        self.shared.deterministic_steps()
     }
 
-    /// What the last run has said to the log.
-    pub(super) fn lines(&self) -> &RefCell<super::log::Lines> {
+    /// The `redis.log` output of the last run.
+    pub(super) fn lines(&self) -> &RefCell<super::log::LogBuffer> {
         &self.shared.lines
     }
 
-    /// Hands the result out, unless this run counts for nothing.
-    fn finish(&self, value: Result<Value, Failed>, finish: &mut Finish<'_>) {
+    /// Passes the result to `finish`, unless the run has outgrown the interpreter.
+    fn finish(&self, value: Result<Value, ScriptError>, finish: &mut Finish<'_>) {
         let failed = match value {
             Ok(_) if self.shared.has_outgrown() => return,
             Ok(value) => {
                 let resp3 = self.shared.resp.get() == 3;
                 match finish(Ok((&value, resp3))) {
                     Ok(()) => return,
-                    Err(error) => Failed::of(&error),
+                    Err(error) => ScriptError::of(&error),
                 }
             }
             Err(failed) => failed,
         };
-        if failed.is_no_memory() {
+        if failed.is_out_of_memory() {
             self.shared.outgrow();
         }
         if !self.shared.has_outgrown() {
-            finish(Err(failed)).expect("an error is always taken");
+            finish(Err(failed)).expect("the callback always accepts an error");
         }
     }
 
-    /// Frees all garbage.
+    /// Runs a full garbage collection.
     fn collect(&mut self) {
-        collect(&self.lua, self.limit).expect("nothing has a finalizer that fails");
+        collect(&self.lua, self.limit).expect("no finalizer can fail");
         self.clean_bytes = self.lua.used_memory();
-        self.limit.lift(&self.lua).expect("the allocator is ours");
+        self.limit.lift(&self.lua).expect("the allocator supports memory limits");
     }
 
-    /// Bytes that are in use when nothing runs, as of the last collection.
+    /// The memory in use after the last garbage collection between runs.
     pub(super) fn clean_bytes(&self) -> usize {
         self.clean_bytes
     }
 
-    /// Counts the instructions of the next run, from 0.
-    fn watch(&self) -> mlua::Result<()> {
+    /// Installs the instruction hook, and restarts its count for the next run.
+    fn hook(&self) -> mlua::Result<()> {
         let step = u32::try_from(STEP).expect("a small number");
-        self.watch.collect_at.set(COLLECT_STEPS);
-        let watch = self.watch.clone();
+        self.hook.collect_at.set(COLLECT_STEPS);
+        let watch = self.hook.clone();
         self.lua.set_global_hook(HookTriggers::new().every_nth_instruction(step), move |lua, _| {
             watch.step(lua)?;
             Ok(VmState::Continue)
@@ -474,19 +484,19 @@ impl Vm {
     }
 }
 
-/// What is done every [`STEP`] instructions.
+/// The hook that runs every [`STEP`] instructions. It charges the budget and triggers garbage collection.
 #[derive(Debug)]
-struct Watch {
-    shared: Rc<Shared>,
-    limit: Limit,
-    /// Steps at which garbage is to be collected next.
+struct StepHook {
+    shared: Rc<SharedState>,
+    limit: MemoryLimit,
+    /// The step count at which the next collection is due.
     collect_at: Cell<u64>,
-    /// Garbage is collected all the time.
+    /// Whether automatic garbage collection is on.
     collects: Cell<bool>,
 }
 
-impl Watch {
-    fn new(shared: Rc<Shared>, limit: Limit) -> Self {
+impl StepHook {
+    fn new(shared: Rc<SharedState>, limit: MemoryLimit) -> Self {
         Self { shared, limit, collect_at: Cell::new(COLLECT_STEPS), collects: Cell::new(false) }
     }
 
@@ -495,9 +505,9 @@ impl Watch {
         if self.shared.spent() >= self.collect_at.get() {
             self.collect_at.set(self.shared.spent() + COLLECT_STEPS);
             collect(lua, self.limit)?;
-            if self.shared.level.guards_scripts && !self.limit.is_shared {
-                // All that is in use was looked at.
-                self.shared.charge_alone(lua.used_memory() as u64 / 64)?;
+            if self.shared.level.isolates_scripts && !self.limit.is_shared {
+                // The collection has traversed all live memory.
+                self.shared.charge_dedicated(lua.used_memory() as u64 / 64)?;
             }
             if self.collects.get() {
                 lua.gc_restart();
@@ -511,19 +521,19 @@ impl Watch {
     }
 }
 
-/// Frees all garbage of an interpreter with this limit.
-fn collect(lua: &Lua, limit: Limit) -> mlua::Result<()> {
-    // It may be full to the last byte, and this takes some.
+/// Runs a full garbage collection, and enables `limit` afterwards.
+fn collect(lua: &Lua, limit: MemoryLimit) -> mlua::Result<()> {
+    // The interpreter may be exactly at its limit, and collecting allocates.
     lua.set_memory_limit(0)?;
     let collected = lua.gc_collect();
     limit.set(lua)?;
-    // A collection starts the automatic ones, which come when memory says so: not at the same step everywhere.
+    // A full collection restarts the automatic collector. Its timing depends on memory usage, which differs between nodes.
     lua.gc_stop();
     collected
 }
 
-/// What the prelude needs of Rust.
-fn native(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<Table> {
+/// The table of Rust functions and libraries that the prelude receives.
+fn native(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     let charged = shared.clone();
     native.set("charge", lua.create_function(move |_, steps: f64| charged.charge(steps.max(0.0) as u64))?)?;
@@ -538,7 +548,7 @@ fn native(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<Table> {
         })?,
     )?;
     native.set("null", Value::NULL)?;
-    native.set("place", lua.create_function(|lua, ()| Ok(place(lua)))?)?;
+    native.set("place", lua.create_function(|lua, ()| Ok(location(lua)))?)?;
     native.set(
         "error_of",
         lua.create_function(|lua, error: Value| match error {
@@ -547,11 +557,11 @@ fn native(lua: &Lua, shared: &Rc<Shared>, limit: Limit) -> mlua::Result<Table> {
         })?,
     )?;
     native.set("loadstring", lua.create_function(load_string)?)?;
-    // Processor time differs from node to node: a script sees none pass.
+    // CPU time differs between nodes, so the clock that scripts see stands still.
     native.set("clock", lua.create_function(|_, ()| Ok(0.0))?)?;
     native.set("redis", redis::table(lua, shared, limit)?)?;
     native.set("math", super::math::functions(lua, shared)?)?;
-    native.set("string", libraries::string_functions(lua, shared)?)?;
+    native.set("string", libraries::string_functions(lua, shared, limit.bytes)?)?;
     native.set("libraries", libraries::tables(lua, shared, limit.bytes)?)?;
     Ok(native)
 }
@@ -580,8 +590,8 @@ mod tests {
 
     use super::*;
 
-    /// Instructions of Lua that are carried out in all, and before the script or the function has begun.
-    fn instructions(vm: &Vm, carrier: &Carrier, keys: usize, args: usize) -> (u64, u64) {
+    /// Counts the Lua instructions of a trivial run: in total, and before the script or function starts.
+    fn instructions(vm: &Vm, entry_points: &EntryPoints, keys: usize, args: usize) -> (u64, u64) {
         let code = vm.compile(b"local n = 1 return n", "user_script").expect("it compiles");
         let counts = Rc::new((Cell::new(0), Cell::new(None)));
         let counted = counts.clone();
@@ -594,17 +604,18 @@ mod tests {
             all.set(all.get() + 1);
             Ok(VmState::Continue)
         });
-        set.expect("it can be set");
+        set.expect("the hook can be set");
         let words = Words { keys: &vec![&b"key"[..]; keys], args: &vec![&b"argument"[..]; args] };
-        let returned = carrier.call(&vm.lua, vm.limit, &code, &words);
+        let returned = entry_points.call(&vm.lua, vm.limit, &code, &words);
         assert!(matches!(returned, Ok((true, Value::Number(_) | Value::Integer(_)))), "{returned:?}");
-        (counts.0.get(), counts.1.get().expect("it has run"))
+        (counts.0.get(), counts.1.get().expect("the script has run"))
     }
 
-    /// What a run may spend counts from there on, in all versions of this program alike.
+    /// The prelude's instructions count towards the budget, so their number must be the same in every release.
     #[test]
-    fn beginning_takes_as_many_steps_as_ever() {
-        // Keys, arguments, and the instructions before a script and before a function, and before that at level 5.
+    fn the_prelude_takes_the_same_steps_in_every_release() {
+        // The numbers of keys and arguments, then the instructions before a script and before a function: at the newest cluster version,
+        // and at version 5.
         let known = [
             (0, 0, [26, 32], [26, 29]),
             (0, 3, [26, 32], [26, 29]),
@@ -623,21 +634,25 @@ mod tests {
         ];
         for (keys, args, newest, oldest) in known {
             for (level, before) in [(NEWEST, newest), (OLDEST, oldest)] {
-                for vm in [Vm::shared(behaviour(level)), Vm::alone(64 << 20, behaviour(level))] {
+                for vm in [Vm::shared(behaviour(level)), Vm::dedicated(64 << 20, behaviour(level))] {
                     let case = format!("{keys} keys, {args} arguments, level {level}, {:?}", vm.limit);
-                    for (carrier, before) in [&vm.run, &vm.call].into_iter().zip(before) {
-                        // Three more: two of the script, and the end of what has called it.
-                        assert_eq!(instructions(&vm, carrier, keys, args), (before + 3, before), "{case}");
+                    for (entry_points, before) in [&vm.run, &vm.call].into_iter().zip(before) {
+                        // Three more instructions: two in the script, and the return of its caller.
+                        assert_eq!(
+                            instructions(&vm, entry_points, keys, args),
+                            (before + 3, before),
+                            "{case}"
+                        );
                     }
                 }
             }
         }
     }
 
-    /// What a script returns or is told, and what it has spent.
+    /// The result or the error of a script, and the steps that it spent.
     fn result(vm: &mut Vm, source: &str) -> (String, u64) {
         let code = vm.compile(source.as_bytes(), "user_script").expect("it compiles");
-        let mut call = |words: &[&[u8]], _: &Shared, out: &mut Vec<u8>| match words[0] {
+        let mut call = |words: &[&[u8]], _: &SharedState, out: &mut Vec<u8>| match words[0] {
             b"list" => {
                 out.extend(format!("*{}\r\n", words.len()).bytes());
                 words.iter().for_each(|word| out.extend(format!(":{}\r\n", word.len()).bytes()));
@@ -650,7 +665,7 @@ mod tests {
         };
         let (mut replies, mut text) = (Replies::default(), String::new());
         let work = Work::Script { keys: &[b"key"], args: &[b"\xff", b"2"] };
-        let run = Run { seed: 0, steps: 1_000_000, memory: 64 << 20 };
+        let run = RunOptions { seed: 0, steps: 1_000_000, memory: 64 << 20 };
         vm.run(&code, work, run, &mut replies, &mut call, &mut |result| {
             text = match result {
                 Ok((Value::String(string), _)) => format!("{:?}", string.as_bytes()),
@@ -694,8 +709,8 @@ mod tests {
             "unpack(many(7600))",
         ];
         for level in OLDEST..=NEWEST {
-            let (mut shared, mut alone) =
-                (Vm::shared(behaviour(level)), Vm::alone(64 << 20, behaviour(level)));
+            let (mut shared, mut dedicated) =
+                (Vm::shared(behaviour(level)), Vm::dedicated(64 << 20, behaviour(level)));
             for words in words {
                 for call in ["redis.call(W)", "redis.pcall(W)", "{pcall(redis.call, W)}"] {
                     let call = call.replace("W", words).replace(", )", ")");
@@ -709,7 +724,7 @@ mod tests {
                     );
                     assert_eq!(
                         result(&mut shared, &source),
-                        result(&mut alone, &source),
+                        result(&mut dedicated, &source),
                         "{call}, level {level}"
                     );
                 }

@@ -1,28 +1,28 @@
-//! Leases on real processes (R3): a voter that restarts has forgotten its promise to the leader, and votes for nobody until
-//! that is over. So a leader that answers reads under its lease answers nothing that is out of date.
+//! Leader leases with real processes (R3). A restarted voter has forgotten its promise to the leader, so it does not vote until that
+//! promise must have expired. A leader that serves reads under its lease therefore never returns stale data.
 //!
-//! Each round is the same race, through a network that can be cut. Elections take seconds, so that a busy machine does not
-//! decide it.
+//! Each round runs the same race through a network that can be partitioned. Elections take seconds, so that a busy host does not decide the
+//! outcome.
 //!
 //! ```text
 //!   time / TERM   0                 1.4               2                2.3          2.5               3
 //!   leader        loses the third   loses the voter                    lease ends
-//!   voter                           killed, started                                 may vote again
-//!   third         hears nobody                        asks for votes                                  asks again
+//!   voter                           restarted                                       may vote again
+//!   third         isolated                            campaigns                                       campaigns again
 //! ```
 //!
-//! With the guard, nobody else leads before 2.5, when the lease is over. Without it (the bug `VoteAfterRestart`, which
-//! builds of the whole workspace can plant) the third node does from 2 on: it takes a write while the old leader still
-//! answers reads.
+//! With the guard, no other node becomes leader before 2.5, when the lease has expired. Without it (the bug `VoteAfterRestart`, which
+//! builds of the whole workspace can inject), the third node leads from 2 on. It then accepts a write while the old leader still serves
+//! reads.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
     clippy::print_stderr,
-    reason = "runs the program from outside, as a user does, and tells what it left out"
+    reason = "runs the binary as a user does, and reports skipped checks"
 )]
 
-#[allow(dead_code, reason = "the proxy of `quorate torture`, which needs more of it")]
-#[path = "../src/torture/proxy.rs"]
+#[allow(dead_code, reason = "`quorate torture` uses more of this proxy")]
+#[path = "../../torture/src/proxy.rs"]
 mod proxy;
 
 use std::fs::File;
@@ -36,60 +36,59 @@ use std::time::{Duration, Instant};
 
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 
-use proxy::{Callers, Door, Network, Way};
+use proxy::{CallerId, Link, Network, PortForward};
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
-/// Where builds that have planted bugs look for the one to plant.
-const PLANT: &str = "QUORATE_PLANT_BUG";
+/// The variable that selects the bug to inject, in builds that support it.
+const INJECT: &str = "QUORATE_INJECT_BUG";
 const GUARD: &str = "VoteAfterRestart";
-/// How long anything may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of every step, generous for a busy host.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest election timeout, for which a voter keeps its promise. The shortest is a little shorter, so that it is known
-/// when a node asks for votes.
+/// The maximum election timeout, for which a voter keeps its promise. The minimum is only slightly shorter, so that the time of an election
+/// is predictable.
 const TERM: Duration = Duration::from_secs(5);
 const PARAMETERS: [&str; 6] = [
     "election-timeout-max=5000",
     "election-timeout-min=4900",
     "heartbeat-interval=100",
     "clock-drift=0.05",
-    // Longer than a round: a write waits for the next leader.
+    // Longer than a round, because a write waits for the next leader.
     "write-timeout=30000",
-    // A program that is not optimised starts slowly with a large one.
+    // A debug build starts slowly with large segments.
     "segment-size=1mb",
 ];
-/// When the leader loses the voter, after it has lost the third node.
+/// When the leader is cut off from the voter, counted from its partition from the third node.
 const LOSES_VOTER: f64 = 1.4;
-/// When the third node has asked for votes while the lease lasts, with some time to be elected. From then on the leader's
-/// answers count.
-const HAS_ASKED: f64 = 2.1;
-/// How long the voter is silent after its start: 1 + the drift.
+/// By this time the third node has campaigned during the lease and could have been elected. The old leader's replies matter from then on.
+const HAS_CAMPAIGNED: f64 = 2.1;
+/// How long the voter refuses to vote after a start: 1 + the clock drift.
 const SILENCE: f64 = 1.05;
 
 const NODES: std::ops::RangeInclusive<u64> = 1..=3;
 const BEFORE: &str = "before";
 const AFTER: &str = "after";
 
-/// A time of a round.
+/// Converts a multiple of [`TERM`] to a duration.
 fn at(share: f64) -> Duration {
     TERM.mul_f64(share)
 }
 
-/// A connection of a client.
-struct Line {
+/// A client connection.
+struct Connection {
     stream: TcpStream,
     decoder: ValueDecoder,
 }
 
-impl Line {
+impl Connection {
     fn open(addr: &str) -> Option<Self> {
         let stream = TcpStream::connect(addr).ok()?;
         stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         Some(Self { stream, decoder: ValueDecoder::new(ValueLimits::default()) })
     }
 
-    /// Sends a command and waits for the reply for as long as `patient` says so.
-    fn call(&mut self, args: &[&str], patient: impl Fn() -> bool) -> Option<Value> {
+    /// Sends a command, and waits for the reply while `keep_waiting` returns true.
+    fn call(&mut self, args: &[&str], keep_waiting: impl Fn() -> bool) -> Option<Value> {
         let mut request = Vec::new();
         encode_command(&mut request, args);
         self.stream.write_all(&request).ok()?;
@@ -102,7 +101,7 @@ impl Line {
                 Ok(0) => return None,
                 Ok(count) => self.decoder.feed(&chunk[..count]),
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    if !patient() {
+                    if !keep_waiting() {
                         return None;
                     }
                 }
@@ -112,47 +111,47 @@ impl Line {
     }
 }
 
-/// What a node answers to a command, if it does.
-fn ask(addr: &str, args: &[&str]) -> Option<Value> {
+/// Sends a command on a new connection. Returns `None` if there is no reply.
+fn request(addr: &str, args: &[&str]) -> Option<Value> {
     let begin = Instant::now();
-    Line::open(addr)?.call(args, || begin.elapsed() < PATIENCE)
+    Connection::open(addr)?.call(args, || begin.elapsed() < TIMEOUT)
 }
 
-/// Asks until a node answers that.
-fn answers(addr: &str, args: &[&str], wanted: &Value) {
-    eventually(&format!("{addr} answers {wanted:?} to {args:?}"), || {
-        ask(addr, args).filter(|reply| reply == wanted)
+/// Repeats a command until the reply is `wanted`.
+fn wait_for_reply(addr: &str, args: &[&str], wanted: &Value) {
+    eventually(&format!("{addr} replies {wanted:?} to {args:?}"), || {
+        request(addr, args).filter(|reply| reply == wanted)
     });
 }
 
-/// A field of what QUORATE answers: names, each with its value behind it.
+/// A field of a QUORATE reply, which is a flat list of names and values.
 fn field<'a>(reply: &'a Value, name: &str) -> Option<&'a Value> {
     reply.as_array()?.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
 }
 
-fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
-        assert!(begin.elapsed() < PATIENCE, "not after {PATIENCE:?}: {what}");
+        assert!(begin.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Starts a node's process, with or without a planted bug.
+/// Starts a node's process, with or without an injected bug.
 fn spawn(args: &[String], log: &Path, bug: Option<&str>) -> Child {
     let log = File::options().append(true).create(true).open(log).unwrap();
     let mut command = Command::new(QUORATE);
-    command.args(args).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).env_remove(PLANT);
+    command.args(args).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).env_remove(INJECT);
     if let Some(bug) = bug {
-        command.env(PLANT, bug);
+        command.env(INJECT, bug);
     }
     command.spawn().unwrap()
 }
 
-/// Three nodes, and a network between them that can be cut. What still runs at the end is killed.
+/// Three nodes, and a network between them that can be partitioned. Dropping it kills the nodes.
 struct Cluster {
     dir: tempfile::TempDir,
     port: u16,
@@ -162,20 +161,20 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Of three voters. It takes ports from `port` on.
+    /// Starts three voters on the ports from `port` upward.
     fn start(port: u16, bug: Option<&'static str>) -> Self {
-        let door = |node: u64| Door {
+        let door = |node: u64| PortForward {
             node,
             listen: format!("127.0.0.1:{}", port + 10_010 + node as u16),
             upstream: format!("127.0.0.1:{}", port + 10_000 + node as u16),
         };
-        let network = Network::start(NODES.map(door).collect(), Callers::Greeting).unwrap();
+        let network = Network::start(NODES.map(door).collect(), CallerId::Handshake).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self { dir, port, bug, network, nodes: Vec::new() };
         for id in NODES {
             let node = cluster.spawn(id);
             cluster.nodes.push(node);
-            eventually("the node serves", || ask(&cluster.addr(id), &["PING"]));
+            eventually("the node serves", || request(&cluster.addr(id), &["PING"]));
         }
         eventually("all of them vote", || cluster.voters().filter(|voters| *voters == 3));
         cluster
@@ -192,19 +191,19 @@ impl Cluster {
     fn spawn(&self, id: u64) -> Child {
         let host = |port: u64| format!("127.0.0.1:{port}");
         let port = u64::from(self.port);
-        let folder = self.dir.path().join(format!("node-{id}"));
+        let dir = self.dir.path().join(format!("node-{id}"));
         let mut args = vec![
             "server".to_owned(),
             format!("--listen={}", self.addr(id)),
-            format!("--data-dir={}", folder.display()),
+            format!("--data-dir={}", dir.display()),
             format!("--node-id={id}"),
-            // Where the others find it: behind the proxy.
+            // The other nodes reach it through the proxy.
             format!("--announce={}", host(port + 10 + id)),
             format!("--http-listen={}", host(port + 3_000 + id)),
         ];
         args.extend(PARAMETERS.map(|pair| format!("--set={pair}")));
         if id > 1 {
-            // There, too: nodes without a leader look for others where they have joined.
+            // This also goes through the proxy, because a node without a leader searches for members at its `--join` addresses.
             args.push(format!("--join={}", host(port + 11)));
             let secret = self.dir.path().join("node-1").join("cluster-secret");
             args.push(format!("--cluster-secret-file={}", secret.display()));
@@ -212,7 +211,7 @@ impl Cluster {
         spawn(&args, &self.log(id), self.bug)
     }
 
-    /// SIGKILL, and the same again.
+    /// Kills a node with SIGKILL and starts it again.
     fn restart(&mut self, id: u64) {
         let at = id as usize - 1;
         self.nodes[at].kill().unwrap();
@@ -221,18 +220,18 @@ impl Cluster {
     }
 
     fn voters(&self) -> Option<usize> {
-        let members = ask(&self.addr(1), &["QUORATE", "NODE", "LIST"])?;
+        let members = request(&self.addr(1), &["QUORATE", "NODE", "LIST"])?;
         let votes = |member: &&Value| {
             matches!(field(member, "role").and_then(Value::as_str), Some("leader" | "follower"))
         };
         Some(members.as_array()?.iter().filter(votes).count())
     }
 
-    /// The leader, once every node knows the same.
+    /// Waits until all nodes agree on the leader, and returns it.
     fn leader(&self) -> u64 {
         eventually("all nodes know the same leader", || {
             let states: Vec<Value> =
-                NODES.map(|id| ask(&self.addr(id), &["QUORATE", "STATUS"])).collect::<Option<_>>()?;
+                NODES.map(|id| request(&self.addr(id), &["QUORATE", "STATUS"])).collect::<Option<_>>()?;
             let known = |state| Some((field(state, "term")?, field(state, "leader")?));
             let first = known(&states[0])?;
             let Value::Int(leader) = first.1 else { return None };
@@ -246,7 +245,7 @@ impl Cluster {
     }
 
     fn heal(&self) {
-        let ways: Vec<Way> = NODES.flat_map(|from| NODES.map(move |to| (from, to))).collect();
+        let ways: Vec<Link> = NODES.flat_map(|from| NODES.map(move |to| (from, to))).collect();
         self.network.heal(&ways, true);
     }
 }
@@ -266,48 +265,48 @@ impl Drop for Cluster {
     }
 }
 
-/// A read that was answered.
+/// A completed read.
 #[derive(Debug)]
-struct Seen {
+struct CompletedRead {
     begin: Duration,
     end: Duration,
     value: Value,
 }
 
-/// What happened in a round; all times are since the leader lost the third node.
+/// The events of a round. All times count from the leader's partition from the third node.
 #[derive(Debug)]
 struct Round {
-    /// The voter's new process.
+    /// When the voter was restarted.
     started: Duration,
-    /// The new leader's acknowledgement of the write.
+    /// When the new leader acknowledged the write.
     written: Duration,
-    /// What the old leader answered.
-    reads: Vec<Seen>,
+    /// The reads that the old leader served.
+    reads: Vec<CompletedRead>,
 }
 
 impl Round {
-    /// Reads that began when the write had been acknowledged, and did not show it.
-    fn stale(&self) -> Vec<&Seen> {
-        let old = |seen: &&Seen| seen.begin > self.written && seen.value == Value::Bulk(BEFORE.into());
+    /// The reads that began after the write was acknowledged and did not see it.
+    fn stale(&self) -> Vec<&CompletedRead> {
+        let old =
+            |seen: &&CompletedRead| seen.begin > self.written && seen.value == Value::Bulk(BEFORE.into());
         self.reads.iter().filter(old).collect()
     }
 
-    /// Whether the old leader still answered when the third node had asked for votes: then an election could have
-    /// made its answers wrong.
+    /// Whether the old leader still served reads after the third node had campaigned. Only then could an election have made them stale.
     fn counts(&self) -> bool {
-        self.reads.iter().any(|seen| seen.end > at(HAS_ASKED) && matches!(seen.value, Value::Bulk(_)))
+        self.reads.iter().any(|seen| seen.end > at(HAS_CAMPAIGNED) && matches!(seen.value, Value::Bulk(_)))
     }
 }
 
-/// The race; see the module.
+/// Runs one round of the race in the module comment.
 fn race(cluster: &mut Cluster) -> Round {
     let leader = cluster.leader();
     let others: Vec<u64> = NODES.filter(|id| *id != leader).collect();
     let (voter, third) = (others[0], others[1]);
-    answers(&cluster.addr(leader), &["SET", "key", BEFORE], &Value::Simple("OK".into()));
+    wait_for_reply(&cluster.addr(leader), &["SET", "key", BEFORE], &Value::Simple("OK".into()));
     for id in others {
-        // It has the entry: else it could not win an election.
-        answers(&cluster.addr(id), &["GET", "key"], &Value::Bulk(BEFORE.into()));
+        // The node needs this entry to be able to win an election.
+        wait_for_reply(&cluster.addr(id), &["GET", "key"], &Value::Bulk(BEFORE.into()));
     }
 
     let begin = Instant::now();
@@ -316,13 +315,13 @@ fn race(cluster: &mut Cluster) -> Round {
     let ended = AtomicBool::new(false);
     let round = thread::scope(|scope| {
         let reader = scope.spawn(|| read(&old, begin, &ended));
-        let end = End(&ended);
+        let end = StopOnDrop(&ended);
         sleep_until(begin + at(LOSES_VOTER));
         cluster.cut(leader, voter);
         let started = begin.elapsed();
         cluster.restart(voter);
-        // It waits for whoever leads next.
-        answers(&next, &["SET", "key", AFTER], &Value::Simple("OK".into()));
+        // This write waits for the next leader.
+        wait_for_reply(&next, &["SET", "key", AFTER], &Value::Simple("OK".into()));
         let written = begin.elapsed();
         sleep_until(begin + at(LOSES_VOTER + 1.2).max(written + at(0.2)));
         drop(end);
@@ -336,23 +335,23 @@ fn sleep_until(time: Instant) {
     thread::sleep(time.saturating_duration_since(Instant::now()));
 }
 
-/// Ends the reader, whatever becomes of the round: it would be waited for.
-struct End<'a>(&'a AtomicBool);
+/// Stops the reader thread even if the round panics, because the scope waits for it.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Reads the key again and again on one connection.
-fn read(addr: &str, since: Instant, ended: &AtomicBool) -> Vec<Seen> {
-    let mut line = Line::open(addr).unwrap();
+/// Reads the key in a loop on one connection.
+fn read(addr: &str, since: Instant, ended: &AtomicBool) -> Vec<CompletedRead> {
+    let mut line = Connection::open(addr).unwrap();
     let mut reads = Vec::new();
     while !ended.load(Ordering::Relaxed) {
         let begin = since.elapsed();
         let reply = line.call(&["GET", "key"], || !ended.load(Ordering::Relaxed));
-        reads.extend(reply.map(|value| Seen { begin, end: since.elapsed(), value }));
+        reads.extend(reply.map(|value| CompletedRead { begin, end: since.elapsed(), value }));
         thread::sleep(Duration::from_millis(5));
     }
     reads
@@ -367,30 +366,30 @@ fn a_voter_that_restarts_within_the_lease_makes_no_read_stale() {
         let stale = round.stale();
         assert!(stale.is_empty(), "written at {:?}, and then: {stale:?}", round.written);
         let silence = round.written - round.started;
-        assert!(silence >= at(SILENCE), "the voter had voted before {silence:?} after its start");
+        assert!(silence >= at(SILENCE), "the voter voted within {silence:?} of its start");
         counted += usize::from(round.counts());
         if counted == 2 {
             return;
         }
     }
-    panic!("the leader's answers ended before the third node asked for votes, in two rounds at least");
+    panic!("in too many rounds the leader stopped serving reads before the third node campaigned");
 }
 
-/// The race above is one that a node without the guard loses.
+/// Shows that the race above detects a node without the guard.
 #[test]
-fn without_its_guard_it_does() {
-    if !quorate_planted::BY_ENVIRONMENT {
+fn without_the_guard_a_read_is_stale() {
+    if !quorate_inject::BY_ENVIRONMENT {
         eprintln!(
-            "LEFT OUT: no bug can be planted in this build of the program, so nothing shows that the race can be \
-             lost. `cargo nextest run --workspace` builds one that can."
+            "LEFT OUT: this build cannot inject bugs, so nothing shows that the race can be lost. `cargo nextest run --workspace` \
+             builds one that can."
         );
-        let required = std::env::var_os("QUORATE_TEST_PLANTS").is_some();
-        assert!(!required, "QUORATE_TEST_PLANTS asks for what this build has not");
+        let required = std::env::var_os("QUORATE_TEST_INJECTION").is_some();
+        assert!(!required, "QUORATE_TEST_INJECTION is set, but this build cannot inject bugs");
         return;
     }
     let mut cluster = Cluster::start(17_140, Some(GUARD));
-    let told = std::fs::read_to_string(cluster.log(1)).unwrap();
-    assert!(told.contains("BREAKS ITS PROMISES") && told.contains(GUARD), "{told}");
+    let logged = std::fs::read_to_string(cluster.log(1)).unwrap();
+    assert!(logged.contains("BREAKS ITS PROMISES") && logged.contains(GUARD), "{logged}");
     for _ in 0..5 {
         if !race(&mut cluster).stale().is_empty() {
             return;
@@ -399,22 +398,22 @@ fn without_its_guard_it_does() {
     panic!("no stale read: this test would not notice it if the guard were gone");
 }
 
-/// A name that is none ends a node that could plant it. Others do not even look.
+/// An unknown bug name stops a build that can inject bugs. Other builds ignore the variable.
 #[test]
-fn only_builds_for_tests_look_for_a_bug_to_plant() {
+fn only_builds_for_tests_look_for_a_bug_to_inject() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let args =
         ["server", "--listen", "127.0.0.1:17180", "--data-dir", data.to_str().unwrap()].map(str::to_owned);
     let log = dir.path().join("log");
     let mut node = spawn(&args, &log, Some("Nonsense"));
-    if quorate_planted::BY_ENVIRONMENT {
-        let end = eventually("the node ends", || node.try_wait().unwrap());
+    if quorate_inject::BY_ENVIRONMENT {
+        let end = eventually("the node exits", || node.try_wait().unwrap());
         assert_eq!(end.code(), Some(1));
-        let told = std::fs::read_to_string(log).unwrap();
-        assert!(told.contains("Nonsense") && told.contains(GUARD), "{told}");
+        let logged = std::fs::read_to_string(log).unwrap();
+        assert!(logged.contains("Nonsense") && logged.contains(GUARD), "{logged}");
     } else {
-        eventually("the node serves", || ask("127.0.0.1:17180", &["PING"]));
+        eventually("the node serves", || request("127.0.0.1:17180", &["PING"]));
         node.kill().unwrap();
         node.wait().unwrap();
     }

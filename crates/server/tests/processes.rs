@@ -1,9 +1,5 @@
-//! The program as its users run it: real processes, real ports, real signals.
-#![allow(
-    clippy::disallowed_types,
-    clippy::disallowed_methods,
-    reason = "runs the program from outside, as a user does"
-)]
+//! End-to-end tests of the binary, with real processes, ports and signals.
+#![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "runs the binary as a user does")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
-/// How long anything may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of every step, generous for a busy host.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A process that does not outlive its test.
 struct Running(Child);
@@ -33,9 +29,9 @@ impl Running {
         send(self.0.id(), signal);
     }
 
-    /// Waits for its end: the exit code.
+    /// Waits for the process to exit, and returns its exit code.
     fn end(&mut self) -> Option<i32> {
-        eventually("the process ends", || self.0.try_wait().unwrap()).code()
+        eventually("the process exits", || self.0.try_wait().unwrap()).code()
     }
 }
 
@@ -46,13 +42,13 @@ impl Drop for Running {
     }
 }
 
-/// `quorate dev` on a folder, ready; and what its cluster.json says.
+/// Starts `quorate dev` in a directory and waits until it is ready. Also returns its cluster.json.
 fn dev(dir: &Path, args: &[&str]) -> (Running, Json) {
-    let folder = dir.to_str().unwrap();
-    let mut dev = Running::start(QUORATE, &[&["dev", "--data-dir", folder], args].concat());
+    let path = dir.to_str().unwrap();
+    let mut dev = Running::start(QUORATE, &[&["dev", "--data-dir", path], args].concat());
     let file = dir.join("cluster.json");
     let cluster = eventually("the cluster comes up", || {
-        assert_eq!(dev.0.try_wait().unwrap(), None, "quorate dev ended");
+        assert_eq!(dev.0.try_wait().unwrap(), None, "quorate dev exited");
         std::fs::read(&file).ok().map(|bytes| serde_json::from_slice(&bytes).unwrap())
     });
     (dev, cluster)
@@ -63,19 +59,19 @@ fn send(pid: u32, signal: Signal) {
     kill_process(pid, signal).unwrap();
 }
 
-fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
-        assert!(begin.elapsed() < PATIENCE, "not after {PATIENCE:?}: {what}");
+        assert!(begin.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// What a node answers, if it does.
-fn ask(addr: &str, args: &[&str]) -> Option<Value> {
+/// Sends a command on a new connection. Returns `None` if there is no reply.
+fn call(addr: &str, args: &[&str]) -> Option<Value> {
     let mut stream = TcpStream::connect(addr).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     let mut request = Vec::new();
@@ -94,9 +90,9 @@ fn ask(addr: &str, args: &[&str]) -> Option<Value> {
     }
 }
 
-/// The value that a node has for a key; an error is its text.
+/// The value of a key, or the text of the error reply.
 fn get(addr: &str, key: &str) -> Option<String> {
-    let reply = ask(addr, &["GET", key])?;
+    let reply = call(addr, &["GET", key])?;
     reply.as_str().or(reply.as_error()).map(str::to_owned)
 }
 
@@ -104,7 +100,7 @@ fn status(addr: &str) -> Output {
     Command::new(QUORATE).args(["status", "--json", "--addr", addr]).output().unwrap()
 }
 
-/// The number of the leader, once a node knows one that answers.
+/// Waits until the node knows a reachable leader, and returns the leader's ID.
 fn leader(addr: &str) -> u64 {
     eventually("there is a leader", || {
         let output = status(addr);
@@ -130,19 +126,16 @@ fn node(cluster: &Json, id: u64) -> &Json {
     cluster["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).unwrap()
 }
 
-/// no-lost-ack, fast-failover: the tour that users take.
+/// no-lost-ack, fast-failover: runs `quorate demo`.
 #[test]
 fn the_demo_loses_nothing() {
     let output = Command::new(QUORATE).arg("demo").output().unwrap();
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}{}", String::from_utf8_lossy(&output.stderr));
-    for line in [
-        "the leader, is killed",
-        "caught up",
-        "all nodes hold the same",
-        "Nothing that was acknowledged is lost",
-    ] {
-        assert!(told.contains(line), "{line:?} is missing:\n{told}");
+    let logged = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{logged}{}", String::from_utf8_lossy(&output.stderr));
+    for line in
+        ["killed the leader", "caught up", "all nodes have the same data", "No acknowledged write was lost"]
+    {
+        assert!(logged.contains(line), "{line:?} is missing:\n{logged}");
     }
 }
 
@@ -152,15 +145,15 @@ fn a_dead_node_stays_dead_until_its_command_line_runs_again() {
     let (mut dev, cluster) = dev(dir.path(), &["--port", "17010"]);
     assert_eq!(cluster["nodes"].as_array().unwrap().len(), 3);
     assert_eq!((addr(&cluster, 2), text(&node(&cluster, 2)["http"])), ("127.0.0.1:17011", "127.0.0.1:20011"));
-    assert_eq!(ask(addr(&cluster, 1), &["SET", "key", "before"]), Some(Value::Simple("OK".into())));
+    assert_eq!(call(addr(&cluster, 1), &["SET", "key", "before"]), Some(Value::Simple("OK".into())));
 
     let killed = leader(addr(&cluster, 1));
     send(pid(&cluster, killed), Signal::KILL);
     let survivor = addr(&cluster, if killed == 1 { 2 } else { 1 });
     assert_ne!(leader(survivor), killed);
     assert_eq!(get(survivor, "key").as_deref(), Some("before"));
-    assert_eq!(ask(survivor, &["SET", "key", "after"]), Some(Value::Simple("OK".into())));
-    assert_eq!(ask(addr(&cluster, killed), &["PING"]), None, "nobody asked for it to come back");
+    assert_eq!(call(survivor, &["SET", "key", "after"]), Some(Value::Simple("OK".into())));
+    assert_eq!(call(addr(&cluster, killed), &["PING"]), None, "it is not restarted without --restart");
 
     let argv: Vec<&str> = node(&cluster, killed)["argv"].as_array().unwrap().iter().map(text).collect();
     let _again = Running::start(argv[0], &argv[1..]);
@@ -173,24 +166,27 @@ fn a_dead_node_stays_dead_until_its_command_line_runs_again() {
 }
 
 #[test]
-fn the_same_folder_brings_the_same_cluster_back() {
+fn the_same_dir_brings_the_same_cluster_back() {
     let dir = tempfile::tempdir().unwrap();
     let (mut first, cluster) = dev(dir.path(), &["--port", "17020"]);
-    assert_eq!(ask(addr(&cluster, 3), &["SET", "key", "kept"]), Some(Value::Simple("OK".into())));
+    assert_eq!(call(addr(&cluster, 3), &["SET", "key", "kept"]), Some(Value::Simple("OK".into())));
 
-    // While it runs, a second one is refused and disturbs nothing.
-    let folder = dir.path().to_str().unwrap();
-    let second = Command::new(QUORATE).args(["dev", "--data-dir", folder]).output().unwrap();
+    // A second `quorate dev` on the same directory is refused, and does not disturb the first.
+    let path = dir.path().to_str().unwrap();
+    let second = Command::new(QUORATE).args(["dev", "--data-dir", path]).output().unwrap();
     assert_eq!(second.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&second.stderr).contains("17020"), "{second:?}");
     assert!(dir.path().join("cluster.json").exists());
 
     first.signal(Signal::INT);
     assert_eq!(first.end(), Some(0));
-    assert!(!dir.path().join("cluster.json").exists(), "whoever waits for it would find dead nodes");
+    assert!(
+        !dir.path().join("cluster.json").exists(),
+        "a script that waits for the file would find dead nodes"
+    );
     let (mut again, cluster) = dev(dir.path(), &[]);
     assert_eq!(addr(&cluster, 1), "127.0.0.1:17020");
-    assert_eq!(ask(addr(&cluster, 2), &["GET", "key"]), Some(Value::Bulk("kept".into())));
+    assert_eq!(call(addr(&cluster, 2), &["GET", "key"]), Some(Value::Bulk("kept".into())));
     again.signal(Signal::TERM);
     assert_eq!(again.end(), Some(0));
 }
@@ -210,7 +206,7 @@ fn nodes_never_outlive_dev() {
 fn with_restart_a_dead_node_comes_back_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let (_dev, cluster) = dev(dir.path(), &["--port", "17040", "--nodes", "1", "--restart"]);
-    assert_eq!(ask(addr(&cluster, 1), &["SET", "key", "kept"]), Some(Value::Simple("OK".into())));
+    assert_eq!(call(addr(&cluster, 1), &["SET", "key", "kept"]), Some(Value::Simple("OK".into())));
     send(pid(&cluster, 1), Signal::KILL);
     let value = eventually("the node is back", || get(addr(&cluster, 1), "key"));
     assert_eq!(value, "kept");
@@ -225,7 +221,10 @@ fn one_node_serves_alone_and_stops_cleanly() {
     let data = dir.path().join("data");
     let args = ["server", "--listen", "127.0.0.1:17050", "--data-dir", data.to_str().unwrap()];
     let mut server = Running::start(QUORATE, &args);
-    let pong = eventually("the node serves", || ask("127.0.0.1:17050", &["PING"]));
+    let pong = eventually("the node serves", || {
+        call("127.0.0.1:17050", &["PING"])
+            .filter(|reply| !reply.as_error().is_some_and(|text| text.starts_with("LOADING")))
+    });
     assert_eq!(pong, Value::Simple("PONG".into()));
     assert_eq!(leader("127.0.0.1:17050"), 1);
 
@@ -235,13 +234,13 @@ fn one_node_serves_alone_and_stops_cleanly() {
     http.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 
-    // Another one on the same port is told what to change.
+    // A second node on the same port fails, and names the option to change.
     let other = dir.path().join("other");
     let args = ["server", "--listen", "127.0.0.1:17050", "--data-dir", other.to_str().unwrap()];
     let refused = Command::new(QUORATE).args(args).output().unwrap();
     assert_eq!(refused.status.code(), Some(1));
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(told.contains("127.0.0.1:17050") && told.contains("--listen"), "{told}");
+    let logged = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(logged.contains("127.0.0.1:17050") && logged.contains("--listen"), "{logged}");
 
     server.signal(Signal::TERM);
     assert_eq!(server.end(), Some(0));
@@ -265,10 +264,10 @@ fn a_command_line_that_makes_no_sense_is_refused() {
     assert_eq!(output.status.code(), Some(2));
 }
 
-/// An entry that ends its process ends every later start, too. The node says which one it is, and a folder can go on without it.
+/// An entry that crashes the process also crashes every restart. The node logs its index, and `quorate recover` can drop it.
 #[test]
-fn an_entry_that_ends_the_process_is_named() {
-    if !quorate_planted::BY_ENVIRONMENT {
+fn an_entry_that_crashes_the_process_is_logged() {
+    if !quorate_inject::BY_ENVIRONMENT {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -280,22 +279,22 @@ fn an_entry_that_ends_the_process_is_named() {
         let file = std::fs::File::create(&log).unwrap();
         let mut command = Command::new(QUORATE);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
-        command.env_remove("QUORATE_PLANT_BUG");
+        command.env_remove("QUORATE_INJECT_BUG");
         if let Some(bug) = bug {
-            command.env("QUORATE_PLANT_BUG", bug);
+            command.env("QUORATE_INJECT_BUG", bug);
         }
         Running(command.spawn().unwrap())
     };
-    let told = || std::fs::read_to_string(&log).unwrap();
-    let bug = Some("EntryEndsProcess");
+    let logged = || std::fs::read_to_string(&log).unwrap();
+    let bug = Some("EntryCrashesProcess");
 
     let mut node = start(bug);
     let ok = Some(Value::Simple("OK".into()));
-    eventually("it serves", || (ask(addr, &["SET", "key", "kept"]) == ok).then_some(()));
-    assert_eq!(ask(addr, &["SET", "bad", "no node outlives this"]), None);
+    eventually("it serves", || (call(addr, &["SET", "key", "kept"]) == ok).then_some(()));
+    assert_eq!(call(addr, &["SET", "bad", "no node outlives this"]), None);
     assert_ne!(node.end(), Some(0));
-    let told_at_once = told();
-    let (_, entry) = told_at_once.split_once("ends while it carries out entry ").expect("it says which");
+    let panic_log = logged();
+    let (_, entry) = panic_log.split_once("while applying entry ").expect("the log names the entry");
     let entry: u64 = entry.split(' ').next().unwrap().parse().unwrap();
     let mut again = start(bug);
     assert_ne!(again.end(), Some(0));
@@ -303,12 +302,12 @@ fn an_entry_that_ends_the_process_is_named() {
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-r").args([&data, &copy]).status().unwrap().success());
     let node = start(None);
-    eventually("another program carries it out", || {
+    eventually("a build without the bug applies the entry", || {
         get(addr, "bad").filter(|value| value == "no node outlives this")
     });
     let line =
-        format!("the last start of this node ended at entry {entry} of the log, before it had caught up");
-    assert!(told().contains(&line), "{}", told());
+        format!("the previous run of this node ended at entry {entry} of the log, before it had caught up");
+    assert!(logged().contains(&line), "{}", logged());
     drop(node);
 
     let before = format!("{entry}:1");
@@ -318,14 +317,14 @@ fn an_entry_that_ends_the_process_is_named() {
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&copy, &data).unwrap();
     let _node = start(bug);
-    eventually("the folder goes on without it", || get(addr, "key").filter(|value| value == "kept"));
-    assert_eq!(ask(addr, &["EXISTS", "bad"]), Some(Value::Int(0)));
+    eventually("the node runs without the entry", || get(addr, "key").filter(|value| value == "kept"));
+    assert_eq!(call(addr, &["EXISTS", "bad"]), Some(Value::Int(0)));
 }
 
-/// A command that panics gets an error, and the node goes on, also after it has replayed that command at its next start.
+/// A command that panics gets an error reply. The node keeps running, also when it replays that command after a restart.
 #[test]
 fn a_panic_in_a_command_is_answered_logged_and_counted() {
-    if !quorate_planted::BY_ENVIRONMENT {
+    if !quorate_inject::BY_ENVIRONMENT {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -335,12 +334,12 @@ fn a_panic_in_a_command_is_answered_logged_and_counted() {
         let mut command = Command::new(QUORATE);
         command.args(["server", "--listen", addr, "--data-dir", data.to_str().unwrap()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
-        Running(command.env("QUORATE_PLANT_BUG", "HandlerPanics").spawn().unwrap())
+        Running(command.env("QUORATE_INJECT_BUG", "HandlerPanics").spawn().unwrap())
     };
     let node = start();
-    eventually("it serves", || ask(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(0)));
+    eventually("it serves", || call(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(0)));
     for line in [&["APPEND", "panic", "x"][..], &["GET", "panic"]] {
-        let reply = ask(addr, line).expect("a reply");
+        let reply = call(addr, line).expect("a reply");
         assert!(reply.as_error().is_some_and(|text| text.starts_with("ERR internal error")), "{reply:?}");
     }
     assert!(std::fs::read_to_string(&log).unwrap().contains("a command was stopped in entry"));
@@ -350,5 +349,5 @@ fn a_panic_in_a_command_is_answered_logged_and_counted() {
     assert!(page.contains("\nquorate_command_panics_total 2\n"), "{page}");
     drop(node);
     let _node = start();
-    eventually("it serves again", || ask(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(1)));
+    eventually("it serves again", || call(addr, &["DBSIZE"]).filter(|reply| *reply == Value::Int(1)));
 }

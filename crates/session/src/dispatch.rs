@@ -1,55 +1,58 @@
-//! From a command line to where it is carried out.
+//! Command dispatch: checks a command, and routes it to a shard, to a cross-shard transaction or to a session handler.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `admission` | ACL, renamed-command and DEBUG checks |
+//! | `multi` | MULTI, EXEC, DISCARD and WATCH |
+//! | `cross_shard` | starts commands that touch several shards |
+//! | `pipeline`, `pipeline_by_slot` | batches pipelined commands when there are several shards |
+//! | `redirect` | MOVED redirects |
 
-mod burst;
+pub(crate) mod admission;
+pub(crate) mod cross_shard;
 mod multi;
+pub(crate) mod pipeline;
+pub(crate) mod pipeline_by_slot;
 mod redirect;
-mod shares;
 
 use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
 use quorate_keyspace::command::{self, Command, Flags, Handler};
-use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply, Spread};
-use quorate_planted::{Bug, is_planted};
+use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Replica, Transaction};
 
-use crate::across;
-use crate::admission::admit;
+use crate::commands::multi::{Queue, Watches};
 use crate::commands::{self, Action};
-use crate::connection::{Connection, Lane, ReplyMode};
+use crate::connection::{Connection, LARGE_BYTES, Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::Node;
-use crate::session::READS_PENDING_MAX;
 use crate::stats::Monitors;
-use crate::transaction::{Queue, Watches};
+use admission::admit;
 
-pub(crate) use redirect::Signpost;
-
-/// What became of a command.
+/// The result of dispatching a command.
 pub(crate) enum Dispatch {
-    /// It is answered, or will be.
+    /// The command has its reply, or is in flight.
     Done,
-    /// It must be dispatched again when nothing of this connection is under way.
+    /// Dispatch it again when the connection has no command in flight.
     WhenIdle,
-    /// It must be dispatched again when fewer commands of this connection are under way.
+    /// Dispatch it again when the connection has fewer commands in flight.
     WhenFewer,
-    /// It must be dispatched again in a moment.
+    /// Dispatch it again after a short pause.
     Soon,
-    /// It is counted already, and handed on by [`State::hand_on_large`].
+    /// The command is large. It is already counted as in flight, and [`State::submit_large`] must submit it.
     Large,
-    /// It must be dispatched again when CLIENT PAUSE has ended.
+    /// Dispatch it again when CLIENT PAUSE has ended.
     WhenResumed,
-    /// It must be dispatched again when the connection listens to nothing any more.
-    WhenLeft,
-    /// It takes time; the connection's next command waits for it. Nothing of the connection is under way.
+    /// Dispatch it again when all subscriptions of the connection have been removed.
+    WhenUnsubscribed,
+    /// The command runs asynchronously, and the next one waits for it. No other command of the connection is in flight.
     Async(Pin<Box<dyn Future<Output = ()>>>),
 }
-
-/// From this size on a write or a transaction is copied in steps.
-pub(crate) const LARGE_BYTES: usize = 4 << 20;
 
 pub(crate) const NOAUTH: CommandError = CommandError::fixed("NOAUTH Authentication required.");
 pub(crate) const LOADING: CommandError = CommandError::fixed(
@@ -59,31 +62,31 @@ pub(crate) const LOADING: CommandError = CommandError::fixed(
 pub(crate) const WITNESS: CommandError = CommandError::fixed(
     "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the others",
 );
-/// What touches data, which a connection in MONITOR does not.
+/// The flags of commands that access data, which a MONITOR connection may not send.
 const DATA: Flags = Flags::WRITE.union(Flags::READONLY).union(Flags::MAY_REPLICATE);
 const MONITORS_ONLY: CommandError =
     CommandError::fixed("ERR a connection in MONITOR takes no commands on data");
 
-/// The session's side of a connection.
+/// The dispatch state of a connection, which only its session uses.
 pub(crate) struct State {
     pub(crate) node: Rc<Node>,
     pub(crate) connection: Rc<Connection>,
     client: Rc<dyn Client>,
-    /// What has arrived at once.
-    burst: RefCell<burst::Burst>,
-    /// What that is redirected by.
-    routes: Option<Rc<redirect::Routes>>,
+    /// Pipelined commands that have been gathered and not yet submitted.
+    pipeline: RefCell<pipeline::Pipeline>,
+    /// The routes by which the current pipeline is redirected.
+    routes: Option<Rc<crate::node::routes::Routes>>,
     queue: Option<Queue>,
-    /// A transaction that is to be executed, and is large.
+    /// A large transaction that waits to be submitted.
     large: Option<Transaction>,
     watches: Rc<RefCell<Watches>>,
-    /// A transaction under way may change the database.
+    /// A transaction in flight may change connection state, such as the selected database.
     selects: bool,
     was_authenticated: bool,
-    /// The command that is being looked at: a refusal counts for it.
-    looked_at: Option<&'static Command>,
-    /// The command that the session itself answers: it counts when its answer is written. Without arguments, its name.
-    at_hand: Option<(&'static Command, Vec<Vec<u8>>)>,
+    /// The command being dispatched. A refusal counts in its statistics.
+    dispatching: Option<&'static Command>,
+    /// The command that the session itself is executing. It is counted when its reply is written. Empty arguments stand for its name.
+    current: Option<(&'static Command, Vec<Vec<u8>>)>,
 }
 
 impl State {
@@ -95,15 +98,15 @@ impl State {
             node,
             connection,
             client,
-            burst: RefCell::default(),
+            pipeline: RefCell::default(),
             routes: None,
             queue: None,
             large: None,
             watches,
             selects: false,
             was_authenticated,
-            looked_at: None,
-            at_hand: None,
+            dispatching: None,
+            current: None,
         }
     }
 
@@ -118,8 +121,8 @@ impl State {
         self.queue.as_ref().map_or(0, |queue| queue.bytes)
     }
 
-    /// There is no memory for what MULTI has queued: EXEC will say that nothing was applied.
-    pub(crate) fn give_up_queued(&mut self) {
+    /// Discards the commands that MULTI has queued, for lack of memory. EXEC will abort.
+    pub(crate) fn discard_queued(&mut self) {
         if let Some(queue) = &mut self.queue {
             queue.broken = true;
             queue.bytes = 0;
@@ -127,16 +130,16 @@ impl State {
         }
     }
 
-    /// Answers bytes that are not RESP, and ends the connection.
+    /// Replies to input that is not valid RESP, and closes the connection.
     pub(crate) fn protocol_error(&self, text: &str) {
         let error = CommandError::new(format!("ERR {text}"));
         self.connection.reply(&mut |r| r.error(&error));
         self.connection.quit.set(true);
     }
 
-    /// Carries a command out, or hands it on.
+    /// Executes a command, or submits it to a replica.
     pub(crate) fn dispatch(&mut self, args: &[&[u8]]) -> Dispatch {
-        if self.is_apart() {
+        if self.would_overtake() {
             return Dispatch::WhenIdle;
         }
         if self.selects {
@@ -144,16 +147,17 @@ impl State {
                 return Dispatch::WhenIdle;
             }
             self.selects = false;
-            self.caching_is_over();
+            self.reset_caching();
         }
         let c = &self.connection;
         if c.reply_mode.get() == ReplyMode::SkipNext {
             c.reply_mode.set(ReplyMode::Skip);
         }
-        self.at_hand = None;
+        self.current = None;
         let before = c.last_command.get();
-        let resolved = command::resolve(args).or_else(|error| of_session(args).unwrap_or(Err(error)));
-        self.looked_at = resolved.as_ref().ok().copied().or_else(|| command::named(args));
+        let resolved =
+            command::resolve(args).or_else(|error| resolve_session_command(args).unwrap_or(Err(error)));
+        self.dispatching = resolved.as_ref().ok().copied().or_else(|| command::named(args));
         let command = match resolved {
             Ok(command) => command,
             Err(error) if args[0].eq_ignore_ascii_case(b"exec") => return self.refuse_exec(&error),
@@ -166,7 +170,7 @@ impl State {
             }
             Err(error) => return self.refuse(&error),
         };
-        if let Some(refused) = self.refused_to_client(command, args) {
+        if let Some(refused) = self.check_client(command, args) {
             return refused;
         }
         match commands::without_passwords(command, args, || self.node.access.users()) {
@@ -176,13 +180,13 @@ impl State {
             }
             Err(error) if self.queue.is_some() => return self.refuse(&error),
             Err(error) => {
-                // It counts as carried out, with an error.
-                self.at_hand = Some((command, owned(args)));
-                self.in_order(move |_, reply| reply.error(&error));
+                // The statistics count this as a failed call, not as a rejected one.
+                self.current = Some((command, owned(args)));
+                self.reply_in_order(move |_, reply| reply.error(&error));
                 return Dispatch::Done;
             }
         }
-        if let Some(refused) = self.refused_now(command, args) {
+        if let Some(refused) = self.check_state(command, args) {
             return refused;
         }
         if self.node.is_paused(|| self.may_change(command, args)) && !is_exempt_from_pause(command) {
@@ -197,30 +201,30 @@ impl State {
             self.node.sample(args);
             return self.enqueue(command, args);
         }
-        let dispatched = self.carry_out(command, args);
-        // What must wait comes here again.
+        let dispatched = self.execute(command, args);
+        // A command that must wait is dispatched again, and counted then.
         if matches!(dispatched, Dispatch::Done | Dispatch::Large | Dispatch::Async(_)) {
             self.count_commands(1);
             self.node.sample(args);
-            self.looked_at = None;
+            self.dispatching = None;
             self.end_caching(command);
-            self.tell_monitors(command, args);
+            self.feed_monitors(command, args);
         } else {
-            // Nothing of it has happened: CLIENT LIST must not say that it waits, which CLIENT UNBLOCK could not end.
+            // The command has not started. CLIENT LIST must not show it as blocked, because CLIENT UNBLOCK could not end it.
             self.connection.last_command.set(before);
         }
         dispatched
     }
 
-    /// What this client may not send: it has to log in first, only listens, is not admitted, or the node is not ready.
-    fn refused_to_client(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
+    /// Refuses a command if the node is not ready or is a witness, or if the client is unauthenticated, in subscriber mode or not admitted.
+    fn check_client(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         let c = &self.connection;
         c.last_command.set(command.name);
         if !self.node.is_ready() {
-            return self.refused_while_loading(command, args);
+            return self.check_while_loading(command, args);
         }
         if c.early_login.borrow().is_some() {
-            return Some(self.deny(&Denied::Gone, command, args));
+            return Some(self.deny(&Denied::UserDeleted, command, args));
         }
         if !c.authenticated.get() && !command.flags.contains(Flags::NO_AUTH) {
             if self.node.requires_password() {
@@ -231,7 +235,7 @@ impl State {
         if self.node.is_witness && !runs_on_witness(command, args) {
             return Some(self.refuse(&WITNESS));
         }
-        if c.only_listens() && !runs_while_listening(command) {
+        if c.is_resp2_subscriber() && !runs_while_subscribed(command) {
             let name = command.name;
             return Some(self.refuse(&CommandError::new(format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
@@ -245,33 +249,32 @@ impl State {
         })
     }
 
-    /// Until the node has caught up it answers only how it fares, and only to whom it would tell that afterwards, as far as it
-    /// knows.
-    fn refused_while_loading(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
+    /// Until the node has caught up it serves only status commands, and only to clients that the cached users permit.
+    fn check_while_loading(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if command.flags.contains(Flags::NO_AUTH) {
             return None;
         }
         let Some(users) = self.node.known_users() else { return Some(self.refuse(&LOADING)) };
-        if !self.connection.authenticated.get() && !users.lets_anyone_in() {
+        if !self.connection.authenticated.get() && !users.allows_anonymous() {
             return Some(self.refuse_or_abort(command, &NOAUTH));
         }
         if !runs_while_loading(command, args) {
             return Some(self.refuse(&LOADING));
         }
-        let judged = users.judge(self.connection.user.get(), command, args);
-        judged.err().map(|denied| self.deny(&denied, command, args))
+        let checked = users.check(self.connection.user.get(), command, args);
+        checked.err().map(|denied| self.deny(&denied, command, args))
     }
 
-    /// What is refused in the state that the connection or the cluster is in.
-    fn refused_now(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
+    /// Refuses a command that the current state of the connection or the cluster does not allow.
+    fn check_state(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if self.connection.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
         }
         let writes = command.flags.contains(Flags::WRITE)
             || command.name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.writes);
         let runs = || matches!(command.name, "eval" | "evalsha" | "fcall");
-        // Scripts that say nothing of themselves may do what does not write: apply refuses the rest.
-        let may_write = || self.may_change(command, args) && !self.runs_silent_script(command, args);
+        // A script without declared flags may run as long as it only reads. Apply refuses its writes.
+        let may_write = || self.may_change(command, args) && !self.runs_script_without_flags(command, args);
         if (writes || runs())
             && let Some(error) = self.node.refuses_writes()
             && (writes || may_write())
@@ -287,7 +290,7 @@ impl State {
         {
             return Some(self.refuse_or_abort(command, &error));
         }
-        // Elsewhere apply refuses it, as the leader says.
+        // Outside MULTI, apply refuses such a command, based on the leader's memory.
         let may_need_memory = self.queue.is_some() && command.flags.contains(Flags::DENYOOM);
         if may_need_memory && self.node.replica.memory_is_short() {
             return Some(self.refuse_or_abort(command, &CommandError::OOM));
@@ -295,30 +298,38 @@ impl State {
         None
     }
 
-    /// Answers a command that nothing refuses, or hands it on.
-    fn carry_out(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
+    /// Executes or submits a command that has passed all checks.
+    fn execute(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         if let Some(origins) = &self.node.origins
-            && let Some(way) = origins.way_of(command, &self.node, &self.connection, args, self.reads_here())
+            && let Some(future) = origins.intercept(
+                command,
+                &self.node,
+                &self.connection,
+                args,
+                self.reads_locally(command, args),
+            )
         {
             let is_idle = self.connection.pending.get() == 0;
-            return if is_idle { Dispatch::Async(way) } else { Dispatch::WhenIdle };
+            return if is_idle { Dispatch::Async(future) } else { Dispatch::WhenIdle };
         }
         match command.name {
-            "multi" | "discard" | "exec" | "unwatch" => self.at_hand = Some((command, Vec::new())),
-            "select" => self.at_hand = Some((command, owned(args))),
+            "multi" | "discard" | "exec" | "unwatch" => self.current = Some((command, Vec::new())),
+            "select" => self.current = Some((command, owned(args))),
             _ => {}
         }
         let dispatched = match command.handler {
-            Handler::ReadOrWait { .. } if command.may_wait(args) => self.write(command, args),
+            Handler::ReadOrBlock { .. } if command.may_block(args) => self.write(command, args),
             Handler::Write(_) => self.write(command, args),
-            Handler::Read(_) | Handler::ReadOrWait { .. } => self.read(command, args),
-            Handler::Connection(_) if self.connection.only_listens() => self.session_command(command, args),
+            Handler::Read(_) | Handler::ReadOrBlock { .. } => self.read(command, args),
+            Handler::Connection(_) if self.connection.is_resp2_subscriber() => {
+                self.session_command(command, args)
+            }
             Handler::Connection(_) => self.connection_command(command, args),
-            Handler::Session | Handler::Aside(_) => self.session_command(command, args),
+            Handler::Session | Handler::SessionOrWrite(_) => self.session_command(command, args),
             Handler::Container => return self.refuse(&CommandError::wrong_arity(command.name)),
         };
         let is_logged = matches!(dispatched, Dispatch::Done | Dispatch::Large);
-        if is_logged && self.connection.lane.get() == Lane::Writes && command.may_wait(args) {
+        if is_logged && self.connection.lane.get() == Lane::Writes && command.may_block(args) {
             self.connection.unblocked.set(None);
             self.connection.waits_since.set(None);
             self.connection.may_block.set(true);
@@ -326,43 +337,43 @@ impl State {
         dispatched
     }
 
-    /// Whether others have written since the connection's last command, which is on its way: if that meets a hold, what would stand behind
-    /// them would run before it (R40).
-    pub(crate) fn is_apart(&self) -> bool {
+    /// Whether other clients have submitted writes since this connection's last write, which is still in flight. The next command must then
+    /// wait: if that write hit a lock, a command that is not adjacent to it would overtake it (R40).
+    pub(crate) fn would_overtake(&self) -> bool {
         let c = &self.connection;
-        self.node.shards.are_several()
+        self.node.shards.is_multi_shard()
             && self.gathered() == 0
             && c.pending.get() > 0
             && c.lane.get() == Lane::Writes
-            && !self.replica().continues(c.id)
+            && !self.replica().continues_pipeline(c.id)
     }
 
-    /// CLIENT CACHING holds for the next command, or the next transaction.
+    /// CLIENT CACHING applies only to the next command or transaction.
     fn end_caching(&self, command: &Command) {
         if self.queue.is_none() && command.name != "client|caching" {
-            self.caching_is_over();
+            self.reset_caching();
         }
     }
 
-    fn caching_is_over(&self) {
+    fn reset_caching(&self) {
         if let Some(tracked) = &*self.connection.tracked.borrow() {
             tracked.caching.set(None);
         }
     }
 
-    /// MONITOR.
-    fn tell_monitors(&self, command: &Command, args: &[&[u8]]) {
+    /// Sends a command to the MONITOR clients.
+    fn feed_monitors(&self, command: &Command, args: &[&[u8]]) {
         let monitors = &self.node.stats.monitors;
-        if monitors.there_are()
+        if monitors.is_active()
             && let Some(line) = Monitors::line(self.connection.db.get(), &self.connection.addr, command, args)
         {
-            monitors.tell(&line);
+            monitors.feed(&line);
         }
     }
 
-    /// Refuses what the user may not do.
+    /// Refuses a command that the ACL denies, and logs the denial.
     fn deny(&mut self, denied: &Denied, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        let place = if self.queue.is_some() { Place::Transaction } else { Place::Client };
+        let place = if self.queue.is_some() { CallContext::Transaction } else { CallContext::Client };
         if let Some(denial) = denied.denial(command, args) {
             self.connection.denied(&denial, place);
         }
@@ -370,16 +381,16 @@ impl State {
         self.refuse_or_abort(command, &error)
     }
 
-    /// Whether CLIENT PAUSE WRITE means this command.
+    /// Whether CLIENT PAUSE WRITE applies to this command.
     fn may_change(&self, command: &Command, args: &[&[u8]]) -> bool {
         match command.name {
             "exec" => self.queue.as_ref().is_some_and(|queue| queue.writes),
-            _ => self.node.replica.with_keyspace(|k| k.may_change(command, args)),
+            _ => self.node.replica.with_keyspace(|k| k.may_write(command, args)),
         }
     }
 
-    fn runs_silent_script(&self, command: &Command, args: &[&[u8]]) -> bool {
-        self.node.replica.with_keyspace(|k| k.runs_silent_script(command, args))
+    fn runs_script_without_flags(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.node.replica.with_keyspace(|k| k.runs_script_without_shebang(command, args))
     }
 
     fn may_debug(&self) -> bool {
@@ -394,8 +405,8 @@ impl State {
     fn write(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let is_large = args.iter().map(|arg| arg.len()).sum::<usize>() >= LARGE_BYTES;
         let mut shard = 0;
-        if self.node.shards.are_several() {
-            // It has an entry of its own, and could overtake what a hold stops.
+        if self.node.shards.is_multi_shard() {
+            // A large write gets its own entry, so it could overtake a command that a lock has stopped.
             if is_large && self.connection.pending.get() > 0 {
                 return Dispatch::WhenIdle;
             }
@@ -411,48 +422,48 @@ impl State {
             return Dispatch::Large;
         }
         if self.may_publish(command, args) {
-            self.tell_listeners(args[1..].iter().copied());
+            self.log_subscriber_counts(args[1..].iter().copied());
         }
         self.replica().write(&self.client, self.connection.db.get(), args);
         Dispatch::Done
     }
 
-    /// The replica in which the commands of the connection are under way, or were last.
+    /// The replica of the connection's commands in flight, or of the last ones.
     fn replica(&self) -> &Replica {
         self.node.replica_of(&self.connection)
     }
 
-    /// The one of several shards that a command goes to now. Otherwise what has become of it.
+    /// The shard to submit a command to. `Err` if it was gathered, was started as a cross-shard command, or must wait.
     fn route(&self, command: &'static Command, args: &[&[u8]], may_gather: bool) -> Result<usize, Dispatch> {
-        match self.node.shards.spread(command, args) {
-            Spread::Anywhere => Ok(0),
-            spread if may_gather && self.gathers(command, args, spread) => Err(Dispatch::Done),
-            Spread::One(shard) => Ok(shard),
-            Spread::Several if self.connection.pending.get() > 0 => Err(Dispatch::WhenIdle),
-            Spread::Several => {
-                self.connection.begin_alone();
-                across::command(self.node.clone(), self.connection.clone(), command, args);
+        match self.node.shards.shard_set(command, args) {
+            ShardSet::Anywhere => Ok(0),
+            spread if may_gather && self.try_gather(command, args, spread) => Err(Dispatch::Done),
+            ShardSet::One(shard) => Ok(shard),
+            ShardSet::Several if self.connection.pending.get() > 0 => Err(Dispatch::WhenIdle),
+            ShardSet::Several => {
+                self.connection.begin_exclusive();
+                cross_shard::command(self.node.clone(), self.connection.clone(), command, args);
                 Err(Dispatch::Done)
             }
         }
     }
 
-    /// Whether a command may ask, when it is carried out, how many listen to a channel, and anybody listens at all.
+    /// Whether a command may need subscriber counts when it is applied, and there are any subscribers.
     fn may_publish(&self, command: &Command, args: &[&[u8]]) -> bool {
         let node = &self.node;
-        node.channels.are_there() && node.replica.with_keyspace(|k| k.may_publish(command, args))
+        node.channels.has_subscribers() && node.replica.with_keyspace(|k| k.may_publish(command, args))
     }
 
-    /// Has the log say how many do, with what is written next. `named` are the channels that it may mean.
-    fn tell_listeners<'a>(&self, named: impl Iterator<Item = &'a [u8]>) {
-        let told = self.node.channels.for_log(named);
-        if !told.is_empty() {
-            self.replica().tell_listeners(&told);
+    /// Adds the subscriber counts to the next log entry. `named` are the arguments that may be channel names.
+    fn log_subscriber_counts<'a>(&self, named: impl Iterator<Item = &'a [u8]>) {
+        let counts = self.node.channels.counts_for_log(named);
+        if !counts.is_empty() {
+            self.replica().announce_subscriber_counts(&counts);
         }
     }
 
-    /// Hands on what [`Dispatch::Large`] was said of: a transaction, a command within one, or a write.
-    pub(crate) async fn hand_on_large(&mut self, args: &[&[u8]]) {
+    /// Submits the transaction, queued command or write for which [`Dispatch::Large`] was returned.
+    pub(crate) async fn submit_large(&mut self, args: &[&[u8]]) {
         let replica = self.node.replica_of(&self.connection);
         match (self.large.take(), &mut self.queue) {
             (Some(transaction), _) => replica.transaction_large(&self.client, transaction).await,
@@ -461,10 +472,19 @@ impl State {
         }
     }
 
-    /// Whether the client takes what this node has: a leader that has lost its majority still thinks that it leads.
-    fn reads_here(&self) -> bool {
-        let c = &self.connection;
-        c.pending.get() == 0 && c.readonly.get() && !(self.node.leads() && self.node.cluster.answers_reads())
+    /// Whether a READONLY client reads from this node's state directly. A leader serves linearizable reads instead, unless it has lost its
+    /// majority. So does the advertised replica of the command's slot, because cluster clients send READONLY to primaries too (R138).
+    fn reads_locally(&self, command: &Command, args: &[&[u8]]) -> bool {
+        let (c, node) = (&self.connection, &self.node);
+        let is_advertised = || {
+            let shard = node.shards.table().and_then(|table| Some(table.owner(command.slot(args)?)));
+            shard.and_then(|shard| node.shards.advertised(shard)) == Some(node.cluster.node_id())
+                && !c.is_proxied.get()
+                && !is_injected(Bug::AdvertisedReplicaReadsLocally)
+        };
+        c.readonly.get()
+            && c.pending.get() == 0
+            && !((node.leads() || is_advertised()) && node.cluster.can_serve_reads())
     }
 
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
@@ -473,34 +493,36 @@ impl State {
             return Dispatch::WhenFewer;
         }
         let mut shard = 0;
-        if self.node.shards.are_several() {
-            shard = match self.route(command, args, !self.reads_here()) {
+        if self.node.shards.is_multi_shard() {
+            shard = match self.route(command, args, !self.reads_locally(command, args)) {
                 Ok(shard) => shard,
                 Err(dispatched) => return dispatched,
             };
         }
-        // Behind the verdict a shard may still have its part to do: what is held is waited for (R41).
-        let is_held = || {
-            self.node.shards.are_several()
+        // A participant may not have applied a committed transaction yet, so a read of a locked key must wait (R41).
+        let is_locked = || {
+            self.node.shards.is_multi_shard()
                 && self.node.shards.all()[shard]
-                    .with_keyspace(|k| !self.node.shards.is_current(k) || k.turns_away(args))
-                && !is_planted(Bug::HeldReadHere)
+                    .with_keyspace(|k| !self.node.shards.is_current(k) || k.cannot_serve_read(args))
+                && !is_injected(Bug::LocalReadIgnoresLock)
         };
-        if self.reads_here() && !is_held() {
+        if self.reads_locally(command, args) && !is_locked() {
             c.shard.set(shard);
-            return self.read_here(command, args);
+            return self.read_locally(command, args);
         }
 
         let lane = if c.pending.get() == 0 { self.lane_of_reads(shard) } else { c.lane.get() };
-        if is_planted(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
+        if is_injected(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
             self.node.tracking.register(c, command, args, 0);
         }
         if !self.enter(lane, shard) {
             return Dispatch::WhenIdle;
         }
         match lane {
-            // It may meet a hold there, behind which others have been told of more: then it waits with what follows it.
-            Lane::Writes if self.node.shards.are_several() && !is_planted(Bug::ReadPassesHold) => {
+            // The read may hit a lock whose transaction is already acknowledged. As a write, it then waits with the commands behind it.
+            Lane::Writes
+                if self.node.shards.is_multi_shard() && !is_injected(Bug::PipelinedReadIgnoresLock) =>
+            {
                 self.replica().write(&self.client, db, args)
             }
             Lane::Writes => self.replica().read_behind_writes(&self.client, db, args),
@@ -509,19 +531,19 @@ impl State {
         Dispatch::Done
     }
 
-    /// A read of a READONLY connection: this node's own state, which holds everything that the connection has
-    /// written or read (session-reads).
-    fn read_here(&self, command: &Command, args: &[&[u8]]) -> Dispatch {
+    /// Serves a read of a READONLY connection from this node's state, which includes everything that the connection has written or read
+    /// (session consistency).
+    fn read_locally(&self, command: &Command, args: &[&[u8]]) -> Dispatch {
         let (seed, c) = (self.node.replica.seed(), self.connection.clone());
         c.begin_command();
         let read = move |k: &Keyspace, args: &[&[u8]]| {
             let read = || {
                 c.reply(&mut |reply| {
-                    k.read_by(c.user.get(), c.db.get(), args, k.time_ms(), seed, reply);
+                    k.read_as_user(c.user.get(), c.db.get(), args, k.time_ms(), seed, reply);
                 });
             };
             match c.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {
-                true => k.untouched(read),
+                true => k.without_touch(read),
                 false => read(),
             }
             c.seen.set(k.index());
@@ -535,14 +557,14 @@ impl State {
         Dispatch::Async(Box::pin(async move {
             let look = move |k: &Keyspace| {
                 let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-                // Its keys may have moved while it waited for the stage.
-                if k.division().is_some() && k.turns_away(&args) {
+                // The keys may have migrated while the read waited for the executor.
+                if k.slot_map().is_some() && k.cannot_serve_read(&args) {
                     return Some(owned);
                 }
                 read(k, &args);
                 None
             };
-            if let Some(owned) = replica.look(look).await {
+            if let Some(owned) = replica.with_keyspace_on_executor(look).await {
                 c.lane.set(Lane::Reads);
                 c.pending.set(1);
                 replica.read(
@@ -554,12 +576,16 @@ impl State {
         }))
     }
 
-    /// Reads of a shard that this node does not hold go through its log.
+    /// Reads of a shard that this node does not host go through that shard's log.
     fn lane_of_reads(&self, shard: usize) -> Lane {
-        if shard != 0 && self.node.shards.opened()[shard].is_guest() { Lane::Writes } else { Lane::Reads }
+        if shard != 0 && self.node.shards.opened()[shard].is_non_hosting() {
+            Lane::Writes
+        } else {
+            Lane::Reads
+        }
     }
 
-    /// Counts a command into a lane of a shard. False: the connection must finish what is under way in another first.
+    /// Counts a command as in flight in a lane of a shard. Returns false if the commands in another lane or shard must finish first.
     fn enter(&self, lane: Lane, shard: usize) -> bool {
         let c = &self.connection;
         if c.pending.get() > 0 && (self.gathered() > 0 || (c.lane.get(), c.shard.get()) != (lane, shard)) {
@@ -572,19 +598,19 @@ impl State {
         true
     }
 
-    /// Answers at the command's place among those under way.
-    fn in_order(&self, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
-        let (c, at_hand) = (self.connection.clone(), self.at_hand.clone());
+    /// Writes a local reply in order, after the replies to the commands in flight.
+    fn reply_in_order(&self, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
+        let (c, current) = (self.connection.clone(), self.current.clone());
         let mut run = move |k: &Keyspace, reply: &mut Reply<'_>| {
             let begun = reply.begin();
             run(k, reply);
-            match &at_hand {
+            match &current {
                 Some((command, args)) if args.is_empty() => {
-                    reply.end(begun, command, &[command.name.as_bytes()], Place::Client, 0);
+                    reply.end(begun, command, &[command.name.as_bytes()], CallContext::Client, 0);
                 }
                 Some((command, args)) => {
                     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                    reply.end(begun, command, &args, Place::Client, 0);
+                    reply.end(begun, command, &args, CallContext::Client, 0);
                 }
                 None => {}
             }
@@ -593,17 +619,17 @@ impl State {
             return self.node.replica.with_keyspace(|k| c.reply(&mut |reply| run(k, reply)));
         }
         if self.gathered() > 0 {
-            return self.gather_answer(Box::new(run));
+            return self.gather_reply(Box::new(run));
         }
         let lane = c.lane.get();
         self.enter(lane, c.shard.get());
-        self.answer_in(lane, run);
+        self.reply_in_lane(lane, run);
     }
 
-    /// Answers behind what is under way in a lane, into which it has been counted.
-    fn answer_in(&self, lane: Lane, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
+    /// Queues a local reply behind the commands in a lane. The caller has counted it with [`Self::enter`].
+    fn reply_in_lane(&self, lane: Lane, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
         let (c, id) = (self.connection.clone(), self.connection.id);
-        let f = Box::new(move |k: &Keyspace, index| c.answer(index, &mut |reply| run(k, reply)));
+        let f = Box::new(move |k: &Keyspace, index| c.write_reply(index, &mut |reply| run(k, reply)));
         match lane {
             Lane::Writes => self.replica().local_behind_writes(id, f),
             Lane::Reads => self.replica().local(id, f),
@@ -613,45 +639,45 @@ impl State {
     pub(crate) fn refuse(&mut self, error: &CommandError) -> Dispatch {
         match &mut self.queue {
             Some(queue) => queue.broken = true,
-            None => self.caching_is_over(),
+            None => self.reset_caching(),
         }
         self.count_rejected();
         let error = error.clone();
-        self.in_order(move |_, reply| reply.error(&error));
+        self.reply_in_order(move |_, reply| reply.error(&error));
         Dispatch::Done
     }
 
-    /// A refused EXEC takes its transaction with it.
+    /// Refuses a command. If it is EXEC, also discards the transaction.
     fn refuse_or_abort(&mut self, command: &Command, error: &CommandError) -> Dispatch {
         if command.name == "exec" { self.refuse_exec(error) } else { self.refuse(error) }
     }
 
     fn count_rejected(&mut self) {
-        if let Some(command) = self.looked_at.take() {
+        if let Some(command) = self.dispatching.take() {
             self.node.stats.rejected(command);
         }
-        self.at_hand = None;
+        self.current = None;
     }
 
-    /// An EXEC that is refused ends the transaction.
+    /// Refuses EXEC and discards the transaction.
     fn refuse_exec(&mut self, error: &CommandError) -> Dispatch {
         self.count_rejected();
         self.queue = None;
         self.forget_watches();
         let why = error.text().trim_start_matches("ERR ");
         let error = CommandError::new(format!("EXECABORT Transaction discarded because of: {why}"));
-        self.in_order(move |_, reply| reply.error(&error));
+        self.reply_in_order(move |_, reply| reply.error(&error));
         Dispatch::Done
     }
 
-    /// A command that needs no state: a function answers it at its place.
+    /// Executes a command that accesses no keys, and replies in order.
     fn connection_command(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let owned = owned(args);
         if command.name == "select" {
             return self.select(args);
         }
         let (node, db) = (self.node.clone(), self.connection.db.get());
-        self.in_order(move |k, reply| {
+        self.reply_in_order(move |k, reply| {
             let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
             k.read(db, &args, node.now_ms(), 0, reply);
         });
@@ -662,13 +688,13 @@ impl State {
         let db = match parse_db(args[1], self.node.databases()) {
             Ok(db) => db,
             Err(error) => {
-                self.in_order(move |_, reply| reply.error(&error));
+                self.reply_in_order(move |_, reply| reply.error(&error));
                 return Dispatch::Done;
             }
         };
-        // Commands carry their database: those under way are not touched.
+        // Each command carries its database, so those in flight are not affected.
         self.connection.db.set(db);
-        self.in_order(|_, reply| reply.ok());
+        self.reply_in_order(|_, reply| reply.ok());
         Dispatch::Done
     }
 
@@ -680,7 +706,7 @@ impl State {
             "watch" => self.watch(args),
             "unwatch" => {
                 self.unwatch_in_order();
-                self.in_order(|_, reply| reply.ok());
+                self.reply_in_order(|_, reply| reply.ok());
                 Dispatch::Done
             }
             _ if self.connection.pending.get() > 0 => Dispatch::WhenIdle,
@@ -691,24 +717,25 @@ impl State {
             {
                 Dispatch::Soon
             }
-            "ping" => self.ping_of_listener(args),
-            "reset" if self.connection.subscriptions.borrow().len_of_all() > 0 => Dispatch::WhenLeft,
+            "ping" => self.ping_as_subscriber(args),
+            "reset" if self.connection.subscriptions.borrow().len_of_all() > 0 => Dispatch::WhenUnsubscribed,
             "reset" => {
-                let begun = self.node.stats.restart();
+                let begun = self.node.stats.restart_timer();
                 self.queue = None;
                 self.forget_watches();
                 self.node.stats.monitors.remove(&self.connection);
-                self.node.tracking.end(&self.connection);
+                self.node.tracking.disable(&self.connection);
                 commands::reset(self);
-                let place = Place::Client;
-                let metered = Metered { begun, command, args, place, error: None, sleep_ms: 0 };
-                self.node.stats.ended(&self.connection, &metered);
+                let place = CallContext::Client;
+                let metered =
+                    FinishedCommand { begun, command, args, context: place, error: None, sleep_ms: 0 };
+                self.node.stats.record_command(&self.connection, &metered);
                 Dispatch::Done
             }
             _ => match commands::action(command, self, args) {
                 Action::Done => Dispatch::Done,
-                Action::Look(work) => Dispatch::Async(work),
-                Action::Async(work) => Dispatch::Async(commands::noted(
+                Action::SelfTimed(work) => Dispatch::Async(work),
+                Action::Async(work) => Dispatch::Async(commands::with_stats(
                     work,
                     command,
                     self.node.clone(),
@@ -719,8 +746,8 @@ impl State {
         }
     }
 
-    /// PING of a client that gets messages between its answers: RESP2 has it answered as if by a message.
-    fn ping_of_listener(&self, args: &[&[u8]]) -> Dispatch {
+    /// PING in RESP2 subscriber mode, whose reply has the form of a message.
+    fn ping_as_subscriber(&self, args: &[&[u8]]) -> Dispatch {
         let text = args.get(1).copied().unwrap_or_default();
         self.connection.reply(&mut |reply| match args.len() {
             1 | 2 => {
@@ -734,17 +761,21 @@ impl State {
     }
 }
 
-/// What the table does not know and a session answers all the same.
-fn of_session(args: &[&[u8]]) -> Option<Result<&'static Command, CommandError>> {
-    let command = command::lookup_of_session(args[0])?;
-    Some(if command.takes(args.len()) { Ok(command) } else { Err(CommandError::wrong_arity(command.name)) })
+/// Looks up a command that is not in the replicated command table, but that sessions implement.
+fn resolve_session_command(args: &[&[u8]]) -> Option<Result<&'static Command, CommandError>> {
+    let command = command::lookup_session_only(args[0])?;
+    Some(if command.accepts_arg_count(args.len()) {
+        Ok(command)
+    } else {
+        Err(CommandError::wrong_arity(command.name))
+    })
 }
 
 fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
     args.iter().map(|arg| arg.to_vec()).collect()
 }
 
-/// A web page may make a browser send such lines here: the connection ends before its body is taken for commands.
+/// Detects an HTTP request, which a web page can make a browser send. The connection must be closed before the body is parsed as commands.
 fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
 }
@@ -757,18 +788,18 @@ fn parse_db(arg: &[u8], databases: usize) -> Result<usize, CommandError> {
     usize::try_from(n).ok().filter(|n| *n < databases).ok_or(CommandError::DB_OUT_OF_RANGE)
 }
 
-/// What takes effect although a transaction is being queued.
+/// Whether a command is executed rather than queued within MULTI.
 fn runs_within_multi(command: &Command) -> bool {
     matches!(command.name, "multi" | "exec" | "discard" | "watch" | "quit" | "reset")
 }
 
-/// AUTH, and HELLO with it.
+/// Whether a command is AUTH, or HELLO with AUTH.
 fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
     let says_auth = || args.iter().skip(1).any(|word| word.eq_ignore_ascii_case(b"auth"));
     command.name == "auth" || command.name == "hello" && says_auth()
 }
 
-/// What neither depends on data nor changes anything.
+/// Whether a command is allowed before the node has caught up: it neither depends on data nor changes anything.
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     let lists_nodes = args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"));
     matches!(command.name, "info" | "quorate|status" | "role")
@@ -776,7 +807,7 @@ fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
         || command.name.starts_with("command")
 }
 
-/// What concerns only the node itself.
+/// Whether a command is allowed on a witness: it concerns only the node itself.
 fn runs_on_witness(command: &Command, args: &[&[u8]]) -> bool {
     runs_while_loading(command, args)
         || command.flags.contains(Flags::NO_AUTH)
@@ -784,12 +815,12 @@ fn runs_on_witness(command: &Command, args: &[&[u8]]) -> bool {
         || matches!(command.name, "ping" | "time" | "config|get" | "shutdown")
 }
 
-/// What a client may send that gets messages between its answers and cannot tell one from the other.
-fn runs_while_listening(command: &Command) -> bool {
-    commands::pubsub::answers_with_pushes(command.name) || matches!(command.name, "ping" | "quit" | "reset")
+/// Whether a command is allowed in RESP2 subscriber mode.
+fn runs_while_subscribed(command: &Command) -> bool {
+    commands::pubsub::replies_with_pushes(command.name) || matches!(command.name, "ping" | "quit" | "reset")
 }
 
-/// CLIENT PAUSE must be able to end, and operators to see what a node does.
+/// Clients must be able to end CLIENT PAUSE, and operators to inspect the node during it.
 fn is_exempt_from_pause(command: &Command) -> bool {
     command.name.starts_with("client|")
         || command.name.starts_with("quorate|")

@@ -1,52 +1,46 @@
-//! One connection: RESP in, commands in program order, replies out.
+//! Client connections: reads RESP, dispatches commands in program order, and writes the replies.
 //!
-//! - [`Session`] drives one connection over any byte stream: it reads, finds the commands, hands each to where
-//!   it belongs, and writes what was answered.
-//! - [`Connection`] is the same connection as everything else sees it: where answers go, in order.
-//! - [`Node`] is what all connections of a node share.
+//! - [`serve()`] runs the serving side of a node: it opens the replicas and accepts clients.
+//! - [`Session`] drives one connection over any byte stream.
+//! - [`Connection`] is the state of that connection that the rest of the node shares, above all its output buffer.
+//! - [`Node`] is the state that all connections of a node share.
 //!
-//! Program order (R1): a connection's commands are under way in at most one of two lanes of the replica, the
-//! writes' (reads behind a write wait there, too) and the other reads'. A lane answers in order; before a
-//! connection changes from reads to writes it waits for its reads. What only the session can answer, and does
-//! not depend on others, is answered at its place in the lane.
+//! **Program order (R1).** A replica has two lanes: one for writes and the reads queued behind them, and one for all other reads. Each lane
+//! replies in order. A connection has commands in flight in only one lane, so it waits for its reads before it submits a write. A reply
+//! that the session produces itself is queued in the same lane.
+//!
+//! A module imports only from its own row and the rows below it, which `tests/layers.py` checks.
+//!
+//! | modules | contents |
+//! |---|---|
+//! | `serve` | startup, listeners, periodic tasks and shutdown |
+//! | `session` | the event loop of one connection |
+//! | `dispatch`, `commands` | checks and routes commands; the commands that a node executes itself |
+//! | `connection`, `node`, `pubsub`, `stats`, `settings`, `origins`, `psync` | shared state, and the services built on it |
+//! | `acl` | the node's copy of the users, and ACL LOG |
+//!
+//! Cross-shard transactions are in [`quorate_txn`], and slot migration is in [`quorate_rebalance`].
 
-mod access;
-mod across;
-mod admission;
-mod audience;
-mod call;
-mod channels;
+pub(crate) mod acl;
 mod commands;
-mod configured;
 mod connection;
 mod dispatch;
-mod founding;
-mod incoming;
-mod maintenance;
-mod memory;
-mod mirrors;
 mod node;
 mod origins;
-mod outages;
-mod outgoing;
-mod registered;
-mod reports;
-mod sampler;
+pub(crate) mod psync;
+pub(crate) mod pubsub;
 mod serve;
 mod session;
-mod shards;
+pub(crate) mod settings;
 mod stats;
-mod tally;
-mod tracking;
-mod transaction;
 
 pub use commands::table::session_commands;
-pub use configured::{Configured, Sources};
 pub use connection::Connection;
 pub use node::{ConfigFile, Node, Process, Rewrite};
-pub use origins::{Answer, Courier, Errand, LARGE_BYTES};
-pub use outages::{Downtime, note_outages};
+pub use origins::{LARGE_BYTES, OriginRequest, OriginResponse, OriginTransport};
 pub use serve::{OnReady, ServeArgs, refusal, serve};
 pub use session::Session;
-pub use shards::ShardSeen;
-pub use tally::Tally;
+pub use settings::changes::{Configured, Sources};
+pub use stats::availability::{Downtime, record_outages};
+
+pub use stats::totals::NodeTotals;

@@ -1,45 +1,53 @@
-//! Origins: keys that come from HTTP sources when they are missing, and whose changes go there, as the parameter `origin` says.
+//! Read-through, write-through and write-behind caching of HTTP origins, configured with the parameter `origin`.
 //!
-//! The node is a client of its own cluster here, as applications are that fill a cache themselves: leases see to it that one asks, and
-//! that no old answer overtakes a write. A change leaves a job in the queue of its origin, in the entry that makes it; the leader's
-//! node works the queue off.
+//! The node acts as a client of its own cluster, like an application that fills a cache. A cache lease ensures that only one node fetches a
+//! missing key, and that a stale response cannot overwrite a write. A write adds a job to its origin's queue in the same log entry, and the
+//! leader sends the jobs to the origin.
+//!
+//! - `read_through`: fetches missing keys.
+//! - `write_behind`: sends the queued writes.
+//! - `write_through`: delays the reply to a write until the origin has accepted it.
 
-mod reading;
-mod sending;
-mod through;
+pub(crate) mod read_through;
+pub(crate) mod write_behind;
+pub(crate) mod write_through;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use quorate_cluster::config::{Origin, Writes};
+use quorate_cluster::config::{Origin, WritePolicy};
 use quorate_env::BoxFuture;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::command::{self, Command, Flags, Handler};
 use tokio::sync::{Notify, Semaphore};
 
-use self::reading::Asked;
 use crate::connection::Connection;
 use crate::node::Node;
+use read_through::Fetch;
 
-pub(crate) use self::sending::send_writes;
+pub(crate) use write_behind::send_writes;
 
-/// Keys that a node asks for at once; others wait for their turn.
-const ASKED_AT_ONCE: usize = 256;
-/// A larger value may take longer on its way.
+/// The maximum number of concurrent fetches per node. Further keys wait.
+const FETCHES_MAX: usize = 256;
+/// A larger value gets a longer timeout.
 pub const LARGE_BYTES: usize = 1 << 20;
 /// Only this database has origins.
 const DB: usize = 0;
 
-/// Who speaks HTTP for the node. The server has one, a simulation may have another.
-pub trait Courier {
-    /// Goes to the source of an origin. `name` is what the key has behind the origin's prefix. It takes a bounded time, and answers are
-    /// bounded.
+/// The node's HTTP client. The server binary implements it, and a simulation may substitute its own.
+pub trait OriginTransport {
+    /// Sends a request to an origin. `name` is the key without the origin's prefix. The duration and the response size are bounded.
     ///
     /// # Errors
-    /// Why there is no answer, in words for clients.
-    fn go(&self, origin: &Origin, name: &[u8], errand: Errand) -> BoxFuture<'static, Result<Answer, String>>;
+    /// Why there is no response, as a message for clients.
+    fn send(
+        &self,
+        origin: &Origin,
+        name: &[u8],
+        request: OriginRequest,
+    ) -> BoxFuture<'static, Result<OriginResponse, String>>;
 
     /// Checks that a key with this `name` has a URL at the origin.
     ///
@@ -48,54 +56,54 @@ pub trait Courier {
     fn check_name(&self, origin: &Origin, name: &[u8]) -> Result<(), String>;
 }
 
-/// What a source is asked to do. It may refuse a lower token than one that it has seen for a key.
+/// A request to an origin. The origin may refuse a fencing token that is lower than one it has seen for the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Errand {
-    /// Tell a value.
+pub enum OriginRequest {
+    /// Fetch the value.
     Get,
-    /// Take this value, with this token.
+    /// Store this value, with this fencing token.
     Put(Vec<u8>, u64),
-    /// Forget it.
+    /// Delete the value, with this fencing token.
     Delete(u64),
 }
 
-/// What a source has said.
+/// The response of an origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The status of HTTP.
+pub struct OriginResponse {
+    /// The HTTP status code.
     pub status: u16,
-    /// What came with it, if it is a success.
+    /// The body, if the request succeeded.
     pub body: Vec<u8>,
 }
 
 /// The origins of a node.
 pub(crate) struct Origins {
     all: Vec<Origin>,
-    courier: Rc<dyn Courier>,
-    /// Keys that this node asks for.
-    asked: RefCell<BTreeMap<Vec<u8>, Rc<Asked>>>,
-    turns: Semaphore,
-    /// Told when an entry was applied.
+    transport: Rc<dyn OriginTransport>,
+    /// The fetches in progress on this node, by key.
+    fetches: RefCell<BTreeMap<Vec<u8>, Rc<Fetch>>>,
+    permits: Semaphore,
+    /// Notified when an entry has been applied.
     pub(crate) applied: Notify,
 }
 
-/// What an origin has to do with a command.
-enum Part {
-    /// It may be asked for a key.
-    Source,
-    /// It has to agree to a write.
-    Judge,
+/// How a command involves an origin.
+enum CacheMode {
+    /// A missing key may have to be fetched.
+    ReadThrough,
+    /// The origin must accept the write.
+    WriteThrough,
 }
 
 impl Origins {
-    /// `None` if there are none.
-    pub(crate) fn new(all: Vec<Origin>, courier: Option<Rc<dyn Courier>>) -> Option<Rc<Self>> {
-        let courier = courier.filter(|_| !all.is_empty())?;
-        let (asked, turns) = (RefCell::default(), Semaphore::new(ASKED_AT_ONCE));
-        Some(Rc::new(Self { all, courier, asked, turns, applied: Notify::new() }))
+    /// `None` if no origin is configured.
+    pub(crate) fn new(all: Vec<Origin>, transport: Option<Rc<dyn OriginTransport>>) -> Option<Rc<Self>> {
+        let transport = transport.filter(|_| !all.is_empty())?;
+        let (fetches, permits) = (RefCell::default(), Semaphore::new(FETCHES_MAX));
+        Some(Rc::new(Self { all, transport, fetches, permits, applied: Notify::new() }))
     }
 
-    /// Where a key comes from. One that is nothing but the prefix comes from nowhere: its address would be that of all.
+    /// The origin of a key. A key that is only the prefix has none, because its URL would be that of the whole collection.
     fn of(&self, key: &[u8]) -> Option<&Origin> {
         let has = |origin: &&Origin| {
             key.strip_prefix(origin.prefix.as_bytes()).is_some_and(|name| !name.is_empty())
@@ -103,14 +111,14 @@ impl Origins {
         self.all.iter().find(has)
     }
 
-    /// `is_enough`: whether a key is there for a client that takes what its node has.
-    fn part_in(
+    /// How a command involves an origin, if at all. `is_enough` says whether a key can be served from this node's state.
+    fn mode_of(
         &self,
         command: &Command,
         db: usize,
         args: &[&[u8]],
         is_enough: impl Fn(&[u8]) -> bool,
-    ) -> Option<Part> {
+    ) -> Option<CacheMode> {
         let mut keys = args.iter().skip(1);
         let (command, args) = match args {
             [_, _, _, line @ ..] if command.name == "once" => (command::resolve(line).ok()?, line),
@@ -119,23 +127,25 @@ impl Origins {
         match command.handler {
             _ if db != DB => None,
             Handler::Read(_) if matches!(command.name, "get" | "mget") => {
-                keys.any(|key| self.of(key).is_some() && !is_enough(key)).then_some(Part::Source)
+                keys.any(|key| self.of(key).is_some() && !is_enough(key)).then_some(CacheMode::ReadThrough)
             }
-            // What scripts write has no answer that could wait.
+            // Writes by scripts have no reply of their own that could wait for the origin.
             Handler::Write(_) if !command.flags.contains(Flags::WRITE) => None,
-            Handler::Write(_) if self.all.iter().any(|o| o.writes == Writes::Through) => {
+            Handler::Write(_) if self.all.iter().any(|o| o.writes == WritePolicy::Through) => {
                 let positions = command.key_positions(args).unwrap_or_default();
-                let judges = |at: &usize| self.of(args[*at]).is_some_and(|o| o.writes == Writes::Through);
-                let is_claim = command.may_wait(args) || matches!(command.name, "lock" | "getlease" | "qpop");
-                (positions.iter().any(judges) && !is_claim).then_some(Part::Judge)
+                let is_write_through =
+                    |at: &usize| self.of(args[*at]).is_some_and(|o| o.writes == WritePolicy::Through);
+                let is_claim =
+                    command.may_block(args) || matches!(command.name, "lock" | "getlease" | "qpop");
+                (positions.iter().any(is_write_through) && !is_claim).then_some(CacheMode::WriteThrough)
             }
             _ => None,
         }
     }
 
-    /// What answers a command that an origin has to do with. Nothing of its connection may be under way. `reads_here`: its client takes
-    /// what this node has, also while nobody leads.
-    pub(crate) fn way_of(
+    /// The future that executes a command that involves an origin; `None` for other commands. It may be polled only when the connection has
+    /// no command in flight. `reads_here`: the client accepts this node's state, even without a leader.
+    pub(crate) fn intercept(
         &self,
         command: &Command,
         node: &Rc<Node>,
@@ -144,15 +154,15 @@ impl Origins {
         reads_here: bool,
     ) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
         let is_there = |key: &[u8]| node.shards.with_key(key).with_keyspace(|k| k.exists_at(DB, key, 0));
-        let part = self.part_in(command, connection.db.get(), args, |key| reads_here && is_there(key))?;
+        let mode = self.mode_of(command, connection.db.get(), args, |key| reads_here && is_there(key))?;
         let (node, connection) = (node.clone(), connection.clone());
         let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
         Some(Box::pin(async move {
             connection.begin_command();
-            let answer = match part {
-                _ if node.shards.all().iter().any(|shard| shard.is_guest()) => Err(LACKS_SHARDS),
-                Part::Source => reading::read(&node, &connection, &args).await,
-                Part::Judge => through::write(&node, &connection, &args).await,
+            let answer = match mode {
+                _ if node.shards.all().iter().any(|shard| shard.is_non_hosting()) => Err(LACKS_SHARDS),
+                CacheMode::ReadThrough => read_through::read(&node, &connection, &args).await,
+                CacheMode::WriteThrough => write_through::write(&node, &connection, &args).await,
             };
             connection.reply(&mut |reply| match &answer {
                 Ok(answer) => reply.raw(answer),
@@ -186,7 +196,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// The queue of what a source has to hear of.
+/// The key of the queue that holds an origin's unsent writes.
 fn queue_of(origin: &Origin) -> Vec<u8> {
     format!("origin:{}", origin.prefix).into_bytes()
 }

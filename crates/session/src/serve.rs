@@ -1,4 +1,4 @@
-//! The serving half of a node: loads the state, drives the replica, accepts clients.
+//! The life cycle of a serving node: loads the state, drives the replicas, accepts clients, and shuts down.
 
 use std::cell::OnceCell;
 use std::io;
@@ -10,129 +10,139 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_cluster::config::{Config, PARAMETERS, Scope};
-use quorate_cluster::{Cluster, DRAINED_PREFIX, PLACES_SETTING, Places, Wishes};
-use quorate_env::{Env, Listener, Listening, Liveness, LocalBoxFuture, clock};
-use quorate_keyspace::Release;
-use quorate_replica::{Feed, Lap, Memory, OnDirectory, OnLap, Options, Replica, Stage, Strayed, on_stage};
+use quorate_cluster::shards::local::Shards;
+use quorate_cluster::{Cluster, DRAINED_PREFIX, PLACEMENT_SETTING, PlacementPrefs, ReplicaPlacement};
+use quorate_env::{Env, Keepalive, ListenOptions, Listener, LocalBoxFuture, clock};
+use quorate_keyspace::UnblockReason;
+use quorate_replica::{
+    Executor, Memory, Milestone, OnMetadata, OnMilestone, Options, Replica, ReplicaFeed, Rerouted,
+    on_executor,
+};
+use quorate_txn::TxnState;
 use tokio::io::AsyncWriteExt;
-
 use tokio::task::{JoinSet, spawn_local};
 
-use crate::access::Access;
-use crate::across::{self, Across};
-use crate::audience::audience;
-use crate::channels::Channels;
-use crate::commands::{announcer, log_in_again, write_snapshot};
-use crate::founding::{found, settle, tell_secured_address};
-use crate::maintenance;
-use crate::memory;
-use crate::node::{Node, Process};
+use crate::acl::Access;
+use crate::commands::{announcer, revalidate_logins, write_snapshot};
+use crate::node::tls_address::publish_tls_address;
+use crate::node::{Node, Process, advertising, maintenance, memory, protected_mode_error};
 use crate::origins::{Origins, send_writes};
-use crate::registered::Registered;
+use crate::pubsub::channels::Channels;
+use crate::pubsub::events::event_sink;
+use crate::pubsub::quota::Quota;
+use crate::pubsub::tracking::{Connections, Tracking};
 use crate::session::Session;
-use crate::shards::Shards;
+use crate::settings::initial::{bootstrap_cluster, reconcile_settings};
 use crate::stats::Stats;
-use crate::tracking::{Connections, Tracking};
 
-/// How long it may take to tell clients that wait for keys that the node stops.
-const RELEASE_LIMIT: Duration = Duration::from_secs(1);
-/// How long the snapshot may take that a node leaves when it stops.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(30);
-/// How long connections may take to end when the node stops.
-const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+/// At shutdown, the timeout for unblocking blocked clients.
+const UNBLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// At shutdown, the timeout for the final snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// At shutdown, the timeout for closing connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Called once, when the node serves clients.
+/// Called once, when the node is ready to serve clients.
 pub type OnReady = Box<dyn FnOnce(&Rc<Node>)>;
 
-/// What a node serves with.
+/// The arguments of [`serve`].
 pub struct ServeArgs {
-    /// The outside world.
+    /// The disk, the network, randomness and the memory budget.
     pub env: Env,
-    /// This node's cluster, started.
+    /// This node's cluster membership, already started.
     pub cluster: Cluster,
-    /// What consensus feeds the replica with.
-    pub feed: Feed,
-    /// Parameters.
+    /// The input of shard 0's replica from the Raft side.
+    pub feed: ReplicaFeed,
+    /// The configuration.
     pub config: Config,
-    /// Where clients connect.
+    /// The address for clients.
     pub listen: SocketAddr,
-    /// Where commands are executed.
-    pub stage: Rc<dyn Stage>,
-    /// What is known of the process.
+    /// Runs the work that may take long.
+    pub executor: Rc<dyn Executor>,
+    /// Process-level measurements and services.
     pub process: Process,
-    /// Called once clients are served.
+    /// Called when the node is ready to serve clients.
     pub on_ready: OnReady,
 }
 
-/// Serves until `stop` resolves or a client asks for it: then it is not ready any more, waits as `shutdown-drain` says,
-/// hands its leadership over, and ends. Within a `LocalSet`. An error says why the node cannot go on; it is
-/// [`Removed`](quorate_cluster::Removed) if nothing has failed.
+/// Serves until `stop` resolves or a client sends SHUTDOWN. The node then reports that it is not ready, waits for `shutdown-drain`,
+/// transfers its leadership, and returns. Must run within a `LocalSet`.
+///
+/// An error says why the node cannot continue. It is [`Removed`](quorate_cluster::Removed) if the node was removed from the cluster.
 pub fn serve<'a>(args: ServeArgs, stop: LocalBoxFuture<'a, ()>) -> LocalBoxFuture<'a, io::Result<()>> {
     Box::pin(serve_until(args, stop))
 }
 
 async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::Result<()> {
-    let ServeArgs { env, cluster, feed, config, listen, stage, process, on_ready } = args;
+    let ServeArgs { env, cluster, feed, config, listen, executor, process, on_ready } = args;
     let stats = Rc::new(Stats::new(config.clone()));
     let (laps, on_entry) = (stats.clone(), process.on_entry);
     let access = {
         let (consensus, env) = (cluster.consensus().clone(), env.clone());
-        let dir = consensus.identity().folder().to_path_buf();
+        let dir = consensus.identity().dir().to_path_buf();
         Access::new(config.clone(), consensus, env, &dir)
     };
     let follows = access.clone();
     let connections = Rc::new(Connections::default());
-    let registered = Rc::new(Registered::new(connections.clone()));
-    let channels = Rc::new(Channels::new(registered.clone(), cluster.consensus().listeners().clone()));
-    let tracking = Rc::new(Tracking::new(connections.clone(), channels.interest(), registered));
-    let origins = Origins::new(config.origins(), process.courier.clone());
-    let (shards, across) = (Rc::new(Shards::new()), Rc::new(Across::default()));
-    let (told_of_entries, sleepers) = (origins.clone(), across.clone());
-    let on_lap: OnLap = Rc::new(move |lap| {
+    let quota = Rc::new(Quota::new(connections.clone()));
+    let channels = Rc::new(Channels::new(quota.clone(), cluster.consensus().subscriber_counts().clone()));
+    let tracking = Rc::new(Tracking::new(connections.clone(), channels.interest(), quota));
+    let origins = Origins::new(config.origins(), process.origin_transport.clone());
+    let (shards, txn_state) = (Rc::new(Shards::new()), Rc::new(TxnState::default()));
+    let (applied_origins, applied_txn_state) = (origins.clone(), txn_state.clone());
+    let on_lap: OnMilestone = Rc::new(move |lap| {
         match lap {
-            Lap::Begin(entry) => on_entry(entry),
-            Lap::Applied => {
+            Milestone::Begin(entry) => on_entry(entry),
+            Milestone::Applied => {
                 on_entry(None);
-                sleepers.applied();
-                if let Some(origins) = &told_of_entries {
+                applied_txn_state.on_applied();
+                if let Some(origins) = &applied_origins {
                     origins.applied.notify_waiters();
                 }
             }
-            Lap::Reclaimed | Lap::Resumed | Lap::Elsewhere { .. } | Lap::DiskDone(_) => {}
+            Milestone::Reclaimed | Milestone::Resumed | Milestone::DiskDone(_) => {}
         }
         laps.lap(lap);
     });
-    // Who carries out what needs several shards, once it is there.
-    let driver_of_all = Rc::<OnceCell<Weak<Node>>>::default();
-    let place = driver_of_all.clone();
-    let strayed = move |shard: usize| -> Rc<dyn Fn(Strayed)> {
+    // Set once the node exists. The replicas' callbacks need it earlier, for example to reroute cross-shard commands.
+    let node_cell = Rc::<OnceCell<Weak<Node>>>::default();
+    let place = node_cell.clone();
+    let rerouted = move |shard: usize| -> Rc<dyn Fn(Rerouted)> {
         let node = place.clone();
-        Rc::new(move |strayed| {
+        Rc::new(move |rerouted| {
             if let Some(node) = node.get().and_then(Weak::upgrade) {
-                spawn_local(across::strayed(node, shard, strayed));
+                spawn_local(quorate_txn::execute_rerouted(node.gateway.clone(), shard, rerouted));
             }
         })
     };
     let options = Options {
-        stage: stage.clone(),
-        on_strayed: strayed(0),
-        on_directory: maintenance::follow(follow(config.clone(), cluster.clone()), driver_of_all.clone()),
-        on_users: Rc::new(move |users| follows.follow(users)),
-        on_leader: announcer(config.clone(), cluster.clone(), channels.clone(), driver_of_all.clone()),
-        on_lap,
+        executor: executor.clone(),
+        on_rerouted: rerouted(0),
+        on_metadata: maintenance::chain_settings_callback(
+            settings_callback(config.clone(), cluster.clone()),
+            node_cell.clone(),
+        ),
+        on_users: Rc::new(move |users| follows.set_users(users)),
+        on_leader: announcer(config.clone(), cluster.clone(), channels.clone(), node_cell.clone()),
+        on_milestone: on_lap,
         tracer: process.tracer.clone(),
-        audience: audience(channels.clone(), tracking.clone()),
-        memory: memory::look(&process, config.clone(), env.memory.clone(), cluster.consensus().clone()),
+        event_sink: event_sink(channels.clone(), tracking.clone()),
+        memory: memory::memory_probe(
+            &process,
+            config.clone(),
+            env.memory.clone(),
+            cluster.consensus().clone(),
+        ),
         pending_bytes_max: config.pending_writes_max(),
         snapshot_log_bytes: config.snapshot_log_size(),
         log_keep_bytes: config.log_keep_size(),
         follower_log_max: config.follower_log_max(),
     };
     let of_shard =
-        |shard| Options { on_strayed: strayed(shard), ..options_of(shard, options.clone(), &shards) };
+        |shard| Options { on_rerouted: rerouted(shard), ..options_of(shard, options.clone(), &shards) };
     let options = of_shard(0);
     let consensus = cluster.consensus().clone();
-    let (replica, runner) = on_stage(&*stage, move || Replica::new(consensus, feed, options)).await?;
+    let (replica, runner) = on_executor(&*executor, move || Replica::new(consensus, feed, options)).await?;
     let mut driver = spawn_local(runner.run());
     shards.add(replica.clone());
     spawn_local(cluster.clone().watch_disk(env.disk.clone(), config.clone()));
@@ -150,57 +160,58 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         access.clone(),
         origins,
         shards.clone(),
-        across,
+        txn_state,
     );
-    let told = Rc::downgrade(&node);
-    let _first = driver_of_all.set(told.clone());
+    let weak = Rc::downgrade(&node);
+    let _first = node_cell.set(weak.clone());
     access.on_change(move |before, now| {
-        if let Some(node) = told.upgrade() {
+        if let Some(node) = weak.upgrade() {
             node.users_changed(before, now);
         }
     });
     let main = async {
         if cluster.consensus().identity().is_founder() {
-            found(&env, &replica, &config).await;
+            bootstrap_cluster(&env, &replica, &config).await;
         }
-        let doors = open_doors(&env, &config, listen).await?;
+        let sockets = open_listeners(&env, &config, listen).await?;
         tracing::info!(%listen, "ready for clients");
-        spawn_local(sample(node.clone()));
+        spawn_local(run_cron(node.clone()));
         spawn_local(limit_clients(node.clone()));
-        spawn_local(tidy(node.clone()));
+        spawn_local(run_cleanup(node.clone()));
         spawn_local(become_ready(node.clone(), on_ready));
-        // They end with this, and close their ports.
+        // Dropping the set ends the accept tasks and closes their ports.
         let mut accepting = JoinSet::new();
-        for (listener, socket) in doors {
+        for (listener, socket) in sockets {
             accepting.spawn_local(accept(node.clone(), listener, socket));
         }
         while accepting.join_next().await.is_some() {}
         Ok(())
     };
     let stopping = async {
-        let was_told = tokio::select! {
+        let was_signalled = tokio::select! {
             biased;
             () = &mut stop => true,
             () = node.shutdown_requested() => false,
         };
         cluster.set_stopping();
+        advertising::withdraw(&node).await;
         tokio::select! {
             biased;
-            () = maintenance::see_off(&node) => {}
-            () = &mut stop, if !was_told => {}
+            () = maintenance::drain_clients(&node) => {}
+            () = &mut stop, if !was_signalled => {}
         }
-        // Whoever is connected, and whoever comes, is served while somebody else takes over.
-        maintenance::step_aside(&node).await;
+        // Existing and new clients are still served during the leadership transfer.
+        maintenance::transfer_leadership(&node).await;
         if shards.all().iter().any(Replica::starts_slowly) {
             tracing::info!("writing a snapshot, so that the next start is quick");
-            let _ = quorate_env::timeout(SNAPSHOT_LIMIT, write_snapshot(&node)).await;
+            let _ = quorate_env::timeout(SNAPSHOT_TIMEOUT, write_snapshot(&node)).await;
         }
     };
     let result = tokio::select! {
         biased;
         ended = &mut driver => match ended {
             Ok(result) => result.and(Err(io::Error::other(why_stopped(&cluster)))),
-            Err(panic) => Err(io::Error::other(format!("the serving half failed: {panic}"))),
+            Err(panic) => Err(io::Error::other(format!("the replica task failed: {panic}"))),
         },
         ended = shards.keep_open(&cluster, of_shard) => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
         result = main => result,
@@ -210,10 +221,10 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
     if result.is_ok() {
         tracing::info!("stopping");
         for connection in node.clients().iter().filter(|connection| connection.blocked.get().is_none()) {
-            connection.end_waiting(node.replica_of(connection), Release::Stopped);
+            connection.unblock(node.replica_of(connection), UnblockReason::Shutdown);
         }
-        join_all(shards.all().iter().map(|shard| shard.release_all(RELEASE_LIMIT))).await;
-        // Before the replicas: what they hand over must still be taken.
+        join_all(shards.all().iter().map(|shard| shard.release_all(UNBLOCK_TIMEOUT))).await;
+        // Stop Raft before the replicas, which must still consume what it hands over.
         for shard in cluster.groups().into_iter().rev() {
             shard.stop().await;
         }
@@ -221,7 +232,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
     for connection in node.clients() {
         connection.close();
     }
-    let _ = quorate_env::timeout(CLOSE_LIMIT, async {
+    let _ = quorate_env::timeout(CLOSE_TIMEOUT, async {
         while node.connected() > 0 {
             clock::sleep(Duration::from_millis(5)).await;
         }
@@ -231,96 +242,102 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
     result
 }
 
-/// Those of a shard. Sessions go by the settings and users of the first one.
+/// The replica options of a shard. Sessions use the settings and users of shard 0 only.
 fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Options {
     if shard != 0 {
         options = Options {
-            on_directory: Rc::new(|_| ()),
+            on_metadata: Rc::new(|_| ()),
             on_users: Rc::new(|_| ()),
             on_leader: Rc::new(|_| ()),
             ..options
         };
     }
-    let (follow, memory) = (options.on_directory, options.memory);
-    let (told, asked) = (Rc::downgrade(shards), Rc::downgrade(shards));
-    options.on_directory = Rc::new(move |directory| {
+    let (follow, memory) = (options.on_metadata, options.memory);
+    let (weak, asked) = (Rc::downgrade(shards), Rc::downgrade(shards));
+    options.on_metadata = Rc::new(move |directory| {
         follow(directory);
-        if let Some(shards) = told.upgrade() {
-            shards.follow(directory);
+        if let Some(shards) = weak.upgrade() {
+            shards.on_settings_changed(directory);
+            if shard == 0 {
+                shards.follow_table(directory);
+            }
         }
     });
-    let (follow, told) = (options.on_users, Rc::downgrade(shards));
+    let (follow, weak) = (options.on_users, Rc::downgrade(shards));
     options.on_users = Rc::new(move |users| {
         follow(users);
-        if let Some(shards) = told.upgrade() {
-            shards.follow_users();
+        if let Some(shards) = weak.upgrade() {
+            shards.on_users_changed();
         }
     });
     options.memory = Rc::new(move || match memory() {
         memory if memory.over() == 0 => memory,
-        memory => {
-            Memory { elsewhere: asked.upgrade().map_or(0, |shards| shards.evictable_beside(shard)), ..memory }
-        }
+        memory => Memory {
+            elsewhere: asked.upgrade().map_or(0, |shards| shards.evictable_in_others(shard)),
+            ..memory
+        },
     });
     options
 }
 
-/// Catches up, and does what has to be done before the first client is served.
+/// Catches up with the log, and completes the startup steps that must precede the first client command.
 async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
     node.shards.catch_up().await;
     if !node.is_witness {
-        across::begin(&node);
+        quorate_txn::spawn_tasks(&node.gateway);
+        quorate_rebalance::spawn_tasks(&node.gateway, node.origins.is_some());
     }
-    // The first client of a new cluster finds all of its shards.
+    // A new cluster creates all its shards before it serves the first client.
     let identity = node.replica.consensus().identity();
     let is_new = identity.is_founder()
         && identity.is_new()
-        && node.replica.with_keyspace(|k| k.keys() == 0 && k.level().knows_shards);
+        && node.replica.with_keyspace(|k| k.keys() == 0 && k.level().supports_shards);
     while is_new && node.slots_to_move() > 0 {
         clock::sleep(Duration::from_millis(5)).await;
     }
     node.forget_replay();
-    crate::reports::skip_replay(&node);
+    crate::stats::jobs::skip_replay(&node);
     node.access.caught_up();
     if !node.is_witness {
-        settle(&node).await;
-        crate::admission::publish(&node).await;
-        tell_secured_address(&node).await;
+        reconcile_settings(&node).await;
+        crate::dispatch::admission::publish(&node).await;
+        publish_tls_address(&node).await;
         send_writes(&node).await;
     }
-    node.is_settled.set(true);
-    log_in_again(&node);
+    node.is_configured.set(true);
+    revalidate_logins(&node);
     tracing::info!("caught up");
     node.cluster.set_serving();
+    spawn_local(advertising::resume(node.clone()));
     on_ready(&node);
 }
 
 fn why_stopped(cluster: &Cluster) -> String {
     let consensus = cluster.consensus();
-    consensus
-        .log()
-        .failed()
-        .or_else(|| consensus.failure())
-        .unwrap_or_else(|| "consensus has ended".to_owned())
+    consensus.log().failed().or_else(|| consensus.failure()).unwrap_or_else(|| "Raft has stopped".to_owned())
 }
 
-/// Brings the parameters of the cluster into force as the log says.
-fn follow(config: Config, cluster: Cluster) -> OnDirectory {
+/// Returns the callback that applies the cluster-wide parameters when the replicated settings change.
+fn settings_callback(config: Config, cluster: Cluster) -> OnMetadata {
     Rc::new(move |directory| {
+        let logs = 1 + directory
+            .keys()
+            .filter(|name| name.starts_with(quorate_keyspace::INITIAL_VOTERS_PREFIX))
+            .count();
         for parameter in PARAMETERS.iter().filter(|p| p.scope == Scope::Cluster) {
             let value = directory.get(&format!("config.{}", parameter.name));
-            let value = value.map(|v| String::from_utf8_lossy(v));
+            // Existing logs are merged only on request.
+            let implied = (parameter.name == "shard-logs" && logs > 1).then_some("separate".into());
+            let value = value.map(|v| String::from_utf8_lossy(v)).or(implied);
             if let Err(why) = config.apply_cluster(parameter.name, value.as_deref()) {
-                tracing::warn!("a parameter of the cluster is not understood here: {why}");
+                tracing::warn!("this node cannot apply a cluster-wide parameter: {why}");
             }
         }
         cluster.set_appendfsync(config.appendfsync());
         cluster.set_replication_factor(config.replication_factor());
-        cluster.set_shards_born(
-            1 + directory.keys().filter(|name| name.starts_with(quorate_keyspace::FOUNDERS_PREFIX)).count(),
-        );
+        cluster.set_shard_count(logs);
         cluster.set_upgrade_after(config.upgrade_after());
-        cluster.set_wishes(Wishes {
+        cluster.set_placement_prefs(PlacementPrefs {
             drained: directory
                 .keys()
                 .filter_map(|name| name.strip_prefix(DRAINED_PREFIX)?.parse().ok())
@@ -328,25 +345,25 @@ fn follow(config: Config, cluster: Cluster) -> OnDirectory {
             leader_zone: config.leader_zone().to_string(),
             replace_after: config.replace_after(),
             shards: config.shards(),
-            places: directory
-                .get(PLACES_SETTING)
-                .and_then(|plan| Places::parse(plan, cluster.consensus().identity().cluster())),
+            placement: directory
+                .get(PLACEMENT_SETTING)
+                .and_then(|plan| ReplicaPlacement::parse(plan, cluster.consensus().identity().cluster())),
         });
     })
 }
 
-/// How clients are listened for; `tcp-keepalive` may change.
-fn listening(config: &Config) -> Listening {
+/// The socket options of client listeners. `tcp-keepalive` may change at run time.
+fn listening(config: &Config) -> ListenOptions {
     let (backlog, config) = (config.tcp_backlog(), config.clone());
-    Listening { backlog, watch: Arc::new(move || Liveness::after(config.tcp_keepalive())) }
+    ListenOptions { backlog, keepalive: Arc::new(move || Keepalive::after(config.tcp_keepalive())) }
 }
 
-/// A listener, and the path of its socket if it is not one of TCP.
-type Door = (Box<dyn Listener>, Option<String>);
+/// A listener, with its path if it is a Unix socket.
+type ClientListener = (Box<dyn Listener>, Option<String>);
 
-/// Opens everything that clients may connect to.
-async fn open_doors(env: &Env, config: &Config, listen: SocketAddr) -> io::Result<Vec<Door>> {
-    let mut doors: Vec<Door> = Vec::new();
+/// Opens all client listeners: TCP, TLS and the Unix socket.
+async fn open_listeners(env: &Env, config: &Config, listen: SocketAddr) -> io::Result<Vec<ClientListener>> {
+    let mut sockets: Vec<ClientListener> = Vec::new();
     let addresses = [(listen.ip(), false)].into_iter().chain(config.more_addresses());
     for (address, is_optional) in addresses {
         for (port, encrypts) in [(listen.port(), false), (config.tls_port(), true)] {
@@ -354,10 +371,10 @@ async fn open_doors(env: &Env, config: &Config, listen: SocketAddr) -> io::Resul
             let opened = match (port, encrypts) {
                 (0, _) => continue,
                 (_, false) => env.net.listen_with(addr, listening(config)).await,
-                (_, true) => env.net.listen_secured(addr, listening(config)).await,
+                (_, true) => env.net.listen_tls(addr, listening(config)).await,
             };
             match opened {
-                Ok(listener) => doors.push((listener, None)),
+                Ok(listener) => sockets.push((listener, None)),
                 Err(error) if is_optional => tracing::info!("not listening on {addr}: {error}"),
                 Err(error) => return Err(error),
             }
@@ -365,14 +382,14 @@ async fn open_doors(env: &Env, config: &Config, listen: SocketAddr) -> io::Resul
     }
     let path = config.unixsocket();
     if !path.is_empty() {
-        let socket = env.net.listen_local(Path::new(&*path), config.unixsocketperm(), config.tcp_backlog());
-        doors.push((socket.await?, Some(path.to_string())));
+        let socket = env.net.listen_unix(Path::new(&*path), config.unixsocketperm(), config.tcp_backlog());
+        sockets.push((socket.await?, Some(path.to_string())));
     }
-    Ok(doors)
+    Ok(sockets)
 }
 
 async fn accept(node: Rc<Node>, mut listener: Box<dyn Listener>, socket: Option<String>) {
-    // Redis shows the path on both ends.
+    // Redis reports the path as both the local and the remote address.
     let socket = socket.map(|path| format!("{path}:0"));
     loop {
         match listener.accept().await {
@@ -391,7 +408,7 @@ async fn accept(node: Rc<Node>, mut listener: Box<dyn Listener>, socket: Option<
                         (from.to_string(), listener.local_addr().map(|a| a.to_string()).unwrap_or_default())
                     }
                 };
-                let secured = stream.secured().cloned();
+                let secured = stream.tls_peer().cloned();
                 spawn_local(Session::new(stream, node.clone(), from, local, secured).run());
             }
             Err(error) => {
@@ -402,70 +419,53 @@ async fn accept(node: Rc<Node>, mut listener: Box<dyn Listener>, socket: Option<
     }
 }
 
-/// Why a connection is not let in, if it is not.
+/// The error reply that rejects a new connection, if `maxclients` or `protected-mode` does.
 #[must_use]
 pub fn refusal(node: &Node, is_local: bool) -> Option<&'static str> {
-    if !node.has_room() {
+    if !node.accepts_client() {
         return Some("-ERR max number of clients reached\r\n");
     }
-    protection(node, is_local)
+    protected_mode_error(node, is_local)
 }
 
-/// The same as far as `protected-mode` goes.
-pub(crate) fn protection(node: &Node, is_local: bool) -> Option<&'static str> {
-    if is_local || !node.config.protected_mode() {
-        return None;
-    }
-    match node.known_users() {
-        None => Some(
-            "-LOADING this node has not caught up with the cluster since it was started, and does not know yet whether there is \
-             a password: until then it takes only clients of its own machine\r\n",
-        ),
-        Some(users) => users.lets_anyone_in().then_some(
-            "-DENIED this node is in protected mode: it has no password and takes only clients of its own machine. Set one \
-             with CONFIG SET requirepass, or switch protected-mode off if the network is trusted\r\n",
-        ),
-    }
-}
-
-/// As soon as clients hold more than they may, and once a second for what is only noted then.
+/// Background task: enforces `maxmemory-clients` as soon as it is exceeded, and once per second to catch small changes.
 async fn limit_clients(node: Rc<Node>) {
     loop {
         let exceeded = quorate_env::timeout(Duration::from_secs(1), node.client_memory.exceeded()).await;
-        if exceeded.is_ok() || !node.rests.get() {
+        if exceeded.is_ok() || !node.is_cron_paused.get() {
             node.evict_clients();
         }
     }
 }
 
-/// Forgets, in short steps, what clients that are gone have left.
-async fn tidy(node: Rc<Node>) {
-    tokio::join!(node.channels.tidy(), node.channels.registered.tidy());
+/// Background task: frees the state of disconnected clients in short steps.
+async fn run_cleanup(node: Rc<Node>) {
+    tokio::join!(node.channels.run_cleanup(), node.channels.quota.run_cleanup());
 }
 
-/// Once a second: commands per second, for INFO, and clients that must go.
-async fn sample(node: Rc<Node>) {
+/// Background task, like `serverCron` in Redis: once per second it samples rates, checks the log size, and times out clients.
+async fn run_cron(node: Rc<Node>) {
     let mut last = node.totals();
     loop {
         clock::sleep(Duration::from_secs(1)).await;
         let now = node.totals();
         node.shards.sample();
         node.shards.progress(node.slots_to_move());
-        node.cluster.warn_of_process("pinned keys", node.shards.warning());
+        node.cluster.set_process_warning("pinned keys", node.shards.warning());
         let log_bytes = node.config.snapshot_log_size().saturating_add(node.config.log_keep_size());
         // While writes are refused, the shards have no other reason to write a snapshot.
-        let most = if node.cluster.is_out_of_room() { node.config.segment_size() } else { log_bytes };
-        node.shards.look_at_log(most.saturating_mul(2));
+        let most = if node.cluster.is_out_of_space() { node.config.segment_size() } else { log_bytes };
+        node.shards.limit_log_size(most.saturating_mul(2));
         let c = &node.counters;
         c.ops_per_second.set(now.commands.saturating_sub(last.commands));
         c.bytes_in_per_second.set(now.bytes_in.saturating_sub(last.bytes_in));
         c.bytes_out_per_second.set(now.bytes_out.saturating_sub(last.bytes_out));
-        node.sampler.follow(c.ops_per_second.get());
+        node.sampler.adapt(c.ops_per_second.get());
         last = now;
-        crate::reports::collect(&node);
-        maintenance::look(&node);
-        if !node.rests.get() {
-            node.look_after_clients();
+        crate::stats::jobs::collect(&node);
+        maintenance::send_due_notices(&node);
+        if !node.is_cron_paused.get() {
+            node.clients_cron();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Drives one connection.
+//! The event loop of one connection.
 
 use std::future::Future;
 use std::io;
@@ -6,88 +6,88 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_env::budget::STEP_BYTES;
-use quorate_env::{LocalBoxFuture, Secured, Stream, clock};
-use quorate_keyspace::Release;
+use quorate_env::{LocalBoxFuture, Stream, TlsPeer, clock};
+use quorate_keyspace::UnblockReason;
 use quorate_resp::Decoder;
 use smallvec::SmallVec;
 use tokio::io::AsyncWriteExt;
 
 use crate::commands::log_in_by_certificate;
-use crate::connection::Connection;
+use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERVAL};
+use crate::connection::output::{
+    OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, free_buffers, may_execute, wait_for_event,
+};
+use crate::connection::{Connection, READS_PENDING_MAX};
 use crate::dispatch::{Dispatch, LOADING, State};
-use crate::incoming::{Incoming, LOOK, NO_MEMORY, Verdict};
 use crate::node::Node;
-use crate::outgoing::{Ahead, OUTPUT_SOFT_BYTES, drain, flush, may_answer, rest, stir};
 
-/// Commands of one connection under way at the most.
+/// The maximum number of commands in flight per connection.
 const PENDING_MAX: usize = 16 << 10;
-/// Reads are under way only behind so few commands: their answers may be large, and nobody knows before.
-pub(crate) const READS_PENDING_MAX: usize = 64;
-/// Bytes of commands of one connection under way at the most; one command of any size may be.
+/// The maximum size of the commands in flight per connection. A single command may be larger.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// How many commands may be under way is such that, by the largest recent answer, about this much comes back.
+/// The pipelining window is sized so that the replies in flight total about this much, judging by the largest recent reply.
 const WINDOW_BYTES: usize = 16 << 20;
-/// Before anything is known about the size of answers.
+/// The initial window, before any reply size is known.
 const FIRST_WINDOW: usize = 16;
-/// While a command takes its time, so many bytes of the next ones are read, to notice that a client goes away.
+/// The read-ahead during a slow command, which lets the session notice a disconnect.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// A loading node buffers at most this much of a request from a client that has not authenticated.
 const LOADING_REQUEST_BYTES: usize = 64 << 10;
 
-/// See [`Dispatch::Soon`].
-const SOON: std::time::Duration = std::time::Duration::from_millis(2);
+/// The pause for [`Dispatch::Soon`].
+const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// One connection. See the crate's documentation.
+/// Drives one connection: reads and dispatches its commands, and writes the replies.
 pub struct Session {
     stream: Stream,
     decoder: Decoder,
     state: State,
 }
 
-/// Takes the connection out of the registry however its session ends.
-struct Registered(Rc<Node>, Rc<Connection>);
+/// Unregisters the connection when its session ends for any reason.
+struct Registration(Rc<Node>, Rc<Connection>);
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.1.closing.set(true);
-        self.1.end_waiting(self.0.replica_of(&self.1), Release::Timeout);
+        self.1.unblock(self.0.replica_of(&self.1), UnblockReason::Timeout);
         self.0.closed(&self.1);
     }
 }
 
-/// What became of the commands that have arrived.
-enum Taken {
-    /// All of them were taken, so more bytes are wanted.
-    All,
-    /// Answers must come back or be written before more are taken.
-    Enough,
-    /// The next one waits until CLIENT PAUSE ends.
+/// Why the session stopped dispatching buffered commands.
+enum Progress {
+    /// All complete commands were dispatched, so more input is needed.
+    NeedsInput,
+    /// Replies must arrive or be written before more commands are dispatched.
+    Backpressure,
+    /// This command waits until CLIENT PAUSE ends.
     Paused(Vec<Vec<u8>>),
-    /// The last one takes time.
+    /// The last command runs asynchronously.
     Slow(Pin<Box<dyn Future<Output = ()>>>),
-    /// The last one may wait for a key.
+    /// The last command may block on a key.
     Blocked,
 }
 
-/// How a command went.
-enum Carried {
+/// The result of dispatching one command.
+enum Dispatched {
     Done,
     Paused,
     Slow(Pin<Box<dyn Future<Output = ()>>>),
 }
 
 impl Session {
-    /// A session for a connection that was just accepted. `secured`: what is known of the other end if it is encrypted.
+    /// Creates a session for a newly accepted connection. `secured` describes the peer of a TLS connection.
     pub fn new(
         stream: Stream,
         node: Rc<Node>,
         addr: String,
         local_addr: String,
-        secured: Option<Secured>,
+        secured: Option<TlsPeer>,
     ) -> Self {
         let connection = node.open(addr, local_addr);
-        connection.is_secured.set(secured.is_some());
+        connection.is_tls.set(secured.is_some());
         if let Some(name) = secured.and_then(|secured| secured.name).filter(|_| node.config.tls_logs_in()) {
             log_in_by_certificate(&node, &connection, &name);
         }
@@ -105,7 +105,7 @@ impl Session {
     /// Serves the connection until it ends.
     pub fn run(mut self) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
-            let registered = Registered(self.state.node.clone(), self.state.connection.clone());
+            let registered = Registration(self.state.node.clone(), self.state.connection.clone());
             if let Err(error) = self.serve().await {
                 tracing::debug!(client = registered.1.id, %error, "connection ended");
             }
@@ -118,45 +118,45 @@ impl Session {
         let mut window = FIRST_WINDOW;
         let mut postponed = None;
         let mut incoming = Incoming::new(state.node.replica.memory());
-        let mut ahead = Ahead::new(state.node.replica.memory());
+        let mut ahead = ReadAhead::new(state.node.replica.memory());
         loop {
             decoder.set_limits(state.node.limits(&connection));
             let taken =
-                take_commands(stream, decoder, state, window, postponed.take(), &mut incoming).await?;
-            if hand_on_gathered(stream, state).await? {
-                until_answered(stream, decoder, &connection, &state.node).await?;
-                if let Taken::Paused(args) = taken {
+                dispatch_buffered(stream, decoder, state, window, postponed.take(), &mut incoming).await?;
+            if submit_gathered(stream, state).await? {
+                until_replied(stream, decoder, &connection, &state.node).await?;
+                if let Progress::Paused(args) = taken {
                     postponed = Some(args);
                 }
-                // More may have arrived meanwhile.
+                // More input may have arrived meanwhile.
                 continue;
             }
-            let starved = match taken {
-                Taken::All => true,
-                Taken::Enough => false,
-                Taken::Paused(args) => {
+            let needs_input = match taken {
+                Progress::NeedsInput => true,
+                Progress::Backpressure => false,
+                Progress::Paused(args) => {
                     let node = state.node.clone();
                     let gone = connection.clone();
                     let resumed = async move {
                         tokio::select! {
                             biased;
                             () = node.resumed() => {}
-                            () = gone.gone.notified() => {}
+                            () = gone.on_input_closed.notified() => {}
                         }
                     };
-                    attend(stream, decoder, &connection, Box::pin(resumed)).await?;
-                    if connection.ended.get() || connection.closing.get() {
+                    run_async_command(stream, decoder, &connection, Box::pin(resumed)).await?;
+                    if connection.input_closed.get() || connection.closing.get() {
                         return drain(stream, &connection).await;
                     }
                     postponed = Some(args);
                     continue;
                 }
-                Taken::Slow(work) => {
-                    attend(stream, decoder, &connection, work).await?;
+                Progress::Slow(work) => {
+                    run_async_command(stream, decoder, &connection, work).await?;
                     continue;
                 }
-                Taken::Blocked => {
-                    until_answered(stream, decoder, &connection, &state.node).await?;
+                Progress::Blocked => {
+                    until_replied(stream, decoder, &connection, &state.node).await?;
                     continue;
                 }
             };
@@ -165,26 +165,26 @@ impl Session {
                 drain(stream, &connection).await?;
                 return stream.shutdown().await;
             }
-            if starved && connection.ended.get() {
-                // The client has sent everything, and may still read.
-                idle(stream, &connection).await?;
+            if needs_input && connection.input_closed.get() {
+                // The client has closed its sending side, but may still read.
+                until_idle(stream, &connection).await?;
                 drain(stream, &connection).await?;
                 return stream.shutdown().await;
             }
             if connection.pending.get() == 0 {
-                // What was large lately is expected again, less and less.
-                let largest = connection.largest_answer.get().max(1);
-                connection.largest_answer.set(largest / 2);
+                // Size the window by the largest recent reply, with exponential decay.
+                let largest = connection.largest_reply.get().max(1);
+                connection.largest_reply.set(largest / 2);
                 window = (WINDOW_BYTES / largest).clamp(1, PENDING_MAX);
             }
-            if connection.rests.take() {
-                decoder.rest();
-                rest(&connection);
+            if connection.frees_buffers.take() {
+                decoder.free_buffers();
+                free_buffers(&connection);
             }
             connection.buffered.set(decoder.buffered_bytes());
-            connection.held.input.set(decoder.allocated_bytes());
-            connection.settle(connection.output_bytes());
-            if starved
+            connection.memory.input.set(decoder.allocated_bytes());
+            connection.account_memory(connection.output_bytes());
+            if needs_input
                 && decoder.announced_bytes() > LOADING_REQUEST_BYTES
                 && !connection.authenticated.get()
                 && !state.node.is_ready()
@@ -193,102 +193,102 @@ impl Session {
                 state.refuse(&LOADING);
                 continue;
             }
-            if starved {
-                let patience = state.node.config.write_timeout();
+            if needs_input {
+                let max_wait = state.node.config.write_timeout();
                 let queued = state.queued_bytes();
-                let verdict = incoming.admit(decoder, &connection, queued, patience).await;
-                if verdict == Verdict::Refused {
-                    if state.is_apart() {
-                        idle(stream, &connection).await?;
+                let admission = incoming.admit(decoder, &connection, queued, max_wait).await;
+                if admission == Admission::Refused {
+                    if state.would_overtake() {
+                        until_idle(stream, &connection).await?;
                     }
                     if decoder.skip() {
                         state.refuse(&NO_MEMORY);
                     }
-                    state.give_up_queued();
-                    incoming.settle(0);
+                    state.discard_queued();
+                    incoming.charge_queued(0);
                     state.node.counters.overloaded.set(state.node.counters.overloaded.get() + 1);
                     continue;
                 }
             }
-            // Commands that were not taken yet wait for answers, not for more bytes, unless their client wants to send all of
-            // them before it reads.
-            let wants_more = starved || ahead.may_read(&connection, decoder);
-            if starved {
-                ahead.settle();
+            // While buffered commands wait for replies, read no more input, unless the client reads nothing until it has sent its whole
+            // pipeline.
+            let wants_more = needs_input || ahead.may_read(&connection, decoder);
+            if needs_input {
+                ahead.release();
             }
             let large = incoming.is_large();
             tokio::select! {
                 biased;
-                read = stir(stream, &connection, wants_more.then_some(&mut *decoder)) => received(&connection, read?),
-                // To see whether it comes fast enough.
-                () = clock::sleep(LOOK), if large => {}
+                read = wait_for_event(stream, &connection, wants_more.then_some(&mut *decoder)) => received(&connection, read?),
+                // Wake up to check the arrival rate of the large command.
+                () = clock::sleep(RATE_CHECK_INTERVAL), if large => {}
             }
         }
     }
 }
 
-/// Takes note of bytes that have arrived; none is the end of what the client sends.
+/// Records `n` bytes of input. 0 means that the client has closed its sending side.
 fn received(connection: &Connection, n: Option<usize>) {
     let Some(n) = n else { return };
     if n == 0 {
-        connection.ended.set(true);
-        connection.gone.notify_one();
+        connection.input_closed.set(true);
+        connection.on_input_closed.notify_one();
     }
     connection.bytes_in.set(connection.bytes_in.get() + n as u64);
     connection.last_active.set(clock::Instant::now());
 }
 
-/// Takes the commands that have arrived, after the one that had to be postponed.
-async fn take_commands(
+/// Dispatches the postponed command, if any, and then the buffered ones.
+async fn dispatch_buffered(
     stream: &mut Stream,
     decoder: &mut Decoder,
     state: &mut State,
     window: usize,
     postponed: Option<Vec<Vec<u8>>>,
     incoming: &mut Incoming,
-) -> io::Result<Taken> {
+) -> io::Result<Progress> {
     let connection = state.connection.clone();
     if let Some(owned) = postponed {
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-        let carried = carry_out(stream, state, &args).await?;
-        match carried {
-            Carried::Done if connection.may_block.get() => return Ok(Taken::Blocked),
-            Carried::Done => {}
-            Carried::Paused => return Ok(Taken::Paused(owned)),
-            Carried::Slow(work) => return Ok(Taken::Slow(work)),
+        let dispatched = dispatch_command(stream, state, &args).await?;
+        match dispatched {
+            Dispatched::Done if connection.may_block.get() => return Ok(Progress::Blocked),
+            Dispatched::Done => {}
+            Dispatched::Paused => return Ok(Progress::Paused(owned)),
+            Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
         }
     }
     let mut taken = 0;
     loop {
         if connection.closing.get() || connection.quit.get() {
-            return Ok(Taken::Enough);
+            return Ok(Progress::Backpressure);
         }
         if connection.output_bytes() > OUTPUT_SOFT_BYTES {
             flush(stream, &connection).await?;
-            if !may_answer(&connection, state.node.replica.memory()) {
-                return Ok(Taken::Enough);
+            if !may_execute(&connection, state.node.replica.memory()) {
+                return Ok(Progress::Backpressure);
             }
         }
         if connection.pending.get() >= window || connection.pending_bytes.get() > PENDING_BYTES_MAX {
-            return Ok(Taken::Enough);
+            return Ok(Progress::Backpressure);
         }
         let arrived = decoder.buffered_bytes();
         let request = match decoder.next() {
             Ok(Some(request)) => request,
-            Ok(None) => return Ok(Taken::All),
+            Ok(None) => return Ok(Progress::NeedsInput),
             Err(error) => {
-                hand_on_gathered(stream, state).await?;
-                idle(stream, &connection).await?;
+                submit_gathered(stream, state).await?;
+                until_idle(stream, &connection).await?;
                 state.protocol_error(&error.to_string());
-                return Ok(Taken::Enough);
+                return Ok(Progress::Backpressure);
             }
         };
-        state.goes_on(arrived > request.wire_bytes());
+        state.set_more_input(arrived > request.wire_bytes());
         let args: SmallVec<[&[u8]; 8]> = request.iter().collect();
-        match carry_out(stream, state, &args).await? {
-            Carried::Done => {}
-            Carried::Paused => return Ok(Taken::Paused(args.iter().map(|a| a.to_vec()).collect())),
-            Carried::Slow(work) => return Ok(Taken::Slow(work)),
+        match dispatch_command(stream, state, &args).await? {
+            Dispatched::Done => {}
+            Dispatched::Paused => return Ok(Progress::Paused(args.iter().map(|a| a.to_vec()).collect())),
+            Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
         }
         if connection.pending.get() > 0 {
             connection.pending_bytes.set(connection.pending_bytes.get() + request.wire_bytes());
@@ -296,21 +296,21 @@ async fn take_commands(
         let bytes = request.wire_bytes();
         drop(args);
         if bytes >= STEP_BYTES {
-            // It is in a batch now; the next one may be long in coming.
+            // The command has been copied into a batch. Free its buffer, because the next one may not arrive soon.
             decoder.release();
-            incoming.settle(state.queued_bytes());
+            incoming.charge_queued(state.queued_bytes());
         }
         taken += bytes;
         if taken >= STEP_BYTES {
-            // A client that sends without end keeps the thread to itself otherwise: reading and writing are rarely a wait.
+            // A client that sends continuously would otherwise monopolize the thread, because its reads and writes rarely block.
             taken = 0;
             tokio::task::yield_now().await;
         }
         if connection.may_block.get() {
-            return Ok(Taken::Blocked);
+            return Ok(Progress::Blocked);
         }
-        if state.has_enough() {
-            return Ok(Taken::Enough);
+        if state.is_batch_full() {
+            return Ok(Progress::Backpressure);
         }
         if state.limits_changed() {
             let limits = state.node.limits(&connection);
@@ -319,71 +319,71 @@ async fn take_commands(
     }
 }
 
-/// Dispatches a command by the name that it has.
-async fn carry_out(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Carried> {
+/// Applies `rename-command` and dispatches the command.
+async fn dispatch_command(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Dispatched> {
     if state.node.renamed.is_empty() {
-        return carry_out_named(stream, state, args).await;
+        return dispatch_resolved(stream, state, args).await;
     }
     let node = state.node.clone();
     match node.renamed.line(args) {
-        Ok(args) => carry_out_named(stream, state, &args).await,
+        Ok(args) => dispatch_resolved(stream, state, &args).await,
         Err(error) => {
-            if state.is_apart() {
-                idle(stream, &state.connection).await?;
+            if state.would_overtake() {
+                until_idle(stream, &state.connection).await?;
             }
             state.refuse(&error);
-            Ok(Carried::Done)
+            Ok(Dispatched::Done)
         }
     }
 }
 
-/// Dispatches a command, once or, when it must wait for what is under way, again.
-async fn carry_out_named(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Carried> {
+/// Dispatches a command, and retries if it must wait for the commands in flight.
+async fn dispatch_resolved(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Dispatched> {
     loop {
         match state.dispatch(args) {
-            Dispatch::Done => return Ok(Carried::Done),
+            Dispatch::Done => return Ok(Dispatched::Done),
             Dispatch::Large => {
-                state.hand_on_large(args).await;
-                return Ok(Carried::Done);
+                state.submit_large(args).await;
+                return Ok(Dispatched::Done);
             }
             Dispatch::WhenIdle => {
                 let connection = state.connection.clone();
-                hand_on_gathered(stream, state).await?;
-                idle(stream, &connection).await?;
+                submit_gathered(stream, state).await?;
+                until_idle(stream, &connection).await?;
                 if connection.closing.get() {
-                    return Ok(Carried::Done);
+                    return Ok(Dispatched::Done);
                 }
             }
             Dispatch::WhenFewer => {
                 let connection = state.connection.clone();
-                hand_on_gathered(stream, state).await?;
+                submit_gathered(stream, state).await?;
                 until_pending(stream, &connection, READS_PENDING_MAX / 2).await?;
                 if connection.closing.get() {
-                    return Ok(Carried::Done);
+                    return Ok(Dispatched::Done);
                 }
             }
-            Dispatch::WhenLeft => {
+            Dispatch::WhenUnsubscribed => {
                 let connection = state.connection.clone();
-                while state.node.channels.leave_some(&connection) {
+                while state.node.channels.unsubscribe_step(&connection) {
                     flush(stream, &connection).await?;
                     if connection.closing.get() {
-                        return Ok(Carried::Done);
+                        return Ok(Dispatched::Done);
                     }
                     tokio::task::yield_now().await;
                 }
             }
             Dispatch::Soon => {
                 flush(stream, &state.connection).await?;
-                clock::sleep(SOON).await;
+                clock::sleep(RETRY_PAUSE).await;
             }
-            Dispatch::WhenResumed => return Ok(Carried::Paused),
-            Dispatch::Async(work) => return Ok(Carried::Slow(work)),
+            Dispatch::WhenResumed => return Ok(Dispatched::Paused),
+            Dispatch::Async(work) => return Ok(Dispatched::Slow(work)),
         }
     }
 }
 
-/// Waits for `work`, writes answers meanwhile, and notices when the client goes away or is killed.
-async fn attend(
+/// Runs `work` while writing replies and watching for a disconnect or CLIENT KILL.
+async fn run_async_command(
     stream: &mut Stream,
     decoder: &mut Decoder,
     connection: &Connection,
@@ -406,17 +406,17 @@ async fn wait_for(
         if connection.closing.get() {
             return Ok(());
         }
-        let room = !connection.ended.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
+        let room = !connection.input_closed.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
         tokio::select! {
             biased;
             () = &mut *work => return Ok(()),
-            read = stir(stream, connection, room.then_some(&mut *decoder)) => received(connection, read?),
+            read = wait_for_event(stream, connection, room.then_some(&mut *decoder)) => received(connection, read?),
         }
     }
 }
 
-/// Waits until a command that may wait for a key is answered, and notices when its client goes away or is killed.
-async fn until_answered(
+/// Waits for the replies to the commands in flight, which may block, while watching for a disconnect or CLIENT KILL.
+async fn until_replied(
     stream: &mut Stream,
     decoder: &mut Decoder,
     connection: &Connection,
@@ -424,39 +424,40 @@ async fn until_answered(
 ) -> io::Result<()> {
     while connection.pending.get() > 0 && !connection.closing.get() {
         flush(stream, connection).await?;
-        if connection.ended.get() {
-            // It may still read: what it is given before the log says that it waits no more is not lost.
-            connection.end_waiting(node.replica_of(connection), Release::Timeout);
+        if connection.input_closed.get() {
+            // The client may still read, so a value that it is served before the unblock is applied is not lost.
+            connection.unblock(node.replica_of(connection), UnblockReason::Timeout);
         }
-        let room = !connection.ended.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
-        received(connection, stir(stream, connection, room.then_some(&mut *decoder)).await?);
+        let room = !connection.input_closed.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
+        received(connection, wait_for_event(stream, connection, room.then_some(&mut *decoder)).await?);
     }
     connection.may_block.set(false);
     Ok(())
 }
 
-/// Hands on what was gathered, once it may follow what is under way. Whether nothing else may be dispatched before its answer.
-async fn hand_on_gathered(stream: &mut Stream, state: &State) -> io::Result<bool> {
+/// Submits the gathered batch as soon as the commands in flight allow it. Returns whether it must finish before anything else is
+/// dispatched.
+async fn submit_gathered(stream: &mut Stream, state: &State) -> io::Result<bool> {
     let gathered = state.gathered();
     if gathered == 0 {
         return Ok(false);
     }
-    if !state.may_follow() {
+    if !state.may_submit_gathered() {
         until_pending(stream, &state.connection, gathered).await?;
     }
-    Ok(!state.connection.closing.get() && state.hand_on_gathered())
+    Ok(!state.connection.closing.get() && state.submit_gathered())
 }
 
-/// Waits until everything under way is answered, and writes the answers meanwhile.
-async fn idle(stream: &mut Stream, connection: &Connection) -> io::Result<()> {
+/// Waits until no command is in flight, writing replies meanwhile.
+async fn until_idle(stream: &mut Stream, connection: &Connection) -> io::Result<()> {
     until_pending(stream, connection, 0).await
 }
 
-/// Waits until no more than `most` commands are under way, and writes the answers meanwhile.
+/// Waits until at most `most` commands are in flight, writing replies meanwhile.
 async fn until_pending(stream: &mut Stream, connection: &Connection, most: usize) -> io::Result<()> {
     while connection.pending.get() > most && !connection.closing.get() {
         flush(stream, connection).await?;
-        stir(stream, connection, None).await?;
+        wait_for_event(stream, connection, None).await?;
     }
     Ok(())
 }

@@ -1,47 +1,59 @@
-//! What a node notes of the commands of its clients: INFO commandstats, latencystats and errorstats, SLOWLOG, LATENCY, MONITOR.
-//! All of it covers this node (R18), and nothing of it survives a restart.
+//! Command statistics: INFO commandstats, latencystats and errorstats, SLOWLOG, LATENCY and MONITOR. They cover this node only (R18), and
+//! do not survive a restart.
 //!
-//! **What a command's time is.** From the end of what the node's thread did before it to the end of its own execution, by one
-//! reading of the clock per command. For a write that is its place in apply at the node that its client is connected
-//! to; waiting for the log is not in it, nor is waiting for a key. A command that is carried out while others go on (CONFIG SET
-//! of a parameter of the cluster, MIGRATE, SAVE) counts from its beginning to its answer. A simulator's clock stands
-//! still, so there every time is zero.
+//! **How commands are timed.** A command's time runs from the end of the thread's previous work to the end of the command's execution,
+//! which takes one clock reading per command. A write is timed while the gateway node applies it, so replication and blocking on a key do
+//! not count. An asynchronous command (MIGRATE, SAVE, CONFIG SET of a cluster-wide parameter) is timed from its start to its reply. In a
+//! simulation the clock stands still, so every time is zero.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `commands`, `errors`, `totals` | counters per command, per error prefix, and for the whole node |
+//! | `slow_log`, `latency`, `monitors` | SLOWLOG, LATENCY and MONITOR |
+//! | `jobs` | statistics and audit events of the commands that jobs execute |
+//! | `key_sampler` | hot-key sampling |
+//! | `availability` | the cluster's outages, which are recorded in the log |
 
+pub(crate) mod availability;
 mod commands;
 mod errors;
+pub(crate) mod jobs;
+pub(crate) mod key_sampler;
 mod latency;
 mod monitors;
 mod slow_log;
+pub(crate) mod totals;
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use quorate_cluster::config::Config;
 use quorate_env::{Instant, clock};
+use quorate_keyspace::command::admission::audit_line;
 use quorate_keyspace::command::{Command, Flags};
-use quorate_keyspace::{Metered, Place};
-use quorate_replica::Lap;
+use quorate_keyspace::{CallContext, FinishedCommand};
+use quorate_replica::Milestone;
 
 use crate::connection::Connection;
-pub(crate) use commands::CommandStats;
 use commands::Commands;
 use errors::Errors;
+use slow_log::SlowCommand;
+
+pub(crate) use commands::CommandStats;
 pub(crate) use latency::{Event, Latency, Sample};
 pub(crate) use monitors::Monitors;
-use quorate_keyspace::command::admission::audit_line;
-pub(crate) use quorate_keyspace::command::admission::shown;
-use slow_log::Slow;
+pub(crate) use quorate_keyspace::command::admission::redacted_args;
 pub(crate) use slow_log::SlowLog;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Writes a line of the audit log. `log-levels` names this part `quorate_audit`.
+/// Writes a line to the audit log, whose target in `log-levels` is `quorate_audit`.
 pub(crate) fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &str) {
     let user = String::from_utf8_lossy(user);
     tracing::info!(target: "quorate_audit", %user, %client, %outcome, "{line}");
 }
 
-fn audit_client(connection: &Connection, metered: &Metered<'_>) {
+fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
     // QUORATE NODE LIST changes nothing.
     if metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"))
         && metered.command.name == "quorate|node"
@@ -52,17 +64,16 @@ fn audit_client(connection: &Connection, metered: &Metered<'_>) {
     audit(&connection.user_name.borrow(), &connection.addr, &line, &outcome);
 }
 
-/// See the module. Shared by a node and its connections.
+/// The command statistics of a node, shared with its connections.
 pub(crate) struct Stats {
     config: Config,
-    /// The last reading of the clock, in nanoseconds: when the command at hand began.
+    /// The last clock reading in nanoseconds, which is the start of the current command.
     last: Cell<u64>,
-    /// When the entry at hand began.
+    /// The start of the entry that is being applied.
     entry: Cell<u64>,
     pub(crate) commands: Commands,
     pub(crate) errors: RefCell<Errors>,
-    /// The text of an error that a command of a script was answered with. The script may pass it on: then it is the same
-    /// error, and counts once.
+    /// The last error of a command called by a script. If the script propagates it, it is counted only once.
     script_error: RefCell<Option<Vec<u8>>>,
     pub(crate) slow: RefCell<SlowLog>,
     pub(crate) latency: RefCell<Latency>,
@@ -90,37 +101,35 @@ impl Stats {
         *self.errors.borrow_mut() = Errors::default();
     }
 
-    /// Reads the clock: what comes next begins now.
-    pub(crate) fn restart(&self) -> u64 {
+    /// Reads the clock and starts timing the next command.
+    pub(crate) fn restart_timer(&self) -> u64 {
         let now = Instant::now().as_nanos();
         self.last.set(now);
         now
     }
 
-    /// When the command at hand began.
+    /// The start of the current command.
     pub(crate) fn begun(&self) -> u64 {
         self.last.get()
     }
 
-    /// The replica has come to another part of its work.
-    pub(crate) fn lap(&self, lap: Lap) {
+    /// Records that the replica has moved to another phase of its work.
+    pub(crate) fn lap(&self, lap: Milestone) {
         let before = self.last.get();
-        let now = self.restart();
+        let now = self.restart_timer();
         match lap {
-            Lap::Begin(_) => self.entry.set(now),
-            Lap::Reclaimed => self.delay("expire-cycle", now.saturating_sub(before)),
-            Lap::Resumed => {}
-            Lap::Elsewhere { reclaimed, applied } => {
-                self.delay("expire-cycle", reclaimed.as_nanos() as u64);
-                self.entry.set(now.saturating_sub(applied.as_nanos() as u64));
+            Milestone::Begin(_) => self.entry.set(now),
+            Milestone::Reclaimed => self.record_latency("expire-cycle", now.saturating_sub(before)),
+            Milestone::Resumed => {}
+            Milestone::Applied => self.record_latency("apply", now.saturating_sub(self.entry.get())),
+            Milestone::DiskDone(time) => {
+                self.record_latency("fsync", time.as_nanos().try_into().unwrap_or(u64::MAX))
             }
-            Lap::Applied => self.delay("apply", now.saturating_sub(self.entry.get())),
-            Lap::DiskDone(time) => self.delay("fsync", time.as_nanos().try_into().unwrap_or(u64::MAX)),
         }
     }
 
-    /// Notes a delay that may be worth it.
-    pub(crate) fn delay(&self, event: &'static str, ns: u64) {
+    /// Records a latency event if it reaches `latency-monitor-threshold`.
+    pub(crate) fn record_latency(&self, event: &'static str, ns: u64) {
         let threshold = self.config.latency_monitor_threshold();
         if threshold > Duration::ZERO && u128::from(ns) >= threshold.as_nanos() {
             let sample = Sample { at: clock::wall_ms() / 1000, ms: ns / NS_PER_MS };
@@ -128,9 +137,9 @@ impl Stats {
         }
     }
 
-    /// A command has ended.
-    pub(crate) fn ended(&self, connection: &Connection, metered: &Metered<'_>) {
-        let now = self.restart();
+    /// Records a finished command.
+    pub(crate) fn record_command(&self, connection: &Connection, metered: &FinishedCommand<'_>) {
+        let now = self.restart_timer();
         let ns = now.saturating_sub(metered.begun) + metered.sleep_ms * NS_PER_MS;
         let Some(stats) = self.commands.of(metered.command) else { return };
         stats.called(ns, metered.error.is_some(), self.config.latency_tracking());
@@ -138,20 +147,20 @@ impl Stats {
             audit_client(connection, metered);
         }
         match metered.error {
-            Some(error) if metered.place != Place::Client => {
-                self.inner_error(connection, metered.place, error)
+            Some(error) if metered.context != CallContext::Client => {
+                self.inner_error(connection, metered.context, error)
             }
-            None if metered.place == Place::Client && self.script_error.borrow().is_some() => {
+            None if metered.context == CallContext::Client && self.script_error.borrow().is_some() => {
                 self.script_error.take();
             }
             _ => {}
         }
         let slow_us = self.config.slowlog_log_slower_than();
         if u64::try_from(slow_us).is_ok_and(|us| ns >= us.saturating_mul(1000)) {
-            self.note_slow(connection, metered, ns);
+            self.record_slow(connection, metered, ns);
         }
         let fast = metered.command.flags.contains(Flags::FAST);
-        self.delay(if fast { "fast-command" } else { "command" }, ns);
+        self.record_latency(if fast { "fast-command" } else { "command" }, ns);
     }
 
     /// Counts the commands that jobs have executed. Their time is not measured.
@@ -162,19 +171,19 @@ impl Stats {
         }
     }
 
-    /// Counts the error of a command within another: no connection sees it begin an answer.
-    pub(crate) fn inner_error(&self, connection: &Connection, place: Place, error: &[u8]) {
+    /// Counts the error of a nested command, which is not a top-level reply.
+    pub(crate) fn inner_error(&self, connection: &Connection, place: CallContext, error: &[u8]) {
         if self.counts_as_new(error) {
             self.errors.borrow_mut().count(error);
             connection.errors.set(connection.errors.get() + 1);
         }
-        if place == Place::Script {
+        if place == CallContext::Script {
             *self.script_error.borrow_mut() = Some(error.to_vec());
         }
     }
 
-    /// Counts an error that a connection answers with. False: it is counted already.
-    pub(crate) fn answered_error(&self, text: &[u8]) -> bool {
+    /// Counts an error reply. Returns false if it was already counted.
+    pub(crate) fn record_error_reply(&self, text: &[u8]) -> bool {
         let is_new = self.counts_as_new(text);
         if is_new {
             self.errors.borrow_mut().count(text);
@@ -182,28 +191,28 @@ impl Stats {
         is_new
     }
 
-    /// Whether this is another error than the one that a script has just met.
+    /// Whether this error differs from the one that a script has just received.
     fn counts_as_new(&self, text: &[u8]) -> bool {
         let met = self.script_error.take();
         !met.is_some_and(|met| text.starts_with(&met))
     }
 
-    /// A command was refused before it was carried out.
+    /// Counts a command that was rejected before execution.
     pub(crate) fn rejected(&self, command: &'static Command) {
         if let Some(stats) = self.commands.of(command) {
             stats.rejected.set(stats.rejected.get() + 1);
         }
     }
 
-    fn note_slow(&self, connection: &Connection, metered: &Metered<'_>, ns: u64) {
+    fn record_slow(&self, connection: &Connection, metered: &FinishedCommand<'_>, ns: u64) {
         if metered.command.flags.contains(Flags::SKIP_SLOWLOG) {
             return;
         }
-        let slow = Slow {
+        let slow = SlowCommand {
             id: 0,
             at: clock::wall_ms() / 1000,
             micros: ns / 1000,
-            args: slow_log::cut(&shown(metered.command, metered.args)),
+            args: slow_log::truncate_args(&redacted_args(metered.command, metered.args)),
             addr: connection.addr.clone(),
             name: connection.name.borrow().clone(),
         };

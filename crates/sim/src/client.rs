@@ -1,4 +1,4 @@
-//! A client of a simulated node: commands out, replies in, as bytes.
+//! A RESP client for simulated nodes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -7,61 +7,61 @@ use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 
 use crate::stream::ClientStream;
 
-/// What arrives at a client.
+/// A value that a client receives.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Heard {
-    /// The answer to the first command that has none.
+pub enum Incoming {
+    /// The reply to the oldest command in flight.
     Reply(Value),
-    /// What the node tells it unasked (RESP3): a message, an invalidation; or that it has subscribed.
+    /// A RESP3 push: a message, an invalidation or a subscription confirmation.
     Push(Vec<Value>),
 }
 
-/// A connection to a node, driven from outside the world. It never sends anything again by itself (R15).
+/// A connection to a node, driven from outside the world. It never retries, so it sees any error that a failover causes (R15).
 pub struct SimClient {
     stream: ClientStream,
     decoder: ValueDecoder,
     replies: VecDeque<Value>,
-    unanswered: usize,
+    in_flight: usize,
 }
 
 impl SimClient {
     pub(crate) fn new(stream: ClientStream) -> Self {
         let decoder = ValueDecoder::new(ValueLimits::default());
-        Self { stream, decoder, replies: VecDeque::new(), unanswered: 0 }
+        Self { stream, decoder, replies: VecDeque::new(), in_flight: 0 }
     }
 
-    /// Sends a command behind those before it.
+    /// Sends a command without waiting for earlier replies.
     pub fn send(&mut self, args: &[&[u8]]) {
         let mut bytes = Vec::new();
         encode_command(&mut bytes, args);
         self.stream.send(&bytes);
-        self.unanswered += 1;
+        self.in_flight += 1;
     }
 
-    /// Sends a command that is answered by pushes alone: SUBSCRIBE and its kind, in RESP3.
+    /// Sends a command that produces only pushes, such as SUBSCRIBE in RESP3.
     pub fn send_for_pushes(&mut self, args: &[&[u8]]) {
         self.send(args);
-        self.unanswered -= 1;
+        self.in_flight -= 1;
     }
 
-    /// What has arrived next, if anything.
+    /// The next reply or push, if one has arrived.
     ///
     /// # Panics
-    /// If what arrives is not RESP: no client could live with that.
-    pub fn heard(&mut self) -> Option<Heard> {
+    /// If the data is not valid RESP.
+    pub fn receive(&mut self) -> Option<Incoming> {
         match self.value()? {
-            Value::Push(parts) => Some(Heard::Push(parts)),
+            Value::Push(parts) => Some(Incoming::Push(parts)),
             reply => {
-                self.unanswered = self.unanswered.checked_sub(1).expect("a reply for each command");
-                Some(Heard::Reply(reply))
+                self.in_flight = self.in_flight.checked_sub(1).expect("a reply for each command");
+                Some(Incoming::Reply(reply))
             }
         }
     }
 
-    /// What has arrived next, whatever it is. For who keeps its own count of what it waits for: in RESP2 a message looks like a reply.
+    /// The next value of any kind, for callers that match replies themselves: in RESP2 a message looks like a reply.
     ///
     /// # Panics
-    /// If what arrives is not RESP.
+    /// If the data is not valid RESP.
     pub fn value(&mut self) -> Option<Value> {
         self.decoder.feed(&self.stream.received());
         while let Some(value) = self.decoder.next().expect("the node speaks RESP") {
@@ -70,26 +70,26 @@ impl SimClient {
         self.replies.pop_front()
     }
 
-    /// The next reply, if it has arrived. What comes unasked before it is passed over.
+    /// The next reply, if it has arrived. Pushes before it are discarded.
     pub fn reply(&mut self) -> Option<Value> {
         loop {
-            if let Heard::Reply(reply) = self.heard()? {
+            if let Incoming::Reply(reply) = self.receive()? {
                 return Some(reply);
             }
         }
     }
 
-    /// How many commands were sent and not answered.
-    pub fn unanswered(&self) -> usize {
-        self.unanswered
+    /// The number of commands in flight.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
-    /// The connection has been made; it may have ended since.
+    /// Whether the connection was established; it may have closed since.
     pub fn is_connected(&mut self) -> bool {
         self.stream.is_connected()
     }
 
-    /// How the connection ended, once it has. Replies that came before are still there.
+    /// How the connection closed, if it has. Earlier replies can still be read.
     pub fn ended(&mut self) -> Option<&io::Result<()>> {
         self.stream.ended()
     }

@@ -4,34 +4,34 @@ use quorate_env::clock::Simulated;
 
 const MILLION: u64 = 1_000_000;
 
-/// One oscillator, with its drift, feeds the monotonic and the wall clock of a machine, as in a real one.
+/// One drifting oscillator drives a machine's monotonic clock and wall clock, as in real hardware.
 #[derive(Debug)]
 pub(crate) struct MachineClock {
-    /// From here on, the oscillator runs at the present rate.
+    /// The world time of the last change of drift.
     since: u64,
-    /// What it showed then.
+    /// The oscillator's reading at that time.
     shown: u64,
-    /// Parts per million that it runs faster than the world's time.
+    /// How much faster than world time the oscillator runs, in parts per million.
     drift_ppm: i64,
-    /// What the oscillator showed when CLOCK_BOOTTIME was zero; negative for boots before the world began.
+    /// The oscillator's reading when CLOCK_BOOTTIME was zero; negative for a boot before the world was created.
     booted: i64,
-    /// Unix milliseconds when the oscillator showed zero.
+    /// Unix milliseconds at oscillator reading zero.
     wall_ms: i64,
 }
 
 impl MachineClock {
-    /// A machine that was booted `uptime` nanoseconds before the world began.
+    /// A machine that booted `uptime` nanoseconds before the world was created.
     pub(crate) fn new(uptime: u64, wall_ms: u64) -> Self {
         Self { since: 0, shown: 0, drift_ppm: 0, booted: -signed(uptime), wall_ms: signed(wall_ms) }
     }
 
-    /// The oscillator at world time `time`, in its own nanoseconds since the world began.
+    /// The oscillator's reading at world time `time`, in its own nanoseconds since the world was created.
     pub(crate) fn at(&self, time: u64) -> u64 {
         let passed = time - self.since;
         self.shown + if self.drift_ppm == 0 { passed } else { scaled(passed, self.rate(), MILLION) }
     }
 
-    /// The first world time at which the oscillator shows at least `shown`.
+    /// The first world time at which the oscillator reads at least `shown`.
     pub(crate) fn time_of(&self, shown: u64) -> u64 {
         let missing = shown.saturating_sub(self.shown);
         self.since + if self.drift_ppm == 0 { missing } else { scaled_up(missing, MILLION, self.rate()) }
@@ -45,7 +45,7 @@ impl MachineClock {
         }
     }
 
-    /// What the oscillator advances in a million nanoseconds.
+    /// Oscillator nanoseconds per million nanoseconds of world time.
     fn rate(&self) -> u64 {
         MILLION.checked_add_signed(self.drift_ppm).expect("no clock runs backwards")
     }
@@ -60,7 +60,7 @@ impl MachineClock {
         self.wall_ms += ms;
     }
 
-    /// The machine was booted `uptime` nanoseconds ago.
+    /// Records a boot `uptime` nanoseconds before `time`.
     pub(crate) fn boot(&mut self, time: u64, uptime: u64) {
         self.booted = signed(self.at(time)) - signed(uptime);
     }

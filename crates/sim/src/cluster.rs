@@ -1,4 +1,4 @@
-//! A cluster of the production code in a world.
+//! A Quorate cluster that runs the production code in a simulated world.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use quorate_cluster::config::Config;
-use quorate_cluster::{Census, Founding, StartArgs};
+use quorate_cluster::{BootstrapMode, Liveness, StartArgs};
 use quorate_env::Env;
-use quorate_keyspace::{Tid, level};
-use quorate_replica::{Member, Replica, Role, Secret, Stats, Timing, View};
+use quorate_keyspace::{TxnId, level};
+use quorate_replica::{Member, RaftView, Replica, Role, Secret, Stats, Timing};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
 use tokio::sync::{Notify, oneshot};
@@ -25,43 +25,42 @@ use crate::node::{NodeId, Task, timed_out};
 use crate::options::Options;
 use crate::world::World;
 
-/// Where a node listens for clients.
+/// The client port.
 const PORT: u16 = 6379;
-/// Where a node listens for other nodes.
+/// The cluster bus port.
 const BUS_PORT: u16 = 16379;
-/// What nodes of a cluster know and others do not, unless they are [given another](SimCluster::set_secret).
+/// The cluster secret, unless a node is [given another](SimCluster::set_secret).
 const SECRET: &[u8] = b"the secret of simulated clusters";
-/// The data folder, on each node's own disk.
+/// The data directory, on each node's own disk.
 const DATA_DIR: &str = "data";
-/// How often conditions are asked for.
+/// How often wait conditions are polled.
 const STEP: Duration = Duration::from_millis(1);
-/// How often a cluster is checked while it runs.
-const LOOK: Duration = Duration::from_millis(10);
-/// How often the contents of nodes that are at the same entry are compared, beside their digests.
-const CONTENTS: Duration = Duration::from_millis(500);
-/// How long a new cluster may take until everybody votes.
-const FOUNDING: Duration = Duration::from_secs(30);
+/// How often the invariants are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How often the full contents of nodes at the same index are compared.
+const CONTENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a new cluster may take until all voters have joined.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a cluster is made of.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Default)]
 pub struct Settings {
-    /// The world.
+    /// The options of the world.
     pub world: Options,
     /// Parameters of every node, as on its command line: `(name, value)`.
     pub config: Vec<(String, String)>,
-    /// Violations of what the cluster is looked at for are [gathered](SimCluster::violations); otherwise each is a panic.
-    pub gathers_violations: bool,
-    /// How many bytes that count for `maxmemory` a process says that it has in use; nothing if it is left out. A few kilobytes of
-    /// the log that do not count may be taken for some that do, or the other way round, for up to 10 ms. One cluster at a time on a
-    /// thread may have this.
+    /// Whether invariant violations are [collected](SimCluster::violations). Otherwise the first one panics.
+    pub collect_violations: bool,
+    /// Reports the bytes of a process that count towards `maxmemory`; 0 if unset. For up to 10 ms, a few kilobytes of the log may be
+    /// counted wrongly in either direction. Only one cluster per thread may set this at a time.
     pub memory: Option<fn() -> u64>,
-    /// The newest level that the software of the nodes knows; none: all that there are.
+    /// The highest cluster version that the nodes' binary supports; `None` means the latest.
     pub newest: Option<u16>,
-    /// Nodes stand in these zones, in turn.
+    /// Zones, assigned to the nodes round-robin.
     pub zones: Vec<&'static str>,
-    /// So many nodes are beyond `replication-factor`.
+    /// The number of nodes beyond `replication-factor`.
     pub learners: usize,
-    /// So many nodes, the last ones, are witnesses.
+    /// The number of witnesses. They are the last nodes.
     pub witnesses: usize,
 }
 
@@ -74,45 +73,43 @@ impl Settings {
     }
 }
 
-/// Nodes of Quorate on the machines of a [`World`], numbered from 1 as in the cluster.
+/// Quorate nodes on the machines of a [`World`], numbered from 1 as in the cluster.
 ///
-/// Consensus and sessions of a node share one simulated thread; in production they have one each. While it
-/// runs, the cluster is looked at every 10 ms: two nodes that have applied equally much must have the
-/// same digest (R10), and no term may have two leaders. Twice a second those that are at the same entry must have the same
-/// contents: the digest covers which keys change, but not what a script writes into them. Each is a panic, unless
-/// [`Settings::gathers_violations`].
+/// A node's Raft side and its sessions share one simulated thread; in production each has its own. Invariants are checked every 10 ms:
+/// nodes at the same applied index must have the same digest (R10), and no term may have two leaders. Every 500 ms, nodes at the same index
+/// must also have the same contents, because the digest covers which keys change but not what a script writes into them. A violation
+/// panics, unless [`Settings::collect_violations`] is set.
 pub struct SimCluster {
     world: World,
     settings: Settings,
     machines: Vec<Machine>,
-    /// A machine for a copy of some node's folder.
-    twin: Option<Machine>,
+    /// A spare machine that runs a clone of a node's data directory.
+    clone_machine: Option<Machine>,
     clients: NodeId,
     digests: Digests,
     leaders: Leaders,
-    /// The same of the shards behind the first.
-    of_shards: Vec<(Digests, Leaders)>,
+    /// The same checkers for the shards after shard 0.
+    shard_checkers: Vec<(Digests, Leaders)>,
     violations: Vec<Violation>,
-    next_look: Duration,
-    next_contents: Duration,
-    /// Every voter was there once: nobody founds a cluster any more.
-    is_founded: bool,
+    next_check: Duration,
+    next_content_check: Duration,
+    /// All voters have joined once, so no node bootstraps a cluster any more.
+    is_bootstrapped: bool,
 }
 
 /// A node of the cluster: its machine, and the process on it, if one runs.
 struct Machine {
     id: NodeId,
-    /// There while it serves. Weak: what a process had must end with it.
+    /// Set while the node serves. Weak, because the state of a process must be dropped when it exits.
     node: Rc<RefCell<Weak<Node>>>,
     stop: Rc<Notify>,
     main: Option<Task<io::Result<()>>>,
-    /// Its number as a member, once it is known: another one than the machine's after it has joined anew.
+    /// The member id, once known. It differs from the machine's number after the node has rejoined as a new member.
     member: Option<u64>,
-    /// What it is given at each start.
+    /// The cluster secret that the node starts with.
     secret: Option<Secret>,
-    /// The newest level that its software knows.
+    /// The highest cluster version that its binary supports.
     newest: u16,
-    /// Where its bus listens.
     bus_port: u16,
 }
 
@@ -131,9 +128,9 @@ impl Machine {
         }
     }
 
-    /// Starts a process that listens at the addresses of machine `at`.
+    /// Starts a process that listens on the addresses of machine `at`.
     fn start(&mut self, world: &mut World, at: usize, join: Vec<String>, config: Config) {
-        self.start_as(world, at, join, config, Founding::AtOnce);
+        self.start_as(world, at, join, config, BootstrapMode::Forced);
     }
 
     fn start_as(
@@ -142,46 +139,52 @@ impl Machine {
         at: usize,
         join: Vec<String>,
         config: Config,
-        founding: Founding,
+        founding: BootstrapMode,
     ) {
         let (place, stop) = (Rc::<RefCell<Weak<Node>>>::default(), Rc::<Notify>::default());
         (self.node, self.stop) = (place.clone(), stop.clone());
         let bus = SocketAddr::new(ip(at), self.bus_port);
         let (secret, newest) = (self.secret.clone(), self.newest);
-        let args = StartArgs { secret, newest, founding, ..start_args(bus, self.member, join, &config) };
+        let args = StartArgs {
+            secret,
+            newest,
+            bootstrap_mode: founding,
+            ..start_args(bus, self.member, join, &config)
+        };
         let process = Process { memory: memory::in_use, ..Process::default() };
         self.main = Some(world.start(self.id, move |env| run(env, args, config, process, place, stop)));
     }
 }
 
 impl SimCluster {
-    /// A cluster of `nodes` voters with default settings, founded and ready.
+    /// A bootstrapped, ready cluster of `nodes` voters with default settings.
     pub fn new(seed: u64, nodes: usize) -> Self {
         Self::with(seed, nodes, Settings::default())
     }
 
-    /// A cluster of `nodes` voters, founded and ready.
+    /// A bootstrapped, ready cluster of `nodes` voters.
     ///
     /// # Panics
     /// If it is not ready within 30 simulated seconds.
     pub fn with(seed: u64, nodes: usize, settings: Settings) -> Self {
         let mut cluster = Self::down(seed, nodes, settings);
         cluster.start(1);
-        cluster.run_until(|c| c.leader() == Some(1), FOUNDING);
+        cluster.run_until(|c| c.leader() == Some(1), BOOTSTRAP_TIMEOUT);
         (2..=nodes).for_each(|n| cluster.start(n));
         if nodes.is_multiple_of(2) && cluster.settings.learners == 0 {
-            // The last of an even number votes only if it is told to (R19).
-            cluster
-                .run_until(|c| c.view(1).is_some_and(|v| v.voters.len() + 1 == nodes && !v.joint), FOUNDING);
+            // With an even number of nodes, the last one must be promoted explicitly (R19).
+            cluster.run_until(
+                |c| c.view(1).is_some_and(|v| v.voters.len() + 1 == nodes && !v.joint),
+                BOOTSTRAP_TIMEOUT,
+            );
             cluster.promote(nodes);
         }
-        cluster.wait_until_all_vote(FOUNDING);
-        cluster.is_founded = true;
+        cluster.wait_until_all_vote(BOOTSTRAP_TIMEOUT);
+        cluster.is_bootstrapped = true;
         cluster
     }
 
-    /// The machines of a cluster, with nothing on their disks, and no process yet. The first one founds the
-    /// cluster when it is [started](Self::start).
+    /// Creates the machines with empty disks and starts no process. Node 1 bootstraps the cluster when it is [started](Self::start).
     pub fn down(seed: u64, nodes: usize, settings: Settings) -> Self {
         memory::begin(settings.memory);
         let mut world = World::new(seed, settings.world.clone());
@@ -194,39 +197,41 @@ impl SimCluster {
             world,
             settings,
             machines,
-            twin: None,
+            clone_machine: None,
             clients,
             digests,
             leaders,
-            of_shards,
+            shard_checkers: of_shards,
             violations,
-            next_look: Duration::ZERO,
-            next_contents: Duration::ZERO,
-            is_founded: false,
+            next_check: Duration::ZERO,
+            next_content_check: Duration::ZERO,
+            is_bootstrapped: false,
         }
     }
 
-    /// Gives the one member that does not vote a vote.
+    /// Promotes the only learner to a voter.
     fn promote(&mut self, n: usize) {
-        let learner = |v: View| v.members.keys().copied().find(|id| !v.voters.contains(id));
+        let learner = |v: RaftView| v.members.keys().copied().find(|id| !v.voters.contains(id));
         let id = self.view(1).and_then(learner).unwrap_or(n as u64).to_string();
-        let end = self.now() + FOUNDING;
-        let mut said = None;
-        while said.as_ref().is_none_or(|reply: &Value| reply.as_error().is_some()) {
-            assert!(self.now() < end, "node {n} cannot be promoted: {said:?}{}", self.describe());
+        let end = self.now() + BOOTSTRAP_TIMEOUT;
+        let mut last_reply = None;
+        while last_reply.as_ref().is_none_or(|reply: &Value| reply.as_error().is_some()) {
+            assert!(self.now() < end, "node {n} cannot be promoted: {last_reply:?}{}", self.describe());
             self.run_for(10 * STEP);
             let mut client = self.connect(1);
-            said = self.call(&mut client, &[b"QUORATE", b"NODE", b"PROMOTE", id.as_bytes()], FOUNDING).ok();
+            last_reply = self
+                .call(&mut client, &[b"QUORATE", b"NODE", b"PROMOTE", id.as_bytes()], BOOTSTRAP_TIMEOUT)
+                .ok();
         }
     }
 
-    /// Runs until every node votes and knows who leads.
+    /// Runs until every node sees all voters and a leader.
     ///
     /// # Panics
-    /// If that takes longer than `max`, or a node stops by itself.
+    /// If that takes longer than `max`, or a node exits by itself.
     pub fn wait_until_all_vote(&mut self, max: Duration) {
         let nodes = self.voters();
-        let votes = |v: View| v.voters.len() == nodes && !v.joint && v.leader.is_some();
+        let votes = |v: RaftView| v.voters.len() == nodes && !v.joint && v.leader.is_some();
         let all_vote = self.run_until(|c| c.numbers().all(|n| c.view(n).is_some_and(votes)), max);
         let exits: Vec<_> = self.numbers().filter_map(|n| Some((n, self.exit(n)?))).collect();
         let seed = self.world.seed();
@@ -237,7 +242,7 @@ impl SimCluster {
         );
     }
 
-    /// The world underneath: time, networks, disks.
+    /// The underlying world: time, network and disks.
     pub fn world(&mut self) -> &mut World {
         &mut self.world
     }
@@ -247,7 +252,7 @@ impl SimCluster {
         1..=self.machines.len()
     }
 
-    /// The numbers of those that serve clients.
+    /// The numbers of the nodes that serve clients (all but the witnesses).
     pub fn data_nodes(&self) -> impl Iterator<Item = usize> + use<> {
         1..=self.machines.len() - self.settings.witnesses
     }
@@ -261,24 +266,24 @@ impl SimCluster {
         self.machines[n - 1].id
     }
 
-    /// The time since the world began.
+    /// The simulated time since the world was created.
     pub fn now(&self) -> Duration {
         self.world.now()
     }
 
-    /// Starts the process of a node where none runs, with the command line that it always has.
+    /// Starts a node that is down, with its usual command line.
     pub fn start(&mut self, n: usize) {
         self.start_with(n, &[]);
     }
 
-    /// The same with parameters, `(name, value)`, of this node alone.
+    /// Like `start`, with additional `(name, value)` parameters for this node only.
     pub fn start_with(&mut self, n: usize, own: &[(&str, &str)]) {
-        let join = if n == 1 && !self.is_founded { Vec::new() } else { self.others(n) };
+        let join = if n == 1 && !self.is_bootstrapped { Vec::new() } else { self.others(n) };
         let config = self.config_of(n, own);
         self.machines[n - 1].start(&mut self.world, n, join, config);
     }
 
-    /// Starts a proxy on a machine of its own. The number by which clients [connect](Self::connect) to it.
+    /// Starts a proxy on its own machine. Returns the number that clients pass to [`connect`](Self::connect).
     pub fn start_proxy(&mut self) -> usize {
         const N: usize = 100;
         let machine = self.world.add_node(&format!("n{N}"), ip(N));
@@ -308,100 +313,99 @@ impl SimCluster {
         self.numbers().filter(|other| *other != n).map(bus).collect()
     }
 
-    /// From its next start on, the bus of a node listens `by` ports further up, and whoever starts after that is told so.
+    /// Raises a node's bus port by `by` from its next start on. Nodes that start later get the new address.
     pub fn move_bus(&mut self, n: usize, by: u16) {
         self.machines[n - 1].bus_port += by;
     }
 
-    /// What a service does with a node whose disk is not mounted: it is started with an empty folder, at its address, and
-    /// without `--join`.
+    /// Restarts a node with an empty data directory, at the same address and without `--join`, as a service manager does when the disk is
+    /// not mounted.
     pub fn start_empty(&mut self, n: usize) {
         self.crash(n);
-        self.data_disk(n).clear(DATA_DIR).expect("no process uses the folder");
+        self.data_disk(n).clear(DATA_DIR).expect("no process uses the data directory");
         let config = self.config(&[]);
-        self.machines[n - 1].start_as(&mut self.world, n, Vec::new(), config, Founding::Careful);
+        self.machines[n - 1].start_as(&mut self.world, n, Vec::new(), config, BootstrapMode::Guarded);
     }
 
-    /// Starts a copy of the folder of a node on a machine of its own, while the node may run on: two processes with one
-    /// identity (R5). There is one such machine; what ran on it before is killed.
-    pub fn start_twin(&mut self, n: usize) {
+    /// Starts a clone of a node's data directory on a spare machine, possibly while the node runs: two processes with one identity (R5).
+    /// There is one spare machine; an earlier clone is killed.
+    pub fn start_clone(&mut self, n: usize) {
         let (join, config, at) = (self.others(n), self.config_of(n, &[]), self.machines.len() + 1);
         let (image, member) = (self.data_disk(n).image(DATA_DIR), self.machines[n - 1].member);
-        self.crash_twin();
-        let mut twin = self.twin.take().unwrap_or_else(|| Machine::new(&mut self.world, at));
+        self.crash_clone();
+        let mut twin = self.clone_machine.take().unwrap_or_else(|| Machine::new(&mut self.world, at));
         twin.member = member;
-        self.world.disk(twin.id).restore(DATA_DIR, &image).expect("no process uses the folder");
+        self.world.disk(twin.id).restore(DATA_DIR, &image).expect("no process uses the data directory");
         twin.start(&mut self.world, at, join, config);
-        self.twin = Some(twin);
+        self.clone_machine = Some(twin);
     }
 
-    /// Whether the process that [`start_twin`](Self::start_twin) has started still runs.
-    pub fn is_twin_running(&self) -> bool {
-        self.twin.as_ref().is_some_and(|twin| self.world.is_running(twin.id))
+    /// Whether the process started by [`start_clone`](Self::start_clone) is still running.
+    pub fn is_clone_running(&self) -> bool {
+        self.clone_machine.as_ref().is_some_and(|twin| self.world.is_running(twin.id))
     }
 
-    /// The process that [`start_twin`](Self::start_twin) has started dies, if it still runs.
-    pub fn crash_twin(&mut self) {
-        if let Some(twin) = &mut self.twin {
+    /// Kills the process started by [`start_clone`](Self::start_clone), if it is still running.
+    pub fn crash_clone(&mut self) {
+        if let Some(twin) = &mut self.clone_machine {
             twin.main = None;
             self.world.crash(twin.id);
         }
     }
 
-    /// The process dies (SIGKILL), if one runs.
+    /// Kills the process (SIGKILL), if one is running.
     pub fn crash(&mut self, n: usize) {
         self.machines[n - 1].main = None;
         self.world.crash(self.machine(n));
     }
 
-    /// The machine loses power.
+    /// Cuts the machine's power.
     pub fn power_loss(&mut self, n: usize) {
         self.machines[n - 1].main = None;
         self.world.power_loss(self.machine(n));
     }
 
-    /// The process dies and starts again at once.
+    /// Kills the process and starts it again at once.
     pub fn restart(&mut self, n: usize) {
         self.crash(n);
         self.start(n);
     }
 
-    /// From its next start on the software of a node knows levels up to this one.
+    /// Sets the highest cluster version that a node's binary supports, from its next start on.
     pub fn set_newest(&mut self, n: usize, level: u16) {
         self.machines[n - 1].newest = level;
     }
 
-    /// The newest level that the software of a node knows.
+    /// The highest cluster version that a node's binary supports.
     pub fn newest(&self, n: usize) -> u16 {
         self.machines[n - 1].newest
     }
 
-    /// The newest level that any running node has applied.
+    /// The highest cluster version that any running node has applied.
     pub fn level(&self) -> u16 {
         let levels =
-            self.numbers().filter_map(|n| self.look_at(n, |node| node.replica().consensus().level()));
+            self.numbers().filter_map(|n| self.with_node(n, |node| node.replica().consensus().level()));
         levels.max().unwrap_or(level::OLDEST)
     }
 
-    /// From its next start on a node is given this secret of the cluster, or none.
+    /// Sets or removes a node's cluster secret, from its next start on.
     ///
     /// # Panics
-    /// If it is no secret.
+    /// If the secret is invalid.
     pub fn set_secret(&mut self, n: usize, secret: Option<&[u8]>) {
         self.machines[n - 1].secret = secret.map(|bytes| Secret::parse(bytes).expect("a secret"));
     }
 
-    /// Its number as a member of the cluster, which is the machine's until it [joins anew](Self::join_anew). `None`: it
-    /// is joining, and has not been given one yet.
+    /// The node's member id. It equals the machine's number until the node [rejoins](Self::rejoin_as_new_member), and is `None` until the rejoining
+    /// node is assigned one.
     pub fn member_id(&self, n: usize) -> Option<u64> {
         self.machines[n - 1].member
     }
 
-    /// What an operator does with a node that was removed from the cluster: its process is killed, its folder emptied, and
-    /// it is started with `--join`.
-    pub fn join_anew(&mut self, n: usize) {
+    /// Rejoins a removed node as an operator would: kills it, empties its data directory and starts it with `--join`.
+    pub fn rejoin_as_new_member(&mut self, n: usize) {
         self.crash(n);
-        self.data_disk(n).clear(DATA_DIR).expect("no process uses the folder");
+        self.data_disk(n).clear(DATA_DIR).expect("no process uses the data directory");
         self.machines[n - 1].member = None;
         self.start(n);
     }
@@ -410,7 +414,7 @@ impl SimCluster {
         self.world.disk(self.machine(n))
     }
 
-    /// SIGTERM: the node hands over what it can and ends by itself.
+    /// Sends SIGTERM: the node transfers leadership if it can, and exits.
     pub fn stop(&mut self, n: usize) {
         self.machines[n - 1].stop.notify_one();
     }
@@ -420,18 +424,18 @@ impl SimCluster {
         self.world.is_running(self.machine(n))
     }
 
-    /// How the process ended, if it did so by itself. Told once.
+    /// The result of a process that exited by itself. Returned only once.
     pub fn exit(&self, n: usize) -> Option<io::Result<()>> {
         self.machines[n - 1].main.as_ref()?.take()
     }
 
-    /// Begins a connection to a node.
+    /// Starts connecting to a node.
     pub fn connect(&mut self, n: usize) -> SimClient {
         let addr = format!("n{n}:{PORT}");
         SimClient::new(self.world.connect(self.clients, &addr).expect("the machine has a name"))
     }
 
-    /// Sends a command and runs the cluster until it is answered. Errors: the connection ended, `TimedOut`.
+    /// Sends a command and runs the cluster until the reply arrives. Fails if the connection closes, or with `TimedOut`.
     pub fn call(&mut self, client: &mut SimClient, args: &[&[u8]], max: Duration) -> io::Result<Value> {
         client.send(args);
         let end = self.now() + max;
@@ -447,19 +451,18 @@ impl SimCluster {
                     .into());
             }
             if self.now() >= end {
-                return Err(timed_out("an answer", max));
+                return Err(timed_out("a reply", max));
             }
             self.run_for(STEP);
         }
     }
 
-    /// Lets time pass.
+    /// Runs the cluster for `duration`.
     pub fn run_for(&mut self, duration: Duration) {
         self.run_until(|_| false, duration);
     }
 
-    /// Lets time pass until `condition` holds, but no more than `max`, and says whether it does. It is asked
-    /// once a millisecond.
+    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled every millisecond.
     pub fn run_until(&mut self, mut condition: impl FnMut(&Self) -> bool, max: Duration) -> bool {
         let end = self.now() + max;
         loop {
@@ -471,27 +474,28 @@ impl SimCluster {
                 return false;
             }
             self.world.run_for(left.min(STEP));
-            if self.now() >= self.next_look {
-                self.next_look = self.now() + LOOK;
-                self.look();
+            if self.now() >= self.next_check {
+                self.next_check = self.now() + CHECK_INTERVAL;
+                self.check_invariants();
             }
         }
     }
 
-    /// What a node's consensus sees. `None` while it does not serve.
-    pub fn view(&self, n: usize) -> Option<View> {
-        self.look_at(n, |node| node.cluster().view())
+    /// A node's view of the Raft state. `None` while the node is not serving.
+    pub fn view(&self, n: usize) -> Option<RaftView> {
+        self.with_node(n, |node| node.cluster().view())
     }
 
-    /// The same of each of its shards, with the index that it has applied there. Nothing while it does not serve.
-    pub fn shards(&self, n: usize) -> Vec<(View, u64)> {
+    /// The view and applied index of each of a node's shards. Empty while the node is not serving.
+    pub fn shards(&self, n: usize) -> Vec<(RaftView, u64)> {
         let look = |replica: &Replica| (replica.consensus().view(), replica.with_keyspace(|k| k.index()));
-        self.look_at(n, |node| node.replicas().iter().map(look).collect()).unwrap_or_default()
+        self.with_node(n, |node| node.replicas().iter().map(look).collect()).unwrap_or_default()
     }
 
-    /// Whether a node serves without the data of a shard.
-    pub fn is_guest(&self, n: usize, shard: usize) -> bool {
-        self.look_at(n, |node| node.replicas().get(shard).is_some_and(Replica::is_guest)) == Some(true)
+    /// Whether a node is serving but does not host the shard's data.
+    pub fn is_non_hosting(&self, n: usize, shard: usize) -> bool {
+        self.with_node(n, |node| node.replicas().get(shard).is_some_and(Replica::is_non_hosting))
+            == Some(true)
     }
 
     /// How many voters each shard should have.
@@ -499,28 +503,31 @@ impl SimCluster {
         self.machines.len() - self.settings.learners
     }
 
-    /// How many slots have yet to move, by the node that knows of most.
+    /// The number of slots still to migrate: the highest count that any node reports.
     pub fn slots_to_move(&self) -> usize {
-        self.numbers().filter_map(|n| self.look_at(n, Node::slots_to_move)).max().unwrap_or(0)
+        self.numbers().filter_map(|n| self.with_node(n, Node::slots_to_move)).max().unwrap_or(0)
     }
 
-    /// What transactions over several shards have left: a line for each that still holds something, or whose verdict is still
-    /// remembered.
-    pub fn unfinished(&self) -> Vec<(Tid, String)> {
+    /// Describes each cross-shard transaction that still holds locks or whose commit record is still kept.
+    pub fn unfinished_transactions(&self) -> Vec<(TxnId, String)> {
         let left = |replica: &Replica| {
             replica.with_keyspace(|k| {
                 let held = k
-                    .overdue_holds(u64::MAX)
+                    .stale_locks(u64::MAX)
                     .into_iter()
-                    .map(|(tid, home)| (tid, format!("held for {home}")));
-                held.chain(k.unsettled().iter().map(|(tid, others)| (*tid, format!("waits for {others:?}"))))
-                    .collect()
+                    .map(|(tid, home)| (tid, format!("locked for coordinator shard {home}")));
+                held.chain(
+                    k.unresolved_commits()
+                        .iter()
+                        .map(|(tid, others)| (*tid, format!("waits for {others:?}"))),
+                )
+                .collect()
             })
         };
         let mut lines = Vec::new();
         for n in self.numbers() {
-            let of_shards: Vec<Vec<(Tid, String)>> =
-                self.look_at(n, |node| node.replicas().iter().map(left).collect()).unwrap_or_default();
+            let of_shards: Vec<Vec<(TxnId, String)>> =
+                self.with_node(n, |node| node.replicas().iter().map(left).collect()).unwrap_or_default();
             for (shard, left) in of_shards.iter().enumerate() {
                 lines.extend(
                     left.iter().map(|(tid, line)| (*tid, format!("node {n}, shard {shard}: {line}"))),
@@ -530,80 +537,79 @@ impl SimCluster {
         lines
     }
 
-    /// For how much longer a shard keeps released keys for somebody they were refused to (R33).
-    pub fn kept_for(&self) -> Duration {
-        let kept = |replica: &Replica| replica.with_keyspace(|k| k.kept_ms());
+    /// The longest time for which a shard still reserves released keys for a command that found them locked (R33).
+    pub fn reserved_for(&self) -> Duration {
+        let kept = |replica: &Replica| replica.with_keyspace(|k| k.reserved_ms());
         let each =
-            self.numbers().filter_map(|n| self.look_at(n, |node| node.replicas().iter().map(kept).max()));
+            self.numbers().filter_map(|n| self.with_node(n, |node| node.replicas().iter().map(kept).max()));
         Duration::from_millis(each.flatten().max().unwrap_or(0))
     }
 
-    /// Whether a node serves and votes by its log: not while that may lack what it acknowledged (R6, R8).
+    /// Whether a node is serving and trusts its log. False for a recovering voter, whose log may lack acknowledged entries (R6, R8).
     pub fn trusts_its_log(&self, n: usize) -> bool {
-        self.look_at(n, |node| node.cluster().groups().iter().all(|shard| shard.trusts_its_log()))
+        self.with_node(n, |node| node.cluster().groups().iter().all(|shard| shard.trusts_its_log()))
             .unwrap_or(false)
     }
 
-    /// Why a node says that it is not ready for clients; `None`: it is.
+    /// The reason a node gives for not being ready for clients; `None` if it is ready.
     pub fn not_ready(&self, n: usize) -> Option<String> {
-        let reason = self.look_at(n, |node| node.cluster().not_ready());
-        reason.unwrap_or_else(|| Some("it does not serve".to_owned()))
+        let reason = self.with_node(n, |node| node.cluster().not_ready());
+        reason.unwrap_or_else(|| Some("the node is not serving".to_owned()))
     }
 
-    /// Who is there, as a node sees it. `None` while it does not serve.
-    pub fn census(&self, n: usize) -> Option<Census> {
-        self.look_at(n, |node| node.cluster().census())
+    /// The state of a node's failure detector. `None` while the node is not serving.
+    pub fn liveness(&self, n: usize) -> Option<Liveness> {
+        self.with_node(n, |node| node.cluster().liveness())
     }
 
-    /// A node's counters. `None` while it does not serve.
+    /// A node's counters. `None` while the node is not serving.
     pub fn stats(&self, n: usize) -> Option<Stats> {
-        self.look_at(n, |node| node.replica().stats())
+        self.with_node(n, |node| node.replica().stats())
     }
 
-    /// The node that leads in the newest term, if a running one knows that it does.
+    /// The running node that considers itself leader in the highest term, if any.
     pub fn leader(&self) -> Option<usize> {
         let leading =
             self.numbers().filter_map(|n| self.view(n).filter(|v| v.is_leader).map(|v| (v.term, n)));
         leading.max().map(|(_, n)| n)
     }
 
-    /// For each node that serves: its number, the index it has applied and its digest there.
+    /// The number, applied index and digest of each serving node.
     pub fn digests(&self) -> Vec<(usize, u64, u64)> {
         let digest = |n| {
             let digest = |node: &Node| node.replica().with_keyspace(|k| (k.index(), k.digest()));
-            self.look_at(n, digest).map(|(index, digest)| (n, index, digest))
+            self.with_node(n, digest).map(|(index, digest)| (n, index, digest))
         };
         self.numbers().filter_map(digest).collect()
     }
 
-    /// Runs until all nodes serve and have applied the same in all shards, or for `max`; says whether they have.
+    /// Runs until all data nodes are serving and have the same index and digest in every shard, for at most `max`. Returns whether they do.
     pub fn wait_until_equal_digests(&mut self, max: Duration) -> bool {
         let of = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.digest()));
         self.run_until(
             |c| {
                 let all = |node: &Node| node.replicas().iter().map(of).collect::<Vec<_>>();
-                let digests: Vec<_> = c.data_nodes().map(|n| c.look_at(n, all)).collect();
+                let digests: Vec<_> = c.data_nodes().map(|n| c.with_node(n, all)).collect();
                 digests[0].is_some() && digests.iter().all(|d| *d == digests[0])
             },
             max,
         )
     }
 
-    /// Entries behind `index` were lost with the machines that had them, as `everysec` allows: others may take their
-    /// places now.
-    pub fn forget_entries_behind(&mut self, index: u64) {
-        self.digests.forget_behind(index);
+    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that had them, and replaced.
+    pub fn forget_entries_after(&mut self, index: u64) {
+        self.digests.forget_after(index);
     }
 
-    /// The same for all shards, each with its own index.
-    pub fn forget_entries_behind_all(&mut self, kept: &[u64]) {
-        let digests = self.of_shards.iter_mut().map(|(digests, _)| digests);
+    /// Like `forget_entries_after`, with one index per shard.
+    pub fn forget_entries_after_all(&mut self, kept: &[u64]) {
+        let digests = self.shard_checkers.iter_mut().map(|(digests, _)| digests);
         for (shard, digests) in std::iter::once(&mut self.digests).chain(digests).enumerate() {
-            digests.forget_behind(kept.get(shard).copied().unwrap_or(0));
+            digests.forget_after(kept.get(shard).copied().unwrap_or(0));
         }
     }
 
-    /// One line for each node, for whoever reads a failure.
+    /// Describes each node in one line, for failure messages.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for n in self.numbers() {
@@ -621,9 +627,9 @@ impl SimCluster {
             };
             text += &format!("\n  node {n}: {state}");
             for (shard, (v, applied)) in self.shards(n).iter().enumerate().skip(1) {
-                let guest = if self.is_guest(n, shard) { ", as a guest" } else { "" };
+                let non_hosting = if self.is_non_hosting(n, shard) { ", non-hosting" } else { "" };
                 text += &format!(
-                    "\n    shard {shard}: leader {:?} applied {applied} voters {:?}{guest}",
+                    "\n    shard {shard}: leader {:?} applied {applied} voters {:?}{non_hosting}",
                     v.leader, v.voters
                 );
             }
@@ -631,20 +637,20 @@ impl SimCluster {
         text
     }
 
-    fn look_at<T>(&self, n: usize, look: impl FnOnce(&Node) -> T) -> Option<T> {
+    fn with_node<T>(&self, n: usize, look: impl FnOnce(&Node) -> T) -> Option<T> {
         let machine = &self.machines[n - 1];
         let node = machine.node.borrow().upgrade()?;
         Some(self.world.within(machine.id, move || look(&node)))
     }
 
-    /// Checks what must hold at every moment, now.
-    pub fn look(&mut self) {
-        if self.now() >= self.next_contents {
-            self.look_at_contents();
+    /// Checks the invariants that must be true at all times.
+    pub fn check_invariants(&mut self) {
+        if self.now() >= self.next_content_check {
+            self.check_contents();
         }
         if self.settings.memory.is_some() {
             for n in self.numbers() {
-                let bytes = self.look_at(n, |node| node.uncounted_memory());
+                let bytes = self.with_node(n, |node| node.uncounted_memory());
                 memory::note_uncounted(self.machine(n), bytes.unwrap_or(0));
             }
         }
@@ -652,43 +658,43 @@ impl SimCluster {
             if self.is_witness(n) {
                 continue;
             }
-            let verdict = self.digests.look(n, index, digest);
+            let verdict = self.digests.observe(n, index, digest);
             self.report(Promise::EqualDigests, verdict);
         }
-        self.look_at_shards();
+        self.check_shards();
         let clocks = self.clocks();
         for n in self.numbers() {
-            let time_ms = self.look_at(n, |node| node.replica().with_keyspace(|k| k.time_ms()));
-            self.report(Promise::RightTime, clocks.look(n, time_ms.unwrap_or(0)));
+            let time_ms = self.with_node(n, |node| node.replica().with_keyspace(|k| k.time_ms()));
+            self.report(Promise::RightTime, clocks.check_log_time(n, time_ms.unwrap_or(0)));
         }
         for n in self.numbers() {
-            let id = self.look_at(n, |node| node.replica().consensus().identity().node_id());
+            let id = self.with_node(n, |node| node.replica().consensus().identity().node_id());
             self.machines[n - 1].member = id.or(self.machines[n - 1].member);
             let Some(view) = self.view(n).filter(|v| v.is_leader) else { continue };
-            let verdict = self.leaders.look(n, view.term);
+            let verdict = self.leaders.observe(n, view.term);
             self.report(Promise::OneLeader, verdict);
         }
     }
 
-    /// The same for the shards behind the first.
-    fn look_at_shards(&mut self) {
+    /// Checks digests and leaders of the shards after shard 0.
+    fn check_shards(&mut self) {
         for n in self.numbers() {
             let look = |node: &Node| {
                 let look = |replica: &Replica| {
                     let view = replica.consensus().view();
                     let leads = view.is_leader.then_some(view.term);
-                    replica.with_keyspace(|k| (k.index(), (!k.is_hollow()).then(|| k.digest()), leads))
+                    replica.with_keyspace(|k| (k.index(), (!k.is_metadata_only()).then(|| k.digest()), leads))
                 };
                 node.replicas().iter().skip(1).map(look).collect::<Vec<_>>()
             };
-            let seen = self.look_at(n, look).unwrap_or_default();
-            self.of_shards.resize_with(self.of_shards.len().max(seen.len()), Default::default);
+            let seen = self.with_node(n, look).unwrap_or_default();
+            self.shard_checkers.resize_with(self.shard_checkers.len().max(seen.len()), Default::default);
             for (shard, (index, digest, leads)) in seen.into_iter().enumerate() {
-                let (digests, leaders) = &mut self.of_shards[shard];
+                let (digests, leaders) = &mut self.shard_checkers[shard];
                 let of_shard = |why| format!("shard {}: {why}", shard + 1);
                 let verdict =
-                    digest.map_or(Ok(()), |digest| digests.look(n, index, digest).map_err(of_shard));
-                let one = leads.map_or(Ok(()), |term| leaders.look(n, term)).map_err(of_shard);
+                    digest.map_or(Ok(()), |digest| digests.observe(n, index, digest).map_err(of_shard));
+                let one = leads.map_or(Ok(()), |term| leaders.observe(n, term)).map_err(of_shard);
                 self.report(Promise::EqualDigests, verdict);
                 self.report(Promise::OneLeader, one);
             }
@@ -699,26 +705,26 @@ impl SimCluster {
         Clocks::new(self.machines.iter().map(|machine| self.world.clocks(machine.id).wall_ms))
     }
 
-    /// Checks, when all nodes have been there for a while, that whoever leads knows what time it is.
-    pub fn look_at_time(&mut self) {
+    /// Checks that the leader's time is correct. Call it after all nodes have been up for a while.
+    pub fn check_leader_time(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let now_ms = self.look_at(leader, |node| node.replica().consensus().clock().now_ms());
-        self.report(Promise::RightTime, self.clocks().look_at_leader(leader, now_ms.unwrap_or(0)));
+        let now_ms = self.with_node(leader, |node| node.replica().consensus().clock().now_ms());
+        self.report(Promise::RightTime, self.clocks().check_leader_time(leader, now_ms.unwrap_or(0)));
     }
 
-    /// Checks that nodes that have applied equally much hold the same.
-    pub fn look_at_contents(&mut self) {
-        self.next_contents = self.now() + CONTENTS;
+    /// Checks that nodes at the same applied index have the same contents.
+    pub fn check_contents(&mut self) {
+        self.next_content_check = self.now() + CONTENT_CHECK_INTERVAL;
         let mut at = BTreeMap::new();
         for n in self.data_nodes() {
-            let foreign = self.look_at(n, |node| {
+            let foreign = self.with_node(n, |node| {
                 node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys))
             });
             self.report(Promise::NoLostAck, foreign.unwrap_or(Ok(())));
             let look = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.content_digest()));
-            let seen = self.look_at(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
+            let seen = self.with_node(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
             for (shard, (index, digest)) in seen.into_iter().flatten().enumerate() {
-                if self.is_guest(n, shard) {
+                if self.is_non_hosting(n, shard) {
                     continue;
                 }
                 let (other, expected) = *at.entry((shard, index)).or_insert((n, digest));
@@ -732,7 +738,7 @@ impl SimCluster {
         }
     }
 
-    /// What was wrong so far, at most one violation for each promise.
+    /// The violations found so far, at most one per guarantee.
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
@@ -742,7 +748,7 @@ impl SimCluster {
         let (seed, now) = (self.world.seed(), self.now());
         let what = format!("{what} at {now:?} in the world of seed {seed:#x}{}", self.describe());
         let violation = Violation { promise, what };
-        assert!(self.settings.gathers_violations, "{violation}");
+        assert!(self.settings.collect_violations, "{violation}");
         if self.violations.iter().all(|v| v.promise != promise) {
             self.violations.push(violation);
         }
@@ -761,7 +767,7 @@ impl SimCluster {
             ("protected-mode", "no"),
             ("replication-factor", &*nodes),
             ("segment-size", "1mb"),
-            // DEBUG SLEEP lets nodes stand still.
+            // Tests stall nodes with DEBUG SLEEP.
             ("enable-debug-command", "yes"),
         ];
         let given = self.settings.config.iter().map(|(name, value)| (&**name, &**value));
@@ -788,10 +794,12 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
             } else {
                 Role::Data
             },
-            ..quorate_cluster::member(&format!("{}:{PORT}", bus.ip()), &bus.to_string())
+            addr: format!("{}:{PORT}", bus.ip()),
+            bus: bus.to_string(),
+            ..Member::default()
         },
         join,
-        founding: Founding::AtOnce,
+        bootstrap_mode: BootstrapMode::Forced,
         moved: false,
         secret: None,
         node_id: member,
@@ -802,7 +810,7 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
     }
 }
 
-/// A node as the server runs it, in one thread.
+/// Runs a node as the server does, but on one thread.
 async fn run(
     env: Env,
     args: StartArgs,
@@ -813,11 +821,12 @@ async fn run(
 ) -> io::Result<()> {
     let listen = SocketAddr::new(args.bus.ip(), PORT);
     let (cluster, feed) = quorate_cluster::start(env.clone(), args).await?;
+    let executor = cores::executor(config.cores(), env.random.clone());
     let serve_args = ServeArgs {
         env,
         cluster: cluster.clone(),
         feed,
-        stage: cores::stage(config.cores()),
+        executor,
         config,
         listen,
         process,
@@ -838,14 +847,14 @@ async fn run(
     result
 }
 
-/// A key that a shard has and does not own is lost: nobody looks for it there.
+/// Checks that a shard owns all its keys. Any other key is effectively lost, because no command is routed to it.
 fn has_own_keys(shard: &quorate_keyspace::Keyspace) -> Result<(), String> {
     let mut verdict = Ok(());
     for db in 0..shard.databases() {
         shard.for_each_key(db, &mut |key| {
             if !shard.owns(key) {
                 verdict = Err(format!(
-                    "shard {} has {}, which belongs to another one",
+                    "shard {} has key {}, which belongs to another shard",
                     shard.shard(),
                     key.escape_ascii()
                 ));

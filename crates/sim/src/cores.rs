@@ -1,39 +1,43 @@
-//! The cores of a simulated node. With `cores` above 1 every entry that can is recorded and replayed, all in the one thread.
+//! The CPU cores of a simulated node. With `cores` above 1, all eligible commands take the parallel path. Their tasks run on the simulator's
+//! single thread, in random order.
 
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
-use quorate_replica::{Cores, Crew, Inline, Lending, Stage, Task, Work};
+use quorate_env::Random;
+use quorate_replica::{Cores, EntryId, Executor, Inline, Work};
 
-/// The stage of a node with so many cores.
-pub(crate) fn stage(cores: usize) -> Rc<dyn Stage> {
+/// The executor of a node with `cores` cores.
+pub(crate) fn executor(cores: usize, random: Arc<dyn Random>) -> Rc<dyn Executor> {
     match cores {
         0 | 1 => Rc::new(Inline),
-        _ => Rc::new(WithCrew(Rc::new(Crew::new(Box::new(AtOnce(cores - 1)), Lending::Simulated)))),
+        _ => Rc::new(ParallelExecutor(Rc::new(ShuffledCores(random)))),
     }
 }
 
-struct WithCrew(Rc<Crew>);
+struct ParallelExecutor(Rc<dyn Cores>);
 
-impl Stage for WithCrew {
+impl Executor for ParallelExecutor {
     fn run(&self, work: Work) -> Pin<Box<dyn Future<Output = ()> + '_>> {
         Inline.run(work)
     }
 
-    fn crew(&self) -> Option<&Rc<Crew>> {
-        Some(&self.0)
+    fn cores(&self) -> Option<Rc<dyn Cores>> {
+        Some(self.0.clone())
     }
 }
 
-struct AtOnce(usize);
+struct ShuffledCores(Arc<dyn Random>);
 
-impl Cores for AtOnce {
-    fn count(&self) -> usize {
-        self.0
+impl Cores for ShuffledCores {
+    fn run(&self, _: Option<EntryId>, tasks: usize, task: &(dyn Fn(usize) + Sync)) {
+        let mut order = Vec::from_iter(0..tasks);
+        order.sort_by_cached_key(|_| self.0.next_u64());
+        order.into_iter().for_each(task);
     }
 
-    fn start(&self, task: Task, _count: usize) -> bool {
-        task(|_| ());
+    fn is_forced(&self) -> bool {
         true
     }
 }

@@ -1,4 +1,4 @@
-//! Simulated disks: queues that take their time, and faults.
+//! Simulated disks: I/O queues with latency, and fault injection.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -10,16 +10,16 @@ use fastrand::Rng;
 
 use quorate_env::{Completion, Disk, Op, Queue, Space};
 
-use crate::files::{FileTree, FolderImage, OpKind};
+use crate::files::{DirImage, FileTree, OpKind};
 use crate::node::NodeId;
 use crate::options::DiskProfile;
-use crate::state::{Core, Effects};
+use crate::state::{Effects, SharedState};
 use crate::timeline::{Event, Timeline, chance, generator, nanos, pick};
 
-/// EIO, as Linux numbers it.
+/// Linux's error number for EIO.
 const EIO: i32 = 5;
 
-/// The disk of one machine, with the process that uses it.
+/// The disk of one machine, and the I/O state of the process that uses it.
 pub(crate) struct DiskState {
     node: NodeId,
     files: FileTree,
@@ -27,9 +27,9 @@ pub(crate) struct DiskState {
     profile: DiskProfile,
     faults: Vec<Fault>,
     rng: Rng,
-    /// Which start of the process the queues belong to.
+    /// The process generation that owns the queues.
     generation: u64,
-    /// The process does not run: what its writer threads are at waits.
+    /// The process is paused, so its I/O in progress does not complete.
     paused: bool,
     locks: BTreeSet<PathBuf>,
     boot_id: u64,
@@ -38,9 +38,9 @@ pub(crate) struct DiskState {
 #[derive(Default)]
 struct QueueState {
     submissions: VecDeque<Submission>,
-    /// When the last operation ended, exactly: events are rounded up to ticks, these times are not.
+    /// The exact time at which the last operation ended. Unlike event times, it is not rounded up to a tick.
     free_at: u64,
-    /// How many changes its file had when the sync began that is under way.
+    /// The file's change count when the sync in progress started.
     changes: u64,
     /// An operation ended while the process was paused.
     ended_in_pause: bool,
@@ -51,7 +51,7 @@ struct Submission {
     done: Completion,
 }
 
-/// The operation of this kind that comes after `skip` others fails.
+/// An injected fault: the operation of this kind fails after `skip` others have succeeded.
 struct Fault {
     kind: OpKind,
     skip: u32,
@@ -74,13 +74,13 @@ impl DiskState {
         }
     }
 
-    /// A new process starts to use the disk.
+    /// Hands the disk to a new process.
     pub(crate) fn start(&mut self, generation: u64) {
         self.generation = generation;
     }
 
-    /// The process is killed. The operations that the kernel is at may still come to their end, or to a part
-    /// of it. Returns what is to be dropped, once no lock is held.
+    /// Kills the process. Each operation in progress completes fully, partly or not at all. Returns the completions, which the caller must
+    /// drop outside the lock.
     pub(crate) fn kill(&mut self) -> Vec<Completion> {
         let mut dropped = Vec::new();
         for queue in &mut self.queues {
@@ -100,7 +100,7 @@ impl DiskState {
         dropped
     }
 
-    /// The machine boots after what was not synced is gone or torn.
+    /// Loses or tears unsynced data, and changes the boot id.
     pub(crate) fn lose_power(&mut self) {
         self.files.lose_power(&mut self.rng);
         self.boot_id = self.rng.u64(..);
@@ -121,8 +121,8 @@ impl DiskState {
         }
     }
 
-    /// The operation that a queue is at ends: it takes effect, and the next one begins.
-    pub(crate) fn op_ends(
+    /// Completes the current operation of a queue and starts the next one.
+    pub(crate) fn complete_op(
         &mut self,
         timeline: &mut Timeline,
         queue: usize,
@@ -138,7 +138,7 @@ impl DiskState {
         }
         let Some(mut submission) = self.queues[queue].submissions.pop_front() else { return };
         let result = match submission.ops.pop_front() {
-            Some(op) => self.carry_out(timeline, &op, Some(self.queues[queue].changes)),
+            Some(op) => self.execute(timeline, &op, Some(self.queues[queue].changes)),
             None => Ok(()),
         };
         if result.is_ok() && !submission.ops.is_empty() {
@@ -149,7 +149,7 @@ impl DiskState {
             effects.completions.push((self.node, submission.done, result));
             effects.reached.push(self.node);
         }
-        self.begin_next(timeline, queue);
+        self.start_next(timeline, queue);
     }
 
     fn submit(&mut self, timeline: &mut Timeline, queue: usize, submission: Submission) {
@@ -157,11 +157,11 @@ impl DiskState {
         self.queues[queue].submissions.push_back(submission);
         if idle {
             self.queues[queue].free_at = timeline.now();
-            self.begin_next(timeline, queue);
+            self.start_next(timeline, queue);
         }
     }
 
-    fn begin_next(&mut self, timeline: &mut Timeline, queue: usize) {
+    fn start_next(&mut self, timeline: &mut Timeline, queue: usize) {
         let state = &mut self.queues[queue];
         let Some(submission) = state.submissions.front() else { return };
         if let Some(Op::Sync { path }) = submission.ops.front() {
@@ -175,8 +175,8 @@ impl DiskState {
         timeline.schedule(state.free_at, event);
     }
 
-    /// Lets one operation take effect, or fail if a fault is due. A sync covers so many changes, or all.
-    fn carry_out(&mut self, timeline: &mut Timeline, op: &Op, changes: Option<u64>) -> io::Result<()> {
+    /// Executes one operation, or fails it if a fault is due. A sync covers the first `changes` changes, or all if `None`.
+    fn execute(&mut self, timeline: &mut Timeline, op: &Op, changes: Option<u64>) -> io::Result<()> {
         let kind = OpKind::of(op);
         let result = if self.fault_is_due(kind) {
             self.files.apply_partly(op, &mut self.rng);
@@ -190,7 +190,7 @@ impl DiskState {
             self.files.apply_partly(op, &mut self.rng);
         }
         record(timeline, self.node, kind, op);
-        result.map_err(|error| named(&format!("{kind:?}"), path_of(op), &error))
+        result.map_err(|error| with_context(&format!("{kind:?}"), path_of(op), &error))
     }
 
     fn fault_is_due(&mut self, kind: OpKind) -> bool {
@@ -204,20 +204,20 @@ impl DiskState {
     }
 }
 
-/// What a node sees of its disk.
+/// The `Disk` implementation that a simulated process uses.
 pub(crate) struct SimDisk {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<SharedState>,
     pub(crate) node: NodeId,
     pub(crate) generation: u64,
 }
 
 impl SimDisk {
-    /// An environment that outlives its process has no disk.
+    /// Runs `act` on the disk. Fails if the process that owned this handle has exited.
     fn with<T>(&self, act: impl FnOnce(&mut DiskState, &mut Timeline) -> io::Result<T>) -> io::Result<T> {
         let state = &mut *self.core.lock();
         let disk = &mut state.disks[self.node.index()];
         if disk.generation != self.generation {
-            return Err(io::Error::new(io::ErrorKind::NotConnected, "this simulated process has ended"));
+            return Err(io::Error::new(io::ErrorKind::NotConnected, "this simulated process has exited"));
         }
         act(disk, &mut state.timeline)
     }
@@ -235,11 +235,11 @@ impl Disk for SimDisk {
             disk.submit(timeline, queue, submission.take().expect("submitted once"));
             Ok(())
         });
-        // Of a process that has ended: dropped here, where no lock is held.
+        // If the process has exited, the submission is dropped here, outside the lock.
         drop((submitted, submission));
     }
 
-    fn space(&self, _folder: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
+    fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
         let space = self.with(|disk, _| {
             let used = disk.files.used();
             Ok(disk.files.capacity.map(|size| Space { free: size.saturating_sub(used), size }))
@@ -248,7 +248,9 @@ impl Disk for SimDisk {
     }
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.with(|disk, _| disk.files.read(path, offset, len).map_err(|error| named("read", path, &error)))
+        self.with(|disk, _| {
+            disk.files.read(path, offset, len).map_err(|error| with_context("read", path, &error))
+        })
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -260,16 +262,18 @@ impl Disk for SimDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.with(|disk, _| disk.files.create_dir(path).map_err(|error| named("create folder", path, &error)))
+        self.with(|disk, _| {
+            disk.files.create_dir(path).map_err(|error| with_context("create directory", path, &error))
+        })
     }
 
     fn lock(&self, path: &Path) -> io::Result<()> {
         self.with(|disk, _| {
-            if !disk.files.has_folder(path) {
-                return Err(named("lock", path, &io::ErrorKind::NotFound.into()));
+            if !disk.files.has_dir(path) {
+                return Err(with_context("lock", path, &io::ErrorKind::NotFound.into()));
             }
             if !disk.locks.insert(path.to_owned()) {
-                let message = format!("data folder {} is in use by {}", path.display(), disk.node);
+                let message = format!("data directory {} is in use by {}", path.display(), disk.node);
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
             }
             Ok(())
@@ -282,14 +286,14 @@ impl Disk for SimDisk {
     }
 
     fn run(&self, ops: Vec<Op>) -> io::Result<()> {
-        self.with(|disk, timeline| ops.iter().try_for_each(|op| disk.carry_out(timeline, op, None)))
+        self.with(|disk, timeline| ops.iter().try_for_each(|op| disk.execute(timeline, op, None)))
     }
 }
 
-/// Looks at the disk of a node from outside, and breaks it.
+/// Lets a test inspect a node's disk and inject faults.
 #[derive(Clone)]
 pub struct DiskFaults {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<SharedState>,
     pub(crate) node: NodeId,
 }
 
@@ -298,39 +302,39 @@ impl DiskFaults {
         act(&mut self.core.lock().disks[self.node.index()])
     }
 
-    /// The operation of this kind that comes after `skip` others of its kind fails with EIO. A write that
-    /// fails may have been done in part; what a failed sync should have made durable never will be.
+    /// Fails an operation of this kind with EIO, after `skip` others of the kind. A failed write may be partly applied. The data of a
+    /// failed sync never becomes durable.
     pub fn fail(&self, kind: OpKind, skip: u32) {
         self.with(|disk| disk.faults.push(Fault { kind, skip }));
     }
 
-    /// Takes back all that [`fail`](Self::fail) planned and that has not come to pass.
-    pub fn fail_no_more(&self) {
+    /// Cancels the pending faults of [`fail`](Self::fail).
+    pub fn clear_faults(&self) {
         self.with(|disk| disk.faults.clear());
     }
 
-    /// The bytes that all files together may hold, `None` for no limit. Beyond it the disk is full.
+    /// Sets the capacity of the disk in bytes; `None` means unlimited.
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.with(|disk| disk.files.capacity = capacity);
     }
 
-    /// The bytes that all files together hold now, synced or not.
+    /// The total size of all files in bytes, synced or not.
     pub fn used(&self) -> u64 {
         self.with(|disk| disk.files.used())
     }
 
-    /// How fast the disk is from now on; what has begun keeps its time.
+    /// Sets the speed of the disk. Operations in progress are not affected.
     pub fn set_profile(&self, profile: DiskProfile) {
         self.with(|disk| disk.profile = profile);
     }
 
-    /// Bit rot: turns bit `bit` (0 to 7) of the byte at `offset` around, in memory and on the platters.
-    /// Errors: no such file (`NotFound`), no such byte (`UnexpectedEof`).
+    /// Bit rot: flips bit `bit` (0 to 7) of the byte at `offset`, in the page cache and on disk. Errors: no such file (`NotFound`), no such
+    /// byte (`UnexpectedEof`).
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) -> io::Result<()> {
         self.with(|disk| disk.files.flip_bit(path.as_ref(), offset, bit))
     }
 
-    /// The names in a folder, sorted.
+    /// The names in a directory, sorted.
     pub fn list(&self, path: impl AsRef<Path>) -> Vec<String> {
         self.with(|disk| disk.files.list(path.as_ref()))
     }
@@ -340,22 +344,26 @@ impl DiskFaults {
         self.with(|disk| disk.files.read(path.as_ref(), 0, usize::MAX))
     }
 
-    /// Copies a data folder: a backup, or a disk that is about to be cloned (R5).
-    pub fn image(&self, folder: impl AsRef<Path>) -> FolderImage {
-        self.with(|disk| disk.files.image(folder.as_ref()))
+    /// Copies a data directory, as a backup or a cloned disk does (R5).
+    pub fn image(&self, dir: impl AsRef<Path>) -> DirImage {
+        self.with(|disk| disk.files.image(dir.as_ref()))
     }
 
-    /// Puts an image, of this node or another, in place of a data folder. The node is to be down.
-    pub fn restore(&self, folder: impl AsRef<Path>, image: &FolderImage) -> io::Result<()> {
+    /// Replaces a data directory with an image of this or another node. The node must be down.
+    pub fn restore(&self, dir: impl AsRef<Path>, image: &DirImage) -> io::Result<()> {
         self.with(|disk| {
-            assert!(disk.locks.is_empty(), "{} runs on the folder that is to be replaced", disk.node);
-            disk.files.restore(folder.as_ref(), image)
+            assert!(
+                disk.locks.is_empty(),
+                "cannot replace the data directory while {} is running",
+                disk.node
+            );
+            disk.files.restore(dir.as_ref(), image)
         })
     }
 
-    /// Empties a data folder. The node is to be down.
-    pub fn clear(&self, folder: impl AsRef<Path>) -> io::Result<()> {
-        self.restore(folder, &FolderImage::default())
+    /// Empties a data directory. The node must be down.
+    pub fn clear(&self, dir: impl AsRef<Path>) -> io::Result<()> {
+        self.restore(dir, &DirImage::default())
     }
 }
 
@@ -392,7 +400,7 @@ fn path_of(op: &Op) -> &Path {
     }
 }
 
-/// As the real disk does: what failed where, and the kind is kept.
-fn named(operation: &str, path: &Path, error: &io::Error) -> io::Error {
+/// Adds the operation and path to an error and keeps its kind, as the real disk does.
+fn with_context(operation: &str, path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{operation} {}: {error}", path.display()))
 }

@@ -1,3 +1,3 @@
-//! Checkers for what clients have seen: those of `quorate-checkers`, which `quorate torture` uses, too.
+//! Re-exports the client history checkers of `quorate-checkers`, which `quorate torture` also uses.
 
-pub use quorate_checkers::{Action, Count, Op, check_counter, check_register, has_order};
+pub use quorate_checkers::{Action, CounterOp, Op, check_counter, check_register, has_order};

@@ -1,9 +1,8 @@
-//! A cluster in one thread, replayed from one seed (R22).
+//! Deterministic simulation: a whole cluster on one thread, reproducible from a seed (R22).
 //!
-//! A [`World`] owns time and holds nodes. Each node is a simulated machine with an address, a disk and
-//! clocks, and runs production code on a tokio runtime of its own, whose clock only the world moves. That
-//! code reaches the outside through a [`quorate_env::Env`], and every wire and disk behind it is the world's:
-//! it decides when bytes arrive and what a power loss leaves on disk, by its seed alone.
+//! A [`World`] controls time and contains nodes. Each node is a simulated machine with an address, a disk and clocks. It runs production
+//! code on its own tokio runtime, whose clock only the world advances. That code does all I/O through a [`quorate_env::Env`], so the seed
+//! alone decides when bytes arrive and what a power loss leaves on disk.
 //!
 //! ```
 //! use std::time::Duration;
@@ -16,19 +15,17 @@
 //! assert!(main.is_finished());
 //! ```
 //!
-//! - [`World`]: nodes, time, crashes, pauses, clocks; `world.rs`, `node.rs` (one node's turn), `clock.rs`.
-//! - [`NetworkFaults`]: partitions, slow and lossy links; `network.rs` (wires), `stream.rs` (the ends).
-//! - [`DiskFaults`]: failing, full and rotting disks, images of data folders; `disk.rs` (queues and faults),
-//!   `files.rs` (what is durable and what is not).
+//! - `world`, `node`, `clock`, `timeline`, `state`, `options`: the [`World`], with scheduling, crashes, pauses and clock faults.
+//! - `network`, `stream`: simulated TCP, with partitions and slow or lossy links ([`NetworkFaults`]).
+//! - `disk`, `files`: simulated disks, with durability, I/O errors, full disks, bit rot and images of data directories ([`DiskFaults`]).
+//! - `cluster`, `cores`, `memory`: Quorate nodes in a world, run as the server runs them ([`SimCluster`]).
+//! - `client`, `subscriber`, `redirected`: a RESP client ([`SimClient`]), a caching Pub/Sub client ([`Subscriber`]), and a caching client
+//!   with redirected invalidations ([`RedirectingClient`]).
+//! - [`history`], [`checkers`]: checkers for client histories, and one checker per guarantee.
 //!
-//! - [`SimCluster`]: nodes of Quorate in a world, as the server runs them; `cluster.rs`. [`SimClient`] speaks to
-//!   them by bytes; `client.rs`. A [`Listener`] keeps copies of values and hears messages; `listener.rs`.
-//!   A [`Redirected`] one is told of them on a connection beside; `redirected.rs`.
-//! - [`history`]: checkers for what clients have seen; [`checkers`]: one for each promise.
-//!
-//! What the seed decides is the same on every run if the code that runs in a node keeps to its `Env`. tokio
-//! adds two decisions of its own, the branch that an unbiased `select!` polls first and the order in which
-//! `watch` wakes: these follow the seed only when built with `--cfg tokio_unstable`.
+//! A run is reproducible as long as the code in a node uses only its `Env`. tokio makes two random choices of its own: the branch that an
+//! unbiased `select!` polls first, and the order in which `watch` wakes tasks. These follow the seed only in builds with `--cfg
+//! tokio_unstable`.
 
 pub mod checkers;
 mod client;
@@ -38,7 +35,6 @@ mod cores;
 mod disk;
 mod files;
 pub mod history;
-mod listener;
 mod memory;
 mod network;
 mod node;
@@ -46,20 +42,21 @@ mod options;
 mod redirected;
 mod state;
 mod stream;
+pub(crate) mod subscriber;
 mod timeline;
 mod world;
 
-pub use client::{Heard, SimClient};
+pub use client::{Incoming, SimClient};
 pub use cluster::{Settings, SimCluster};
 pub use disk::DiskFaults;
-pub use files::{FolderImage, OpKind};
-pub use listener::{
-    CHANGES, Caching, Habits, Listener, OF_EVENTS, OF_KEYS, Published, Record, Subscription, Wipe,
-    key_changes,
-};
+pub use files::{DirImage, OpKind};
 pub use network::NetworkFaults;
 pub use node::{NodeId, Task, current_node};
 pub use options::{DiskProfile, Link, Options};
-pub use redirected::{Redirected, RedirectedHabits};
+pub use redirected::{RedirectOptions, RedirectingClient};
 pub use stream::ClientStream;
+pub use subscriber::{
+    CHANGES, Caching, KEYEVENT_PATTERN, KEYSPACE_PATTERN, Published, Record, Subscriber, SubscriberOptions,
+    Subscription, Wipe, key_changes,
+};
 pub use world::World;

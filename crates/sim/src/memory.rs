@@ -1,4 +1,4 @@
-//! The memory that simulated processes say they have in use.
+//! The memory usage that simulated processes report.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use crate::node::{NodeId, current_node};
 
 thread_local! {
-    /// What counts for `maxmemory` in every process of the world that runs on this thread.
+    /// The bytes that count towards `maxmemory`, for every process of this thread's world.
     static COUNTED: Cell<fn() -> u64> = const { Cell::new(nothing) };
-    /// What does not count, by machine: the log's cache and the like, as it was when the cluster was last looked at.
+    /// The bytes per machine that do not count, such as the log cache, as of the last invariant check.
     static UNCOUNTED: RefCell<BTreeMap<NodeId, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -16,18 +16,18 @@ fn nothing() -> u64 {
     0
 }
 
-/// A world begins in which this is what counts.
+/// Resets the accounting for a new world.
 pub(crate) fn begin(counted: Option<fn() -> u64>) {
     COUNTED.set(counted.unwrap_or(nothing));
     UNCOUNTED.with_borrow_mut(BTreeMap::clear);
 }
 
-/// Notes what does not count on a machine.
+/// Records the bytes on a machine that do not count towards `maxmemory`.
 pub(crate) fn note_uncounted(machine: NodeId, bytes: u64) {
     UNCOUNTED.with_borrow_mut(|all| all.insert(machine, bytes));
 }
 
-/// What the process whose turn it is has in use.
+/// The memory usage of the running process.
 pub(crate) fn in_use() -> u64 {
     let beside = current_node().and_then(|machine| UNCOUNTED.with_borrow(|all| all.get(&machine).copied()));
     COUNTED.get()() + beside.unwrap_or(0)

@@ -1,8 +1,7 @@
-//! The wires: TCP as endpoints see it, and partitions.
+//! The simulated network: TCP as its endpoints see it, and partitions.
 //!
-//! A connection has two ends; what one end sends (bytes, an end of stream, a reset, room in its window)
-//! travels in order to the other. A segment that comes to a blocked link, or to a machine that is off,
-//! waits there as TCP's retransmissions would make it, until the way is free.
+//! A connection has two endpoints. Segments (data, end of stream, reset, window update) travel in order from one to the other. A segment
+//! that meets a blocked link or a powered-off machine waits until the path is open again, as with TCP retransmission.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -16,25 +15,25 @@ use fastrand::Rng;
 
 use crate::node::NodeId;
 use crate::options::{Link, Options};
-use crate::state::{Core, Effects};
+use crate::state::{Effects, SharedState};
 use crate::timeline::{Event, Timeline, chance, generator, nanos, pick};
 
-/// How long TCP waits before it sends something again the first time; each further time takes twice as long.
+/// The first retransmission timeout. It doubles with each further loss.
 const RETRANSMIT_NS: u64 = 200_000_000;
 
-/// What was lost this often arrives all the same: nobody gains from waiting longer.
+/// A segment arrives after at most this many losses; longer delays would test nothing new.
 const RETRANSMITS_MAX: u32 = 6;
 
-/// After a way is free again, what waits there is sent within this time.
+/// Stalled segments are sent within this time after their path opens again.
 const RESUME_NS_MAX: u64 = 400_000_000;
 
-/// Connections that wait to be accepted.
+/// The length of a listener's accept queue.
 const BACKLOG: usize = 1024;
 
-/// One in so many pieces of data is cut in two that arrive one after the other, as any byte of TCP may.
-const CUTS: u32 = 16;
+/// One in this many data segments is split into two that arrive separately, as TCP may do at any byte.
+const SPLIT_ONE_IN: u32 = 16;
 
-/// The first of the ports that outgoing connections get.
+/// The first local port of outgoing connections.
 const EPHEMERAL_PORT: u16 = 32_768;
 
 pub(crate) struct NetworkState {
@@ -54,9 +53,9 @@ pub(crate) struct NetworkState {
 struct Host {
     name: String,
     ip: IpAddr,
-    /// It has power: its kernel answers, if only to say that nobody listens.
+    /// The machine has power: its kernel responds, at least by refusing connections.
     on: bool,
-    /// Which start of its process may use the network; `None` while there is none.
+    /// The process generation that may use the network; `None` while no process runs.
     generation: Option<u64>,
     next_port: u16,
 }
@@ -68,47 +67,47 @@ struct ListenerState {
     waker: Option<Waker>,
 }
 
-/// End 0 has connected, end 1 was connected to.
+/// Endpoint 0 is the client, endpoint 1 the server.
 struct Connection {
-    ends: [End; 2],
+    ends: [Endpoint; 2],
     established: bool,
 }
 
-struct End {
+struct Endpoint {
     node: NodeId,
     addr: SocketAddr,
     owner: Owner,
     /// Bytes that have arrived and were not read.
     incoming: VecDeque<Bytes>,
-    /// The other end will send no more.
+    /// The peer has shut down its sending side.
     ended: bool,
     /// The connection is broken.
     error: Option<io::ErrorKind>,
-    /// Bytes read since the other end was last told that there is room again.
+    /// Bytes read since the last window update.
     unreported: usize,
-    /// Bytes sent that the other end has not reported as read.
+    /// Bytes sent that the peer has not reported as read.
     unread: usize,
     shut_down: bool,
-    /// What this end has sent and is under way, in order.
-    outgoing: VecDeque<Travelling>,
-    /// It waits at a blocked link.
+    /// Segments in flight from this endpoint, in order.
+    outgoing: VecDeque<InFlight>,
+    /// The outgoing segments wait at a blocked link.
     stalled: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-/// Who holds an end.
+/// The owner of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
-    /// Nobody yet: the connection request is under way.
-    Nobody,
+    /// No owner yet: the connection request is in flight.
+    Unassigned,
     /// A stream of a node, or the backlog of a listener.
     Stream,
-    /// It was closed, or its process is gone: whatever arrives is answered with a reset.
-    Gone,
+    /// The endpoint is closed or its process has exited. Incoming data gets a reset.
+    Closed,
 }
 
-struct Travelling {
+struct InFlight {
     sent: u64,
     arrives: u64,
     segment: Segment,
@@ -118,16 +117,16 @@ enum Segment {
     Connect,
     Accept,
     Data(Bytes),
-    /// So many bytes were read.
+    /// A window update: this many bytes were read.
     Window(usize),
-    /// The sender will send no more.
+    /// End of stream (FIN).
     End,
     Reset(io::ErrorKind),
 }
 
 impl NetworkState {
     pub(crate) fn new(seed: u64, options: &Options) -> Self {
-        assert!(options.stream_capacity > 0, "streams hold something");
+        assert!(options.stream_capacity > 0, "stream_capacity must be positive");
         Self {
             rng: generator(seed, "network", 0),
             hosts: Vec::new(),
@@ -151,7 +150,7 @@ impl NetworkState {
         self.hosts.push(host);
     }
 
-    /// A process starts, on a machine that has power (again).
+    /// Registers a new process, and powers its machine on.
     pub(crate) fn start(&mut self, timeline: &mut Timeline, node: NodeId, generation: u64) {
         let host = self.host_mut(node);
         host.generation = Some(generation);
@@ -160,9 +159,8 @@ impl NetworkState {
         }
     }
 
-    /// A process ends. Its kernel closes its connections: orderly, or with a reset where something was left
-    /// unread (and now and then where nothing was). Without power nobody closes anything, and the others
-    /// wait.
+    /// Ends a process. The kernel closes its connections: with a reset if data is unread, otherwise randomly with a reset or gracefully.
+    /// After a power loss nothing is closed, and the peers keep waiting.
     pub(crate) fn kill(&mut self, timeline: &mut Timeline, node: NodeId, powered: bool) {
         let host = self.host_mut(node);
         host.generation = None;
@@ -175,16 +173,16 @@ impl NetworkState {
                 if end.node != node || end.owner != Owner::Stream {
                     continue;
                 }
-                end.owner = Owner::Gone;
+                end.owner = Owner::Closed;
                 (end.reader, end.writer) = (None, None);
                 if !powered {
                     end.outgoing.clear();
                 } else if end.error.is_none() {
                     let orderly = end.incoming.is_empty() && self.rng.bool();
-                    self.send_farewell(timeline, id, side, orderly);
+                    self.send_close(timeline, id, side, orderly);
                 }
             }
-            self.forget_if_over(id);
+            self.remove_if_closed(id);
         }
     }
 
@@ -192,7 +190,7 @@ impl NetworkState {
         if self.host(node).generation == Some(generation) {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::NotConnected, "this simulated process has ended"))
+        Err(io::Error::new(io::ErrorKind::NotConnected, "this simulated process has exited"))
     }
 
     pub(crate) fn listen(&mut self, node: NodeId, addr: SocketAddr) -> io::Result<SocketAddr> {
@@ -224,7 +222,7 @@ impl NetworkState {
         listener.waker
     }
 
-    /// The next connection of a listener, or its waker is kept.
+    /// Returns a listener's next connection, or registers the waker.
     pub(crate) fn accept(
         &mut self,
         node: NodeId,
@@ -241,20 +239,20 @@ impl NetworkState {
         }
     }
 
-    /// Begins a connection to `host:port`.
+    /// Starts connecting to `host:port`.
     pub(crate) fn connect(&mut self, timeline: &mut Timeline, node: NodeId, addr: &str) -> io::Result<u64> {
         let (target, addr) = self.resolve(node, addr)?;
         let from = SocketAddr::new(self.host(node).ip, self.free_port(node));
         let id = self.next_connection;
         self.next_connection += 1;
-        let ends = [End::new(node, from, Owner::Stream), End::new(target, addr, Owner::Nobody)];
+        let ends = [Endpoint::new(node, from, Owner::Stream), Endpoint::new(target, addr, Owner::Unassigned)];
         self.connections.insert(id, Connection { ends, established: false });
         self.send(timeline, id, 0, Segment::Connect);
         timeline.schedule(timeline.now() + self.connect_timeout, Event::ConnectTimeout { connection: id });
         Ok(id)
     }
 
-    /// Whether a connection is made by now; its waker is kept if not.
+    /// Whether the connection is established. Registers the waker if it is not.
     pub(crate) fn connected(&mut self, id: u64, waker: &Waker) -> io::Result<bool> {
         let connection = self.connections.get_mut(&id).ok_or(io::ErrorKind::ConnectionAborted)?;
         let end = &mut connection.ends[0];
@@ -272,12 +270,12 @@ impl NetworkState {
             // The request is not sent again.
             self.end_mut(id, 0).expect("looked up above").outgoing.clear();
             self.arrive(timeline, id, 0, Segment::Reset(io::ErrorKind::TimedOut), effects);
-            self.forget_if_over(id);
+            self.remove_if_closed(id);
         }
     }
 
-    /// Moves bytes that have arrived into `buf` and says how many, 0 at the end of the stream; `None` if
-    /// there are none yet, and the waker is kept.
+    /// Moves received bytes into `buf` and returns their number, 0 at end of stream. Returns `None` and registers the waker if none have
+    /// arrived.
     pub(crate) fn read(
         &mut self,
         timeline: &mut Timeline,
@@ -312,14 +310,14 @@ impl NetworkState {
         }
         end.unreported += read;
         if end.unreported >= report_at {
-            let room = std::mem::take(&mut end.unreported);
-            self.send(timeline, id, side, Segment::Window(room));
+            let window = std::mem::take(&mut end.unreported);
+            self.send(timeline, id, side, Segment::Window(window));
         }
         Ok(Some(read))
     }
 
-    /// Sends as much of `bufs` as there is room for and says how many bytes; `None` if there is no room, and
-    /// the waker is kept.
+    /// Sends as much of `bufs` as the window allows and returns the number of bytes. Returns `None` and registers the waker if the window
+    /// is full.
     pub(crate) fn write(
         &mut self,
         timeline: &mut Timeline,
@@ -333,12 +331,12 @@ impl NetworkState {
         if end.error.is_some() || end.shut_down {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let mut room = capacity - end.unread;
-        let mut bytes = Vec::with_capacity(room.min(bufs.iter().map(|buf| buf.len()).sum()));
+        let mut window = capacity - end.unread;
+        let mut bytes = Vec::with_capacity(window.min(bufs.iter().map(|buf| buf.len()).sum()));
         for buf in bufs {
-            let now = buf.len().min(room);
+            let now = buf.len().min(window);
             bytes.extend_from_slice(&buf[..now]);
-            room -= now;
+            window -= now;
         }
         if bytes.is_empty() && bufs.iter().any(|buf| !buf.is_empty()) {
             end.writer = Some(waker.clone());
@@ -350,7 +348,7 @@ impl NetworkState {
         Ok(Some(written))
     }
 
-    /// Nothing more will be written.
+    /// Shuts down the sending side.
     pub(crate) fn shut_down(&mut self, timeline: &mut Timeline, id: u64, side: usize) {
         let Some(end) = self.end_mut(id, side) else { return };
         if end.error.is_none() && !std::mem::replace(&mut end.shut_down, true) {
@@ -358,23 +356,23 @@ impl NetworkState {
         }
     }
 
-    /// The stream is dropped.
+    /// Closes an endpoint whose stream was dropped.
     pub(crate) fn close(&mut self, timeline: &mut Timeline, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let (established, end) = (connection.established, &mut connection.ends[side]);
         if end.owner != Owner::Stream {
             return;
         }
-        end.owner = Owner::Gone;
+        end.owner = Owner::Closed;
         (end.reader, end.writer) = (None, None);
         if end.error.is_none() {
             let orderly = end.incoming.is_empty() && (established || side == 1);
-            self.send_farewell(timeline, id, side, orderly);
+            self.send_close(timeline, id, side, orderly);
         }
-        self.forget_if_over(id);
+        self.remove_if_closed(id);
     }
 
-    /// Lets what one end has sent, and what is due, arrive at the other.
+    /// Delivers the due segments of one endpoint to its peer.
     pub(crate) fn deliver(&mut self, timeline: &mut Timeline, id: u64, from: usize, effects: &mut Effects) {
         let Some(connection) = self.connections.get(&id) else { return };
         let way = (connection.ends[from].node, connection.ends[1 - from].node);
@@ -388,7 +386,7 @@ impl NetworkState {
         {
             self.arrive(timeline, id, 1 - from, first.segment, effects);
         }
-        self.forget_if_over(id);
+        self.remove_if_closed(id);
     }
 
     fn arrive(
@@ -426,8 +424,8 @@ impl NetworkState {
                 end.incoming.push_back(bytes);
                 effects.wakers.extend(end.reader.take());
             }
-            Segment::Window(room) => {
-                end.unread -= room;
+            Segment::Window(window) => {
+                end.unread -= window;
                 effects.wakers.extend(end.writer.take());
             }
             Segment::End => {
@@ -451,7 +449,7 @@ impl NetworkState {
         }
     }
 
-    fn send_farewell(&mut self, timeline: &mut Timeline, id: u64, side: usize, orderly: bool) {
+    fn send_close(&mut self, timeline: &mut Timeline, id: u64, side: usize, orderly: bool) {
         if orderly {
             self.shut_down(timeline, id, side);
         } else {
@@ -465,12 +463,12 @@ impl NetworkState {
         }
         let Some(end) = self.connections.get(&id).map(|connection| &connection.ends[side]) else { return };
         let reset_share = self.link(end.node, self.connections[&id].ends[1 - side].node).reset;
-        let cut = bytes.len() > 1 && self.rng.u32(..CUTS) == 0;
+        let cut = bytes.len() > 1 && self.rng.u32(..SPLIT_ONE_IN) == 0;
         if cut {
             let head = bytes.split_to(self.rng.usize(1..bytes.len()));
             self.send(timeline, id, side, Segment::Data(head));
         }
-        self.send_apart(timeline, id, side, Segment::Data(bytes), cut);
+        self.send_segment(timeline, id, side, Segment::Data(bytes), cut);
         if chance(&mut self.rng, reset_share) {
             for side in 0..2 {
                 self.send(timeline, id, side, Segment::Reset(io::ErrorKind::ConnectionReset));
@@ -478,13 +476,12 @@ impl NetworkState {
         }
     }
 
-    /// Sends a segment on its way; it arrives after what was sent before it, and together with what was sent
-    /// in the same go.
+    /// Sends a segment. It arrives after earlier segments, and together with those sent at the same instant.
     fn send(&mut self, timeline: &mut Timeline, id: u64, side: usize, segment: Segment) {
-        self.send_apart(timeline, id, side, segment, false);
+        self.send_segment(timeline, id, side, segment, false);
     }
 
-    fn send_apart(&mut self, timeline: &mut Timeline, id: u64, side: usize, segment: Segment, apart: bool) {
+    fn send_segment(&mut self, timeline: &mut Timeline, id: u64, side: usize, segment: Segment, apart: bool) {
         let Some(connection) = self.connections.get(&id) else { return };
         let now = timeline.now();
         let link = self.link(connection.ends[side].node, connection.ends[1 - side].node).clone();
@@ -502,7 +499,7 @@ impl NetworkState {
             arrives += nanos(Duration::from_secs_f64(seconds));
         }
         let Some(end) = self.end_mut(id, side) else { return };
-        end.outgoing.push_back(Travelling { sent: now, arrives, segment });
+        end.outgoing.push_back(InFlight { sent: now, arrives, segment });
         if last.is_none_or(|(_, before)| before != arrives) {
             timeline.schedule(arrives, Event::Segments { connection: id, from: side });
         }
@@ -513,7 +510,7 @@ impl NetworkState {
         RETRANSMIT_NS * ((1 << lost) - 1)
     }
 
-    /// Some way is free again: what waits anywhere tries once more.
+    /// Retries all stalled segments after a path has opened.
     fn resume(&mut self, timeline: &mut Timeline) {
         for (id, connection) in &self.connections {
             for (from, end) in connection.ends.iter().enumerate() {
@@ -538,8 +535,8 @@ impl NetworkState {
         }
     }
 
-    /// An ended connection stays only for what is under way, which must not find another in its place.
-    fn forget_if_over(&mut self, id: u64) {
+    /// Removes a closed connection once it has no segments in flight.
+    fn remove_if_closed(&mut self, id: u64) {
         let over = self.connections.get(&id).is_some_and(|connection| {
             connection.ends.iter().all(|end| end.owner != Owner::Stream && end.outgoing.is_empty())
         });
@@ -587,7 +584,7 @@ impl NetworkState {
         &mut self.hosts[node.index()]
     }
 
-    fn end_mut(&mut self, id: u64, side: usize) -> Option<&mut End> {
+    fn end_mut(&mut self, id: u64, side: usize) -> Option<&mut Endpoint> {
         self.connections.get_mut(&id).map(|connection| &mut connection.ends[side])
     }
 
@@ -596,7 +593,7 @@ impl NetworkState {
     }
 }
 
-impl End {
+impl Endpoint {
     fn new(node: NodeId, addr: SocketAddr, owner: Owner) -> Self {
         Self {
             node,
@@ -622,17 +619,17 @@ impl Segment {
             Self::Connect => ("connect", 0, &[]),
             Self::Accept => ("accept", 0, &[]),
             Self::Data(bytes) => ("data", bytes.len() as u64, bytes),
-            Self::Window(room) => ("window", *room as u64, &[]),
+            Self::Window(window) => ("window", *window as u64, &[]),
             Self::End => ("end", 0, &[]),
             Self::Reset(error) => ("reset", *error as u64, &[]),
         }
     }
 }
 
-/// Breaks and mends the network. All of it takes effect at once, also for what is under way.
+/// Injects and heals network faults. Changes take effect at once, also for segments in flight.
 #[derive(Clone)]
 pub struct NetworkFaults {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<SharedState>,
 }
 
 impl NetworkFaults {
@@ -641,12 +638,12 @@ impl NetworkFaults {
         act(&mut state.network, &mut state.timeline)
     }
 
-    /// Nothing gets from `from` to `to` any more, acknowledgements included; the other way stays as it is.
+    /// Blocks all traffic from `from` to `to`, including acknowledgements. The other direction is not affected.
     pub fn block(&self, from: NodeId, to: NodeId) {
         self.with(|network, _| network.blocked.insert((from, to)));
     }
 
-    /// Ends [`block`](Self::block).
+    /// Undoes [`block`](Self::block).
     pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.with(|network, timeline| {
             network.blocked.remove(&(from, to));
@@ -664,14 +661,14 @@ impl NetworkFaults {
         }
     }
 
-    /// Cuts a node off from all others that there are.
+    /// Cuts a node off from all other existing nodes.
     pub fn isolate(&self, node: NodeId) {
         let others = self.with(|network, _| (0..network.hosts.len()).map(NodeId::new).collect::<Vec<_>>());
         let others: Vec<NodeId> = others.into_iter().filter(|other| *other != node).collect();
         self.partition(&[node], &others);
     }
 
-    /// Ends all blocks and partitions. What has waited is sent again within 0.4 s.
+    /// Removes all blocks and partitions. Stalled segments are retransmitted within 0.4 s.
     pub fn heal(&self) {
         self.with(|network, timeline| {
             network.blocked.clear();
@@ -679,7 +676,7 @@ impl NetworkFaults {
         });
     }
 
-    /// What one direction is like from now on; `None` makes it like all others again.
+    /// Sets the properties of one direction; `None` restores the default.
     pub fn set_link(&self, from: NodeId, to: NodeId, link: Option<Link>) {
         self.with(|network, _| match link {
             Some(link) => network.links.insert((from, to), link),
@@ -687,12 +684,12 @@ impl NetworkFaults {
         });
     }
 
-    /// What links without a setting of their own are like from now on.
+    /// Sets the properties of all links that have no setting of their own.
     pub fn set_default_link(&self, link: Link) {
         self.with(|network, _| network.default_link = link);
     }
 
-    /// Breaks all connections between two nodes, as a firewall that restarts does.
+    /// Resets all connections between two nodes, as a restarting firewall does.
     pub fn break_connections(&self, a: NodeId, b: NodeId) {
         self.with(|network, timeline| network.break_connections(timeline, a, b));
     }
@@ -705,9 +702,9 @@ mod tests {
     use super::*;
     use crate::World;
 
-    /// Every way for a connection to end must let go of it, or long runs grow.
+    /// However a connection ends, its state must be freed, or long runs leak memory.
     #[test]
-    fn nothing_is_kept_of_connections_that_are_over() {
+    fn closed_connections_are_freed() {
         const MS: Duration = Duration::from_millis(1);
         let mut world = World::new(1, Options::default());
         let nodes = ["a", "b"].map(|name| {

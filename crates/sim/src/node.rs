@@ -1,4 +1,4 @@
-//! One node: a machine, the process on it, and the process's turns.
+//! One simulated node: a machine, its process, and how the process is scheduled.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -20,10 +20,10 @@ use quorate_env::{Random, clock};
 
 use crate::clock::MachineClock;
 
-/// tokio's timers, and with them those of a process, are as fine as this.
+/// The resolution of tokio's timers.
 const TIMER_NS: u64 = 1_000_000;
 
-/// Names a node of a world.
+/// Identifies a node in a world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u32);
 
@@ -44,23 +44,23 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A future that runs in a node, and its result once there is one. Dropping it lets the future run on.
+/// A handle to a future that runs in a node. Dropping the handle does not cancel the future.
 pub struct Task<T> {
     result: Rc<RefCell<Option<T>>>,
 }
 
 impl<T> Task<T> {
-    /// It has come to its end, and its result was not taken.
+    /// Whether the future has finished and its result has not been taken.
     pub fn is_finished(&self) -> bool {
         self.result.borrow().is_some()
     }
 
-    /// Takes the result. `None` before the end, after it was taken, and for ever if the process died first.
+    /// Takes the result. `None` if the future has not finished, the result was taken, or the process died first.
     pub fn take(&self) -> Option<T> {
         self.result.borrow_mut().take()
     }
 
-    /// The future to spawn, and where its result will be.
+    /// Returns the handle and the future to spawn.
     fn new(future: impl Future<Output = T>) -> (Self, impl Future<Output = ()>) {
         let result = Rc::new(RefCell::new(None));
         let place = result.clone();
@@ -79,18 +79,18 @@ pub(crate) struct Node {
     pub(crate) random: Arc<SimRandom>,
     /// Counts the processes that have run here.
     pub(crate) generation: u64,
-    /// When the process was stopped or the machine was suspended.
+    /// Set while the process is paused or the machine is suspended.
     pub(crate) stopped: Option<Stop>,
-    /// Something has reached it since its last turn.
+    /// The node has received an event since it last ran.
     pub(crate) reached: bool,
 }
 
-/// Why and since when a node gets no turns.
+/// Why a node is not scheduled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Stop {
     /// SIGSTOP.
     Paused,
-    /// The machine sleeps: since this reading of its oscillator, the clock of timers stands still.
+    /// The machine is suspended. Its timers stopped at this oscillator reading.
     Suspended(u64),
 }
 
@@ -99,37 +99,37 @@ pub(crate) struct Process {
     local: LocalSet,
     runtime: Runtime,
     idle: Arc<Idle>,
-    /// What the machine's oscillator showed when the runtime's clock began, suspensions not counted.
+    /// The oscillator reading at which the runtime's clock started, shifted by the time spent suspended.
     epoch: u64,
-    /// How far the runtime's clock has come.
+    /// The time elapsed on the runtime's clock.
     elapsed: u64,
     ended: Rc<Cell<bool>>,
 }
 
 impl Node {
-    /// The world time of the next turn that a timer may need.
+    /// The next world time at which a timer may fire.
     pub(crate) fn next_timer(&self) -> Option<u64> {
         let process = self.process.as_ref().filter(|_| self.stopped.is_none())?;
         let boundary = (process.elapsed / TIMER_NS + 1) * TIMER_NS;
         Some(self.clock.time_of(process.epoch + boundary))
     }
 
-    /// Lets the process run at world time `now` until it has nothing more to do.
-    pub(crate) fn turn(&mut self, now: u64, polls_max: u32) -> Result<(), String> {
+    /// Runs the process at world time `now` until it is idle.
+    pub(crate) fn run_until_idle(&mut self, now: u64, polls_max: u32) -> Result<(), String> {
         self.reached = false;
         let Some(process) = &mut self.process else { return Ok(()) };
         let _clock = clock::install(self.clock.reading(now));
-        process.turn(self.clock.at(now), polls_max)
+        process.run_until_idle(self.clock.at(now), polls_max)
     }
 
-    /// Runs `act` as part of the process, at world time `now`, without giving it a turn.
+    /// Runs `act` in the context of the process at world time `now`, without polling its tasks.
     pub(crate) fn within<T>(&self, now: u64, act: impl FnOnce() -> T) -> T {
         let _clock = clock::install(self.clock.reading(now));
         let _entered = self.process.as_ref().map(|process| process.runtime.enter());
         act()
     }
 
-    /// Ends the process, wherever it is, and all that belongs to it.
+    /// Kills the process and drops all its state.
     pub(crate) fn kill(&mut self, now: u64) {
         let _clock = clock::install(self.clock.reading(now));
         self.stopped = None;
@@ -148,7 +148,7 @@ impl Node {
 
 impl Process {
     pub(crate) fn new(seed: u64, oscillator: u64) -> Self {
-        watch_for_panics();
+        install_panic_hook();
         let idle = Arc::new(Idle::default());
         let (parks, threads) = (idle.clone(), idle.clone());
         let mut builder = Builder::new_current_thread();
@@ -161,12 +161,12 @@ impl Process {
         builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
         #[cfg(not(tokio_unstable))]
         let _unused = seed;
-        let runtime = builder.build().expect("a runtime without I/O needs nothing of the system");
+        let runtime = builder.build().expect("a runtime without I/O needs no system resources");
         let ended = Rc::new(Cell::new(false));
         Self { local: LocalSet::new(), runtime, idle, epoch: oscillator, elapsed: 0, ended }
     }
 
-    /// Spawns the main task: the process ends with it.
+    /// Spawns the main task. The process exits when it returns.
     pub(crate) fn spawn_main<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Task<T> {
         let ended = self.ended.clone();
         self.spawn(async move {
@@ -182,12 +182,12 @@ impl Process {
         task
     }
 
-    /// The machine was suspended for so long: its timers have not noticed.
+    /// Hides `ns` nanoseconds of suspension from the timers.
     pub(crate) fn skip(&mut self, ns: u64) {
         self.epoch += ns;
     }
 
-    fn turn(&mut self, oscillator: u64, polls_max: u32) -> Result<(), String> {
+    fn run_until_idle(&mut self, oscillator: u64, polls_max: u32) -> Result<(), String> {
         let passed = (oscillator - self.epoch) - self.elapsed;
         self.elapsed += passed;
         let (local, idle) = (&mut self.local, &self.idle);
@@ -204,7 +204,7 @@ impl Process {
                 }
                 polls += 1;
                 idle.wake_when_reached(cx.waker());
-                // Whether all tasks have ended is of no interest: the process ends with its main task.
+                // The result is irrelevant: the process exits with its main task.
                 let _all_ended = Pin::new(&mut *local).poll(cx);
                 Poll::Pending
             })
@@ -217,17 +217,16 @@ impl Process {
             return Err(format!("does not come to rest: more than {polls_max} polls while no time passes"));
         }
         if self.idle.thread_started.load(Ordering::Relaxed) {
-            return Err("uses a thread (spawn_blocking), which the simulator cannot own".to_owned());
+            return Err("uses a thread (spawn_blocking), which the simulator cannot schedule".to_owned());
         }
         Ok(())
     }
 }
 
-/// Notices when the tasks of a process have nothing more to do.
+/// Detects that all tasks of a process are idle.
 ///
-/// The runtime is about to park its thread just then. The hook wakes the future that holds the turn, which
-/// thereupon ends; as tokio's clock does not advance by itself when something was woken, only the world
-/// moves it.
+/// At that point the runtime is about to park its thread. The park hook wakes the future that drives the process, which then returns. tokio
+/// does not auto-advance its clock after a wakeup, so only the world advances it.
 #[derive(Default)]
 struct Idle {
     reached: AtomicBool,
@@ -261,32 +260,32 @@ impl Idle {
 }
 
 thread_local! {
-    /// The node whose turn it is.
-    static TURN: Cell<Option<NodeId>> = const { Cell::new(None) };
-    /// What the last panic on this thread said, since it was last taken.
+    /// The node that is running.
+    static CURRENT_NODE: Cell<Option<NodeId>> = const { Cell::new(None) };
+    /// The message of the last panic on this thread, until it is taken.
     static PANIC: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// The node whose turn it is on this thread, for who reports what nodes say.
+/// The node that is running on this thread, for example to label its log lines.
 pub fn current_node() -> Option<NodeId> {
-    TURN.get()
+    CURRENT_NODE.get()
 }
 
-/// It is the turn of `id` until the guard is dropped.
+/// Marks `id` as the running node until the guard is dropped.
 pub(crate) fn enter(id: NodeId) -> impl Drop {
     struct Turn;
     impl Drop for Turn {
         fn drop(&mut self) {
-            TURN.set(None);
+            CURRENT_NODE.set(None);
         }
     }
-    TURN.set(Some(id));
+    CURRENT_NODE.set(Some(id));
     Turn
 }
 
-/// A panic in a task ends a process in production, where tokio only ends the task. So the world must hear of
-/// it, and of those that are caught before they reach tokio, too.
-fn watch_for_panics() {
+/// Installs a hook that reports panics to the world, including those caught before they reach tokio. In production a panic in a task ends
+/// the process, whereas tokio only ends the task.
+fn install_panic_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let previous = panic::take_hook();
@@ -297,7 +296,7 @@ fn watch_for_panics() {
     });
 }
 
-/// The random numbers of one machine, by its seed. Not for secrets.
+/// The seeded random number generator of one machine. Not for secrets.
 pub(crate) struct SimRandom(Mutex<Rng>);
 
 impl SimRandom {
@@ -312,7 +311,6 @@ impl Random for SimRandom {
     }
 }
 
-/// Something did not end within a time.
 pub(crate) fn timed_out(what: &str, max: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("{what} took longer than {max:?}"))
 }

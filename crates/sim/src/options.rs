@@ -1,4 +1,4 @@
-//! What a simulated world is like when nothing goes wrong.
+//! The timing and capacities of a simulated world without faults.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -6,21 +6,21 @@ use std::time::Duration;
 /// The parameters of a world.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Everything happens at multiples of this time: a coarser one lets more things happen in one turn of a
-    /// node, and is faster. Empty ticks cost nothing.
+    /// All events happen at multiples of this time. A coarser tick batches more events per step and simulates faster. Empty ticks cost
+    /// nothing.
     pub tick: Duration,
-    /// Every link that has no setting of its own.
+    /// The properties of links that have no setting of their own.
     pub link: Link,
-    /// Every disk.
+    /// The speed of every disk.
     pub disk: DiskProfile,
-    /// After this time, connecting to an address that does not answer fails.
+    /// The timeout for connecting to an address that does not respond.
     pub connect_timeout: Duration,
-    /// Bytes that one direction of a stream holds between the writer and the reader.
+    /// The bytes that one direction of a stream can buffer.
     pub stream_capacity: usize,
     /// The wall clocks at the start of the world, in Unix milliseconds.
     pub wall_start_ms: u64,
-    /// A node whose local tasks are polled in more rounds than this without any time passing is taken to be
-    /// in an endless loop, and the world panics. (Tasks of `tokio::spawn` that loop are not noticed.)
+    /// The world panics if a node's local tasks are polled more often than this at one instant, which indicates an endless loop. Loops in
+    /// `tokio::spawn` tasks are not detected.
     pub polls_per_turn_max: u32,
 }
 
@@ -41,14 +41,13 @@ impl Default for Options {
 /// One direction between two nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Link {
-    /// How long a segment travels. Those of one stream never overtake each other.
+    /// The latency of a segment. Segments of one stream are never reordered.
     pub latency: RangeInclusive<Duration>,
     /// Bytes per second of one stream; `None` for no limit.
     pub bandwidth: Option<u64>,
-    /// The share of segments (0 to 1) that get lost and, streams being TCP, arrive late: after 200 ms, twice
-    /// that if lost again, and so on.
+    /// The fraction of segments (0 to 1) that are lost. TCP retransmits them after 200 ms, twice that if lost again, and so on.
     pub loss: f64,
-    /// The share of segments (0 to 1) at which the connection breaks for both ends.
+    /// The fraction of segments (0 to 1) that reset the connection at both endpoints.
     pub reset: f64,
 }
 
@@ -63,13 +62,13 @@ impl Default for Link {
 /// How fast a disk is.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DiskProfile {
-    /// How long any operation takes but `Write`'s bytes and `Sync`.
+    /// The latency of any operation other than a sync, excluding the transfer time of a `Write`.
     pub op: RangeInclusive<Duration>,
     /// Bytes per second of a `Write`.
     pub bandwidth: u64,
     /// How long `Sync` and `SyncDir` take.
     pub sync: RangeInclusive<Duration>,
-    /// The share of syncs (0 to 1) that take as long as `slow_sync`.
+    /// The fraction of syncs (0 to 1) that take as long as `slow_sync`.
     pub slow_sync_share: f64,
     /// How long a slow sync takes.
     pub slow_sync: RangeInclusive<Duration>,

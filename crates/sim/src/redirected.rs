@@ -1,100 +1,106 @@
-//! A client that keeps copies of values and has what it is told of them sent to a connection beside (CLIENT TRACKING ... REDIRECT).
+//! A caching client that receives its invalidations on a second connection (CLIENT TRACKING ... REDIRECT).
 //!
-//! Nothing orders the two connections. So it does what such a client must do: an answer counts as a copy only if nothing was told of its
-//! key since it was asked for. What is promised is then: whatever its node knew when it answered has been told on the other connection
-//! before that answers anything it is asked later. A PING there, sent when the answer had arrived, brings it: what is still held when the
-//! PING is answered was not replaced up to the state of the answer. Once nothing happens any more, that is every change.
+//! Nothing orders the two connections, so the client caches a reply only if no invalidation for the key arrived since the request. The
+//! server guarantees that the invalidations for the state behind a reply precede the reply to any later command on the redirect connection.
+//! The client therefore sends a PING there after a reply. A value that is still cached when the PING returns was current up to the state of
+//! that reply. Once the cluster is idle, this covers every change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_checkers::{Held, Promise, Violation};
+use quorate_checkers::{CachedValue, Promise, Violation};
 use quorate_resp::Value;
 
 use crate::client::SimClient;
-use crate::listener::{Caching, DB, ERRORS, Kept, Record, state_and_value};
+use crate::subscriber::{CacheEntry, Caching, DB, ERRORS, Record, state_and_value};
 
-/// Where a connection in RESP2 is told.
+/// The channel on which a RESP2 connection receives invalidations.
 const CHANNEL: &str = "__redis__:invalidate";
 
-/// What kind of client it is.
+/// The configuration of a redirecting client.
 #[derive(Debug, Clone, Copy)]
-pub struct RedirectedHabits {
-    /// Its node answers its reads, leader or not.
+pub struct RedirectOptions {
+    /// The connection is READONLY: its node serves the reads, leader or not.
     pub readonly: bool,
-    /// How it caches.
+    /// The client tracking mode.
     pub caching: Caching,
-    /// What it is told comes in RESP3; else as messages of RESP2.
-    pub told_in_resp3: bool,
+    /// Invalidations arrive as RESP3 pushes; otherwise as RESP2 messages.
+    pub redirect_resp3: bool,
 }
 
-/// What the connection beside is to answer.
-enum Beside {
-    Part,
+/// A command that awaits its reply on the redirect connection.
+enum PendingRedirect {
+    Preamble,
     Id,
     Subscribe,
-    /// PING. When it was sent, this state was known, and the copies of these keys had been contradicted.
+    /// PING, with the newest state seen and the cached keys known to be stale when it was sent.
     Ping {
         state: u64,
-        doubted: Vec<(String, Duration)>,
+        stale: Vec<(String, Duration)>,
     },
 }
 
-enum Asked {
-    Beginning,
-    Part,
+enum Pending {
+    Setup,
+    Preamble,
     Get { key: String, keeps: bool },
 }
 
-/// See the module.
-pub struct Redirected {
+/// A caching client with one connection for reads and one for invalidations.
+pub struct RedirectingClient {
     reader: SimClient,
-    beside: SimClient,
+    redirect: SimClient,
     id: u64,
     node: usize,
-    habits: RedirectedHabits,
-    asked: VecDeque<Asked>,
-    asked_beside: VecDeque<Beside>,
-    copies: BTreeMap<String, Kept>,
-    /// Keys that are being asked for, and whether something was told of them meanwhile.
+    options: RedirectOptions,
+    pending: VecDeque<Pending>,
+    pending_redirect: VecDeque<PendingRedirect>,
+    cache: BTreeMap<String, CacheEntry>,
+    /// Keys with a read in flight, and whether each was invalidated meanwhile.
     awaited: BTreeMap<String, bool>,
-    /// Keys whose copy an answer has contradicted, and when.
-    doubted: BTreeMap<String, Duration>,
-    /// The newest state that an answer has shown.
-    shown: u64,
-    /// Of every change up to this state it has been told.
+    /// Keys whose cached value a reply has contradicted, and when.
+    stale: BTreeMap<String, Duration>,
+    /// The newest state seen in a reply.
+    newest_seen: u64,
+    /// All invalidations up to this state have arrived.
     known: u64,
-    has_begun: bool,
+    setup_sent: bool,
     ready: Option<Duration>,
     has_failed: bool,
     record: Record,
 }
 
-impl Redirected {
-    /// A client with two connections to `node`. No other client has the same `id`.
-    pub fn new(reader: SimClient, beside: SimClient, id: u64, node: usize, habits: RedirectedHabits) -> Self {
+impl RedirectingClient {
+    /// Creates a client from two connections to `node`. `id` must be unique.
+    pub fn new(
+        reader: SimClient,
+        redirect: SimClient,
+        id: u64,
+        node: usize,
+        options: RedirectOptions,
+    ) -> Self {
         let mut this = Self {
             reader,
-            beside,
+            redirect,
             id,
             node,
-            habits,
-            asked: VecDeque::new(),
-            asked_beside: VecDeque::new(),
-            copies: BTreeMap::new(),
+            options,
+            pending: VecDeque::new(),
+            pending_redirect: VecDeque::new(),
+            cache: BTreeMap::new(),
             awaited: BTreeMap::new(),
-            doubted: BTreeMap::new(),
-            shown: 0,
+            stale: BTreeMap::new(),
+            newest_seen: 0,
             known: 0,
-            has_begun: false,
+            setup_sent: false,
             ready: None,
             has_failed: false,
             record: Record::default(),
         };
-        if habits.told_in_resp3 {
-            this.ask_beside(&["HELLO", "3"], Beside::Part);
+        if options.redirect_resp3 {
+            this.send_redirect(&["HELLO", "3"], PendingRedirect::Preamble);
         }
-        this.ask_beside(&["CLIENT", "ID"], Beside::Id);
+        this.send_redirect(&["CLIENT", "ID"], PendingRedirect::Id);
         this
     }
 
@@ -104,108 +110,108 @@ impl Redirected {
         self.node
     }
 
-    /// Since when it caches.
+    /// The time at which tracking was set up.
     #[must_use]
     pub fn ready(&self) -> Option<Duration> {
         self.ready
     }
 
-    /// Whether it may be asked for something: all that it has sent is answered.
+    /// Whether the client is ready and has no command in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.ready.is_some() && self.asked.is_empty() && self.asked_beside.is_empty()
+        self.ready.is_some() && self.pending.is_empty() && self.pending_redirect.is_empty()
     }
 
-    /// Whether one of the connections has ended, or never came to be of use: then no copy may be trusted.
-    pub fn is_over(&mut self) -> bool {
-        self.has_failed || self.reader.ended().is_some() || self.beside.ended().is_some()
+    /// Whether a connection has closed or its setup failed. The cache cannot be trusted then.
+    pub fn is_closed(&mut self) -> bool {
+        self.has_failed || self.reader.ended().is_some() || self.redirect.ended().is_some()
     }
 
-    /// What it has lived through so far.
+    /// The history recorded so far.
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// Asks for the value of a key.
+    /// Reads a key.
     pub fn get(&mut self, key: &str) {
-        let keeps = self.habits.caching != Caching::No;
-        if self.habits.caching == Caching::OptIn {
-            self.ask(&["CLIENT", "CACHING", "YES"], Asked::Part);
+        let keeps = self.options.caching != Caching::No;
+        if self.options.caching == Caching::OptIn {
+            self.send(&["CLIENT", "CACHING", "YES"], Pending::Preamble);
         }
         self.awaited.insert(key.to_owned(), false);
-        self.ask(&["MGET", "t:clock", key], Asked::Get { key: key.to_owned(), keeps });
+        self.send(&["MGET", "t:clock", key], Pending::Get { key: key.to_owned(), keeps });
     }
 
-    /// Has the other connection say that everything was told that belongs to the answers so far.
+    /// Sends a PING on the redirect connection. Its reply confirms that the invalidations for all replies so far have arrived.
     pub fn sync(&mut self) {
-        let doubted = self.doubted.iter().map(|(key, at)| (key.clone(), *at)).collect();
-        self.ask_beside(&["PING"], Beside::Ping { state: self.shown, doubted });
+        let stale = self.stale.iter().map(|(key, at)| (key.clone(), *at)).collect();
+        self.send_redirect(&["PING"], PendingRedirect::Ping { state: self.newest_seen, stale });
     }
 
-    fn ask(&mut self, words: &[&str], asked: Asked) {
+    fn send(&mut self, words: &[&str], pending: Pending) {
         self.reader.send(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
-        self.asked.push_back(asked);
+        self.pending.push_back(pending);
     }
 
-    fn ask_beside(&mut self, words: &[&str], asked: Beside) {
-        self.beside.send_for_pushes(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
-        self.asked_beside.push_back(asked);
+    fn send_redirect(&mut self, words: &[&str], pending: PendingRedirect) {
+        self.redirect.send_for_pushes(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+        self.pending_redirect.push_back(pending);
     }
 
-    /// Takes what has arrived. An error says that a copy is held that should have been given up.
-    pub fn take(&mut self, now: Duration) -> Result<(), Violation> {
-        while let Some(value) = self.beside.value() {
-            self.heard_beside(&value)?;
+    /// Processes what has arrived. Fails if the cache holds a value that should have been invalidated.
+    pub fn poll(&mut self, now: Duration) -> Result<(), Violation> {
+        while let Some(value) = self.redirect.value() {
+            self.on_redirect_value(&value)?;
         }
         while let Some(reply) = self.reader.reply() {
-            self.replied(&reply, now)?;
+            self.on_reply(&reply, now)?;
         }
-        if self.has_begun && self.ready.is_none() && self.asked.is_empty() && !self.has_failed {
+        if self.setup_sent && self.ready.is_none() && self.pending.is_empty() && !self.has_failed {
             self.ready = Some(now);
         }
         Ok(())
     }
 
-    fn heard_beside(&mut self, value: &Value) -> Result<(), Violation> {
+    fn on_redirect_value(&mut self, value: &Value) -> Result<(), Violation> {
         let parts = match value {
             Value::Push(parts) => &parts[..],
             other => other.as_array().unwrap_or_default(),
         };
         match (parts.first().and_then(Value::as_str), parts.get(1).and_then(Value::as_str)) {
-            (Some("message"), Some(CHANNEL)) => self.told(&parts[2]),
-            (Some("invalidate"), _) => self.told(&parts[1]),
+            (Some("message"), Some(CHANNEL)) => self.on_invalidate(&parts[2]),
+            (Some("invalidate"), _) => self.on_invalidate(&parts[1]),
             _ => {
-                let asked = self.asked_beside.pop_front().expect("an answer to something");
-                return self.answered_beside(asked, value);
+                let pending = self.pending_redirect.pop_front().expect("a command is in flight");
+                return self.on_redirect_reply(pending, value);
             }
         }
         Ok(())
     }
 
-    fn answered_beside(&mut self, asked: Beside, answer: &Value) -> Result<(), Violation> {
+    fn on_redirect_reply(&mut self, pending: PendingRedirect, answer: &Value) -> Result<(), Violation> {
         if let Some(error) = answer.as_error() {
             assert!(ERRORS.iter().any(|code| error.starts_with(code)), "client {}: {error}", self.id);
             self.has_failed = true;
             return Ok(());
         }
-        match asked {
-            Beside::Part | Beside::Subscribe => {}
-            Beside::Id => {
+        match pending {
+            PendingRedirect::Preamble | PendingRedirect::Subscribe => {}
+            PendingRedirect::Id => {
                 let Value::Int(id) = answer else { panic!("CLIENT ID is a number: {answer:?}") };
-                self.begin(&id.to_string());
+                self.start_tracking(&id.to_string());
             }
-            Beside::Ping { state, doubted } => {
+            PendingRedirect::Ping { state, stale } => {
                 self.known = self.known.max(state);
-                let still = |(key, at): &&(String, Duration)| self.doubted.get(key) == Some(at);
-                if let Some((key, at)) = doubted.iter().find(still) {
+                let still = |(key, at): &&(String, Duration)| self.stale.get(key) == Some(at);
+                if let Some((key, at)) = stale.iter().find(still) {
                     let what = format!(
-                        "client {} of node {} ({:?}) holds {:?} for {key}, which its node contradicted at {at:?}; the connection that \
-                         is told instead was not told",
+                        "client {} of node {} ({:?}) caches {:?} for {key}, which its node contradicted at {at:?}; the redirect \
+                         connection got no invalidation",
                         self.id,
                         self.node,
-                        self.habits,
-                        self.copies.get(key).map(|copy| copy.value)
+                        self.options,
+                        self.cache.get(key).map(|copy| copy.value)
                     );
                     return Err(Violation::new(Promise::FreshCaches, what));
                 }
@@ -214,93 +220,93 @@ impl Redirected {
         Ok(())
     }
 
-    /// The other connection is there: everything else, in one go. It is subscribed before anything is tracked.
-    fn begin(&mut self, told: &str) {
-        if !self.habits.told_in_resp3 {
-            self.ask_beside(&["SUBSCRIBE", CHANNEL], Beside::Subscribe);
+    /// Sends the rest of the setup once the redirect connection's id is known. It subscribes before tracking starts.
+    fn start_tracking(&mut self, redirect_id: &str) {
+        if !self.options.redirect_resp3 {
+            self.send_redirect(&["SUBSCRIBE", CHANNEL], PendingRedirect::Subscribe);
         }
-        self.ask(&["PING"], Asked::Beginning);
-        self.ask(&["SELECT", DB], Asked::Beginning);
-        if self.habits.readonly {
-            self.ask(&["READONLY"], Asked::Beginning);
+        self.send(&["PING"], Pending::Setup);
+        self.send(&["SELECT", DB], Pending::Setup);
+        if self.options.readonly {
+            self.send(&["READONLY"], Pending::Setup);
         }
-        let mut words = vec!["CLIENT", "TRACKING", "ON", "REDIRECT", told];
-        match self.habits.caching {
+        let mut words = vec!["CLIENT", "TRACKING", "ON", "REDIRECT", redirect_id];
+        match self.options.caching {
             Caching::Broadcast => words.extend(["BCAST", "PREFIX", "t:k"]),
             Caching::OptIn => words.push("OPTIN"),
             Caching::OptOut => words.push("OPTOUT"),
             Caching::Default | Caching::No => {}
         }
-        self.ask(&words, Asked::Beginning);
-        self.has_begun = true;
+        self.send(&words, Pending::Setup);
+        self.setup_sent = true;
     }
 
-    fn told(&mut self, keys: &Value) {
+    fn on_invalidate(&mut self, keys: &Value) {
         let keys: Vec<String> = match keys.as_array() {
             Some(keys) => keys.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
             None => {
-                self.record.dropped_all += 1;
-                self.copies.keys().chain(self.awaited.keys()).cloned().collect()
+                self.record.full_invalidations += 1;
+                self.cache.keys().chain(self.awaited.keys()).cloned().collect()
             }
         };
         for key in keys {
-            self.drop_copy(&key);
-            if let Some(is_told) = self.awaited.get_mut(&key) {
-                *is_told = true;
+            self.invalidate(&key);
+            if let Some(is_invalidated) = self.awaited.get_mut(&key) {
+                *is_invalidated = true;
             }
         }
     }
 
-    fn replied(&mut self, reply: &Value, now: Duration) -> Result<(), Violation> {
-        let asked = self.asked.pop_front().expect("SimClient counts replies");
-        let is_told = match &asked {
-            Asked::Get { key, .. } => self.awaited.remove(key).unwrap_or(true),
+    fn on_reply(&mut self, reply: &Value, now: Duration) -> Result<(), Violation> {
+        let pending = self.pending.pop_front().expect("SimClient counts replies");
+        let is_invalidated = match &pending {
+            Pending::Get { key, .. } => self.awaited.remove(key).unwrap_or(true),
             _ => false,
         };
         if let Some(error) = reply.as_error() {
             let is_gone = error.starts_with("ERR The client ID you want redirect to");
             let expected = is_gone || ERRORS.iter().any(|code| error.starts_with(code));
             assert!(expected, "client {}: {error}", self.id);
-            self.has_failed |= matches!(asked, Asked::Beginning);
+            self.has_failed |= matches!(pending, Pending::Setup);
             return Ok(());
         }
         self.record.answered += 1;
-        let Asked::Get { key, keeps } = asked else { return Ok(()) };
-        let (state, value) = state_and_value(reply.as_array().expect("MGET answers a list"));
+        let Pending::Get { key, keeps } = pending else { return Ok(()) };
+        let (state, value) = state_and_value(reply.as_array().expect("MGET returns an array"));
         self.record.changes.extend(value.map(|n| (key.clone(), n, Some(n))));
-        if state < self.shown.max(self.known) {
+        if state < self.newest_seen.max(self.known) {
             let what = format!(
-                "client {} of node {} ({:?}) is shown state {state} at {now:?}, behind {}",
-                self.id, self.node, self.habits, self.shown
+                "client {} of node {} ({:?}) read state {state} at {now:?}, after state {}",
+                self.id, self.node, self.options, self.newest_seen
             );
             return Err(Violation::new(Promise::FreshCaches, what));
         }
-        self.shown = state;
-        match self.copies.get(&key) {
+        self.newest_seen = state;
+        match self.cache.get(&key) {
             Some(copy) if copy.value != value => {
-                self.doubted.entry(key).or_insert(now);
+                self.stale.entry(key).or_insert(now);
             }
-            None if keeps && !is_told => {
-                self.copies.insert(key, Kept { value, since: state, at: now });
+            None if keeps && !is_invalidated => {
+                self.cache.insert(key, CacheEntry { value, since: state, at: now });
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn drop_copy(&mut self, key: &str) {
-        self.doubted.remove(key);
-        if let Some(Kept { value, since, at }) = self.copies.remove(key) {
+    fn invalidate(&mut self, key: &str) {
+        self.stale.remove(key);
+        if let Some(CacheEntry { value, since, at }) = self.cache.remove(key) {
             let (client, key, upto) = (self.id, key.to_owned(), self.known);
-            self.record.held.push(Held { client, key, value, since, upto, at });
+            self.record.cached.push(CachedValue { client, key, value, since, upto, at });
         }
     }
 
-    /// Its connections end. What it has lived through.
+    /// Closes the connections and returns the recorded history.
     #[must_use]
     pub fn finish(mut self) -> Record {
-        let all: Vec<String> = self.copies.keys().cloned().collect();
-        all.iter().for_each(|key| self.drop_copy(key));
+        let all: Vec<String> = self.cache.keys().cloned().collect();
+        all.iter().for_each(|key| self.invalidate(key));
         self.record
     }
 }

@@ -1,4 +1,4 @@
-//! What the world and the environments of its nodes share.
+//! State shared by the world and the environments of its nodes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
@@ -11,11 +11,11 @@ use crate::node::NodeId;
 use crate::options::Options;
 use crate::timeline::{Event, Timeline};
 
-/// The state behind a lock that is never contended: everything runs on one thread. It is there because the
-/// traits of `env` are `Send + Sync`.
+/// The shared state behind a mutex. Everything runs on one thread, so it is never contended; it exists because the `env` traits are `Send +
+/// Sync`.
 ///
-/// Nothing of a node's (wakers, completions, streams) is called or dropped while it is held.
-pub(crate) struct Core {
+/// A node's wakers, completions and streams must not be called or dropped while the mutex is locked.
+pub(crate) struct SharedState {
     state: Mutex<State>,
 }
 
@@ -25,18 +25,18 @@ pub(crate) struct State {
     pub(crate) disks: Vec<DiskState>,
 }
 
-/// What is to be done after the lock is released.
+/// Work deferred until the mutex is released.
 #[derive(Default)]
 pub(crate) struct Effects {
-    /// Tasks that have something to do.
+    /// Tasks to wake.
     pub(crate) wakers: Vec<Waker>,
-    /// What a disk has finished.
+    /// Completed disk submissions.
     pub(crate) completions: Vec<(NodeId, Completion, std::io::Result<()>)>,
-    /// Nodes that something has reached.
+    /// Nodes that received an event.
     pub(crate) reached: Vec<NodeId>,
 }
 
-impl Core {
+impl SharedState {
     pub(crate) fn new(seed: u64, options: &Options) -> Self {
         let state = State {
             timeline: Timeline::new(options.tick),
@@ -52,8 +52,8 @@ impl Core {
 }
 
 impl State {
-    /// Carries out the next event that is due; `None` when there is no more.
-    pub(crate) fn happen(&mut self) -> Option<Effects> {
+    /// Executes the next due event; `None` if there is none.
+    pub(crate) fn run_next_event(&mut self) -> Option<Effects> {
         let mut effects = Effects::default();
         match self.timeline.pop_due()? {
             Event::Segments { connection, from } => {
@@ -63,7 +63,7 @@ impl State {
                 self.network.connect_timeout(&mut self.timeline, connection, &mut effects);
             }
             Event::DiskOp { node, queue, generation } => {
-                self.disks[node.index()].op_ends(&mut self.timeline, queue, generation, &mut effects);
+                self.disks[node.index()].complete_op(&mut self.timeline, queue, generation, &mut effects);
             }
         }
         Some(effects)

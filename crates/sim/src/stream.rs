@@ -1,4 +1,4 @@
-//! The network as a node sees it, and as a test does that stands outside.
+//! Sockets on the simulated network, for nodes and for tests outside the world.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -12,11 +12,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use quorate_env::{BoxFuture, Duplex, Listener, Network, Stream};
 
 use crate::node::NodeId;
-use crate::state::Core;
+use crate::state::SharedState;
 
 /// The network of one process.
 pub(crate) struct SimNetwork {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<SharedState>,
     pub(crate) node: NodeId,
     pub(crate) generation: u64,
 }
@@ -52,7 +52,7 @@ impl Network for SimNetwork {
 impl Duplex for SimStream {}
 
 struct SimListener {
-    core: Arc<Core>,
+    core: Arc<SharedState>,
     node: NodeId,
     addr: SocketAddr,
 }
@@ -82,15 +82,15 @@ impl Drop for SimListener {
     }
 }
 
-/// One end of a connection.
+/// One endpoint of a connection.
 struct SimStream {
-    core: Arc<Core>,
+    core: Arc<SharedState>,
     id: u64,
     side: usize,
 }
 
 impl SimStream {
-    fn connect(core: &Arc<Core>, node: NodeId, addr: &str) -> io::Result<Self> {
+    fn connect(core: &Arc<SharedState>, node: NodeId, addr: &str) -> io::Result<Self> {
         let state = &mut *core.lock();
         let id = state.network.connect(&mut state.timeline, node, addr)?;
         Ok(Self { core: core.clone(), id, side: 0 })
@@ -174,13 +174,12 @@ pub struct ClientStream {
 }
 
 impl ClientStream {
-    pub(crate) fn connect(core: &Arc<Core>, node: NodeId, addr: &str) -> io::Result<Self> {
+    pub(crate) fn connect(core: &Arc<SharedState>, node: NodeId, addr: &str) -> io::Result<Self> {
         let stream = SimStream::connect(core, node, addr)?;
         Ok(Self { stream, unsent: Vec::new(), received: Vec::new(), ended: None })
     }
 
-    /// Sends bytes. What the stream has no room for goes out with a later call of this or of
-    /// [`received`](Self::received).
+    /// Sends bytes. Any that do not fit the window are sent by a later call of this method or of [`received`](Self::received).
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.unsent.extend_from_slice(bytes.as_ref());
         self.flush();
@@ -201,7 +200,7 @@ impl ClientStream {
         std::mem::take(&mut self.received)
     }
 
-    /// The connection has been made; it may have ended since.
+    /// Whether the connection was established; it may have closed since.
     pub fn is_connected(&mut self) -> bool {
         match self.stream.poll_connected(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(())) => true,
@@ -213,15 +212,14 @@ impl ClientStream {
         }
     }
 
-    /// How it ended, once it has: by the other end, or with an error. Bytes that came before are still there
-    /// to be [`received`](Self::received).
+    /// How the connection closed, if it has: by the peer, or with an error. Earlier bytes can still be [`received`](Self::received).
     pub fn ended(&mut self) -> Option<&io::Result<()>> {
         let more = self.received();
         self.received = more;
         self.ended.as_ref()
     }
 
-    /// Where this end is, as the other one sees it.
+    /// The address of this endpoint, as the peer sees it.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.stream.core.lock().network.addr(self.stream.id, 0)
     }
@@ -231,7 +229,7 @@ impl ClientStream {
             match self.stream.write(&[IoSlice::new(&self.unsent)], Waker::noop()) {
                 Ok(Some(written)) => drop(self.unsent.drain(..written)),
                 Ok(None) => break,
-                // Reading tells how the connection ended, after what came before.
+                // A later read reports the error, after the data that preceded it.
                 Err(_) => self.unsent.clear(),
             }
         }

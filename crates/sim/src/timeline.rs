@@ -1,4 +1,4 @@
-//! What will happen when, and a running digest of what has happened.
+//! The event queue, and a running digest of past events.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,24 +10,24 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::node::NodeId;
 
-/// Something that comes to a node from outside.
+/// An external event for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Event {
-    /// The segments that one end of a connection has sent and that are due arrive at the other.
+    /// The due segments of one endpoint arrive at its peer.
     Segments { connection: u64, from: usize },
-    /// Nobody has answered to a connection attempt.
+    /// A connection attempt times out.
     ConnectTimeout { connection: u64 },
-    /// The operation that a disk queue is at ends.
+    /// The current operation of a disk queue completes.
     DiskOp { node: NodeId, queue: usize, generation: u64 },
 }
 
-/// Virtual time in nanoseconds since the world began, and what is to come.
+/// Simulated time in nanoseconds since the world was created, and the scheduled events.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     now: u64,
     tick: u64,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
-    /// Events of the same time happen in the order in which they were put here.
+    /// Orders events of the same time by insertion.
     sequence: u64,
     digest: u64,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Timeline {
 impl Timeline {
     pub(crate) fn new(tick: Duration) -> Self {
         let tick = nanos(tick);
-        assert!(tick > 0, "a tick takes time");
+        assert!(tick > 0, "the tick must be positive");
         Self { now: 0, tick, events: BinaryHeap::new(), sequence: 0, digest: 0 }
     }
 
@@ -52,8 +52,8 @@ impl Timeline {
         time.next_multiple_of(self.tick)
     }
 
-    /// Lets `event` happen at the first tick from `time` on, but never in the present one: nothing
-    /// reaches a node in no time, so that a turn of the world always ends.
+    /// Schedules `event` for the first tick at or after `time`, but never for the current tick. Every delivery takes time, so each step of
+    /// the world terminates.
     pub(crate) fn schedule(&mut self, time: u64, event: Event) {
         let time = self.tick_at(time.max(self.now + 1));
         self.events.push(Reverse((time, self.sequence, event)));
@@ -78,7 +78,7 @@ impl Timeline {
         Some(event)
     }
 
-    /// Records that something happened now.
+    /// Adds an event at the current time to the digest.
     pub(crate) fn record(&mut self, what: &str, numbers: [u64; 3], bytes: &[u8]) {
         let parts = [self.digest, self.now, xxh3_64(what.as_bytes()), numbers[0], numbers[1], numbers[2]];
         let mut header = [0; 48];
@@ -89,7 +89,7 @@ impl Timeline {
     }
 }
 
-/// A generator for one purpose, so that more use of one does not change what another gives.
+/// A separate random number generator per purpose, so that extra draws from one do not affect another.
 pub(crate) fn generator(seed: u64, purpose: &str, number: u64) -> Rng {
     Rng::with_seed(xxh3_64_with_seed(purpose.as_bytes(), seed ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15)))
 }
@@ -99,7 +99,7 @@ pub(crate) fn pick(rng: &mut Rng, range: &RangeInclusive<Duration>) -> u64 {
     rng.u64(nanos(*range.start())..=nanos(*range.end()))
 }
 
-/// True for that share of all calls.
+/// True with probability `share`.
 pub(crate) fn chance(rng: &mut Rng, share: f64) -> bool {
     share > 0.0 && rng.f64() < share
 }

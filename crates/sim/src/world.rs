@@ -1,4 +1,4 @@
-//! The world: it owns time, and lets nodes run, crash and come back.
+//! The simulated world: it advances time, and starts, pauses and crashes nodes.
 
 use std::future::Future;
 use std::io;
@@ -15,32 +15,31 @@ use crate::disk::{DiskFaults, DiskState, SimDisk};
 use crate::network::NetworkFaults;
 use crate::node::{self, Node, NodeId, Process, SimRandom, Stop, Task, timed_out};
 use crate::options::Options;
-use crate::state::{Core, Effects};
+use crate::state::{Effects, SharedState};
 use crate::stream::{ClientStream, SimNetwork};
 use crate::timeline::{generator, nanos};
 
-/// How long machines have been up when a world begins, or when a process starts after a power loss.
+/// The range of a machine's uptime when the world is created, or after a power loss.
 const UPTIME_NS: std::ops::Range<u64> = 10_000_000_000..100_000_000_000;
 
-/// Machines on a network, in one thread, under one clock. See the [crate's documentation](crate).
+/// Simulated machines on a network, on one thread and under one clock. See the [crate's documentation](crate).
 ///
-/// Nothing happens unless one of the `run` methods is called. Each turn of the world first lets everything
-/// arrive that is due, and then lets those nodes run that it reached or whose timers may be due, in the order
-/// in which they were added. A node runs until it has nothing more to do; its computing takes no time.
+/// Time advances only in the `run` methods. Each step first delivers all due events. It then runs the nodes that received an event or may
+/// have a due timer, in the order in which they were added. A node runs until it is idle; computation takes no simulated time.
 ///
-/// A panic inside a node is a panic of the world, with the seed in its message.
+/// A panic inside a node makes the world panic, with the seed in the message.
 pub struct World {
     seed: u64,
     options: Options,
-    core: Arc<Core>,
+    core: Arc<SharedState>,
     nodes: Vec<Node>,
     rng: Rng,
 }
 
 impl World {
-    /// An empty world. Everything that happens by chance follows from `seed`.
+    /// Creates an empty world. All randomness derives from `seed`.
     pub fn new(seed: u64, options: Options) -> Self {
-        let core = Arc::new(Core::new(seed, &options));
+        let core = Arc::new(SharedState::new(seed, &options));
         Self { seed, options, core, nodes: Vec::new(), rng: generator(seed, "world", 0) }
     }
 
@@ -49,18 +48,17 @@ impl World {
         self.seed
     }
 
-    /// Chance for whoever drives the world, by its seed.
+    /// A seeded random number generator for the test that drives the world.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }
 
-    /// The time since the world began.
+    /// The simulated time since the world was created.
     pub fn now(&self) -> Duration {
         Duration::from_nanos(self.now_ns())
     }
 
-    /// A digest of every arrival at a node and every operation of a disk so far, with their times and
-    /// contents. Equal digests: equal histories.
+    /// A digest of all network deliveries and disk operations so far, with their times and contents. Equal digests mean equal histories.
     pub fn trace_digest(&self) -> u64 {
         self.core.lock().timeline.digest()
     }
@@ -95,8 +93,8 @@ impl World {
         id
     }
 
-    /// Starts a process on a machine where none runs: turns its power on if need be, and runs `main` there.
-    /// When `main` ends, the process does, with all its tasks, connections and locks.
+    /// Powers a machine on if necessary and starts a process that runs `main`. No other process may be running there. When `main` returns,
+    /// the process exits with all its tasks, connections and locks.
     pub fn start<F: Future + 'static>(&mut self, id: NodeId, main: impl FnOnce(Env) -> F) -> Task<F::Output> {
         assert!(!self.is_running(id), "{} runs already", self.name(id));
         let now = self.now_ns();
@@ -118,7 +116,7 @@ impl World {
         self.process(id).spawn_main(future)
     }
 
-    /// What the process of a node may use, until it ends.
+    /// The environment of a node's current process, valid until it exits.
     pub fn env(&self, id: NodeId) -> Env {
         let (core, node, generation) = (self.core.clone(), id, self.node(id).generation);
         Env {
@@ -129,15 +127,14 @@ impl World {
         }
     }
 
-    /// Runs a further task in the process of a node.
+    /// Spawns a task in a node's process.
     pub fn spawn<F: Future + 'static>(&mut self, id: NodeId, future: F) -> Task<F::Output> {
         self.nodes[id.index()].reached = true;
         self.process(id).spawn(future)
     }
 
-    /// Runs a further task in the process of a node, and the world until the task ends. An error of kind
-    /// `TimedOut` says that it took longer than `max`, or that the process died; the task then goes on if it
-    /// can.
+    /// Spawns a task in a node's process and runs the world until it finishes. Fails with `TimedOut` if that takes longer than `max` or the
+    /// process dies; the task keeps running if it can.
     pub fn block_on<F: Future + 'static>(
         &mut self,
         id: NodeId,
@@ -149,17 +146,17 @@ impl World {
         task.take().ok_or_else(|| timed_out(&format!("a task of {}", self.name(id)), max))
     }
 
-    /// Begins a connection from a node (a client, mostly) to `host:port`, which the caller drives by hand.
+    /// Starts connecting from a node (usually a client) to `host:port`. The caller drives the stream.
     pub fn connect(&mut self, from: NodeId, addr: &str) -> io::Result<ClientStream> {
         ClientStream::connect(&self.core, from, addr)
     }
 
-    /// Looks at what lives in the process of a node, with that node's clocks, without giving it a turn.
+    /// Inspects the state of a node's process under that node's clocks, without running its tasks.
     pub(crate) fn within<T>(&self, id: NodeId, look: impl FnOnce() -> T) -> T {
         self.node(id).within(self.now_ns(), look)
     }
 
-    /// Whether a process runs on a node, stopped or not.
+    /// Whether a node has a process, paused or not.
     pub fn is_running(&self, id: NodeId) -> bool {
         self.node(id).process.is_some()
     }
@@ -169,21 +166,21 @@ impl World {
         &self.node(id).name
     }
 
-    /// All nodes, clients among them.
+    /// All nodes, including clients.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         (0..self.nodes.len()).map(NodeId::new)
     }
 
-    /// SIGKILL: the process is gone, what it has written stays, synced or not, and the system closes its
-    /// connections. Does nothing where no process runs.
+    /// SIGKILL: the process dies, its writes survive, synced or not, and the kernel closes its connections. Does nothing if no process is
+    /// running.
     pub fn crash(&mut self, id: NodeId) {
         if self.is_running(id) {
             self.end_process(id, "crash", true);
         }
     }
 
-    /// The machine loses power: of what was not synced, anything may be lost, torn or kept. The others are
-    /// not told; the machine answers again when a process is [started](Self::start) on it.
+    /// Cuts the machine's power: unsynced data may be lost, torn or kept. Peers are not notified. The machine responds again once a process
+    /// is [started](Self::start) on it.
     pub fn power_loss(&mut self, id: NodeId) {
         self.end_process(id, "power loss", false);
         let now = self.now_ns();
@@ -192,20 +189,19 @@ impl World {
         self.nodes[id.index()].clock.boot(now, uptime);
     }
 
-    /// SIGSTOP: the process gets no turns. Its clocks go on, bytes still arrive at its machine, and what
-    /// its disk is at waits.
+    /// SIGSTOP: the process stops running and its disk I/O does not complete. Its clocks advance, and its machine still receives data.
     pub fn pause(&mut self, id: NodeId) {
         self.stop(id, Stop::Paused);
     }
 
-    /// The machine is suspended: as [`pause`](Self::pause), but its timers stand still, too; the monotonic
-    /// clock (CLOCK_BOOTTIME) and the wall clock go on.
+    /// Suspends the machine: like [`pause`](Self::pause), but its timers stop too. The monotonic clock (CLOCK_BOOTTIME) and the wall clock
+    /// advance.
     pub fn suspend(&mut self, id: NodeId) {
         let shown = self.node(id).clock.at(self.now_ns());
         self.stop(id, Stop::Suspended(shown));
     }
 
-    /// Ends [`pause`](Self::pause) and [`suspend`](Self::suspend).
+    /// Resumes a node after [`pause`](Self::pause) or [`suspend`](Self::suspend).
     pub fn resume(&mut self, id: NodeId) {
         let now = self.now_ns();
         let node = &mut self.nodes[id.index()];
@@ -218,44 +214,43 @@ impl World {
         state.disks[id.index()].resume(&mut state.timeline);
     }
 
-    /// From now on, the clocks of a machine run by so many parts per million faster than time (slower if
-    /// negative, above -1 000 000). Timers and wall clock drift alike.
+    /// Makes a machine's clocks run `ppm` parts per million fast (slow if negative; must be above -1 000 000). Timers and the wall clock
+    /// drift alike.
     pub fn set_drift(&mut self, id: NodeId, ppm: i64) {
         let now = self.now_ns();
         self.nodes[id.index()].clock.set_drift(now, ppm);
     }
 
-    /// Steps the wall clock of a machine by so many milliseconds, in either direction.
+    /// Steps a machine's wall clock by `ms` milliseconds, in either direction.
     pub fn step_wall(&mut self, id: NodeId, ms: i64) {
         self.nodes[id.index()].clock.step_wall(ms);
     }
 
-    /// What [`quorate_env::Instant::now`] (in nanoseconds) and [`quorate_env::wall_ms`] show on a node.
+    /// The values of [`quorate_env::Instant::now`] (in nanoseconds) and [`quorate_env::wall_ms`] on a node.
     pub fn clocks(&self, id: NodeId) -> clock::Simulated {
         self.node(id).clock.reading(self.now_ns())
     }
 
-    /// Breaks and mends the network.
+    /// A handle for injecting and healing network faults.
     pub fn network(&self) -> NetworkFaults {
         NetworkFaults { core: self.core.clone() }
     }
 
-    /// Looks at a node's disk from outside, and breaks it.
+    /// A handle for inspecting a node's disk and injecting faults.
     pub fn disk(&self, id: NodeId) -> DiskFaults {
         DiskFaults { core: self.core.clone(), node: id }
     }
 
-    /// Lets `duration` pass.
+    /// Runs the world for `duration`.
     pub fn run_for(&mut self, duration: Duration) {
         self.run_until(|_| false, duration);
     }
 
-    /// Lets time pass until `condition` holds, but no more than `max`, and says whether it does. It is asked
-    /// after each turn of the world.
+    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled after each step.
     pub fn run_until(&mut self, mut condition: impl FnMut(&Self) -> bool, max: Duration) -> bool {
         let end = self.now_ns() + nanos(max);
         loop {
-            self.turn();
+            self.step();
             if condition(self) {
                 return true;
             }
@@ -268,20 +263,20 @@ impl World {
         }
     }
 
-    /// Lets happen what is due now.
-    fn turn(&mut self) {
+    /// Delivers the due events and runs the nodes that have work.
+    fn step(&mut self) {
         let now = self.now_ns();
         loop {
-            let happened = self.core.lock().happen();
+            let happened = self.core.lock().run_next_event();
             let Some(effects) = happened else { break };
-            self.take_effect(now, effects);
+            self.apply_effects(now, effects);
         }
         for index in 0..self.nodes.len() {
             let node = &mut self.nodes[index];
             let due = node.reached || node.next_timer().is_some_and(|time| time <= now);
             if due && node.stopped.is_none() {
                 let _of_this_node = node::enter(NodeId::new(index));
-                let result = node.turn(now, self.options.polls_per_turn_max);
+                let result = node.run_until_idle(now, self.options.polls_per_turn_max);
                 self.expect_healthy(index, result);
             }
             if self.nodes[index].has_ended() {
@@ -290,7 +285,7 @@ impl World {
         }
     }
 
-    fn take_effect(&mut self, now: u64, effects: Effects) {
+    fn apply_effects(&mut self, now: u64, effects: Effects) {
         for id in effects.reached {
             self.nodes[id.index()].reached = true;
         }
@@ -325,7 +320,7 @@ impl World {
 
     fn stop(&mut self, id: NodeId, stop: Stop) {
         let node = &mut self.nodes[id.index()];
-        assert!(node.process.is_some() && node.stopped.is_none(), "{} does not run", node.name);
+        assert!(node.process.is_some() && node.stopped.is_none(), "{} is not running", node.name);
         node.stopped = Some(stop);
         self.core.lock().disks[id.index()].pause();
     }
@@ -352,7 +347,7 @@ impl World {
 }
 
 impl Drop for World {
-    #[allow(clippy::print_stderr, reason = "a test that fails says how to replay it")]
+    #[allow(clippy::print_stderr, reason = "a failing test prints the seed that replays it")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the world of seed {:#x} ended at {:?}", self.seed, self.now());

@@ -1,17 +1,17 @@
-//! All tests of this crate in one program: a program each would take minutes to build.
+//! All tests of this crate in one binary. One binary per file would take minutes to build.
 
-mod across;
 mod cluster;
+mod cross_shard;
 mod disk;
-mod far_apart;
+mod high_latency;
+mod injected;
 mod memory;
 mod migrate;
 mod network;
-mod planted;
+mod recovering_voters;
 mod regressions;
 mod secret;
 mod settings;
 mod shards;
-mod storm;
+mod simulation;
 mod time_and_processes;
-mod unsure;

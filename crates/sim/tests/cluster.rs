@@ -1,4 +1,4 @@
-//! A cluster of the production code under faults, replayed from seeds.
+//! The production code as a cluster under faults, reproducible from seeds.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use quorate_resp::Value;
 use quorate_sim::history::{self, Action, Op};
 use quorate_sim::{DiskProfile, Settings, SimCluster};
 
-use crate::storm::{LEASES, Plan, REGISTERS, Report, log_if_asked};
+use crate::simulation::{LEASES, Plan, REGISTERS, Report, log_if_asked};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[allow(clippy::print_stderr, reason = "what a run was like")]
-fn storms(default: u64, plan: impl Fn(u64) -> Plan) {
+fn simulate_seeds(default: u64, plan: impl Fn(u64) -> Plan) {
     let (mut total, mut slowest) = ([0; 4], Duration::ZERO);
     let mut simulated = Duration::ZERO;
     let plans = match number("QUORATE_SIM_SEED") {
@@ -35,7 +35,7 @@ fn storms(default: u64, plan: impl Fn(u64) -> Plan) {
     };
     for plan in plans {
         let Report { commands, acknowledged, not_applied, unknown, recovery, simulated: time, .. } =
-            crate::storm::run(plan);
+            crate::simulation::run(plan);
         for (sum, n) in total.iter_mut().zip([commands, acknowledged, not_applied, unknown]) {
             *sum += n;
         }
@@ -84,7 +84,7 @@ fn nodes_that_start_together_form_a_cluster() {
 
 #[test]
 fn same_seed_same_history() {
-    let run = |seed| crate::storm::run(Plan { duration: 4 * SECOND, ..Plan::everything(seed) });
+    let run = |seed| crate::simulation::run(Plan { duration: 4 * SECOND, ..Plan::everything(seed) });
     let first = run(5);
     assert!(first.acknowledged > 100, "{}", first.acknowledged);
     let second = run(5);
@@ -99,24 +99,25 @@ fn same_seed_same_history() {
 /// Even seeds; the odd ones are a test of their own, so that two cores share the work.
 #[test]
 fn no_lost_ack() {
-    storms(15, |seed| Plan::everything(2 * seed));
+    simulate_seeds(15, |seed| Plan::everything(2 * seed));
 }
 
 #[test]
 fn no_lost_ack_odd() {
-    storms(15, |seed| Plan::everything(2 * seed + 1));
+    simulate_seeds(15, |seed| Plan::everything(2 * seed + 1));
 }
 
-/// One to seven nodes, short and long storms: what `make sim` runs, and `make storms` hundreds of.
+/// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
 #[test]
 fn no_promise_is_broken() {
-    storms(6, |seed| Plan::drawn(2 * seed));
+    simulate_seeds(6, |seed| Plan::drawn(2 * seed));
 }
 
-/// What storms do with each type succeeds, and finds something: verdicts on failures and on nothing show little.
+/// The workload's commands succeed and find data for each type. Checking only errors and empty replies would prove little.
 #[test]
-fn storms_reach_every_type() {
-    let report = crate::storm::run(Plan { faults: Vec::new(), duration: 8 * SECOND, ..Plan::everything(0) });
+fn simulation_runs_reach_every_type() {
+    let report =
+        crate::simulation::run(Plan { faults: Vec::new(), duration: 8 * SECOND, ..Plan::everything(0) });
     let counters =
         ["c", "ch", "cz", "cb", "cl", "cs", "cf", "ct"].map(|place| format!(": Increment {place}:0 -> "));
     let registers = ["rh", "rz", "rb", "rs", "rx", "rt"].map(|place| format!(": Read {place}:1 -> "));
@@ -153,34 +154,34 @@ fn storms_reach_every_type() {
     assert!(guests > 500 && users > 50, "guests were answered {guests} times, users {users} times");
 }
 
-/// 43: a snapshot that the disk had no room for got its name. 50: a change of the voters that lost its leader was never
-/// ended. 147: what is to be sent again kept a node busy for as long as nobody led.
+/// 43: a snapshot that did not fit on the disk was renamed into place. 50: a membership change that lost its leader never completed. 147:
+/// pending retries kept a node busy for as long as there was no leader.
 #[test]
 fn seeds_that_found_bugs() {
     for seed in [43, 50, 147] {
-        crate::storm::run(Plan::drawn(seed).of_strings());
+        crate::simulation::run(Plan::drawn(seed).of_strings());
     }
 }
 
-/// A command meets one hold after the other, and the majority is lost while it is sent again.
+/// A command meets one lock after another, and quorum is lost while it is retried.
 #[test]
-fn a_command_that_is_held_again_has_no_new_timeout() {
-    crate::storm::run(Plan::drawn(8422));
+fn a_command_that_meets_another_lock_has_no_new_timeout() {
+    crate::simulation::run(Plan::drawn(8422));
 }
 
 #[test]
 fn no_promise_is_broken_odd() {
-    storms(6, |seed| Plan::drawn(2 * seed + 1));
+    simulate_seeds(6, |seed| Plan::drawn(2 * seed + 1));
 }
 
 #[test]
 fn no_lost_ack_with_five_nodes() {
-    storms(3, |seed| Plan { nodes: 5, ..Plan::everything(seed) });
+    simulate_seeds(3, |seed| Plan { nodes: 5, ..Plan::everything(seed) });
 }
 
 #[test]
 fn registers_are_linearizable() {
-    storms(6, |seed| Plan {
+    simulate_seeds(6, |seed| Plan {
         faults: LEASES.to_vec(),
         everysec: false,
         load: REGISTERS,
@@ -232,7 +233,7 @@ fn losing_the_leader_is_a_pause_of_less_than_a_second() {
     }
 }
 
-/// R3: the voters have forgotten that they promised the leader to elect nobody else for a while.
+/// Restarted voters have forgotten that they granted the leader lease (R3).
 #[test]
 fn restarted_voters_do_not_break_the_lease_of_the_leader() {
     log_if_asked();
@@ -278,7 +279,7 @@ fn restarted_voters_do_not_break_the_lease_of_the_leader() {
                     None => answered = Some(c.now()),
                     Some(error) => assert!(error.starts_with("LOADING "), "{error}"),
                 }
-            } else if client.is_connected() && client.unanswered() == 0 && answered.is_none() {
+            } else if client.is_connected() && client.in_flight() == 0 && answered.is_none() {
                 client.send(&[b"SET", b"register", b"2"]);
             }
         }
@@ -328,7 +329,7 @@ fn a_node_that_dies_right_behind_a_snapshot_is_no_older_copy() {
     log_if_asked();
     for seed in seeds(4) {
         let small = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
-        let mut c = SimCluster::with(seed, 3, small.with("shards", "2"));
+        let mut c = SimCluster::with(seed, 3, small.with("shard-logs", "separate").with("shards", "2"));
         c.run_for(3 * SECOND);
         let leader = c.numbers().find(|n| c.shards(*n)[1].0.is_leader).unwrap();
         let away = c.numbers().find(|n| *n != leader && Some(*n) != c.leader()).unwrap();
@@ -359,7 +360,7 @@ fn a_node_that_dies_right_behind_a_snapshot_is_no_older_copy() {
     }
 }
 
-/// A node whose snapshots are gone cannot know what they held, and says so.
+/// A node whose snapshots are missing cannot rebuild its state, and reports that.
 #[test]
 fn a_node_without_its_snapshots_does_not_start() {
     log_if_asked();
@@ -409,7 +410,7 @@ fn a_rolling_restart_loses_nothing() {
     }
 }
 
-/// All nodes are stopped and come back at other addresses, with their folders.
+/// All nodes stop and restart at other addresses, with their data directories.
 #[test]
 fn members_that_have_all_moved_find_each_other() {
     log_if_asked();

@@ -1,4 +1,4 @@
-//! Disks of nodes: what survives which end of a process, and faults.
+//! Simulated disks: what survives a crash or a power loss, and injected faults.
 
 use std::cell::RefCell;
 use std::io;
@@ -14,7 +14,7 @@ use quorate_env::{Env, Instant, Op, Queue};
 use quorate_sim::{DiskProfile, NodeId, OpKind, Options, World};
 
 const SECOND: Duration = Duration::from_secs(1);
-const FOLDER: &str = "/data";
+const DIR: &str = "/data";
 const FILE: &str = "/data/counter";
 
 fn file() -> Arc<Path> {
@@ -36,15 +36,15 @@ fn stored(env: &Env) -> u64 {
     u64::from_be_bytes(bytes[..].try_into().expect("eight bytes"))
 }
 
-/// Takes the folder, makes a counter if there is none, and counts up; says how far it is durable. Every
-/// number is written, and every tenth is synced.
+/// Locks the data directory, creates a counter if there is none, increments it and reports the durable value. Every value is written, and
+/// every tenth is synced.
 async fn count(env: Env, durable: Rc<RefCell<u64>>) -> io::Result<()> {
-    let folder = Path::new(FOLDER);
-    env.disk.create_dir(folder)?;
-    env.disk.lock(folder)?;
+    let dir = Path::new(DIR);
+    env.disk.create_dir(dir)?;
+    env.disk.lock(dir)?;
     if env.disk.len(Path::new(FILE))?.is_none() {
         let create = Op::Create { path: FILE.into(), len: 8 };
-        env.disk.run(vec![create, Op::Sync { path: file() }, Op::SyncDir { path: FOLDER.into() }])?;
+        env.disk.run(vec![create, Op::Sync { path: file() }, Op::SyncDir { path: DIR.into() }])?;
     }
     for number in stored(&env) + 1.. {
         let mut ops = vec![write(number)];
@@ -71,7 +71,7 @@ fn on_disk(world: &World, node: NodeId) -> u64 {
 }
 
 #[test]
-fn a_crash_loses_nothing_that_was_written_and_frees_the_folder() {
+fn a_crash_loses_nothing_that_was_written_and_frees_the_dir() {
     let mut was_unsynced = 0;
     for seed in 0..20 {
         let (mut world, node, durable) = counting_world(seed);
@@ -120,7 +120,7 @@ fn a_second_holder_of_the_lock_is_refused_while_the_first_lives() {
     world.start(node, |env| count(env, durable.clone()));
     world.run_for(SECOND / 100);
     let env = world.env(node);
-    let second = world.block_on(node, async move { env.disk.lock(Path::new(FOLDER)) }, SECOND);
+    let second = world.block_on(node, async move { env.disk.lock(Path::new(DIR)) }, SECOND);
     assert_eq!(second.expect("in time").expect_err("held").kind(), io::ErrorKind::ResourceBusy);
 }
 
@@ -133,7 +133,7 @@ fn completions_keep_their_order_within_a_queue_and_queues_do_not_wait_for_each_o
     let order = Rc::new(RefCell::new(Vec::new()));
     let done = order.clone();
     let main = world.start(node, |env| async move {
-        env.disk.create_dir(Path::new(FOLDER)).expect("made");
+        env.disk.create_dir(Path::new(DIR)).expect("made");
         let start = Instant::now();
         let submissions = [
             ("create", Queue::Log, vec![Op::Create { path: FILE.into(), len: 0 }, Op::Sync { path: file() }]),
@@ -182,31 +182,31 @@ fn a_full_disk_says_so() {
     let error = counting.take().expect("finished").expect_err("eight bytes do not fit");
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     world.disk(node).set_capacity(None);
-    world.disk(node).clear(FOLDER).expect("emptied");
+    world.disk(node).clear(DIR).expect("emptied");
     let counting = world.start(node, |env| count(env, durable.clone()));
     world.run_for(SECOND / 100);
     assert!(!counting.is_finished() && *durable.borrow() > 0);
 }
 
 #[test]
-fn folders_can_be_copied_emptied_and_put_back_and_bits_rot() {
+fn dirs_can_be_copied_emptied_and_put_back_and_bits_rot() {
     let (mut world, node, durable) = counting_world(5);
     let other = world.add_node("n2", "10.0.0.2".parse().unwrap());
     world.start(node, |env| count(env, durable.clone()));
     world.run_for(SECOND / 100);
     world.crash(node);
-    let (image, number) = (world.disk(node).image(FOLDER), on_disk(&world, node));
+    let (image, number) = (world.disk(node).image(DIR), on_disk(&world, node));
 
     world.start(node, |env| count(env, durable.clone()));
     world.run_for(SECOND / 100);
     world.crash(node);
     assert!(on_disk(&world, node) > number);
-    world.disk(node).restore(FOLDER, &image).expect("restored");
-    world.disk(other).restore(FOLDER, &image).expect("cloned");
+    world.disk(node).restore(DIR, &image).expect("restored");
+    world.disk(other).restore(DIR, &image).expect("cloned");
     assert_eq!((on_disk(&world, node), on_disk(&world, other)), (number, number));
 
-    world.disk(node).clear(FOLDER).expect("emptied");
-    assert!(world.disk(node).list(FOLDER).is_empty());
+    world.disk(node).clear(DIR).expect("emptied");
+    assert!(world.disk(node).list(DIR).is_empty());
     world.disk(other).flip_bit(FILE, 0, 7).expect("there is a bit");
     world.power_loss(other);
     assert_eq!(on_disk(&world, other), number | 1 << 63);

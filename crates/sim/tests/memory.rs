@@ -1,4 +1,4 @@
-//! A leader that is short of memory now and then: what it evicts and refuses is alike on all replicas (R12).
+//! A leader that is intermittently short of memory: all replicas evict the same keys and refuse the same commands (R12).
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ fn run(seed: u64, policy: &str) -> (u32, u64) {
     }
     c.wait_until_all_vote(20 * SECOND);
     assert!(c.wait_until_equal_digests(20 * SECOND), "{policy}: {}", c.describe());
-    c.look_at_contents();
+    c.check_contents();
     let leader = c.leader().expect("a leader");
     evicted += number_in_info(&mut c, leader, "evicted_keys");
     (refused, evicted)
@@ -109,7 +109,7 @@ fn replicas_agree_on_what_a_leader_evicts() {
     {
         let (refused, evicted) = run(seed as u64, policy);
         assert!(evicted > 50, "{policy}: {evicted}");
-        // Keys without a deadline do not go: sooner or later there is nothing else.
+        // Volatile policies do not evict keys without a TTL, and eventually only those remain.
         assert_eq!(refused > 0, policy.starts_with("volatile"), "{policy}: {refused}");
     }
 }

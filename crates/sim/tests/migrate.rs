@@ -1,8 +1,8 @@
-//! MIGRATE under faults: what was acknowledged is here, or at the target, or in both places.
+//! MIGRATE under faults: an acknowledged write is on the source, on the target, or on both.
 
 use std::time::Duration;
 
-use quorate_planted::{Bug, plant};
+use quorate_inject::{Bug, inject};
 use quorate_resp::Value;
 use quorate_sim::{SimClient, SimCluster};
 
@@ -27,14 +27,14 @@ impl Seat {
     fn answers(&mut self, c: &mut SimCluster) -> Vec<Value> {
         let mut answers = Vec::new();
         let end = c.now() + 30 * SECOND;
-        while self.client.unanswered() > 0 && c.now() < end {
+        while self.client.in_flight() > 0 && c.now() < end {
             match self.client.reply() {
                 Some(answer) => answers.push(answer),
                 None if self.client.ended().is_some() => break,
                 None => c.run_for(MS),
             }
         }
-        if self.client.ended().is_some() || self.client.unanswered() > 0 {
+        if self.client.ended().is_some() || self.client.in_flight() > 0 {
             *self = Self::new(c);
         }
         answers
@@ -143,7 +143,7 @@ struct Outcome {
     lost: Vec<String>,
 }
 
-fn storm(seed: u64, outcome: &mut Outcome) {
+fn simulate(seed: u64, outcome: &mut Outcome) {
     let mut c = SimCluster::new(seed, NODES);
     let (mut writer, mut mover) = (Seat::new(&mut c), Seat::new(&mut c));
     let keys: Vec<Key> = (0..ROUNDS).map(|n| round(&mut c, n, &mut writer, &mut mover)).collect();
@@ -175,7 +175,7 @@ fn storm(seed: u64, outcome: &mut Outcome) {
 #[test]
 fn an_acknowledged_write_to_a_key_that_moves_is_in_one_of_both_places() {
     let mut outcome = Outcome::default();
-    (0..SEEDS).for_each(|seed| storm(seed, &mut outcome));
+    (0..SEEDS).for_each(|seed| simulate(seed, &mut outcome));
     let Outcome { moved, stayed, lost } = outcome;
     assert!(lost.is_empty(), "{lost:#?}");
     assert!(moved > 30 && stayed > 3, "{moved} keys have moved, {stayed} have stayed");
@@ -183,8 +183,8 @@ fn an_acknowledged_write_to_a_key_that_moves_is_in_one_of_both_places() {
 
 #[test]
 fn a_deletion_that_does_not_look_is_seen() {
-    let _planted = plant(Some(Bug::MigratedUnwatched));
+    let _injected = inject(Some(Bug::MigratedUnwatched));
     let mut outcome = Outcome::default();
-    (0..SEEDS).for_each(|seed| storm(seed, &mut outcome));
-    assert!(!outcome.lost.is_empty(), "the storm provokes nothing");
+    (0..SEEDS).for_each(|seed| simulate(seed, &mut outcome));
+    assert!(!outcome.lost.is_empty(), "the run provokes nothing");
 }

@@ -1,4 +1,4 @@
-//! Streams between nodes, and what becomes of them when the network or a node fails.
+//! Streams between nodes, and how they behave when the network or a node fails.
 
 use std::io;
 use std::time::Duration;
@@ -209,7 +209,7 @@ fn a_crash_ends_the_connections_of_both_ends() {
 }
 
 #[test]
-fn nobody_hears_of_a_power_loss_until_the_machine_is_back() {
+fn peers_notice_a_power_loss_only_when_the_machine_is_back() {
     let (mut world, server, client) = echo_world(6, Options::default());
     let mut stream = world.connect(client, "server:7000").expect("a known address");
     world.run_for(10 * MS);

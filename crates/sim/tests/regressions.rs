@@ -1,4 +1,4 @@
-//! Bugs that storms have found, each as a test of its own.
+//! Regression tests for bugs that simulation runs have found.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ fn a_snapshot_that_does_not_fit_on_the_disk_is_none() {
     assert!(stopped > 1, "the disk was full in {stopped} cases only");
 }
 
-/// A follower lost power while a snapshot was on its way to it, and came back at once: the leader went on sending to nobody, until
-/// TCP noticed after 30 s. Storms, seed 4634.
+/// A follower lost power while receiving a snapshot, and restarted at once. The leader kept sending on the dead connection until TCP timed
+/// out after 30 s. Found by seed 4634.
 #[test]
 fn a_snapshot_on_its_way_to_a_node_that_loses_power_is_sent_again() {
     let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
@@ -63,7 +63,7 @@ fn a_snapshot_on_its_way_to_a_node_that_loses_power_is_sent_again() {
         c.world().network().set_link(from, to, Some(slow.clone()));
         c.start(behind);
         c.run_for(pause * 20 * MS);
-        // What arrives stays where nobody reads it.
+        // The paused node does not read what arrives.
         c.world().pause(to);
         c.run_for(SECOND / 2);
         c.power_loss(behind);
@@ -121,12 +121,12 @@ fn a_change_of_the_voters_that_its_leader_does_not_live_to_end_is_ended() {
     assert!(joint > 0, "no leader was lost in the middle of a change");
 }
 
-/// Nodes of the released version that have just been started do not know yet how often the others were, and let an older copy of a
-/// folder in. The record of its later start reaches it with the log. If it went on, every write of its clients would be taken for
-/// one of an earlier run, and passed over.
+/// Freshly started nodes of the released version do not know the other nodes' start counts yet, and admit an older copy of a data
+/// directory. The copy finds the record of its later start in the log. If it kept running, every write of its clients would be skipped as
+/// belonging to an earlier run.
 #[test]
 fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
-    let _as_released = quorate_planted::plant(Some(quorate_planted::Bug::StartsKnownOnceApplied));
+    let _as_released = quorate_inject::inject(Some(quorate_inject::Bug::StartsKnownOnceApplied));
     let mut found_out = 0;
     for seed in 0..6 {
         let mut c = SimCluster::new(seed, 3);
@@ -137,7 +137,7 @@ fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
         c.start(n);
         c.run_for(SECOND);
         c.numbers().for_each(|n| c.crash(n));
-        c.world().disk(machine).restore("data", &image).expect("no process uses the folder");
+        c.world().disk(machine).restore("data", &image).expect("no process uses the data directory");
         c.numbers().for_each(|n| c.start(n));
         c.run_for(5 * SECOND);
         if let Some(ended) = c.exit(n) {
@@ -154,11 +154,11 @@ fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
     assert!(found_out > 0, "no older copy was let in");
 }
 
-/// A voter came back with an older copy of its folder while the only other one that it could elect lagged behind, and had not
-/// heard of its later start either: the two elected a leader without what the third node and the voter had acknowledged. That third
-/// node was there, and had refused the copy. Now the copy asks before it votes, and believes a refusal. Storms, seed 3081.
+/// A voter returned with an older copy of its data directory. The only node that it could elect was lagging and did not know of its later
+/// start either, so the two elected a leader that lacked acknowledged writes. The third node was up and had rejected the copy. The copy
+/// must ask before it votes, and obey a rejection. Found by seed 3081.
 #[test]
-fn an_older_copy_that_anybody_knows_of_elects_nobody() {
+fn an_older_copy_that_any_node_knows_of_elects_no_leader() {
     for seed in 0..6 {
         let mut c = SimCluster::new(seed, 3);
         let leader = c.leader().unwrap();
@@ -178,7 +178,7 @@ fn an_older_copy_that_anybody_knows_of_elects_nobody() {
             assert_eq!(reply.as_str(), Some("OK"), "seed {seed}, write {i}");
         }
         c.crash(copied);
-        c.world().disk(machine).restore("data", &image).expect("no process uses the folder");
+        c.world().disk(machine).restore("data", &image).expect("no process uses the data directory");
         let network = c.world().network();
         network.unblock(machine, other[0]);
         network.unblock(other[0], machine);
@@ -198,10 +198,10 @@ fn an_older_copy_that_anybody_knows_of_elects_nobody() {
     }
 }
 
-/// A copy of a follower's folder was started elsewhere, and the leader counted on acknowledgements of both: on that of the one for
-/// what only the other had. Storms, seed 923.
+/// A clone of a follower's data directory was started elsewhere, and the leader credited the acknowledgements of one process to the other.
+/// Found by seed 923.
 #[test]
-fn a_folder_that_runs_twice_is_counted_once() {
+fn a_dir_that_runs_twice_is_counted_once() {
     for seed in 0..6 {
         let mut c = SimCluster::new(seed, 3);
         let leader = c.leader().unwrap();
@@ -209,10 +209,10 @@ fn a_folder_that_runs_twice_is_counted_once() {
         let mut client = c.connect(leader);
         for i in 0..60 {
             if i == 20 {
-                c.start_twin(copied);
+                c.start_clone(copied);
             }
             if i == 40 {
-                c.crash_twin();
+                c.crash_clone();
             }
             let reply = c.call(&mut client, &[b"SET", format!("key{i}").as_bytes(), b"1"], SECOND).unwrap();
             assert_eq!(reply.as_str(), Some("OK"), "seed {seed}, write {i}");

@@ -1,4 +1,4 @@
-//! The secret that the members of a cluster share: whoever does not know it takes no part, and disturbs nobody.
+//! The cluster secret: a node without it can neither join nor disrupt the cluster.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ fn end_of(c: &mut SimCluster, n: usize) -> String {
 }
 
 #[test]
-fn who_lacks_the_secret_joins_nothing_and_disturbs_nobody() {
+fn a_node_without_the_secret_neither_joins_nor_disrupts() {
     for seed in 0..3 {
         let mut c = three_of_four(seed);
         let (leader, term) = (c.leader(), c.view(1).map(|view| view.term));
@@ -52,7 +52,7 @@ fn who_lacks_the_secret_joins_nothing_and_disturbs_nobody() {
 }
 
 #[test]
-fn a_member_has_the_secret_in_its_folder() {
+fn a_member_has_the_secret_in_its_dir() {
     let mut c = three_of_four(7);
     c.set_secret(2, Some(OTHER));
     c.restart(2);
@@ -86,7 +86,7 @@ fn a_member_has_the_secret_in_its_folder() {
     assert_eq!(set(&mut c, 2, 2), Value::Simple("OK".into()));
 }
 
-/// What nobody has given differs from cluster to cluster, and a copy of it lets others in.
+/// A generated secret is unique to its cluster, and a copy of it lets other nodes join.
 #[test]
 fn a_founder_makes_a_secret_of_its_own() {
     let secrets: Vec<_> = (0..2)

@@ -1,4 +1,4 @@
-//! Parameters that are the cluster's, and what depends on them.
+//! Cluster-wide parameters, and the behaviour that depends on them.
 
 use std::time::Duration;
 
@@ -172,7 +172,7 @@ fn what_waitaof_counts_survives_a_loss_of_power() {
             assert_eq!(call(&mut c, &mut client, "INCR perhaps"), Value::Int(n));
         }
         // They may be lost, and their numbers be given again.
-        c.forget_entries_behind(kept);
+        c.forget_entries_after(kept);
         for n in c.numbers() {
             c.power_loss(n);
         }

@@ -1,17 +1,18 @@
-//! One database on several shards.
+//! One database over several shards.
 
 use std::time::Duration;
 
 use quorate_resp::Value;
 use quorate_sim::{Settings, SimCluster};
 
-use crate::storm::log_if_asked;
+use crate::simulation::log_if_asked;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A cluster of three nodes with so many shards.
+/// A cluster of three nodes with `shards` shards.
 fn cluster(seed: u64, shards: usize) -> SimCluster {
-    let config = vec![("shards".to_owned(), shards.to_string())];
+    let config =
+        vec![("shard-logs".to_owned(), "separate".to_owned()), ("shards".to_owned(), shards.to_string())];
     SimCluster::with(seed, 3, Settings { config, ..Settings::default() })
 }
 
@@ -115,13 +116,13 @@ fn leaders_are_spread_stay_while_idle_fail_over_and_return() {
         assert!(c.now() < end, "{:?}", led(&c));
     }
 
-    // Sooner than any election could be held.
+    // Faster than an election could be.
     c.stop(3);
     assert!(c.run_until(|c| all_are_led(c) && led(c)[2] == 0, SECOND / 5), "{:?}", led(&c));
 }
 
 #[test]
-fn shards_are_born_without_the_founder_who_disturbs_nobody_later() {
+fn shards_bootstrap_without_the_first_node_which_does_not_disrupt_them_later() {
     log_if_asked();
     let mut c = cluster(4, 1);
     c.crash(1);

@@ -1,4 +1,4 @@
-//! Clocks, timers, the lives of processes, and that a seed decides everything.
+//! Clocks, timers, process lifecycles, and determinism from the seed.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -217,7 +217,7 @@ fn threads_are_found() {
 }
 
 /// Three nodes that gossip random numbers, with crashes and partitions by the seed.
-fn stormy(seed: u64) -> (u64, Vec<u64>) {
+fn run_with_faults(seed: u64) -> (u64, Vec<u64>) {
     async fn gossip(env: Env, others: [&'static str; 2], heard: Rc<RefCell<Vec<u64>>>) {
         let mut listener = env.net.listen("0.0.0.0:7000".parse().unwrap()).await.expect("a free port");
         tokio::task::spawn_local(async move {
@@ -272,10 +272,10 @@ fn stormy(seed: u64) -> (u64, Vec<u64>) {
 
 #[test]
 fn the_same_seed_gives_the_same_history_and_another_seed_another() {
-    let first = stormy(1);
+    let first = run_with_faults(1);
     assert!(first.1.len() > 1_000, "{}", first.1.len());
-    assert_eq!(stormy(1), first);
-    assert_ne!(stormy(2).0, first.0);
+    assert_eq!(run_with_faults(1), first);
+    assert_ne!(run_with_faults(2).0, first.0);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-# docs/operate/kubernetes.md explains these values.
+# docs/operations/kubernetes.md explains these values.
 
 # An image built with deploy/container/Dockerfile.
 image: quorate:0.1.0
@@ -10,12 +10,12 @@ fullnameOverride: ""
 # Number of nodes. Three or more survive the loss of one.
 replicas: 3
 
-# The pod that creates the cluster when all pods confirm that they have no data. "none": no pod ever creates one.
+# The pod that bootstraps the cluster when all pods confirm that they have no data. "none" disables bootstrapping.
 founder: 0
 
 # The name of a Secret with the keys `password` and `cluster-secret`. Use it with `helm template`, Argo CD and Kustomize.
 existingSecret: ""
-# Without existingSecret: the password of the default user, and the secret that the nodes share (16 bytes or more). An empty value is
+# Without existingSecret: the password of the default user, and the cluster secret (16 bytes or more). An empty value is
 # generated at the first install and kept in the Secret of the release.
 password: ""
 clusterSecret: ""
@@ -28,9 +28,9 @@ storage:
 tls:
   # Clients use port 6380, and the nodes encrypt their traffic.
   enabled: false
-  # A Secret with tls.crt, tls.key and ca.crt, such as cert-manager writes. Empty: the chart generates a CA and a certificate.
+  # A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it. Empty: the chart generates a CA and a certificate.
   secretName: ""
-  # Traffic between nodes. "both" also accepts nodes without TLS, "yes" does not. Empty: "both" on a pod that has run without TLS,
+  # TLS between nodes. "both" also accepts nodes without TLS, "yes" does not. Empty: "both" on a pod that has run without TLS,
   # otherwise "yes".
   cluster: ""
   # Whether clients must present a certificate: "optional", "yes" or "no".
@@ -38,11 +38,11 @@ tls:
   # Keeps the unencrypted port 6379 in the Service, while clients move to TLS.
   plainPort: false
 
-# Parameters by name: docs/CONFIGURATION.md lists them.
+# Quorate parameters. See docs/reference/parameters.md.
 config:
   shutdown-drain: 5
 
-# Further environment, such as credentials for backups, as in a container's specification.
+# Additional environment variables and volumes, such as backup credentials, in the syntax of a pod specification.
 env: []
 envFrom: []
 extraVolumes: []
@@ -58,13 +58,13 @@ rbac:
   # Lets the pods read the size of their StatefulSet, so that they leave the cluster when it is scaled down.
   create: true
 
-# For the Prometheus Operator.
+# Creates a ServiceMonitor for the Prometheus Operator.
 serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
 
-# The time that a pod has to hand over leadership and, on a scale-down, its shards.
+# Time for a terminating pod to transfer leadership and, on a scale-down, to move its shards to other nodes.
 terminationGracePeriodSeconds: 60
 
 resources: {}

@@ -36,7 +36,7 @@ run(async () => {
   const io = new Redis({ sentinels: addresses, name: "mymaster", role: "master", failoverDetector: true });
   // It is asking for the leader nearly all the time while there is none, so also when `+switch-master` comes.
   const eager = io.duplicate({ retryStrategy: () => 1 });
-  // Then the detector ends the client: docs/CLIENTS.md.
+  // Then the detector ends the client: docs/guides/clients.md.
   for (const client of [io, eager]) client.on("end", () => client.connect().catch(() => {}));
   const replica = new Redis({ sentinels: addresses, name: "mymaster", role: "slave" });
   const sentinel = createSentinel({ name: "mymaster", sentinelRootNodes: addresses, replicaPoolSize: 1 });

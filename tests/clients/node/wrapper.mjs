@@ -1,4 +1,4 @@
-// Scenarios for clients/javascript/quorate.mjs. tests/test_wrappers.py copies both files to one directory and runs
+// Scenarios for clients/javascript/quorate.mjs. tests/patterns/test_wrappers.py copies both files to one directory and runs
 // `node wrapper.mjs PORT plain|auto-pipelining` against a node that has the users ann and bob.
 import assert from "node:assert/strict";
 import { once } from "node:events";

@@ -1,4 +1,4 @@
-"""Lists. Commands that wait have tests of their own (tests/test_blocking.py): here Redis would wait, too."""
+"""Lists. Commands that wait have tests of their own (tests/commands/test_blocking.py): here Redis would wait, too."""
 
 
 

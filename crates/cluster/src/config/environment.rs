@@ -3,10 +3,10 @@
 use super::parameters::{self, PARAMETERS};
 use super::{Config, ConfigError, LISTEN};
 
-/// How their names begin.
+/// The prefix of the variable names.
 pub const PREFIX: &str = "QUORATE_";
 
-/// Variables of the same kind that are no parameters: options and tools have them.
+/// Variables with that prefix that belong to command-line options and tools, not to parameters.
 const OTHERS: &[&str] = &[
     "BOOTSTRAP",
     "BOOT_ID_FILE",
@@ -16,7 +16,7 @@ const OTHERS: &[&str] = &[
     "KEEP",
     "PARENT_PID",
     "PASSWORD",
-    "PLANT_BUG",
+    "INJECT_BUG",
     "REJOIN",
     "RESTLESS",
 ];
@@ -33,17 +33,17 @@ pub fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 impl Config {
-    /// Takes over what the environment says. The answer is what its operator should know.
+    /// Sets parameters from environment variables. Returns notes for the operator.
     ///
     /// # Errors
-    /// The variable whose value does not fit.
+    /// The name of a variable with an invalid value, and the error.
     pub fn set_from_environment(
         &self,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<Vec<String>, (String, ConfigError)> {
         let of_ours = |(name, value): (String, String)| Some((name.strip_prefix(PREFIX)?.to_owned(), value));
         let mut ours: Vec<(String, String)> = variables.filter_map(of_ours).collect();
-        // An address counts before its parts, whatever order the system has them in.
+        // Apply `listen` first, so that `bind` and `port` override it whatever the order of the environment.
         ours.sort_by_key(|(name, _)| (!name.eq_ignore_ascii_case(LISTEN), name.clone()));
         let mut notes = Vec::new();
         for (name, value) in ours.iter().filter(|(name, value)| !is_service_link(name, value)) {
@@ -54,9 +54,9 @@ impl Config {
                 Ok(()) => {}
                 Err(ConfigError::Unknown { nearest: Some(nearest), .. }) if !OTHERS.contains(&&**name) => {
                     let meant = nearest.to_ascii_uppercase().replace('-', "_");
-                    notes.push(format!("{PREFIX}{name} is no parameter: was {PREFIX}{meant} meant?"));
+                    notes.push(format!("{PREFIX}{name} is not a parameter: did you mean {PREFIX}{meant}?"));
                 }
-                // Whoever tests this program has variables of its own.
+                // Test harnesses define their own variables with this prefix.
                 Err(ConfigError::Unknown { .. }) => {}
                 Err(error) => return Err((format!("{PREFIX}{name}"), error)),
             }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_set_is_let_be_and_slips_are_named() {
+    fn foreign_variables_are_ignored_and_typos_are_reported() {
         let others = [
             ("PORT", "1"),
             ("QUORATE_PORT", "tcp://10.0.0.1:6379"),

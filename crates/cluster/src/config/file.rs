@@ -1,5 +1,10 @@
-//! Configuration files, in either of two syntaxes: TOML, or that of Redis ([`redis`]). Which one a file has, its first line
-//! with a setting says: `name = value`, or `name value`.
+//! Configuration files, in TOML or Redis syntax. The first setting determines which: `name = value` or `name value`.
+//!
+//! - `toml`, `redis`: the two readers.
+//! - `text`, `words`: character encodings, and splitting and quoting of Redis lines.
+//! - `foreign`, `values`, `acl`: names, values and ACL rules that only Redis or Valkey supports.
+//! - `paths`: relative paths.
+//! - `rewrite`: CONFIG REWRITE.
 
 mod acl;
 mod foreign;
@@ -16,11 +21,11 @@ use std::path::{Path, PathBuf};
 
 pub(super) use paths::TLS_PATHS;
 pub use paths::locate;
-pub use rewrite::{Present, rewrite};
+pub use rewrite::{RunningConfig, rewrite};
 
 use super::{Config, ConfigError};
 
-/// Other files that a file names. The configuration itself opens none.
+/// File system access for files that a configuration file refers to. This module does no I/O itself.
 pub trait Files {
     /// The files that a pattern such as `conf.d/*.conf` matches, in order. A relative pattern starts at `dir`.
     ///
@@ -28,7 +33,7 @@ pub trait Files {
     /// Why a directory cannot be listed.
     fn glob(&self, dir: &Path, pattern: &str) -> Result<Vec<PathBuf>, String>;
 
-    /// The absolute path without symbolic links; none if nothing is there.
+    /// The absolute path with symbolic links resolved, or `None` if it does not exist.
     fn canonical(&self, path: &Path) -> Option<PathBuf>;
 
     /// The contents of a file.
@@ -38,7 +43,7 @@ pub trait Files {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
 }
 
-/// For files that name no others.
+/// A [`Files`] with no files, for configurations that refer to none.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoFiles;
 
@@ -56,10 +61,10 @@ impl Files for NoFiles {
     }
 }
 
-/// What is wrong with a file, and where.
+/// An error in a configuration file, with its location.
 #[derive(Debug, thiserror::Error)]
 pub struct FileError {
-    /// The included file, if it is in one.
+    /// The included file, or `None` for the main file.
     file: Option<String>,
     line: Option<usize>,
     why: String,
@@ -88,7 +93,7 @@ impl fmt::Display for FileError {
     }
 }
 
-/// How a file is written.
+/// The syntax of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Syntax {
     Toml,
@@ -96,12 +101,12 @@ enum Syntax {
 }
 
 impl Syntax {
-    /// Of a text whose first setting stands in the line that is told, too. A text without any is both.
+    /// Detects the syntax, and returns the line number of the first setting. A text without settings is valid in both.
     fn of(text: &str) -> (Self, usize) {
         let is_setting = |line: &&str| !line.is_empty() && !line.starts_with('#');
         let mut lines = text.lines().map(str::trim).enumerate();
         let Some((at, line)) = lines.find(|(_, line)| is_setting(line)) else { return (Self::Toml, 1) };
-        // Names of TOML may be quoted, and a table begins with a bracket: both are no names in Redis.
+        // A quoted key or a table header can only be TOML.
         let is_name = |c: char| c.is_alphanumeric() || "-_.".contains(c);
         let behind_name = line.trim_start_matches(is_name).trim_start();
         let is_toml = behind_name.starts_with('=') || line.starts_with(['[', '"', '\'']);
@@ -110,18 +115,20 @@ impl Syntax {
 }
 
 impl Config {
-    /// Takes over what a configuration file says, on top of what is set. The answer is what its operator should know: which
-    /// lines have no meaning here, and what there is instead.
+    /// Applies a configuration file on top of the current values. Returns notes for the operator about lines that have no effect and values
+    /// that were replaced.
     ///
-    /// Values are not yet compared with one another: see [`Self::check`].
+    /// Values are not checked against each other. See [`Self::check`].
     ///
     /// # Errors
-    /// What is wrong, and in which line. Then a part of the file may have been taken over.
+    /// The error and its line. Part of the file may have been applied.
     pub fn read_file(&self, bytes: &[u8], files: &dyn Files) -> Result<Vec<String>, FileError> {
         let text = text::decode(bytes)?;
         match Syntax::of(&text) {
             (Syntax::Redis, _) => redis::read(self, &text, files),
-            (Syntax::Toml, first) => toml::read(self, &text).map_err(|error| explained(error, &text, first)),
+            (Syntax::Toml, first) => {
+                toml::read(self, &text).map_err(|error| locate_toml_error(error, &text, first))
+            }
         }
         .map(|mut notes| {
             notes.dedup();
@@ -130,7 +137,7 @@ impl Config {
     }
 }
 
-/// Whether a configuration file has passwords in it, of either syntax: then not everybody should be able to read it.
+/// Whether a configuration file in either syntax contains passwords, and so should not be world-readable.
 #[must_use]
 pub fn has_passwords(bytes: &[u8]) -> bool {
     let Ok(text) = text::decode(bytes) else { return false };
@@ -145,8 +152,8 @@ pub fn has_passwords(bytes: &[u8]) -> bool {
     })
 }
 
-/// An error of a file of TOML, whose lines may be mixed with those of Redis.
-fn explained(error: ConfigError, text: &str, first: usize) -> FileError {
+/// Adds the line number to an error in a TOML file, and a hint if that line is in Redis syntax.
+fn locate_toml_error(error: ConfigError, text: &str, first: usize) -> FileError {
     let ConfigError::Syntax(syntax) = error else {
         let name = match &error {
             ConfigError::Unknown { name, .. } | ConfigError::Type { name } => Some(name.as_str()),
@@ -167,7 +174,7 @@ fn explained(error: ConfigError, text: &str, first: usize) -> FileError {
         true => {
             format!(" (line {first} makes this a file of TOML, where a line is name = value, not name value)")
         }
-        // The line itself is not repeated: it may hold a password.
+        // Do not quote the line, because it may contain a password.
         false => String::new(),
     };
     FileError::new(line + 1, format!("{}{hint}", syntax.message()))

@@ -1,10 +1,10 @@
-//! The values by their types. A name that the table does not have does not compile.
+//! Typed getters. A getter for a name that is not in the parameter table fails to compile.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_keyspace::Policy;
+use quorate_keyspace::EvictionPolicy;
 use quorate_replica::Timing;
 
 use super::origins::Origin;
@@ -12,49 +12,49 @@ use super::output_limits::OutputLimits;
 use super::parameters::PARAMETERS;
 use super::{Config, Slot};
 
-/// When a write is acknowledged (R8); the order is the table's.
+/// The values of `appendfsync`, in table order: when a write is acknowledged (R8).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Appendfsync {
-    /// When a majority has handed it to its operating system.
+    /// When a majority has written it to the operating system.
     Everysec,
-    /// When a majority has it on disk.
+    /// When a majority has fsynced it.
     Always,
 }
 
-/// Who may use DEBUG; the order is the table's.
+/// The values of `enable-debug-command`, in table order: which clients may use DEBUG.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DebugAccess {
-    /// Nobody.
+    /// No client.
     No,
-    /// Everybody.
+    /// All clients.
     Yes,
-    /// Clients of this machine.
+    /// Clients on the same host.
     Local,
 }
 
-/// What nodes call themselves; the order is the table's.
+/// The values of `announce-role`, in table order: the role that nodes report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnnounceRole {
-    /// Master is who leads.
+    /// Only the leader reports `master`.
     Actual,
-    /// Every node is one.
+    /// Every node reports `master`.
     Master,
 }
 
-/// How much a node reports of its work; the order is the table's.
+/// The values of `loglevel`, in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogLevel {
     /// Everything.
     Debug,
-    /// What helps to follow what happens.
+    /// Details that help to follow the node's activity.
     Verbose,
-    /// What an operator wants to know.
+    /// Events of interest to an operator.
     Notice,
-    /// What an operator must look at.
+    /// Problems that need an operator's attention.
     Warning,
 }
 
-/// A limit, or how it follows from another one.
+/// A limit, either absolute or as a percentage of another limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BytesOrPercent {
     /// Bytes.
@@ -63,25 +63,25 @@ pub enum BytesOrPercent {
     Percent(u64),
 }
 
-/// What becomes of the certificates of clients.
+/// The values of `tls-auth-clients`: whether TLS clients must present a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Certificates {
-    /// Without one nobody comes in.
-    Needed,
-    /// Nobody is asked for one.
+pub enum ClientCertMode {
+    /// A valid certificate is required.
+    Required,
+    /// No certificate is requested.
     Ignored,
-    /// One that is shown must be right.
+    /// A certificate is optional, but must be valid if presented.
     Optional,
 }
 
-/// Whether nodes encrypt what they tell each other.
+/// The values of `tls-cluster`: whether the cluster bus uses TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encryption {
-    /// They do not.
+pub enum BusTlsMode {
+    /// Plaintext only.
     Off,
-    /// Either is taken; they call with encryption first.
+    /// Accepts both, and tries TLS first when connecting.
     Both,
-    /// They do.
+    /// TLS only.
     On,
 }
 
@@ -131,86 +131,86 @@ getters! {
     /// Address to listen on.
     bind: IpAddr = "bind"
         |slot| addresses(slot).first().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(address, _)| *address);
-    /// Further addresses for clients, and whether the node may do without.
+    /// Additional client addresses, each with whether it is optional.
     more_addresses: Vec<(IpAddr, bool)> = "bind" |slot| addresses(slot).into_iter().skip(1).collect();
-    /// Port of the bus between nodes; 0 follows the port for clients.
+    /// The cluster bus port; 0 derives it from the client port.
     cluster_port: u16 = "cluster-port" port;
-    /// Port for HTTP; 0 follows the port for clients.
+    /// The HTTP port; 0 derives it from the client port.
     http_port: u16 = "http-port" port;
-    /// Port for clients that encrypt; 0 is none.
+    /// The TLS port for clients; 0 disables it.
     tls_port: u16 = "tls-port" port;
-    /// The same as others see it; 0 if not given.
+    /// The announced TLS port; 0 if not set.
     cluster_announce_tls_port: u16 = "cluster-announce-tls-port" port;
-    /// Whether the name in a client's certificate logs it in.
+    /// Whether a client is authenticated as the user named in its certificate.
     tls_logs_in: bool = "tls-auth-clients-user" |slot| slot.number() != 0;
-    /// Whether clients have to show a certificate, or may.
-    tls_auth_clients: Certificates = "tls-auth-clients" |slot| match slot.number() {
-        0 => Certificates::Needed,
-        1 => Certificates::Ignored,
-        _ => Certificates::Optional,
+    /// Whether TLS clients must present a certificate.
+    tls_auth_clients: ClientCertMode = "tls-auth-clients" |slot| match slot.number() {
+        0 => ClientCertMode::Required,
+        1 => ClientCertMode::Ignored,
+        _ => ClientCertMode::Optional,
     };
-    /// Whether nodes encrypt.
-    tls_cluster: Encryption = "tls-cluster" |slot| match slot.number() {
-        0 => Encryption::Off,
-        1 => Encryption::Both,
-        _ => Encryption::On,
+    /// Whether the cluster bus uses TLS.
+    tls_cluster: BusTlsMode = "tls-cluster" |slot| match slot.number() {
+        0 => BusTlsMode::Off,
+        1 => BusTlsMode::Both,
+        _ => BusTlsMode::On,
     };
-    /// Path of the socket for clients of this machine; empty is none.
+    /// The path of the Unix socket; empty disables it.
     unixsocket: Arc<str> = "unixsocket" |slot| slot.text();
-    /// Rights on it; 0 leaves them to the system.
+    /// The permissions of the Unix socket; 0 uses the umask.
     unixsocketperm: u32 = "unixsocketperm" |slot| u32::try_from(slot.number()).unwrap_or(0);
-    /// Its group, by name; empty is that of the process.
+    /// The group name of the Unix socket; empty uses the group of the process.
     unixsocketgroup: Arc<str> = "unixsocketgroup" |slot| slot.text();
-    /// Threads for the connections of clients; 0 chooses by the machine.
+    /// The number of threads that serve clients; 0 picks it from the CPU count.
     cores: usize = "cores" size;
-    /// Where clients and nodes reach this one; empty if not given.
+    /// The address announced to clients and nodes; empty if not set.
     cluster_announce_ip: Arc<str> = "cluster-announce-ip" |slot| slot.text();
-    /// Where clients do; empty if not given.
+    /// The address announced to clients only; empty if not set.
     cluster_announce_hostname: Arc<str> = "cluster-announce-hostname" |slot| slot.text();
-    /// The port for clients as others see it; 0 if not given.
+    /// The announced client port; 0 if not set.
     cluster_announce_port: u16 = "cluster-announce-port" port;
-    /// The port for nodes as others see it; 0 if not given.
+    /// The announced cluster bus port; 0 if not set.
     cluster_announce_bus_port: u16 = "cluster-announce-bus-port" port;
-    /// Where HTTP is reached; empty if not given.
+    /// The announced HTTP address; empty if not set.
     cluster_announce_http: Arc<str> = "cluster-announce-http" |slot| slot.text();
-    /// Connections that wait to be accepted.
+    /// The length of the accept queue.
     tcp_backlog: u32 = "tcp-backlog" |slot| u32::try_from(slot.number()).unwrap_or(u32::MAX);
-    /// Silence after which TCP asks for the peer; zero is never.
+    /// The idle time before TCP keepalive probes; zero disables them.
     tcp_keepalive: Duration = "tcp-keepalive" seconds;
-    /// Silence after which a client is disconnected; zero is never.
+    /// The idle time after which a client is disconnected; zero disables this.
     timeout: Duration = "timeout" seconds;
-    /// Clients that may be connected.
+    /// The maximum number of connected clients.
     maxclients: usize = "maxclients" size;
-    /// Bytes of unfinished commands per connection.
+    /// The maximum bytes of incomplete commands per connection.
     client_query_buffer_limit: usize = "client-query-buffer-limit" size;
-    /// Bytes of replies that may wait, per class of clients.
+    /// The output buffer limits of each client class.
     client_output_buffer_limit: OutputLimits = "client-output-buffer-limit"
         |slot| OutputLimits::parse(&slot.text()).unwrap_or_default();
-    /// Bytes of one argument.
+    /// The maximum length of one argument.
     proto_max_bulk_len: usize = "proto-max-bulk-len" size;
-    /// Whether only this machine's clients are accepted while there is no password.
+    /// Whether only local clients are accepted while no password is set.
     protected_mode: bool = "protected-mode" |slot| slot.number() != 0;
-    /// Keys that clients may have copies of, before some are given up; 0 is any number.
+    /// The maximum number of keys tracked for client-side caching; 0 is unlimited.
     tracking_table_max_keys: usize = "tracking-table-max-keys" size;
-    /// Where the cluster saves itself: a folder, or `s3://BUCKET/PREFIX`; empty is nowhere.
+    /// The backup location: a directory or `s3://BUCKET/PREFIX`; empty disables backups.
     backup_to: Arc<str> = "backup-to" |slot| slot.text();
-    /// How many backups stay there; 0 is all.
+    /// The number of backups to retain; 0 retains all.
     backup_keep: usize = "backup-keep" size;
-    /// Megabytes a second that a backup may take.
+    /// The backup rate limit, in megabytes per second.
     backup_rate: u32 = "backup-rate" |slot| u32::try_from(slot.number()).unwrap_or(u32::MAX);
-    /// Public keys of those who can read the backups; empty: they are not encrypted.
+    /// The public keys to encrypt backups to; empty disables encryption.
     backup_encrypt_to: Arc<str> = "backup-encrypt-to" |slot| slot.text();
-    /// How many refusals are kept.
+    /// The maximum length of the ACL log.
     acllog_max_len: usize = "acllog-max-len" size;
-    /// The password that the node was started with; empty is none. The one in force is a property of the default user.
+    /// The password given at startup; empty if none. The current password is a property of the default user.
     requirepass: Arc<str> = "requirepass" |slot| slot.text();
-    /// Who may use DEBUG.
+    /// Which clients may use DEBUG.
     enable_debug_command: DebugAccess = "enable-debug-command" |slot| match slot.number() {
         0 => DebugAccess::No,
         1 => DebugAccess::Yes,
         _ => DebugAccess::Local,
     };
-    /// Keys that come from HTTP sources.
+    /// The key prefixes that are cached from HTTP origins.
     origins: Vec<Origin> = "origin" |slot| Origin::parse_all(&slot.text()).unwrap_or_default();
     /// Where MIGRATE may send keys.
     migrate_targets: Arc<str> = "migrate-targets" |slot| slot.text();
@@ -219,110 +219,112 @@ getters! {
         0 => Appendfsync::Everysec,
         _ => Appendfsync::Always,
     };
-    /// The time after which a write that is not committed gets an error.
+    /// The time after which an uncommitted write fails.
     write_timeout: Duration = "write-timeout" milliseconds;
-    /// How long a node is served from that is told to stop.
+    /// How long a node keeps serving after a shutdown request.
     shutdown_drain: Duration = "shutdown-drain" seconds;
-    /// How long clients have to leave that are sent to another node; 0: none is.
+    /// How long clients have to move to another node; 0 disables the notifications.
     moving_notice: Duration = "moving-notice" seconds;
-    /// Bytes that should stay free on the disk; 0: this node decides.
+    /// The minimum free disk space in bytes; 0 picks it from the disk size.
     disk_free_min: u64 = "disk-free-min" bytes;
-    /// Voters.
+    /// The target number of voters.
     replication_factor: usize = "replication-factor" size;
-    /// How long all nodes must know a newer level before it comes into force; none: until an operator says so.
+    /// How long all nodes must support a newer cluster version before it is activated; `None` waits for an operator.
     upgrade_after: Option<Duration> = "upgrade-after" |slot| u64::try_from(slot.number()).ok().map(Duration::from_secs);
-    /// Voters beside the leader without which no write is taken.
+    /// The minimum number of voters besides the leader for writes to be accepted.
     min_replicas_to_write: usize = "min-replicas-to-write" size;
-    /// What nodes call themselves.
+    /// The role that nodes report.
     announce_role: AnnounceRole = "announce-role" |slot| match slot.number() {
         0 => AnnounceRole::Actual,
         _ => AnnounceRole::Master,
     };
-    /// Names under which clients of Sentinel find this cluster.
+    /// The master names under which Sentinel clients find this cluster.
     sentinel_master_name: Arc<str> = "sentinel-master-name" |slot| slot.text();
-    /// How often a leader says that it is alive.
+    /// The interval of Raft heartbeats.
     heartbeat_interval: Duration = "heartbeat-interval" milliseconds;
-    /// The shortest silence after which an election is called.
+    /// The minimum election timeout.
     election_timeout_min: Duration = "election-timeout-min" milliseconds;
-    /// The longest.
+    /// The maximum election timeout.
     election_timeout_max: Duration = "election-timeout-max" milliseconds;
-    /// By which fraction two clocks may differ in speed.
+    /// The maximum clock drift between nodes, as a fraction.
     clock_drift: f64 = "clock-drift" |slot| f64::from_bits(slot.number().cast_unsigned());
-    /// The largest step of the wall clock that is followed.
+    /// The largest wall clock step that the log's time follows.
     clock_step_max: Duration = "clock-step-max" milliseconds;
-    /// Whether a leader answers reads by its lease.
+    /// Whether a leader serves reads under its leader lease.
     lease_reads: bool = "lease-reads" |slot| slot.number() != 0;
-    /// Folder of the data.
+    /// The data directory.
     dir: Arc<str> = "dir" |slot| slot.text();
-    /// Bytes of one file of the log.
+    /// The size of a write-ahead log segment.
     segment_size: u64 = "segment-size" bytes;
-    /// Growth of the log after which a snapshot is due, in bytes.
+    /// The log growth in bytes that triggers a snapshot.
     snapshot_log_size: u64 = "snapshot-log-size" bytes;
-    /// Bytes of log that stay behind a snapshot.
+    /// The bytes of log retained after a snapshot.
     log_keep_size: u64 = "log-keep-size" bytes;
-    /// Bytes of log that are kept for a follower.
+    /// The maximum bytes of log retained for a slow follower.
     follower_log_max: u64 = "follower-log-max" bytes;
-    /// Bytes of writes that may wait.
+    /// The maximum bytes of uncommitted writes.
     pending_writes_max: usize = "pending-writes-max" size;
-    /// Bytes of everything that waits; 0 chooses by the machine.
+    /// The memory budget of all queues; 0 picks it from the host's memory.
     queue_memory_limit: usize = "queue-memory-limit" size;
     /// Bytes above which keys are evicted, or commands refused; 0 is no limit.
     maxmemory: u64 = "maxmemory" bytes;
-    /// What happens above it.
-    maxmemory_policy: Policy = "maxmemory-policy"
-        |slot| Policy::of(Policy::NAMES.get(size(slot)).copied().unwrap_or_default());
-    /// Keys that are looked at for each one that is evicted.
+    /// The eviction policy.
+    maxmemory_policy: EvictionPolicy = "maxmemory-policy"
+        |slot| EvictionPolicy::of(EvictionPolicy::NAMES.get(size(slot)).copied().unwrap_or_default());
+    /// The number of keys sampled per eviction.
     maxmemory_samples: usize = "maxmemory-samples" size;
     /// How many keys are evicted at a time.
     maxmemory_eviction_tenacity: u32 = "maxmemory-eviction-tenacity"
         |slot| u32::try_from(slot.number()).unwrap_or(0);
-    /// What clients may hold.
+    /// The memory limit for all client buffers together.
     maxmemory_clients: BytesOrPercent = "maxmemory-clients" |slot| match slot.number() {
         percent @ ..0 => BytesOrPercent::Percent(percent.unsigned_abs()),
         bytes => BytesOrPercent::Bytes(bytes.unsigned_abs()),
     };
-    /// Databases.
+    /// The number of databases.
     databases: usize = "databases" size;
-    /// Into how many shards the keys are divided.
+    /// The number of shards.
     shards: usize = "shards" size;
-    /// Bytes that may move in a second.
+    /// The slot migration rate limit, in bytes per second.
     move_rate: usize = "move-rate" size;
-    /// Bytes of the largest value that moves.
+    /// The size of the largest value that slot migration moves.
     move_value_max: usize = "move-value-max" size;
-    /// How long shards may be uneven; zero is for ever.
+    /// How long shards may be unbalanced before rebalancing; zero disables it.
     balance_after: Duration = "balance-after" seconds;
-    /// How long a voter may be silent; zero is for ever.
+    /// How long a voter may be unreachable before it is replaced; zero disables this.
     replace_after: Duration = "replace-after" seconds;
-    /// Where leaders belong; empty is anywhere.
+    /// The preferred zone for leaders; empty means any.
     leader_zone: Arc<str> = "leader-zone" |slot| slot.text();
-    /// Whether nodes hold only some shards.
+    /// Whether `shard-logs` is `shared`.
+    shares_logs: bool = "shard-logs" |slot| slot.number() == 0;
+    /// Whether each shard is placed on only some of the nodes.
     spreads_shards: bool = "shard-placement" |slot| slot.number() != 0;
     /// Whether pipelines keep their order only within each slot.
     orders_by_slot: bool = "pipeline-order" |slot| slot.number() != 0;
-    /// Whether connections begin with redirects.
+    /// Whether new connections start with MOVED redirects enabled.
     redirect: bool = "redirect" |slot| slot.number() != 0;
-    /// Microseconds from which on a command is slow; negative is never.
+    /// The slow log threshold in microseconds; negative disables it.
     slowlog_log_slower_than: i64 = "slowlog-log-slower-than" Slot::number;
-    /// Slow commands that are kept.
+    /// The maximum length of the slow log.
     slowlog_max_len: usize = "slowlog-max-len" size;
-    /// From when on a delay is noted; zero is never.
+    /// The latency monitor threshold; zero disables it.
     latency_monitor_threshold: Duration = "latency-monitor-threshold" milliseconds;
-    /// Whether the times of commands are counted.
+    /// Whether per-command latency is recorded.
     latency_tracking: bool = "latency-tracking" |slot| slot.number() != 0;
-    /// Percentiles of those times, as text.
+    /// The percentiles that INFO latencystats shows, as text.
     latency_tracking_info_percentiles: Arc<str> = "latency-tracking-info-percentiles" |slot| slot.text();
-    /// How much is reported.
+    /// The log level.
     loglevel: LogLevel = "loglevel" |slot| match slot.number() {
         0 => LogLevel::Debug,
         1 => LogLevel::Verbose,
         2 => LogLevel::Notice,
         _ => LogLevel::Warning,
     };
-    /// Where traces go; empty: nowhere.
+    /// The OTLP endpoint for traces; empty disables them.
     otlp_endpoint: Arc<str> = "otlp-endpoint" |slot| slot.text();
-    /// Of so many batches one is traced; 0: only those that clients ask for.
+    /// One in this many batches is traced; 0 traces only those that clients request.
     otlp_every: u32 = "otlp-every" |slot| u32::try_from(slot.number()).unwrap_or(u32::MAX);
-    /// Where reports go; empty is the standard error stream.
+    /// The log file; empty logs to standard error.
     logfile: Arc<str> = "logfile" |slot| slot.text();
 }
 
@@ -332,7 +334,7 @@ impl Config {
     #[must_use]
     pub fn requires_client_certificates(&self) -> bool {
         let is_socket_only = || self.tls_port() == 0 && !self.unixsocket().is_empty();
-        self.port() == 0 && (self.tls_auth_clients() == Certificates::Needed || is_socket_only())
+        self.port() == 0 && (self.tls_auth_clients() == ClientCertMode::Required || is_socket_only())
     }
 }
 
@@ -349,7 +351,7 @@ impl From<&Config> for Timing {
     }
 }
 
-/// Host names are left out: the server replaces them with addresses at its start.
+/// Skips host names, which the server resolves to addresses at startup.
 fn addresses(slot: &Slot) -> Vec<(IpAddr, bool)> {
     let one = |word: &str| Some((word.trim_start_matches('-').parse().ok()?, word.starts_with('-')));
     slot.text().split(' ').filter_map(one).collect()

@@ -1,11 +1,11 @@
-//! What a value of a parameter may be: reading it from text, and writing it back as CONFIG GET shows it.
+//! Parameter types: parsing values from text, and formatting them for CONFIG GET.
 //!
-//! The texts of errors that Redis has too are Redis's.
+//! Errors that Redis also has use Redis's exact text.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use quorate_keyspace::Events;
+use quorate_keyspace::NotifyFlags;
 
 use super::origins::Origin;
 use super::output_limits::OutputLimits;
@@ -15,20 +15,20 @@ use super::output_limits::OutputLimits;
 pub enum Kind {
     /// `yes` or `no`.
     Bool,
-    /// A whole number within a range.
+    /// An integer within a range.
     Integer {
-        /// The least value.
+        /// The minimum.
         min: i64,
-        /// The greatest value.
+        /// The maximum.
         max: i64,
-        /// What it counts.
+        /// The unit.
         unit: Unit,
     },
-    /// A number with a fraction, within a range.
+    /// A floating-point number within a range.
     Decimal {
-        /// The least value.
+        /// The minimum.
         min: f64,
-        /// The greatest value.
+        /// The maximum.
         max: f64,
     },
     /// One of these words.
@@ -39,7 +39,7 @@ pub enum Kind {
     Secret,
     /// IP addresses and host names. One that begins with `-` may be missing on the machine.
     Addresses,
-    /// Rights on a file, in octal digits.
+    /// File permissions, in octal.
     FileMode,
     /// Pairs of seconds and writes.
     SavePoints,
@@ -47,18 +47,18 @@ pub enum Kind {
     Percentiles,
     /// Letters of classes of keyspace notifications.
     KeyspaceEvents,
-    /// Bytes, or a percentage of something.
+    /// Bytes, or a percentage of another limit.
     BytesOrPercent,
-    /// Limits of the replies that wait for slow clients, per class of clients.
+    /// Output buffer limits for each client class.
     OutputLimits,
-    /// Keys that come from HTTP sources.
+    /// Key prefixes and the HTTP origins they are cached from.
     Origins,
 }
 
-/// What an [integer](Kind::Integer) counts, hence how it may be written.
+/// The unit of an [integer](Kind::Integer), which determines the suffixes it accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// Things: `16`.
+    /// A plain number: `16`.
     Count,
     /// Seconds: `300`, `300s`.
     Seconds,
@@ -68,18 +68,17 @@ pub enum Unit {
     Bytes,
 }
 
-/// A value, as it is kept.
+/// The stored form of a value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Setting {
-    /// Of every kind that fits: integers themselves, decimals by their bits, enums by position, bools as 0 and 1,
-    /// percentages below zero.
+    /// Integers as they are, decimals as their bits, enums by position, booleans as 0 and 1, and percentages negated.
     Number(i64),
-    /// Of the other kinds.
+    /// All other kinds.
     Text(Arc<str>),
 }
 
 impl Kind {
-    /// Reads a value. `current` is what it replaces: limits of output may be given for some classes only.
+    /// Parses a value. `current` is the old value, which is needed because output buffer limits may be given for only some classes.
     pub(super) fn parse(&self, text: &str, current: &Setting) -> Result<Setting, String> {
         match *self {
             Self::Bool => parse_bool(text).map(|value| Setting::Number(value.into())),
@@ -129,7 +128,7 @@ impl Kind {
         }
     }
 
-    /// The values it takes, for people.
+    /// Describes the accepted values for the parameter reference.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Bool => "`yes`, `no`".into(),
@@ -271,8 +270,8 @@ fn parse_percentiles(text: &str) -> Result<String, String> {
 }
 
 /// `KEA`, `Kx`, or nothing.
-fn parse_events(text: &str) -> Result<Events, String> {
-    Events::parse(text).ok_or_else(|| {
+fn parse_events(text: &str) -> Result<NotifyFlags, String> {
+    NotifyFlags::parse(text).ok_or_else(|| {
         let reason = match text.contains('m') {
             true => "Keymiss events (m) are not told: a miss is a read, and reads are not in the log",
             false => "Invalid event class character. Use 'Ag$lshzxeKEtdnSTIV'.",
@@ -293,7 +292,7 @@ fn parse_bytes_or_percent(text: &str) -> Result<i64, String> {
     number.ok_or_else(|| "argument must be a memory or percent value".into())
 }
 
-/// A decimal integer in its one shortest form.
+/// Parses a decimal integer, accepting only its canonical form.
 pub(super) fn parse_integer(text: &str) -> Option<i64> {
     let number: i64 = text.parse().ok()?;
     (number.to_string() == text).then_some(number)
@@ -393,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_percentage_is_told_from_bytes() {
+    fn percentages_and_bytes_are_distinguished() {
         let kind = Kind::BytesOrPercent;
         for (text, shown) in [("0", "0"), ("2mb", "2097152"), ("5%", "5%"), ("100%", "100%"), ("0%", "0")] {
             let setting = kind.parse(text, &Setting::Number(0)).unwrap();

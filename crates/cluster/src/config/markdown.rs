@@ -1,131 +1,226 @@
-//! docs/CONFIGURATION.md, generated from the table.
+//! Generates docs/reference/parameters.md from the parameter table, grouped by subject.
 
 use std::fmt::Write;
 
-use super::parameters::{Changes, PARAMETERS, Parameter, Scope};
+use super::parameters::{FIXED, Mutability, NO_EFFECT, PARAMETERS, Parameter, Scope};
 
 const HEAD: &str = "\
-# Configuration
+# Configuration parameters
 
 <!-- Generated from crates/cluster/src/config/parameters.rs: `UPDATE_DOCS=1 cargo test -p quorate-cluster --test configuration_doc` -->
 
-Each parameter below may stand in any of these places. What comes later wins:
+This page explains how to configure a node, and then lists [all parameters by subject](#parameters).
 
-1. **A file**, `quorate server --config FILE`: one of Redis (`write-timeout 5s`) or TOML (`write-timeout = \"5s\"`); its first
-   setting decides which.
-2. **The environment**: `QUORATE_` and the name in capitals, with `_` for `-`, as in `QUORATE_WRITE_TIMEOUT=5s`. The service links
-   of Kubernetes and Docker, such as `QUORATE_HTTP_PORT=tcp://10.0.0.1:80`, are ignored.
-3. **The command line**: `--set write-timeout=5s`. Its options are parameters, too: `--join` is `join`, `--data-dir` is `dir`. Only
-   `--listen HOST:PORT` is two, `bind` and `port`; in a file and in the environment `listen` sets both.
+## Setting parameters
 
-`CONFIG GET` shows them, `CONFIG SET` changes those that may change while the node runs, and `CONFIG REWRITE` writes what it changed
-into the file, whose other lines and comments stay.
+A parameter can be set in three places. A later place overrides an earlier one.
 
-## Files of Redis
+| place | example | notes |
+|---|---|---|
+| configuration file | `quorate server --config FILE` | Redis syntax (`write-timeout 5s`) or TOML (`write-timeout = \"5s\"`). The first setting in the file determines the syntax. |
+| environment | `QUORATE_WRITE_TIMEOUT=5s` | `QUORATE_` and the name in upper case, with `_` for `-`. Service links of Kubernetes and Docker, such as `QUORATE_HTTP_PORT=tcp://10.0.0.1:80`, are ignored. |
+| command line | `--set write-timeout=5s` | The other options are parameters too: `--join` is `join`, and `--data-dir` is `dir`. |
 
-`--config /etc/redis/redis.conf` takes a file of Redis 6.2 to 8.8 or Valkey 8 to 9.1, also after `CONFIG REWRITE`, with `include`, `user`,
-`aclfile` and `rename-command`. It may be UTF-8, or UTF-16 with a byte order mark. At its start the node logs every line that has no effect,
-every value that it replaces, and every `include` that matches no file. A misspelled name stops the start.
+`--listen HOST:PORT` sets two parameters, `bind` and `port`. So does `listen` in a file or in the environment.
+
+`CONFIG GET` shows the current values. `CONFIG SET` changes a parameter at run time, if the parameter allows it. `CONFIG REWRITE` saves
+those changes to the configuration file and preserves its other lines and comments.
+
+Every user of the host can read a password on the command line with `ps`. Put passwords in the environment, or in a file that only the node
+can read.
+
+## Redis configuration files
+
+`--config /etc/redis/redis.conf` accepts a file from Redis 6.2 to 8.8 or Valkey 8 to 9.1, including one written by `CONFIG REWRITE`.
+`include`, `user`, `aclfile` and `rename-command` are supported. The encoding can be UTF-8, or UTF-16 with a byte order mark.
+
+At startup the node logs every line that has no effect, every value that it replaces, and every `include` that matches no file. It refuses
+to start if a name is misspelled.
 
 | line | what the node does |
 |---|---|
-| `appendfsync everysec`, as in the stock file | applies it. Remove the line for `always`, which loses nothing even if all machines lose power at once |
+| `appendfsync everysec`, as in the stock file | applies it. Remove the line to get `always`, which loses nothing even if all hosts lose power at once |
 | `appendfsync no` | uses `everysec` |
 | `loglevel nothing` | uses `warning` |
 | `log-format legacy`, `logfmt` | uses `text` |
 | `maxmemory-policy allkeys-lrm`, `volatile-lrm` | uses `allkeys-lru`, `volatile-lru` |
-| `notify-keyspace-events` with `m`, `o`, `c`, `a` | publishes the other classes |
-| `tls-protocols` with `TLSv1`, `TLSv1.1` | offers the other versions, or TLSv1.2 |
-| `tls-auth-clients-user URI` | uses `off`: clients log in with `AUTH` |
-| a number outside the range below, such as `proto-max-bulk-len 1gb` | uses the nearest bound |
+| `notify-keyspace-events` with `m`, `o`, `c`, `a` | publishes only the other event classes |
+| `tls-protocols` with `TLSv1`, `TLSv1.1` | offers the other listed versions, or TLSv1.2 if there are none |
+| `tls-auth-clients-user URI` | uses `off`: clients authenticate with `AUTH` |
+| a number outside the allowed range, such as `proto-max-bulk-len 1gb` | uses the nearest bound |
 | `availability-zone` | sets `zone` |
-| `loadmodule`; parameters of modules, and those of Redis and Valkey that are not listed below | ignores them |
-| `dir` | uses it as the data directory. Files of Redis in it are neither read nor changed |
-| `port 0` or `bind \"\"`, with `unixsocket` and without `tls-port` | serves clients on the socket only. The bus and HTTP keep their default ports; HTTP shows no data without a client certificate |
-| `rename-command` | applies it, also behind `ONCE`. From cluster version 7 on, scripts and jobs follow the lines of all nodes together |
-| ACL rules for commands that do not exist here (`+@json`, `-vadd`), `alldbs` | ignores them |
-| ACL rules `db=…` and `resetdbs` | allows that user or selector no command, because rules apply to all databases here |
-| `replicaof` | refuses to start: a further node joins with `join HOST:PORT` and `cluster-secret-file FILE` |
-| `port` above 55535 | refuses to start: the bus needs the port + 10000 |
+| `loadmodule`, module parameters, and Redis or Valkey parameters that this page does not list | ignores them |
+| `dir` | uses it as the data directory. Redis files in it are neither read nor changed |
+| `port 0` or `bind \"\"`, with `unixsocket` and without `tls-port` | serves clients only on the socket. The cluster bus and HTTP keep their default ports, and HTTP shows no data without a client certificate |
+| `rename-command` | applies it, also to commands wrapped in `ONCE`. From cluster version 7 on, scripts and jobs follow the combined lines of all nodes |
+| ACL rules for commands that Quorate does not have (`+@json`, `-vadd`), and `alldbs` | ignores them |
+| ACL rules `db=…` and `resetdbs` | denies that user or selector all commands, because Quorate's ACL rules apply to all databases |
+| `replicaof` | refuses to start. To add a node, use `join HOST:PORT` and `cluster-secret-file FILE` |
+| `port` above 55535 | refuses to start, because the cluster bus needs the port + 10000 |
 
-In TOML users are a list: `user = [\"app on >secret ~app:* +@read\"]`.
+In TOML, users are a list: `user = [\"app on >secret ~app:* +@read\"]`.
 
 ### Relative paths
 
-In a file of Redis, a relative `include` starts at the last `dir` before it. `aclfile`, `logfile`, `unixsocket` and the `tls-…` files start at
-the last `dir` of the file, as do `tls-…` files in `CONFIG SET`. If `--data-dir` overrides `dir`, the log file and the socket move with it.
+In a Redis configuration file, a relative `include` is resolved against the last `dir` before it. `aclfile`, `logfile`, `unixsocket` and the
+`tls-…` files are resolved against the last `dir` in the file. So are `tls-…` files given to `CONFIG SET`. If `--data-dir` overrides
+`dir`, the log file and the socket move with it.
 
-A path starts at the working directory in these cases. The node logs the first three:
+A path is resolved against the working directory in the following cases. The node logs the first three.
 
-- The file exists there and not in `dir`. For `cluster-secret-file`, a file in the working directory always wins.
-- The directory of the log file or socket exists there and not in `dir`.
-- It is the socket of an existing node that has never had its socket in `dir`.
-- The file has no `dir`, or the path is in TOML, the environment or the command line.
+- The file exists in the working directory and not in `dir`. For `cluster-secret-file`, a file in the working directory always wins.
+- The parent directory of the log file or socket exists in the working directory and not in `dir`.
+- The path is the socket of an existing node that has never had its socket in `dir`.
+- The file has no `dir`, or the path comes from TOML, the environment or the command line.
 
 ## Addresses
 
-`bind` takes IPv4 and IPv6 addresses and host names. `*` is all IPv4 addresses, and `::*` all IPv6 addresses: `bind * -::*` is both. A name
-is resolved at the start and stands for one address of this machine, IPv4 if there is one. An address with the prefix `-` is skipped if the
-machine does not have it. The node announces the first address unless `announce` is set.
+`bind` accepts IPv4 addresses, IPv6 addresses and host names. `*` means all IPv4 addresses and `::*` all IPv6 addresses, so `bind * -::*`
+listens on both. An address with the prefix `-` is skipped if the host does not have it. A host name is resolved at startup to one local
+address, preferably IPv4. The node announces the first address unless `announce` is set.
 
-Without `bind` a node listens on 127.0.0.1, whereas Redis listens on all addresses. `::` without any IPv4 address beside it also accepts IPv4,
-except for clients and HTTP if it comes from a file of Redis.
+Without `bind`, a node listens on 127.0.0.1, whereas Redis listens on all addresses. If `::` is given without an IPv4 address, it also
+accepts IPv4 connections. The exception is `::` in a Redis configuration file: the client and HTTP ports then accept only IPv6.
 
-## What belongs to the cluster
+## Cluster-wide settings
 
-Users, and parameters whose scope is `cluster`, are kept in the replicated log and are the same on all nodes. A file, the
-environment and the command line give their values when a cluster is created. Afterwards `CONFIG SET` and `ACL SETUSER` on any node change them.
-A restart compares the file and the environment with those of the node's last start:
+ACL users and parameters with the scope `cluster` are stored in the Raft log and are the same on all nodes. The file, the environment and
+the command line supply their initial values when the cluster is created. Afterwards, change them with `CONFIG SET` or `ACL SETUSER` on any
+node.
 
-| the setting | the node |
+When a node restarts, it compares the file and the environment with those of its previous start:
+
+| the setting | what the node does |
 |---|---|
-| is unchanged, or is on the command line | keeps the cluster's value, and logs a difference |
-| has changed | applies it on all nodes before it serves clients |
-| has changed, and the cluster's value was set otherwise, too | keeps the cluster's value, and warns until the two are equal |
-| has changed, but cannot change (`databases`), would remove the password, or is named by `--keep` | the same |
-| was removed | keeps the cluster's value, and warns until that changes or the node restarts |
+| is unchanged, or is on the command line | keeps the cluster's value, and logs any difference |
+| has changed | applies it to the whole cluster before it serves clients |
+| has changed, and the cluster's value was also changed by other means | keeps the cluster's value, and warns until the two are equal |
+| has changed, but is immutable (`databases`), would remove the password, or is named by `--keep` | keeps the cluster's value, and warns until the two are equal |
+| was removed | keeps the cluster's value, and warns until that value changes or the node restarts |
 
-Warnings appear in `quorate status` and `quorate_warnings`. The first start after an upgrade from a version without this comparison applies nothing, and
-warns of differences if the file is newer than the last start.
+The warnings appear in `quorate status` and in the metric `quorate_warnings`. The first start after an upgrade from a release without this
+comparison applies nothing. It warns about differences if the file is newer than the previous start.
 
-If a member is started with a password (`requirepass`, or a
-line for user `default`) and the cluster has none, the cluster gets it before that node serves anybody.
+If a member starts with a password (`requirepass`, or a line for the user `default`) and the cluster has none, the node sets that password
+for the cluster before it serves clients.
 
-A password on the command line can be read by every user of the machine (`ps`). Put it into the file, readable by the node alone, or
-into the environment.
+## What ACL patterns protect
 
-## What a user's rights hide
+ACL rules are those of Redis 7.2. Key patterns (`~app:*`) and channel patterns (`&app:*`) restrict what a user can read, write and subscribe
+to, also in scripts and transactions. They do not protect everything, and all users share the same functions:
 
-Users have the rules of Redis 7.2. `~app:*` and `&app:*` limit what a user reads, changes and hears, in scripts and transactions, too. They do not hide
-everything, and functions are everybody's:
-
-| what | hidden by `~` and `&` | rules that take it away |
+| data or operation | protected by `~` and `&` | rules that deny access |
 |---|---|---|
-| Other keys: values, types, sizes, whether they exist | yes | |
-| Their names: `KEYS`, `SCAN`, `RANDOMKEY`, and `CLIENT TRACKING` with `BCAST` | no | `-keys -scan -randomkey -client\\|tracking` |
-| Messages in other channels, keyspace notifications among them | yes | |
-| The names of channels: `PUBSUB` | no | `-pubsub` |
-| Everything at once: `FLUSHALL`, `FLUSHDB`, `SWAPDB` | no | `-@dangerous` |
-| What others do: `MONITOR`, `SLOWLOG`, `CLIENT LIST`, `INFO`, `ACL LOG` | no | `-@dangerous` |
-| The code of functions, and changing them. They run with the rights of who calls them | no | `-function` |
-| Servers that this node can reach: `MIGRATE` | no | `-@dangerous`, or `migrate-targets` for the node |
+| Values, types, sizes and existence of other keys | yes | |
+| Names of other keys: `KEYS`, `SCAN`, `RANDOMKEY`, and `CLIENT TRACKING` with `BCAST` | no | `-keys -scan -randomkey -client\\|tracking` |
+| Messages on other channels, including keyspace notifications | yes | |
+| Channel names: `PUBSUB` | no | `-pubsub` |
+| Whole databases: `FLUSHALL`, `FLUSHDB`, `SWAPDB` | no | `-@dangerous` |
+| Activity of other clients: `MONITOR`, `SLOWLOG`, `CLIENT LIST`, `INFO`, `ACL LOG` | no | `-@dangerous` |
+| Reading and changing the code of functions, which run with the caller's permissions | no | `-function` |
+| Servers that the node can reach: `MIGRATE` | no | `-@dangerous`, or `migrate-targets` for the node |
 
 ## Parameters
 
-- *Scope*: `node` values belong to one node, `cluster` values to all of them.
-- *Changes*: `live` by `CONFIG SET`; `start` only by a restart; `fixed` never (the parameter exists because clients ask for it).
-- Sizes take `kb`, `mb`, `gb` (powers of 1024) and `k`, `m`, `g` (powers of 1000). Milliseconds take `ms` and `s`.
-
-| parameter | default | values | scope | changes | what it does |
-|---|---|---|---|---|---|
+- *Scope*: a `node` parameter applies to one node, and a `cluster` parameter to all nodes.
+- *Changes*: `live` can be changed with `CONFIG SET`. `start` needs a restart. `fixed` accepts only its default, and exists because clients
+  ask for it.
+- Sizes accept `kb`, `mb`, `gb` (powers of 1024) and `k`, `m`, `g` (powers of 1000). Milliseconds accept `ms` and `s`.
 ";
+
+const COLUMNS: &str =
+    "| parameter | default | values | scope | changes | description |\n|---|---|---|---|---|---|";
+
+/// Selects the parameters of a subject.
+#[derive(Clone, Copy)]
+enum Members {
+    /// Names separated by spaces; a trailing `*` makes a name a prefix. Excludes parameters that exist only for compatibility.
+    Named(&'static str),
+    /// The parameters whose description starts with this text.
+    Described(&'static str),
+}
+
+impl Members {
+    fn contains(self, parameter: &Parameter) -> bool {
+        match self {
+            Self::Described(prefix) => parameter.doc.starts_with(prefix),
+            Self::Named(_) if parameter.doc.starts_with(NO_EFFECT) || parameter.doc.starts_with(FIXED) => {
+                false
+            }
+            Self::Named(names) => names.split_whitespace().any(|name| match name.strip_suffix('*') {
+                Some(prefix) => parameter.name.starts_with(prefix),
+                None => parameter.name == name,
+            }),
+        }
+    }
+}
+
+/// The headings of the tables, in page order.
+const SUBJECTS: &[(&str, Members)] = &[
+    (
+        "Network",
+        Members::Named("port bind announce cluster-port http-* unixsocket* cluster-announce-* tcp-*"),
+    ),
+    (
+        "Clients",
+        Members::Named(
+            "timeout maxclients client-* proto-max-bulk-len announce-role sentinel-master-name \
+             tracking-table-max-keys notify-keyspace-events shutdown-drain moving-notice",
+        ),
+    ),
+    ("TLS", Members::Named("tls-*")),
+    (
+        "Security",
+        Members::Named(
+            "protected-mode requirepass cluster-secret-file acl* enable-debug-command migrate-targets",
+        ),
+    ),
+    (
+        "Membership and placement",
+        Members::Named("join node-id role zone leader-zone replication-factor replace-after upgrade-after"),
+    ),
+    (
+        "Raft and timeouts",
+        Members::Named(
+            "write-timeout heartbeat-interval election-timeout-* clock-* lease-reads \
+             min-replicas-to-write",
+        ),
+    ),
+    (
+        "Storage",
+        Members::Named(
+            "dir appendfsync appendonly disk-free-min segment-size snapshot-log-size log-keep-size \
+             follower-log-max",
+        ),
+    ),
+    ("Memory and eviction", Members::Named("maxmemory* lfu-* pending-writes-max queue-memory-limit")),
+    (
+        "Sharding and cores",
+        Members::Named(
+            "shards shard-logs shard-placement cores move-* balance-after pipeline-order redirect",
+        ),
+    ),
+    ("Backup", Members::Named("backup-*")),
+    ("Databases and encodings", Members::Named("databases hash-* set-* zset-* list-* stream-* hll-*")),
+    ("Scripts, jobs and cache origins", Members::Named("script-* user-jobs-max origin")),
+    (
+        "Logging and monitoring",
+        Members::Named("loglevel logfile log-format log-levels slowlog-* latency-* otlp-*"),
+    ),
+    ("Redis parameters without effect", Members::Described(NO_EFFECT)),
+    ("Redis parameters with a fixed value", Members::Described(FIXED)),
+];
 
 /// The whole document.
 #[must_use]
 pub fn markdown() -> String {
     let mut out = HEAD.to_owned();
-    for parameter in PARAMETERS {
-        row(&mut out, parameter);
+    for (heading, members) in SUBJECTS {
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "\n### {heading}\n\n{COLUMNS}");
+        for parameter in PARAMETERS.iter().filter(|parameter| members.contains(parameter)) {
+            row(&mut out, parameter);
+        }
     }
     out
 }
@@ -139,10 +234,10 @@ fn row(out: &mut String, parameter: &Parameter) {
         Scope::Node => "node",
         Scope::Cluster => "cluster",
     };
-    let changes = match parameter.changes {
-        Changes::Live => "live",
-        Changes::AtStart => "start",
-        Changes::Never(_) => "fixed",
+    let changes = match parameter.mutability {
+        Mutability::Live => "live",
+        Mutability::AtStart => "start",
+        Mutability::Never(_) => "fixed",
     };
     // Writing to a string cannot fail.
     let _ = writeln!(
@@ -152,4 +247,17 @@ fn row(out: &mut String, parameter: &Parameter) {
         parameter.kind.describe(),
         parameter.doc,
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PARAMETERS, SUBJECTS};
+
+    #[test]
+    fn every_parameter_has_exactly_one_subject() {
+        for parameter in PARAMETERS {
+            let count = SUBJECTS.iter().filter(|(_, members)| members.contains(parameter)).count();
+            assert_eq!(count, 1, "`{}` must match exactly one of SUBJECTS", parameter.name);
+        }
+    }
 }

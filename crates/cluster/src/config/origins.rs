@@ -1,41 +1,41 @@
-//! The parameter `origin`: which keys come from which HTTP source.
+//! The `origin` parameter, which configures read-through and write-through caching of HTTP sources.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a value stays unless `ttl=` says so.
+/// The default for `ttl=`.
 const TTL_MS: u64 = 60_000;
 const TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 
-/// What becomes of writes.
+/// How writes to cached keys reach the origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Writes {
-    /// The source does not hear of them.
-    Kept,
-    /// It hears of them soon.
+pub enum WritePolicy {
+    /// Writes are not sent to the origin.
+    CacheOnly,
+    /// Write-behind: writes are sent asynchronously.
     Behind,
-    /// Whoever writes waits until it has heard.
+    /// Write-through: the client waits until the origin has the write.
     Through,
 }
 
-/// Keys with a prefix, and the source that they come from.
+/// A key prefix and the HTTP origin that its keys are fetched from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// What their names begin with.
+    /// The key prefix.
     pub prefix: Arc<str>,
-    /// The rest of a name is written behind this.
+    /// The base URL, to which the rest of the key is appended.
     pub url: Arc<str>,
-    /// How long a value that was fetched stays.
+    /// The TTL of a fetched value.
     pub ttl: Duration,
-    /// What becomes of writes.
-    pub writes: Writes,
+    /// The write policy.
+    pub writes: WritePolicy,
 }
 
 impl Origin {
-    /// Reads `PREFIX URL [ttl=MS] [write=behind|through]`, as often as it comes.
+    /// Parses any number of `PREFIX URL [ttl=MS] [write=behind|through]`.
     ///
     /// # Errors
-    /// What is wrong, and with which of them.
+    /// A message that names the invalid origin.
     pub fn parse_all(text: &str) -> Result<Vec<Self>, String> {
         let mut origins: Vec<Self> = Vec::new();
         let mut words = text.split_ascii_whitespace().peekable();
@@ -60,7 +60,7 @@ impl Origin {
                 prefix: prefix.into(),
                 url: url.into(),
                 ttl: Duration::from_millis(TTL_MS),
-                writes: Writes::Kept,
+                writes: WritePolicy::CacheOnly,
             };
             while let Some((name, value)) = words.peek().and_then(|word| word.split_once('=')) {
                 words.next();
@@ -70,8 +70,8 @@ impl Origin {
                         let ms = ms.ok_or_else(|| wrong("needs a ttl in milliseconds, of a year at most"))?;
                         origin.ttl = Duration::from_millis(ms);
                     }
-                    ("write", "behind") => origin.writes = Writes::Behind,
-                    ("write", "through") => origin.writes = Writes::Through,
+                    ("write", "behind") => origin.writes = WritePolicy::Behind,
+                    ("write", "through") => origin.writes = WritePolicy::Through,
                     ("write", _) => return Err(wrong("takes write=behind or write=through")),
                     _ => {
                         return Err(wrong(&format!(
@@ -86,7 +86,7 @@ impl Origin {
     }
 }
 
-/// What can be seen without a library; the server looks at the rest.
+/// Checks what is possible without a URL parser. The server validates the rest.
 fn check_url(url: &str) -> Result<(), &'static str> {
     let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let rest = rest.ok_or("needs a URL that begins with http:// or https://")?;
@@ -113,8 +113,8 @@ mod tests {
         let origins = Origin::parse_all(text).unwrap();
         assert_eq!(origins.len(), 2);
         assert_eq!((&*origins[0].prefix, &*origins[0].url), ("user:", "http://10.0.0.5:80/u/"));
-        assert_eq!((origins[0].ttl, origins[0].writes), (Duration::from_secs(5), Writes::Behind));
-        assert_eq!((origins[1].ttl, origins[1].writes), (Duration::from_secs(60), Writes::Kept));
+        assert_eq!((origins[0].ttl, origins[0].writes), (Duration::from_secs(5), WritePolicy::Behind));
+        assert_eq!((origins[1].ttl, origins[1].writes), (Duration::from_secs(60), WritePolicy::CacheOnly));
         assert_eq!(Origin::parse_all(" "), Ok(Vec::new()));
     }
 

@@ -1,16 +1,16 @@
-//! `client-output-buffer-limit`: how many bytes of replies may wait for a client that does not read them.
+//! `client-output-buffer-limit`: how many bytes of replies may be buffered for a client that does not read them.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::kind::{parse_bytes, parse_integer};
 
-/// When a client that does not read its replies is disconnected.
+/// The output buffer sizes at which a client is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OutputLimit {
-    /// At once when this many bytes wait; 0 is no limit.
+    /// Disconnects immediately at this size; 0 is no limit.
     pub hard_bytes: u64,
-    /// When this many bytes wait for [`Self::soft`] without a break; 0 is no limit.
+    /// Disconnects after staying at this size continuously for [`Self::soft`]; 0 is no limit.
     pub soft_bytes: u64,
     /// See [`Self::soft_bytes`].
     pub soft: Duration,
@@ -19,11 +19,11 @@ pub struct OutputLimit {
 /// One limit per class of clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OutputLimits {
-    /// Clients that send commands.
+    /// Ordinary clients.
     pub normal: OutputLimit,
-    /// Replicas of Redis that follow a node. Only the hard limit counts.
+    /// Redis replicas (PSYNC). Only the hard limit applies.
     pub replica: OutputLimit,
-    /// Clients that have subscribed.
+    /// Pub/Sub subscribers.
     pub pubsub: OutputLimit,
 }
 
@@ -35,7 +35,7 @@ impl OutputLimits {
         Ok(limits)
     }
 
-    /// Sets the classes that `text` names; on an error, nothing.
+    /// Sets the classes that `text` names. Changes nothing on error.
     pub(super) fn update(&mut self, text: &str) -> Result<(), String> {
         let words: Vec<&str> = text.split_ascii_whitespace().collect();
         if words.is_empty() || !words.len().is_multiple_of(4) {
@@ -72,7 +72,7 @@ fn parse_limit(hard: &str, soft: &str, seconds: &str) -> Option<OutputLimit> {
 }
 
 impl fmt::Display for OutputLimits {
-    /// As CONFIG GET shows it, the class of replicas under its old name as in Redis.
+    /// The CONFIG GET format. As in Redis, the replica class is shown as `slave`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let classes = [("normal", self.normal), (" slave", self.replica), (" pubsub", self.pubsub)];
         for (name, limit) in classes {

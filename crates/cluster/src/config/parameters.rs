@@ -1,48 +1,50 @@
-//! The table of parameters. CONFIG, the configuration file, `--set` and docs/CONFIGURATION.md all follow it.
+//! The parameter table, which drives CONFIG, the configuration file, `--set` and docs/reference/parameters.md.
+//!
+//! `tls` has the TLS parameters, and `redis` those that exist only for compatibility with Redis.
 
 mod redis;
 mod tls;
 
-use quorate_keyspace::Policy;
+use quorate_keyspace::EvictionPolicy;
 
 use super::kind::{Kind, Unit};
 
-pub(super) use redis::{FIXED, HIDDEN, IDLE};
+pub(super) use redis::{FIXED, HIDDEN, NO_EFFECT};
 
-/// Whom a value belongs to (R12).
+/// Whether a parameter is per node or cluster-wide (R12).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Each node has its own.
+    /// Each node has its own value.
     Node,
-    /// The cluster has one, kept in the replicated directory and changed by an entry of the log.
+    /// All nodes share one value, which is stored in the replicated settings and changed through the log.
     Cluster,
 }
 
 /// When a value may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Changes {
+pub enum Mutability {
     /// At any time, by CONFIG SET.
     Live,
-    /// Only by a restart (of the node), or not after the start of the first node (of the cluster).
+    /// Only at startup: by a restart for a node parameter, or at cluster bootstrap for a cluster-wide one.
     AtStart,
-    /// Never: only the default is accepted, for this reason. It exists because clients set it.
+    /// Never. Any value but the default is rejected with this reason. The parameter exists because clients set it.
     Never(&'static str),
 }
 
 /// One parameter.
 #[derive(Debug, Clone, Copy)]
 pub struct Parameter {
-    /// Its name: Redis's where Redis has it.
+    /// The name, which is Redis's if Redis has the parameter.
     pub name: &'static str,
-    /// Whom its value belongs to.
+    /// Whether it is per node or cluster-wide.
     pub scope: Scope,
     /// Its type and range.
     pub kind: Kind,
-    /// Its value unless given, in the form that is read.
+    /// The default, as it would be written in a file.
     pub default: &'static str,
     /// When it may change.
-    pub changes: Changes,
-    /// What it does.
+    pub mutability: Mutability,
+    /// The description in the parameter reference, in Markdown.
     pub doc: &'static str,
 }
 
@@ -76,10 +78,11 @@ const ANNOUNCE_ROLE: &[&str] = &["actual", "master"];
 const LOGLEVEL: &[&str] = &["debug", "verbose", "notice", "warning"];
 
 /// Every parameter, in the order of the documentation.
-pub const PARAMETERS: &[Parameter] = &join::<{ OURS.len() + redis::REDIS.len() }>(OURS, redis::REDIS);
+pub const PARAMETERS: &[Parameter] =
+    &join::<{ GENERAL_AND_TLS.len() + redis::REDIS.len() }>(GENERAL_AND_TLS, redis::REDIS);
 
-/// Those that do something.
-const OURS: &[Parameter] = &join::<{ OWN.len() + tls::TLS.len() }>(OWN, tls::TLS);
+/// The general and TLS parameters.
+const GENERAL_AND_TLS: &[Parameter] = &join::<{ GENERAL.len() + tls::TLS.len() }>(GENERAL, tls::TLS);
 
 const fn join<const N: usize>(first: &[Parameter], second: &[Parameter]) -> [Parameter; N] {
     assert!(N == first.len() + second.len());
@@ -92,180 +95,195 @@ const fn join<const N: usize>(first: &[Parameter], second: &[Parameter]) -> [Par
     all
 }
 
-/// Those that can only be set at start in Redis, too.
+/// Parameters that are immutable in Redis too.
 pub(super) const IMMUTABLE: &[&str] =
     &["databases", "enable-debug-command", "logfile", "tcp-backlog", "unixsocket", "unixsocketperm"];
 
-/// Those that are no matter of encryption.
-const OWN: &[Parameter] = &[
+/// The parameters that are not about TLS.
+const GENERAL: &[Parameter] = &[
     // Network.
     Parameter {
         name: "port",
         scope: Scope::Node,
         kind: count(0, 55_535),
         default: "6379",
-        changes: Changes::AtStart,
-        doc: "Port for clients; `--listen` sets it. The bus between nodes listens on this port + 10000 and HTTP on this port + 3000, unless cluster-port and http-port say otherwise. 0 leaves clients `tls-port`, which the other two follow then, or only `unixsocket`.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the TCP port for clients; `--listen` also sets it. The cluster bus listens on this port + 10000 and HTTP on this port \
+         + 3000, unless `cluster-port` and `http-port` are set. 0 disables the port: clients then use `tls-port`, from which the \
+         other two ports are derived, or only `unixsocket`.",
     },
     Parameter {
         name: "bind",
         scope: Scope::Node,
         kind: Kind::Addresses,
         default: "127.0.0.1",
-        changes: Changes::AtStart,
-        doc: "[Addresses to listen on](#addresses) for clients; `--listen` sets one. The bus and HTTP listen on the first, on loopback addresses, and with `* ::*` on both families. An address that begins with `-` may be missing on this machine.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the [addresses](#addresses) on which the node listens for clients; `--listen` sets a single one. The cluster bus \
+         and HTTP listen on the first address, on loopback addresses, and with `* ::*` on both IP families. An address prefixed with \
+         `-` is skipped if the host does not have it.",
     },
     Parameter {
         name: "cluster-port",
         scope: Scope::Node,
         kind: count(0, 65_535),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Port of the bus between nodes; 0 is the port for clients + 10000. Others join a node with another one by `HOST:PORT@BUSPORT`.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the port of the cluster bus, which nodes use to communicate. 0 means the client port + 10000. To join a node that \
+         uses another port, give its address as `HOST:PORT@BUSPORT`.",
     },
     Parameter {
         name: "http-port",
         scope: Scope::Node,
         kind: count(0, 65_535),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Port of the HTTP endpoints; 0 is the port for clients + 3000.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the port of the HTTP endpoints. 0 means the client port + 3000.",
     },
     Parameter {
         name: "http-listen",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Address and port of the HTTP endpoints, if the address is another than that for clients; `--http-listen` sets it.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the address and port of the HTTP endpoints, if the address differs from the client address. `--http-listen` also sets \
+         it.",
     },
     Parameter {
         name: "unixsocket",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Path of a Unix socket for clients of this machine, beside TCP. In protected mode they count as local. One that an ended process has left is replaced.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the path of a Unix socket on which the node accepts clients in addition to TCP. Protected mode treats these \
+         clients as local. A stale socket left by a process that has exited is replaced.",
     },
     Parameter {
         name: "unixsocketperm",
         scope: Scope::Node,
         kind: Kind::FileMode,
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Rights on that socket, such as 770; 0 leaves them to the umask of the process.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the permissions of the Unix socket in octal, such as 770. 0 uses the umask of the process.",
     },
     Parameter {
         name: "unixsocketgroup",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Name of the group that owns that socket; empty is the group of the process.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the name of the group that owns the Unix socket. If empty, the group of the process is used.",
     },
     Parameter {
         name: "cores",
         scope: Scope::Node,
         kind: count(0, 64),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "How many cores serve clients; `--cores` sets it. While the first one is busy, the others read, write and encrypt for it, and carry out heavy writes of different shards side by side. 0 is as many as the machine has cores, at most 8.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the number of CPU cores that serve clients; `--cores` also sets it. While the first core is busy, the others take \
+         over socket I/O and TLS, and execute expensive commands in parallel. 0 uses all cores of the host, up to 8.",
     },
     Parameter {
         name: "cluster-announce-ip",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Address or name at which clients and other nodes reach this one, if that is not the address that it listens on: behind NAT, in a container.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the address or host name at which clients and other nodes reach this node, if it differs from the listen \
+         address, as it does behind NAT or in a container.",
     },
     Parameter {
         name: "cluster-announce-hostname",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Address or name for clients and HTTP alone, where they have another network than the bus between nodes. `--announce` wins.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies an address or host name that is announced only for clients and HTTP, when they use a different network from the \
+         cluster bus. `--announce` takes precedence.",
     },
     Parameter {
         name: "cluster-announce-port",
         scope: Scope::Node,
         kind: count(0, 65_535),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Port at which clients reach this node; 0 is the port that it listens on. `--announce` wins.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the port at which clients reach this node. 0 means the port that it listens on. `--announce` takes precedence.",
     },
     Parameter {
         name: "cluster-announce-bus-port",
         scope: Scope::Node,
         kind: count(0, 65_535),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Port at which other nodes reach this one; 0 is the announced port for clients + 10000.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the cluster bus port at which other nodes reach this node. 0 means the announced client port + 10000.",
     },
     Parameter {
         name: "cluster-announce-http",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "HOST:PORT at which others reach this node's HTTP endpoints; empty follows the address for clients.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the `HOST:PORT` at which this node's HTTP endpoints are reached. If empty, it is derived from the client address.",
     },
     Parameter {
         name: "tcp-backlog",
         scope: Scope::Node,
         kind: count(0, INT_MAX),
         default: "511",
-        changes: Changes::AtStart,
-        doc: "How many connections the operating system keeps until they are accepted.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum number of connections that the operating system queues until the node accepts them.",
     },
     Parameter {
         name: "tcp-keepalive",
         scope: Scope::Node,
         kind: seconds(0, INT_MAX),
         default: "300",
-        changes: Changes::Live,
-        doc: "A connection that is silent for this long is asked by TCP whether its client is still there; 0 does not ask. For connections made after the change.",
+        mutability: Mutability::Live,
+        doc: "Sets the idle time after which TCP sends keepalive probes to a client. 0 disables them. A change applies only to new \
+         connections.",
     },
     Parameter {
         name: "timeout",
         scope: Scope::Node,
         kind: seconds(0, INT_MAX),
         default: "0",
-        changes: Changes::Live,
-        doc: "A client that sends nothing for this long is disconnected, unless it has subscribed or is blocked; 0 never does.",
+        mutability: Mutability::Live,
+        doc: "Closes a client connection that has been idle for this long, unless the client is subscribed or blocked. 0 disables the \
+         timeout.",
     },
     Parameter {
         name: "maxclients",
         scope: Scope::Node,
         kind: count(1, u32::MAX as i64),
         default: "10000",
-        changes: Changes::Live,
-        doc: "How many clients may be connected to this node; further ones get an error. The limit of open files must allow it.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of clients connected to this node. Further clients get an error. The open file limit of the \
+         process must be high enough.",
     },
     Parameter {
         name: "client-query-buffer-limit",
         scope: Scope::Node,
         kind: bytes(MB, i64::MAX),
         default: "1gb",
-        changes: Changes::Live,
-        doc: "How many bytes of unfinished commands one connection may hold; beyond it is closed.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum size of the incomplete commands buffered for one connection. A connection that exceeds it is closed.",
     },
     Parameter {
         name: "client-output-buffer-limit",
         scope: Scope::Node,
         kind: Kind::OutputLimits,
         default: "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
-        changes: Changes::Live,
-        doc: "How many bytes of replies may wait for a client that does not read them, per class of clients (`normal`, `pubsub`; of `replica` only HARD counts, for replicas of Redis that follow a node): disconnected at once above HARD, or above SOFT for SECONDS; 0 is no limit. Classes that are not named keep their limits.",
+        mutability: Mutability::Live,
+        doc: "Limits the replies buffered for a client that does not read them, for each client class: `normal`, `pubsub` and `replica` \
+         (Redis replicas of this node, for which only HARD applies). A client is disconnected as soon as it exceeds HARD, or after \
+         exceeding SOFT for SECONDS. 0 means no limit. Classes that are not named keep their limits.",
     },
     Parameter {
         name: "proto-max-bulk-len",
         scope: Scope::Node,
         kind: bytes(MB, 512 * MB),
         default: "512mb",
-        changes: Changes::Live,
-        doc: "The longest single argument that clients may send. No string value grows beyond 512 MB in any case.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum size of a single command argument. String values are limited to 512 MB regardless of this setting.",
     },
     // Membership.
     Parameter {
@@ -273,48 +291,52 @@ const OWN: &[Parameter] = &[
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "HOST:PORT at which clients and other nodes reach this one, if that is not the address that it listens on; `--announce` sets it.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the `HOST:PORT` at which clients and other nodes reach this node, if it differs from the listen address. \
+         `--announce` also sets it.",
     },
     Parameter {
         name: "join",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Nodes of the cluster to join, each by its client address, divided by spaces or commas; `--join` sets it. A node that has joined keeps to its cluster.",
+        mutability: Mutability::AtStart,
+        doc: "Lists the client addresses of nodes in the cluster to join, separated by spaces or commas; `--join` also sets it. A node \
+         that has already joined stays in its cluster.",
     },
     Parameter {
         name: "cluster-secret-file",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "File with the secret that the nodes of the cluster share; `--cluster-secret-file` sets it.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the file that contains the secret shared by all nodes of the cluster. `--cluster-secret-file` also sets it.",
     },
     Parameter {
         name: "zone",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Failure domain of this node; `--zone` sets it. A member keeps its zone until another one is given; an empty one removes it.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the failure domain of this node, such as an availability zone; `--zone` also sets it. A member keeps its zone until \
+         another one is given. An empty value removes it.",
     },
     Parameter {
         name: "role",
         scope: Scope::Node,
         kind: Kind::Enum(&["data", "reader", "witness"]),
         default: "data",
-        changes: Changes::AtStart,
-        doc: "`data` may vote and lead, `reader` gets the log and answers reads, `witness` votes and holds no data; `--role` sets it. A member keeps its role until another one is given.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the role of this node; `--role` also sets it. A `data` node can vote and become leader, a `reader` replicates the log \
+         and serves reads, and a `witness` votes but stores no data. A member keeps its role until another one is given.",
     },
     Parameter {
         name: "node-id",
         scope: Scope::Node,
-        kind: count(0, crate::NODE_ID_MAX as i64),
+        kind: count(0, super::NODE_ID_MAX as i64),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "Number of this node in its cluster; 0 is the next free one. `--node-id` sets it.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the ID of this node in its cluster; `--node-id` also sets it. 0 assigns the next free ID.",
     },
     // Access.
     Parameter {
@@ -322,64 +344,71 @@ const OWN: &[Parameter] = &[
         scope: Scope::Node,
         kind: Kind::Bool,
         default: "yes",
-        changes: Changes::Live,
-        doc: "While there is no password, clients are accepted from this machine only.",
+        mutability: Mutability::Live,
+        doc: "Accepts only clients from the local host while no password is set.",
     },
     Parameter {
         name: "requirepass",
         scope: Scope::Cluster,
         kind: Kind::Secret,
         default: "",
-        changes: Changes::Live,
-        doc: "Password of the default user; empty asks for none. It is kept as a hash, as with ACL SETUSER: CONFIG GET shows `(set)` in its place, which CONFIG SET takes for the same password.",
+        mutability: Mutability::Live,
+        doc: "Sets the password of the default user. If empty, no password is required. As with ACL SETUSER, only a hash is stored: \
+         CONFIG GET shows `(set)`, and CONFIG SET accepts that value as the unchanged password.",
     },
     Parameter {
         name: "acl-pubsub-default",
         scope: Scope::Cluster,
         kind: Kind::Enum(&["resetchannels", "allchannels"]),
         default: "resetchannels",
-        changes: Changes::Live,
-        doc: "The channels that a new user, a new selector, and one after `reset` may use.",
+        mutability: Mutability::Live,
+        doc: "Sets the Pub/Sub channels that a user or selector may access when it is created or `reset`.",
     },
     Parameter {
         name: "tracking-table-max-keys",
         scope: Scope::Node,
         kind: count(0, i64::MAX),
         default: "1000000",
-        changes: Changes::Live,
-        doc: "The keys that a node remembers its clients to have copies of (CLIENT TRACKING); beyond it clients are told to drop some. 0 is any number.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of keys that the node tracks for client-side caching (CLIENT TRACKING). Beyond it, the node sends \
+         invalidations for some keys. 0 means no limit.",
     },
     Parameter {
         name: "acllog-max-len",
         scope: Scope::Node,
         kind: count(0, i64::MAX),
         default: "128",
-        changes: Changes::Live,
-        doc: "How many entries ACL LOG has on each node.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of entries in each node's ACL LOG.",
     },
     Parameter {
         name: "enable-debug-command",
         scope: Scope::Node,
         kind: Kind::Enum(DEBUG_ACCESS),
         default: "no",
-        changes: Changes::AtStart,
-        doc: "Who may use DEBUG, which exists for tests: nobody, everybody, or (`local`) clients of this machine.",
+        mutability: Mutability::AtStart,
+        doc: "Controls which clients may use DEBUG, which is intended for tests: none (`no`), all (`yes`), or those on the local host \
+         (`local`).",
     },
     Parameter {
         name: "migrate-targets",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "*",
-        changes: Changes::AtStart,
-        doc: "Where MIGRATE may send keys: `HOST:PORT`, or `HOST` for all its ports, divided by spaces, as clients write them; `*` is anywhere, empty is nowhere. Whoever may use MIGRATE has this node connect to what is named here.",
+        mutability: Mutability::AtStart,
+        doc: "Lists the servers to which MIGRATE may send keys, separated by spaces and spelled as clients write them: `HOST:PORT`, or \
+         `HOST` for any port. `*` allows any server, and an empty value allows none. Any user who may run MIGRATE can make this node \
+         connect to the listed servers.",
     },
     Parameter {
         name: "origin",
         scope: Scope::Node,
         kind: Kind::Origins,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Keys that come from an HTTP source when they are missing, and whose changes may go there: `user: http://10.0.0.5/u/ ttl=60000 write=behind`. To be given to all nodes. See [origins](patterns.md#keys-that-come-from-elsewhere).",
+        mutability: Mutability::AtStart,
+        doc: "Configures [read-through and write-through caching](../guides/caching.md). Missing keys with the \
+         prefix are fetched from an HTTP origin, and changes can be written back to it: `user: http://10.0.0.5/u/ ttl=60000 \
+         write=behind`. Set it on all nodes.",
     },
     // Durability and consistency.
     Parameter {
@@ -387,184 +416,217 @@ const OWN: &[Parameter] = &[
         scope: Scope::Cluster,
         kind: Kind::Enum(APPENDFSYNC),
         default: "always",
-        changes: Changes::Live,
-        doc: "When a write is acknowledged: `always` when a majority has it on disk; `everysec` when a majority has handed it to its operating system, with an fsync every second. `everysec` survives any crash of processes; it may lose the last second when a majority loses its operating system or power at once.",
+        mutability: Mutability::Live,
+        doc: "Determines when a write is acknowledged. With `always`, a majority of the voters has fsynced it. With `everysec`, a \
+         majority has written it to the operating system, and the log is fsynced once per second. `everysec` survives any process \
+         crash, but can lose the last second of writes if a majority suffers an operating system crash or power loss at the same \
+         time.",
     },
     Parameter {
         name: "appendonly",
         scope: Scope::Cluster,
         kind: Kind::Bool,
         default: "yes",
-        changes: Changes::Never("the replicated log is the database, it cannot be switched off"),
-        doc: "Always `yes`: every write is in the log before it is acknowledged.",
+        mutability: Mutability::Never("the replicated log is the database, it cannot be switched off"),
+        doc: "Always `yes`: every write is in the write-ahead log before it is acknowledged.",
     },
     Parameter {
         name: "save",
         scope: Scope::Node,
         kind: Kind::SavePoints,
         default: "",
-        changes: Changes::Live,
-        doc: "Without effect: every write is in the log, and snapshots follow its growth, see snapshot-log-size.",
+        mutability: Mutability::Live,
+        doc: "No effect: every write is in the write-ahead log, and snapshots are triggered by its growth. See `snapshot-log-size`.",
     },
     Parameter {
         name: "write-timeout",
         scope: Scope::Node,
         kind: milliseconds(100, 3_600_000),
         default: "5000",
-        changes: Changes::AtStart,
-        doc: "A write that is not committed after this long gets an error that says whether it may still be applied (`-UNKNOWN`) or is not (`-CLUSTERDOWN NOQUORUM`).",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum time to wait for a write to commit. After it, the client gets `-UNKNOWN` if the write may still be \
+         applied, or `-CLUSTERDOWN NOQUORUM` if it will not be.",
     },
     Parameter {
         name: "shutdown-drain",
         scope: Scope::Node,
         kind: seconds(0, 3600),
         default: "0",
-        changes: Changes::Live,
-        doc: "How long a node that is told to stop (SIGTERM, SHUTDOWN) goes on serving everybody while `/health/ready` says that it is not ready, so that load balancers send nobody any more. Then it hands its leadership over and closes its port. A second signal, or SHUTDOWN NOW, ends the wait.",
+        mutability: Mutability::Live,
+        doc: "Sets how long a node keeps serving all clients after SIGTERM or SHUTDOWN while `/health/ready` reports it as not ready, so \
+         that load balancers stop sending it connections. The node then transfers leadership and closes its port. A second signal or \
+         SHUTDOWN NOW ends the wait.",
     },
     Parameter {
         name: "moving-notice",
         scope: Scope::Node,
         kind: seconds(0, 3600),
         default: "0",
-        changes: Changes::Live,
-        doc: "A node that is drained or told to stop sends clients to another node if they have asked for [notifications](operate/maintenance.md), and a stop waits up to so long for them to leave. 0 sends nobody away: set it only if clients can reach the addresses that nodes announce.",
+        mutability: Mutability::Live,
+        doc: "Sets how long a stopping node waits for clients to move to another node. If it is nonzero, a node that is drained or \
+         stopping redirects the clients that have requested [maintenance notifications](../operations/maintenance.md). 0 disables \
+         this. Enable it only if clients can reach the addresses that nodes announce.",
     },
     Parameter {
         name: "disk-free-min",
         scope: Scope::Node,
         kind: bytes(0, i64::MAX),
         default: "0",
-        changes: Changes::Live,
-        doc: "A node whose disk has fewer free bytes is short of room. It warns, and hands its leadership over; when no majority of the voters has more, writes are refused with `-MISCONF`, which means that they are not applied, and reads are served. All goes on by itself when there is room again. 0 is 512 MB, or a tenth of a disk that is smaller than 5 GB. See [disk-full](operate/disk-full.md).",
+        mutability: Mutability::Live,
+        doc: "Sets the minimum free disk space. Below it, a node reports a warning and transfers leadership. If no majority of the \
+         voters has enough space, writes are rejected with `-MISCONF` and not applied, while reads continue. Writes resume \
+         automatically when space is available. 0 means 512 MB, or 10 % of a disk smaller than 5 GB. See [disk \
+         full](../operations/runbooks/disk-full.md).",
     },
     Parameter {
         name: "backup-to",
         scope: Scope::Cluster,
         kind: Kind::Text,
         default: "",
-        changes: Changes::Live,
-        doc: "Where the cluster saves itself, all the time: a folder that is there on every node, or `s3://BUCKET/PREFIX` with keys in the environment of every node. One node sees to it. See [backups](operate/backup.md).",
+        mutability: Mutability::Live,
+        doc: "Specifies the location for continuous [backups](../operations/backup-and-restore.md): a directory that exists on every \
+         node, or `s3://BUCKET/PREFIX` with credentials in the environment of every node. One node at a time writes the backups.",
     },
     Parameter {
         name: "backup-credentials",
         scope: Scope::Node,
         kind: Kind::Enum(&["environment", "web-identity", "container", "instance"]),
         default: "environment",
-        changes: Changes::AtStart,
-        doc: "Where the node gets its [credentials](operate/backup.md#credentials) for an S3 location in `backup-to`.",
+        mutability: Mutability::AtStart,
+        doc: "Selects the source of the node's [credentials](../operations/backup-and-restore.md#credentials) for an S3 location in \
+         `backup-to`.",
     },
     Parameter {
         name: "backup-keep",
         scope: Scope::Cluster,
         kind: count(0, 100_000),
         default: "14",
-        changes: Changes::Live,
-        doc: "How many backups stay in `backup-to`, with the log behind them; there is a new one each day at least. 0 keeps all, 1 is taken for 2.",
+        mutability: Mutability::Live,
+        doc: "Sets the number of backups retained in `backup-to`, each with the log that follows it. A new backup is taken at least once \
+         a day. 0 retains all backups, and 1 is treated as 2.",
     },
     Parameter {
         name: "backup-rate",
         scope: Scope::Cluster,
         kind: count(1, 100_000),
         default: "64",
-        changes: Changes::Live,
-        doc: "A backup is read at so many megabytes a second at most.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum rate at which a backup is read, in megabytes per second.",
     },
     Parameter {
         name: "backup-encrypt-to",
         scope: Scope::Cluster,
         kind: Kind::Text,
         default: "",
-        changes: Changes::Live,
-        doc: "Public keys of age (`age1…`), divided by spaces: only who has one of the secret keys reads the backups. Empty does not encrypt.",
+        mutability: Mutability::Live,
+        doc: "Lists the age public keys (`age1…`) to which backups are encrypted, separated by spaces. Reading a backup requires one of \
+         the matching secret keys. If empty, backups are not encrypted.",
     },
     Parameter {
         name: "replication-factor",
         scope: Scope::Cluster,
         kind: count(1, 7),
         default: "3",
-        changes: Changes::Live,
-        doc: "How many voters the cluster has, as soon as it has that many nodes; further nodes are learners, until a voter is removed. Raised, learners become voters; lowered, voters become learners, never the leader. Odd numbers: with an even one the number of voters is one less, or stays one more.",
+        mutability: Mutability::Live,
+        doc: "Sets the number of Raft voters, once the cluster has that many nodes. Additional nodes are learners until a voter is \
+         removed. Raising it promotes learners, and lowering it demotes voters other than the leader. Use an odd number: with an \
+         even one, the cluster has one voter fewer, or keeps one more if it already has it.",
     },
     Parameter {
         name: "upgrade-after",
         scope: Scope::Cluster,
         kind: seconds(-1, INT_MAX),
         default: "86400",
-        changes: Changes::Live,
-        doc: "How long all nodes must have run a newer version before what it brings comes into force; from then on no node can go back to the version before. 0: at once; -1: only with `QUORATE UPGRADE NOW`.",
+        mutability: Mutability::Live,
+        doc: "Sets how long all nodes must have run a newer release before the cluster version is raised, which activates its new \
+         features. After that, no node can be downgraded to the previous release. 0 raises it immediately, and -1 only on `QUORATE \
+         UPGRADE NOW`.",
     },
     Parameter {
         name: "min-replicas-to-write",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "0",
-        changes: Changes::Live,
-        doc: "Writes are refused (`-NOREPLICAS`, not applied) while the cluster has fewer voters than this beside the leader: 1 keeps a single node from taking writes that only it has. Scripts and functions whose first line does not promise `no-writes` are writes; scripts without such a line may read. Each write waits for a majority of the voters in any case.",
+        mutability: Mutability::Live,
+        doc: "Rejects writes with `-NOREPLICAS`, without applying them, while the cluster has fewer than this many voters besides the \
+         leader. 1 prevents a single node from accepting unreplicated writes. Scripts and functions with a shebang line count as \
+         writes unless they declare `no-writes`; scripts without one may still read. Every write waits for a majority of the voters \
+         regardless of this setting.",
     },
     Parameter {
         name: "announce-role",
         scope: Scope::Cluster,
         kind: Kind::Enum(ANNOUNCE_ROLE),
         default: "actual",
-        changes: Changes::Live,
-        doc: "What nodes call themselves in INFO, ROLE and HELLO: `actual` is `master` for the leader and `slave` or `replica` for all others; `master` is for clients and load balancers that send writes to nothing else. Every node takes every command in any case.",
+        mutability: Mutability::Live,
+        doc: "Determines the role that nodes report in INFO, ROLE and HELLO. With `actual`, the leader reports `master` and all other \
+         nodes `slave` or `replica`. With `master`, every node reports `master`, for clients and load balancers that send writes \
+         only to masters. Every node accepts every command regardless of this setting.",
     },
     Parameter {
         name: "sentinel-master-name",
         scope: Scope::Cluster,
         kind: Kind::Text,
         default: "mymaster",
-        changes: Changes::Live,
-        doc: "Under which name clients of Redis Sentinel find this cluster: every node answers SENTINEL. Several names are separated by spaces; without one no master is known.",
+        mutability: Mutability::Live,
+        doc: "Lists the master names under which Redis Sentinel clients find this cluster, separated by spaces. Every node answers \
+         SENTINEL commands. If empty, no master is reported.",
     },
     Parameter {
         name: "heartbeat-interval",
         scope: Scope::Node,
         kind: milliseconds(5, 60_000),
         default: "30",
-        changes: Changes::AtStart,
-        doc: "How often a leader says that it is alive. At most half of election-timeout-min.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the interval between the leader's Raft heartbeats. It must be at most half of `election-timeout-min`.",
     },
     Parameter {
         name: "election-timeout-min",
         scope: Scope::Node,
         kind: milliseconds(20, 599_999),
         default: "120",
-        changes: Changes::AtStart,
-        doc: "A follower that hears nothing from its leader for a random time between this and election-timeout-max calls an election. Where answers between nodes take long, this grows by itself. Must be the same on all nodes, because the leader's lease relies on it: a node with another value is not taken in, and a member that was restarted with one is reported by the leader.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the lower bound of the Raft election timeout. A follower that does not hear from the leader for a random time between \
+         this and `election-timeout-max` starts an election. The timeout grows automatically if round trips between nodes are slow. \
+         It must be the same on all nodes, because the leader lease depends on it: a node with a different value cannot join, and \
+         the leader reports a member that was restarted with one.",
     },
     Parameter {
         name: "election-timeout-max",
         scope: Scope::Node,
         kind: milliseconds(21, 600_000),
         default: "180",
-        changes: Changes::AtStart,
-        doc: "Greater than election-timeout-min; see there. Must be the same on all nodes.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the upper bound of the Raft election timeout. It must be greater than `election-timeout-min` and the same on all \
+         nodes.",
     },
     Parameter {
         name: "clock-drift",
         scope: Scope::Node,
         kind: Kind::Decimal { min: 0.0, max: 0.5 },
         default: "0.05",
-        changes: Changes::AtStart,
-        doc: "By how much the clocks of two nodes may differ in speed (0.05 is 5 %). The leader's lease, under which it answers reads alone, is shorter by this. Must be the same on all nodes.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum difference in clock rate between two nodes (0.05 is 5 %). The leader lease, during which the leader \
+         serves reads without contacting other nodes, is shortened by this fraction. It must be the same on all nodes.",
     },
     Parameter {
         name: "clock-step-max",
         scope: Scope::Node,
         kind: milliseconds(0, 3_600_000),
         default: "1000",
-        changes: Changes::AtStart,
-        doc: "A step of the wall clock larger than this is reported and not followed by expiry.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the largest wall clock step that key expiry follows. A larger step is reported and ignored.",
     },
     Parameter {
         name: "lease-reads",
         scope: Scope::Node,
         kind: Kind::Bool,
         default: "yes",
-        changes: Changes::AtStart,
-        doc: "`yes`: a leader answers reads by itself while a majority has just answered it. That counts on a clock that runs on while the machine does not. `no`: it asks a majority each time, which takes a round trip. For virtual machines that are paused while others go on; on all nodes.",
+        mutability: Mutability::AtStart,
+        doc: "Enables reads under the leader lease. With `yes`, the leader serves reads locally while a majority has recently responded \
+         to it, which requires a clock that keeps running while the host is suspended. With `no`, it confirms its leadership with a \
+         majority each time (read index), which costs a round trip. Set `no` on all nodes if a virtual machine can be paused while \
+         the others keep running.",
     },
     // Storage.
     Parameter {
@@ -572,40 +634,43 @@ const OWN: &[Parameter] = &[
         scope: Scope::Node,
         kind: Kind::Text,
         default: "./quorate-data",
-        changes: Changes::AtStart,
-        doc: "Folder of the node's data; `--data-dir` sets it.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the node's data directory. `--data-dir` also sets it.",
     },
     Parameter {
         name: "segment-size",
         scope: Scope::Node,
         kind: bytes(MB, 4 * GB),
         default: "64mb",
-        changes: Changes::AtStart,
-        doc: "Size of one file of the log, reserved in advance. A larger entry gets a file of its own.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the size of a write-ahead log segment, which is preallocated. A larger entry gets a segment of its own.",
     },
     Parameter {
         name: "snapshot-log-size",
         scope: Scope::Node,
         kind: bytes(MB, i64::MAX),
         default: "256mb",
-        changes: Changes::AtStart,
-        doc: "A snapshot is taken when the log has grown by this since the last one, or by the size of that snapshot if it is larger.",
+        mutability: Mutability::AtStart,
+        doc: "Sets how much the log must grow before the next snapshot is taken. If the last snapshot is larger than this, its size is \
+         used instead.",
     },
     Parameter {
         name: "log-keep-size",
         scope: Scope::Node,
         kind: bytes(0, i64::MAX),
         default: "64mb",
-        changes: Changes::AtStart,
-        doc: "How much of the log stays behind a snapshot, so that a follower that is a little behind does not need the whole snapshot.",
+        mutability: Mutability::AtStart,
+        doc: "Sets how much log is retained when a snapshot allows log compaction, so that a slightly lagging follower does not need a \
+         full snapshot.",
     },
     Parameter {
         name: "follower-log-max",
         scope: Scope::Node,
         kind: bytes(MB, i64::MAX),
         default: "1gb",
-        changes: Changes::AtStart,
-        doc: "How much of the log a leader keeps for a follower that is there but slower than the writes; or as much as a snapshot takes, if that is more. Then the follower gets a snapshot instead.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum amount of log that the leader retains for a follower that is reachable but cannot keep up. If a snapshot \
+         is larger than this, its size is used instead. Beyond the limit, the follower is sent a snapshot.",
     },
     // Memory.
     Parameter {
@@ -613,373 +678,423 @@ const OWN: &[Parameter] = &[
         scope: Scope::Node,
         kind: bytes(MB, i64::MAX),
         default: "1gb",
-        changes: Changes::AtStart,
-        doc: "How many bytes of writes that are not yet committed a node holds; beyond it clients get `-CLUSTERDOWN OVERLOADED`, which means that the write is not applied.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum total size of the uncommitted writes on a node. Beyond it, writes are rejected with `-CLUSTERDOWN \
+         OVERLOADED` and not applied.",
     },
     Parameter {
         name: "queue-memory-limit",
         scope: Scope::Node,
         kind: bytes(0, i64::MAX),
         default: "0",
-        changes: Changes::AtStart,
-        doc: "How many bytes everything that waits in a node may take together: commands on their way in, replies that clients have not read, writes that are not applied, what comes from other nodes. Beyond it large commands are not read until there is room, then refused with `-OVERLOADED`, which means that they are not applied; small ones go on. A command of up to a quarter of it never makes a node exceed it; a larger one is served alone. 0 is a quarter of the machine's memory (or of what its control group may use), but 1 GB if that is no more than half of it; other values count as at least 16 MB.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the maximum memory for all queues of a node together: incoming commands, unread replies, unapplied writes and \
+         messages from other nodes. At the limit, large commands are not read until memory is free, and are eventually rejected with \
+         `CLUSTERDOWN OVERLOADED` and not applied; small commands continue. A command of up to 25 % of the limit never makes a node exceed it, \
+         and a larger one is served alone. 0 means 25 % of the host's memory or cgroup limit, raised to 1 GB if that is at most half \
+         of it. Other values are raised to at least 16 MB.",
     },
     Parameter {
         name: "maxmemory",
         scope: Scope::Cluster,
         kind: bytes(0, i64::MAX),
         default: "0",
-        changes: Changes::Live,
-        doc: "When the memory of the leader (`used_memory` of INFO there, without what queues, the log's cache and a running snapshot hold) is above this, keys are evicted as maxmemory-policy says. If none may be, commands that may need memory are refused with `-OOM`, on whatever node and in transactions and scripts too, which means that they are not applied. Give each node as much memory, and room for queue-memory-limit beside it. 0 is no limit.",
+        mutability: Mutability::Live,
+        doc: "Sets the memory limit, which is compared with the leader's `used_memory` in INFO, excluding queues, the log cache and a \
+         snapshot in progress. Above it, keys are evicted according to `maxmemory-policy`. If no key can be evicted, commands that \
+         may need memory are rejected with `-OOM` and not applied, on every node and also in transactions and scripts. Every node \
+         needs this much memory plus `queue-memory-limit`. 0 means no limit.",
     },
     Parameter {
         name: "maxmemory-policy",
         scope: Scope::Cluster,
-        kind: Kind::Enum(&Policy::NAMES),
+        kind: Kind::Enum(&EvictionPolicy::NAMES),
         default: "noeviction",
-        changes: Changes::Live,
-        doc: "Which keys go when memory is short: of all keys (`allkeys`) or only of those that have a deadline (`volatile`), those not used for longest (`lru`), used least often (`lfu`), next to expire (`ttl`), or any (`random`); or none (`noeviction`). The leader chooses, by what it has seen itself: commands that write are uses on every node, reads only on the node that executes them, and who becomes leader begins with what it has noted so far. What it has chosen goes through the log.",
+        mutability: Mutability::Live,
+        doc: "Selects which keys are evicted at `maxmemory`. Among all keys (`allkeys`) or those with a TTL (`volatile`), it evicts the \
+         least recently used (`lru`), the least frequently used (`lfu`), the next to expire (`ttl`) or random ones (`random`). \
+         `noeviction` evicts nothing. The leader chooses keys from its own access statistics and replicates the evictions through \
+         the log. Writes count as accesses on every node, but reads only on the node that executes them. A new leader starts with \
+         the statistics it has collected so far.",
     },
     Parameter {
         name: "maxmemory-samples",
         scope: Scope::Cluster,
         kind: count(1, INT_MAX),
         default: "5",
-        changes: Changes::Live,
-        doc: "How many keys are looked at for each one that is evicted: with more, `lru` and `lfu` come closer to what they say, and cost more.",
+        mutability: Mutability::Live,
+        doc: "Sets the number of keys sampled for each eviction. Higher values make `lru` and `lfu` more accurate but use more CPU.",
     },
     Parameter {
         name: "maxmemory-eviction-tenacity",
         scope: Scope::Cluster,
         kind: count(0, 100),
         default: "10",
-        changes: Changes::Live,
-        doc: "How many keys are evicted at a time, beside two for each write that came: 0 a few dozen, 10 a thousand, 100 as many as it takes while all others wait.",
+        mutability: Mutability::Live,
+        doc: "Controls how many keys are evicted at a time, in addition to two for each incoming write. 0 evicts a few dozen, 10 evicts \
+         a thousand, and 100 evicts as many as needed while all clients wait.",
     },
     Parameter {
         name: "lfu-log-factor",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "10",
-        changes: Changes::Live,
-        doc: "How seldom the counter of a key (OBJECT FREQ, at most 255) grows that is used often already: with 10, a million uses fill it.",
+        mutability: Mutability::Live,
+        doc: "Controls how slowly the logarithmic access counter of a key grows (OBJECT FREQ, at most 255). With 10, a million accesses \
+         saturate it.",
     },
     Parameter {
         name: "lfu-decay-time",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "1",
-        changes: Changes::Live,
-        doc: "After so many minutes the counter of a key falls by one; 0 is never.",
+        mutability: Mutability::Live,
+        doc: "Sets the number of minutes after which the access counter of a key is decremented. 0 disables the decay.",
     },
     Parameter {
         name: "maxmemory-clients",
         scope: Scope::Node,
         kind: Kind::BytesOrPercent,
         default: "0",
-        changes: Changes::Live,
-        doc: "How many bytes the clients of this node may hold together (commands that are not complete, commands queued by MULTI, replies that are not read), or how many percent of maxmemory; beyond it, those that hold most are disconnected, apart from those that asked for CLIENT NO-EVICT. 0 is no limit.",
+        mutability: Mutability::Live,
+        doc: "Limits the memory used by all clients of this node together (incomplete commands, commands queued by MULTI and unread \
+         replies), in bytes or as a percentage of `maxmemory`. Beyond it, the clients that use the most are disconnected, except \
+         those that set CLIENT NO-EVICT. 0 means no limit.",
     },
     Parameter {
         name: "databases",
         scope: Scope::Cluster,
         kind: count(1, 10_000),
         default: "16",
-        changes: Changes::AtStart,
-        doc: "How many databases SELECT can choose from. What the first node of a cluster is started with holds for all nodes and for the life of the cluster.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the number of databases available to SELECT. The value on the node that bootstraps the cluster applies to all nodes \
+         and cannot be changed later.",
     },
     Parameter {
         name: "shards",
         scope: Scope::Cluster,
         kind: count(1, 128),
         default: "1",
-        changes: Changes::Live,
-        doc: "Into how many shards the keys are divided, each with a log and a leader of its own. It can be changed while the cluster runs: see [moving keys](operate/moving.md).",
+        mutability: Mutability::Live,
+        doc: "Sets the number of shards. It can be changed while the cluster is running; see [sharding](../guides/sharding.md).",
+    },
+    Parameter {
+        name: "shard-logs",
+        scope: Scope::Cluster,
+        kind: Kind::Enum(&["shared", "separate"]),
+        default: "shared",
+        mutability: Mutability::Live,
+        doc: "Determines whether the shards share one Raft log. With `separate`, each shard has its own log and leader. A cluster that \
+         already has several logs uses `separate` until this parameter is set. `shard-placement spread` and cluster versions below 7 \
+         imply `separate`. A change [migrates the keys](../guides/sharding.md#merging-and-splitting-logs).",
     },
     Parameter {
         name: "move-rate",
         scope: Scope::Cluster,
         kind: bytes(1024, i64::MAX),
         default: "32mb",
-        changes: Changes::Live,
-        doc: "So much moves from shard to shard in a second at most.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum amount of data that slot migration moves between shards per second.",
     },
     Parameter {
         name: "move-value-max",
         scope: Scope::Cluster,
         kind: bytes(1024, 512 * MB),
         default: "4mb",
-        changes: Changes::Live,
-        doc: "A larger value stays in its shard when its slot moves, because clients of both shards would wait for it. It follows when it is smaller, or this is raised.",
+        mutability: Mutability::Live,
+        doc: "Sets the size of the largest value that slot migration moves. A larger value stays pinned in its shard, because moving it \
+         would block the clients of both shards. It is moved once it shrinks or this limit is raised.",
     },
     Parameter {
         name: "balance-after",
         scope: Scope::Cluster,
         kind: seconds(0, INT_MAX),
         default: "600",
-        changes: Changes::Live,
-        doc: "Slots move by themselves when a shard has had too much of the load or of the data for so long. 0: never.",
+        mutability: Mutability::Live,
+        doc: "Sets how long a shard must have had too much of the load or data before slots are rebalanced automatically. 0 disables \
+         automatic rebalancing.",
     },
     Parameter {
         name: "replace-after",
         scope: Scope::Cluster,
         kind: seconds(0, INT_MAX),
         default: "300",
-        changes: Changes::Live,
-        doc: "A voter that is silent for so long loses its vote to a learner, unless a whole zone is silent. 0: never. See [placement](operate/placement.md).",
+        mutability: Mutability::Live,
+        doc: "Sets how long a voter must be unreachable before a learner replaces it. Voters are not replaced while a whole zone is \
+         unreachable. 0 disables replacement. See [placement](../operations/placement.md).",
     },
     Parameter {
         name: "shard-placement",
         scope: Scope::Cluster,
         kind: Kind::Enum(&["everywhere", "spread"]),
         default: "everywhere",
-        changes: Changes::Live,
-        doc: "`everywhere`: all nodes hold all shards. `spread`: each shard but the first is on `replication-factor` nodes, for [more data than one machine takes](operate/placement.md#more-data-than-one-machine-takes).",
+        mutability: Mutability::Live,
+        doc: "Determines which nodes store each shard. With `everywhere`, all nodes store all shards. With `spread`, each shard except \
+         shard 0 is stored on `replication-factor` nodes, for [data sets larger than one \
+         machine](../operations/placement.md#spread-shards-across-nodes).",
     },
     Parameter {
         name: "leader-zone",
         scope: Scope::Cluster,
         kind: Kind::Text,
         default: "",
-        changes: Changes::Live,
-        doc: "Voters of this zone lead, while they can. Empty: all voters do.",
+        mutability: Mutability::Live,
+        doc: "Specifies the zone whose voters are preferred as leaders while they are available. If empty, all voters are eligible.",
     },
     Parameter {
         name: "pipeline-order",
         scope: Scope::Node,
         kind: Kind::Enum(&["all", "slot"]),
         default: "all",
-        changes: Changes::Live,
-        doc: "With several shards, which of the commands that a client sends at once take effect in their order: `all`, as with one Redis, or those of one `slot`, as in Redis Cluster, which is [faster](SHARDS.md#pipelines-and-redirects).",
+        mutability: Mutability::Live,
+        doc: "Determines which pipelined commands take effect in order when there are several shards: `all` commands, as on a single \
+         Redis server, or only those in the same `slot`, as in Redis Cluster, which is \
+         [faster](../guides/sharding.md#pipelines-and-redirects).",
     },
     Parameter {
         name: "redirect",
         scope: Scope::Node,
         kind: Kind::Bool,
         default: "no",
-        changes: Changes::Live,
-        doc: "Whether new connections begin with `QUORATE REDIRECT ON`: they get MOVED for keys whose shard another node leads.",
+        mutability: Mutability::Live,
+        doc: "Starts new connections with `QUORATE REDIRECT ON`, so that they get MOVED for keys whose shard is led by another node.",
     },
-    // How values are kept.
+    // Encodings and script limits.
     Parameter {
         name: "hash-max-listpack-entries",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "512",
-        changes: Changes::Live,
-        doc: "Most fields of a hash that is kept in one piece, as OBJECT ENCODING shows it (`listpack`).",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of fields in a hash that uses the compact encoding (`listpack` in OBJECT ENCODING).",
     },
     Parameter {
         name: "hash-max-listpack-value",
         scope: Scope::Cluster,
         kind: bytes(0, GB),
         default: "64",
-        changes: Changes::Live,
-        doc: "Longest field or value in such a hash.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum length of a field or value in a hash that uses the `listpack` encoding.",
     },
     Parameter {
         name: "set-max-intset-entries",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "512",
-        changes: Changes::Live,
-        doc: "Most members of a set of integers that is kept in one sorted piece (`intset`).",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of members in a set of integers that uses the compact sorted encoding (`intset`).",
     },
     Parameter {
         name: "set-max-listpack-entries",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "128",
-        changes: Changes::Live,
-        doc: "Most members of another set that is kept in one piece (`listpack`).",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of members in any other set that uses the compact encoding (`listpack`).",
     },
     Parameter {
         name: "set-max-listpack-value",
         scope: Scope::Cluster,
         kind: bytes(0, GB),
         default: "64",
-        changes: Changes::Live,
-        doc: "Longest member of such a set.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum length of a member in a set that uses the `listpack` encoding.",
     },
     Parameter {
         name: "zset-max-listpack-entries",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "128",
-        changes: Changes::Live,
-        doc: "Most members of a sorted set that is kept in one piece (`listpack`).",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of members in a sorted set that uses the compact encoding (`listpack`).",
     },
     Parameter {
         name: "zset-max-listpack-value",
         scope: Scope::Cluster,
         kind: bytes(0, GB),
         default: "64",
-        changes: Changes::Live,
-        doc: "Longest member of such a sorted set.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum length of a member in a sorted set that uses the `listpack` encoding.",
     },
     Parameter {
         name: "list-max-listpack-size",
         scope: Scope::Cluster,
         kind: count(-5, INT_MAX),
         default: "-2",
-        changes: Changes::Live,
-        doc: "How large a list is until OBJECT ENCODING says `quicklist`: a number of elements, or -1 to -5 for 4, 8, 16, 32, 64 KiB.",
+        mutability: Mutability::Live,
+        doc: "Sets the size above which OBJECT ENCODING reports a list as `quicklist`: a number of elements, or -1 to -5 for 4, 8, 16, \
+         32 and 64 KiB.",
     },
     Parameter {
         name: "stream-node-max-bytes",
         scope: Scope::Cluster,
         kind: bytes(0, 4 * GB),
         default: "4096",
-        changes: Changes::Live,
-        doc: "How large a node of a stream may become; 0 is any size.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum size of one internal node of a stream. 0 means no limit.",
     },
     Parameter {
         name: "stream-node-max-entries",
         scope: Scope::Cluster,
         kind: count(0, INT_MAX),
         default: "100",
-        changes: Changes::Live,
-        doc: "How many entries a node of a stream may have; 0 is any number. XTRIM with `~` removes whole nodes.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of entries in one internal node of a stream. 0 means no limit. XTRIM with `~` removes only whole \
+         nodes.",
     },
     Parameter {
         name: "hll-sparse-max-bytes",
         scope: Scope::Cluster,
         kind: bytes(0, 64 << 10),
         default: "3000",
-        changes: Changes::Live,
-        doc: "Longest sparse HyperLogLog.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum size of a HyperLogLog that uses the sparse encoding.",
     },
     Parameter {
         name: "script-steps-max",
         scope: Scope::Cluster,
         kind: count(1_000_000, 100_000_000_000),
         default: "1000000000",
-        changes: Changes::Live,
-        doc: "What one run of a script or function may spend, in instructions of Lua; library functions and commands count in proportion to their work. A run that spends more ends with an error, at the same step on every node, which keeps what it has written. A billion take some seconds, for which other clients wait. If scripts hold others up, set it lower: SCRIPT KILL cannot end them.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of Lua instructions in one run of a script or function. Library functions and commands count in \
+         proportion to their work. A run that exceeds the limit fails at the same step on every node, and its writes so far are \
+         kept. A billion instructions take several seconds, during which other clients wait. Lower the limit if scripts block other \
+         clients, because SCRIPT KILL cannot stop them.",
     },
     Parameter {
         name: "script-memory-max",
         scope: Scope::Cluster,
         kind: bytes(64 * MB, 64 * GB),
         default: "1gb",
-        changes: Changes::Live,
-        doc: "What the interpreter of one run of a script or function may hold at a time. A run that asks for more gets the error \"not enough memory\" from Lua, at the same step on every node. Every node that holds the data needs as much for the time of the run.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum memory that the Lua interpreter may use in one run of a script or function. A run that needs more gets \
+         the Lua error \"not enough memory\" at the same step on every node. Every node that stores the data needs this much memory \
+         during the run.",
     },
     Parameter {
         name: "user-jobs-max",
         scope: Scope::Cluster,
         kind: count(1, 1_000_000_000),
         default: "10000000",
-        changes: Changes::Live,
-        doc: "How many jobs and sagas with CALL one user may have in one shard, over all queues. Finished ones count as long as their queue keeps them. Beyond it QADD and QSAGA answer OVERLOADED. It applies from level 7 on.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of jobs and sagas with CALL that one user may have in one shard, across all queues. Finished ones \
+         count for as long as their queue retains them. Beyond the limit, QADD and QSAGA fail with OVERLOADED. It applies from \
+         cluster version 7.",
     },
-    // Observing.
+    // Monitoring.
     Parameter {
         name: "notify-keyspace-events",
         scope: Scope::Cluster,
         kind: Kind::KeyspaceEvents,
         default: "",
-        changes: Changes::Live,
-        doc: "Which keyspace notifications are published, as letters: on channels of keys (`K`), of events (`E`); commands for all types (`g`), on strings (`$`), lists (`l`), sets (`s`), hashes (`h`), sorted sets (`z`), streams (`t`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). `d` is taken and means nothing; `m` (misses of reads) is refused: reads are not in the log. `S`, `T`, `I` and `V` are the channels of Redis 8.8 that name fields, too. Without a kind of channel nothing is published. Each node tells its own subscribers what it applies, all nodes the same.",
+        mutability: Mutability::Live,
+        doc: "Selects the keyspace notifications to publish, as a string of letters. The channel types are keyspace (`K`), keyevent \
+         (`E`), and the Redis 8.8 channels that also name fields (`S`, `T`, `I`, `V`); without a channel type nothing is published. \
+         The event classes are generic commands (`g`), strings (`$`), lists (`l`), sets (`s`), hashes (`h`), sorted sets (`z`), \
+         streams (`t`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). `d` is accepted but has no \
+         effect. `m` (key misses) is rejected, because reads are not in the log. Each node notifies its own subscribers as it \
+         applies the log, so all nodes publish the same events.",
     },
     Parameter {
         name: "slowlog-log-slower-than",
         scope: Scope::Node,
         kind: count(-1, i64::MAX),
         default: "10000",
-        changes: Changes::Live,
-        doc: "SLOWLOG notes commands of this node's clients that take this many microseconds; 0 notes all, -1 none.",
+        mutability: Mutability::Live,
+        doc: "Records commands of this node's clients in SLOWLOG if they take at least this many microseconds. 0 records all commands, \
+         and -1 none.",
     },
     Parameter {
         name: "slowlog-max-len",
         scope: Scope::Node,
         kind: count(0, i64::MAX),
         default: "128",
-        changes: Changes::Live,
-        doc: "How many commands SLOWLOG keeps.",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of entries in SLOWLOG.",
     },
     Parameter {
         name: "latency-monitor-threshold",
         scope: Scope::Node,
         kind: milliseconds(0, i64::MAX),
         default: "0",
-        changes: Changes::Live,
-        doc: "LATENCY notes what takes this long; 0 notes nothing.",
+        mutability: Mutability::Live,
+        doc: "Records events for the LATENCY command if they take at least this long. 0 disables the latency monitor.",
     },
     Parameter {
         name: "latency-tracking",
         scope: Scope::Node,
         kind: Kind::Bool,
         default: "yes",
-        changes: Changes::Live,
-        doc: "Whether the times of commands are counted for INFO latencystats and LATENCY HISTOGRAM.",
+        mutability: Mutability::Live,
+        doc: "Enables the per-command latency statistics of INFO latencystats and LATENCY HISTOGRAM.",
     },
     Parameter {
         name: "latency-tracking-info-percentiles",
         scope: Scope::Node,
         kind: Kind::Percentiles,
         default: "50 99 99.9",
-        changes: Changes::Live,
-        doc: "Which percentiles INFO latencystats shows.",
+        mutability: Mutability::Live,
+        doc: "Lists the percentiles that INFO latencystats reports.",
     },
-    // Logs of the process.
+    // Logging and tracing.
     Parameter {
         name: "loglevel",
         scope: Scope::Node,
         kind: Kind::Enum(LOGLEVEL),
         default: "notice",
-        changes: Changes::Live,
-        doc: "How much the node reports of its own work.",
+        mutability: Mutability::Live,
+        doc: "Sets the verbosity of the server log.",
     },
     Parameter {
         name: "log-format",
         scope: Scope::Node,
         kind: Kind::Enum(&["text", "json"]),
         default: "text",
-        changes: Changes::AtStart,
-        doc: "`json`: each line of the log is an object, for programs that gather logs.",
+        mutability: Mutability::AtStart,
+        doc: "Sets the format of the server log. With `json`, each line is a JSON object, for log collectors.",
     },
     Parameter {
         name: "log-levels",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::Live,
-        doc: "Levels of single parts of the program above `loglevel`, such as `quorate_replica=debug,openraft=info`.",
+        mutability: Mutability::Live,
+        doc: "Sets log levels for individual modules, on top of `loglevel`, such as `quorate_replica=debug,openraft=info`.",
     },
     Parameter {
         name: "otlp-endpoint",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "Where traces of writes go, by OTLP over HTTP: `http://collector:4318`. See [traces](operate/README.md#traces).",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the OpenTelemetry collector to which [traces](../operations/monitoring.md#traces) of writes are sent by OTLP \
+         over HTTP, such as `http://collector:4318`.",
     },
     Parameter {
         name: "otlp-every",
         scope: Scope::Node,
         kind: count(0, 1_000_000_000),
         default: "1000",
-        changes: Changes::AtStart,
-        doc: "Of so many batches of writes one is traced; 0: only those that clients have in traces of their own.",
+        mutability: Mutability::AtStart,
+        doc: "Traces one in this many write batches. 0 traces only the batches that belong to a client's own trace.",
     },
     Parameter {
         name: "logfile",
         scope: Scope::Node,
         kind: Kind::Text,
         default: "",
-        changes: Changes::AtStart,
-        doc: "File to which those reports are appended; empty is the standard error stream.",
+        mutability: Mutability::AtStart,
+        doc: "Specifies the file to which the server log is appended. If empty, the log goes to standard error.",
     },
 ];
 
-/// The parameter of this name, in any case.
+/// Looks up a parameter by name, ignoring case.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Parameter> {
     position_of(name).map(|at| &PARAMETERS[at])
 }
 
-/// Names that parameters had in earlier versions of Redis, and what they are called now.
+/// Names from earlier Redis versions, and their current names.
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("cluster-slave-no-failover", "cluster-replica-no-failover"),
     ("cluster-slave-validity-factor", "cluster-replica-validity-factor"),
@@ -1008,7 +1123,7 @@ pub(super) fn position_of(name: &str) -> Option<usize> {
     PARAMETERS.iter().position(|parameter| parameter.name.eq_ignore_ascii_case(name))
 }
 
-/// The name that was probably meant.
+/// The parameter name that `name` is probably a typo of.
 #[must_use]
 pub fn nearest(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
@@ -1016,7 +1131,7 @@ pub fn nearest(name: &str) -> Option<&'static str> {
         .iter()
         .map(|parameter| (strsim::damerau_levenshtein(parameter.name, &name), parameter.name))
         .min()
-        // Further away, it is another word and not a slip.
+        // A greater distance means a different word, not a typo.
         .filter(|(distance, nearest)| *distance <= (nearest.len() / 3).max(2))
         .map(|(_, nearest)| nearest)
 }

@@ -1,44 +1,42 @@
-//! Users as lines of a file have them: `user NAME RULE …`.
+//! ACL users defined in a configuration file: `user NAME RULE …`.
 //!
-//! Users belong to the cluster, and are in its log. Lines are for those that it begins with.
-
-use std::fmt::Write;
+//! Users are cluster-wide and stored in the replicated log. These lines define a cluster's initial users.
 
 use quorate_keyspace::acl::Acl;
 use sha2::{Digest, Sha256};
 
-/// One of them. No password is in it, only hashes.
+/// A parsed `user` line. Passwords are replaced by their hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserLine {
-    /// Its name.
+    /// The user name.
     pub name: Vec<u8>,
     /// Its rules, as ACL SETUSER takes them.
     pub rules: Vec<Vec<u8>>,
 }
 
 impl UserLine {
-    /// Reads `NAME RULE …`, as ACL LIST shows it behind the word `user`.
+    /// Parses `NAME RULE …`, the form that ACL LIST shows after the word `user`.
     ///
     /// # Errors
-    /// What is wrong, without the rules themselves: they may hold a password.
+    /// A message that omits anything that may be a password.
     pub fn parse(line: &[u8]) -> Result<Self, String> {
         let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        Self::of_words(words)
+        Self::from_words(words)
     }
 
-    /// The same from words.
-    pub(super) fn of_words<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Result<Self, String> {
+    /// Like `parse`, for a line that is already split into words.
+    pub(super) fn from_words<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Result<Self, String> {
         let name = words.next().ok_or("a user has a name")?.to_vec();
         let shown = String::from_utf8_lossy(&name).into_owned();
         let rules =
             join_selectors(words).ok_or_else(|| format!("user {shown}: a selector is not closed by )"))?;
         let line = Self { name, rules: rules.into_iter().map(without_password).collect() };
         let mut users = Acl::default();
-        line.put(&mut users).map_err(|why| format!("user {shown}: {}", line.redact(why)))?;
+        line.apply_to(&mut users).map_err(|why| format!("user {shown}: {}", line.redact(why)))?;
         Ok(line)
     }
 
-    /// Takes a refused word out of an error unless it is evidently a rule: it may be a password, or a part of one.
+    /// Removes a rejected word from an error unless it is clearly a rule, because it may be all or part of a password.
     fn redact(&self, why: String) -> String {
         let may_be_password = |rule: &&Vec<u8>| !rule.first().is_some_and(|first| b"+-~%&(".contains(first));
         self.rules.iter().filter(may_be_password).fold(why, |why, rule| {
@@ -49,16 +47,16 @@ impl UserLine {
         })
     }
 
-    /// The rules that make the user from anything: they begin with `reset`.
+    /// The rules prefixed with `reset`, so that the result does not depend on the user's previous state.
     pub fn all_rules(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&b"reset"[..]).chain(self.rules.iter().map(Vec::as_slice))
     }
 
-    /// Makes the user.
+    /// Creates or replaces the user in `users`.
     ///
     /// # Errors
-    /// Why that cannot be.
-    pub fn put(&self, users: &mut Acl) -> Result<(), String> {
+    /// The reason that a rule is invalid.
+    pub fn apply_to(&self, users: &mut Acl) -> Result<(), String> {
         let rules: Vec<&[u8]> = self.all_rules().collect();
         let text = |error: quorate_keyspace::acl::RuleError| {
             error.error().text().trim_start_matches("ERR ").to_owned()
@@ -67,25 +65,21 @@ impl UserLine {
     }
 }
 
-/// The hash of a password, as a rule of ACL SETUSER has it behind `#`.
+/// The SHA-256 hash of a password in hex, as it follows `#` in an ACL rule.
 #[must_use]
-pub fn hash_of(password: &[u8]) -> String {
-    Sha256::digest(password).iter().fold(String::with_capacity(64), |mut hex, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
+pub fn password_hash(password: &[u8]) -> String {
+    hex::encode(Sha256::digest(password))
 }
 
 fn without_password(rule: Vec<u8>) -> Vec<u8> {
     match &rule[..] {
-        [b'>', password @ ..] => format!("#{}", hash_of(password)).into_bytes(),
-        [b'<', password @ ..] => format!("!{}", hash_of(password)).into_bytes(),
+        [b'>', password @ ..] => format!("#{}", password_hash(password)).into_bytes(),
+        [b'<', password @ ..] => format!("!{}", password_hash(password)).into_bytes(),
         _ => rule,
     }
 }
 
-/// A selector in brackets is one rule, whatever spaces are in it. None: one stays open.
+/// Joins the words of each parenthesized selector into one rule. Returns `None` if a selector is not closed.
 pub(super) fn join_selectors<'a>(words: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Vec<u8>>> {
     let mut rules: Vec<Vec<u8>> = Vec::new();
     let mut is_open = false;
@@ -112,16 +106,16 @@ mod tests {
     #[test]
     fn a_line_is_a_user_without_its_password() {
         let line = UserLine::parse(b"app on >secret ~a:* +@read (~b* +set)").unwrap();
-        let password = format!("#{}", hash_of(b"secret"));
+        let password = format!("#{}", password_hash(b"secret"));
         let rules: [&[u8]; 5] = [b"on", password.as_bytes(), b"~a:*", b"+@read", b"(~b* +set)"];
         assert_eq!((&line.name[..], &line.rules[..]), (&b"app"[..], &rules.map(<[u8]>::to_vec)[..]));
         let mut users = Acl::default();
-        line.put(&mut users).unwrap();
-        // As ACL LIST shows it, it is the same again.
+        line.apply_to(&mut users).unwrap();
+        // The ACL LIST form parses to the same user.
         let shown = users.get(b"app").unwrap().line();
         let again = UserLine::parse(shown.strip_prefix(b"user ").unwrap()).unwrap();
         let mut others = Acl::default();
-        again.put(&mut others).unwrap();
+        again.apply_to(&mut others).unwrap();
         assert_eq!(others.get(b"app").unwrap().line(), shown);
     }
 

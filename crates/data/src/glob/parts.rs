@@ -1,42 +1,43 @@
-//! Matching in another way: the parts between `*` are searched for one after the other, each at the first place where it fits.
-//! A part without `?` and sets is searched for as any text. Any other one 64 bytes at a time (Shift-And: one bit for each
-//! byte of the part that everything up to here fits).
+//! The non-backtracking matcher. It splits the pattern at each `*` and finds the leftmost match of each part in turn.
+//!
+//! A literal part uses substring search. A part with `?` or classes uses the Shift-And algorithm, with one state bit per byte of the part
+//! and 64 bits per step.
 
 use memchr::memmem::Finder;
 
-use super::{Item, TooHard, each_of_set};
+use super::{Item, TooComplex, for_each_class_item};
 
-/// A pattern, taken to pieces at its `*`.
+/// A pattern, split at each `*`.
 pub(super) struct Parts {
-    /// What the text begins with.
+    /// The required prefix.
     first: Vec<Unit>,
-    /// What it has somewhere, in this order.
+    /// The parts that must occur in this order.
     middle: Vec<Part>,
-    /// What it ends with. None: there is no `*`.
+    /// The required suffix. `None` if the pattern has no `*`.
     last: Option<Vec<Unit>>,
 }
 
-/// What stands between two `*`.
+/// The stretch of a pattern between two `*`.
 struct Part {
-    /// So many bytes, whatever they are, in front and at the end.
+    /// The number of leading and of trailing `?`.
     before: usize,
     after: usize,
     core: Core,
 }
 
-/// A part without what matches anything at its ends.
+/// A part without its leading and trailing `?`.
 enum Core {
     Nothing,
     Text(Finder<'static>),
-    Mixed(Mixed),
+    ShiftAnd(ShiftAnd),
 }
 
-/// What matches one byte.
+/// A pattern element that matches one byte.
 #[derive(Clone)]
 enum Unit {
     Any,
     Byte(u8),
-    /// One bit for each byte that it holds.
+    /// A character class, as a bitmap of 256 bits.
     Set(Box<[u64; 4]>),
 }
 
@@ -59,15 +60,15 @@ impl Parts {
         Self { first, middle, last }
     }
 
-    /// Whether they match a text, which is not empty. Takes off `steps` what is taken.
-    pub(super) fn matches(&self, text: &[u8], steps: &mut usize) -> Result<bool, TooHard> {
+    /// Whether the pattern matches a non-empty text. Subtracts the steps taken from `steps`.
+    pub(super) fn matches(&self, text: &[u8], steps: &mut usize) -> Result<bool, TooComplex> {
         let Self { first, middle, last } = self;
-        let Some(last) = last else { return Ok(fits_at(first, text) && first.len() == text.len()) };
-        if first.len() + last.len() > text.len() || !fits_at(first, text) {
+        let Some(last) = last else { return Ok(matches_prefix(first, text) && first.len() == text.len()) };
+        if first.len() + last.len() > text.len() || !matches_prefix(first, text) {
             return Ok(false);
         }
         let (mut rest, end) = text[first.len()..].split_at(text.len() - first.len() - last.len());
-        if !fits_at(last, end) {
+        if !matches_prefix(last, end) {
             return Ok(false);
         }
         for part in middle {
@@ -80,10 +81,10 @@ impl Parts {
     }
 }
 
-/// How long the longest part of a pattern is that has to be searched for bit by bit.
+/// The length of the longest part that needs Shift-And.
 pub(super) fn longest_mixed(pattern: &[u8]) -> usize {
     let parts = split(pattern, false);
-    // The first and the last one are not searched for.
+    // The first and the last part are anchored and need no search.
     let middle = parts.get(1..parts.len() - 1).unwrap_or_default();
     let len = |part: &Vec<Unit>| {
         let (core, _, _) = core_of(part);
@@ -92,7 +93,7 @@ pub(super) fn longest_mixed(pattern: &[u8]) -> usize {
     middle.iter().map(len).max().unwrap_or(0)
 }
 
-/// A part without what matches anything at its ends, and how much of that there is in front and behind.
+/// Strips the leading and trailing `?` from a part. Returns the rest and the two counts.
 fn core_of(units: &[Unit]) -> (&[Unit], usize, usize) {
     let is_any = |unit: &&Unit| matches!(unit, Unit::Any);
     let before = units.iter().take_while(is_any).count();
@@ -107,32 +108,32 @@ impl Part {
         let core = match text.collect::<Option<Vec<u8>>>() {
             Some(text) if text.is_empty() => Core::Nothing,
             Some(text) => Core::Text(Finder::new(&text).into_owned()),
-            None => Core::Mixed(Mixed::new(core)),
+            None => Core::ShiftAnd(ShiftAnd::new(core)),
         };
         Self { before, after, core }
     }
 
-    /// Where the first place ends at which this part fits.
-    fn find_end(&self, text: &[u8], steps: &mut usize) -> Result<Option<usize>, TooHard> {
+    /// Returns the end of the leftmost match of this part.
+    fn find_end(&self, text: &[u8], steps: &mut usize) -> Result<Option<usize>, TooComplex> {
         let Some(rest) = text.get(self.before..) else { return Ok(None) };
         let end = match &self.core {
             Core::Nothing => Some(0),
             Core::Text(finder) => finder.find(rest).map(|at| at + finder.needle().len()),
-            Core::Mixed(mixed) => mixed.find_end(rest, steps)?,
+            Core::ShiftAnd(mixed) => mixed.find_end(rest, steps)?,
         };
         Ok(end.map(|end| self.before + end + self.after).filter(|end| *end <= text.len()))
     }
 }
 
-/// What is searched for bit by bit.
-struct Mixed {
+/// A Shift-And searcher for a part that contains `?` or classes.
+struct ShiftAnd {
     len: usize,
     words: usize,
-    /// For each byte: one bit for each unit that it fits.
+    /// For each byte value, a mask of the units that match it.
     fits: Vec<u64>,
 }
 
-impl Mixed {
+impl ShiftAnd {
     fn new(units: &[Unit]) -> Self {
         let words = units.len().div_ceil(64);
         let mut fits = vec![0_u64; 256 * words];
@@ -146,18 +147,18 @@ impl Mixed {
         Self { len: units.len(), words, fits }
     }
 
-    fn find_end(&self, text: &[u8], steps: &mut usize) -> Result<Option<usize>, TooHard> {
+    fn find_end(&self, text: &[u8], steps: &mut usize) -> Result<Option<usize>, TooComplex> {
         let words = self.words;
         if self.len > text.len() {
             return Ok(None);
         }
         let last = 1 << ((self.len - 1) % 64);
-        // One bit for each unit: everything up to it fits what ends here.
+        // Bit i is set if units 0 to i match the text that ends here.
         let mut state = vec![0_u64; words];
         for (at, byte) in text.iter().enumerate() {
             *steps = steps.checked_sub(words).ok_or_else(|| {
                 *steps = 0;
-                TooHard
+                TooComplex
             })?;
             let fits = &self.fits[usize::from(*byte) * words..][..words];
             let mut carry = 1;
@@ -174,7 +175,7 @@ impl Mixed {
     }
 }
 
-/// The parts between `*`.
+/// Splits the pattern at each `*`.
 fn split(pattern: &[u8], ignore_case: bool) -> Vec<Vec<Unit>> {
     let literal = |byte: u8| match ignore_case && byte.is_ascii_alphabetic() {
         true => set_of(|bits| {
@@ -215,11 +216,11 @@ fn set_of(fill: impl FnOnce(&mut [u64; 4])) -> Unit {
     Unit::Set(bits)
 }
 
-/// The set behind a `[`, and its width.
+/// Parses the class after a `[`. Also returns its length.
 fn parse_set(set: &[u8], ignore_case: bool) -> (Unit, usize) {
     let fold = |byte: u8| if ignore_case { byte.to_ascii_lowercase() } else { byte };
     let (mut named, mut escaped) = ([0; 4], [0; 4]);
-    let (negated, width) = each_of_set(set, |item| match item {
+    let (negated, width) = for_each_class_item(set, |item| match item {
         Item::Byte(byte) => add(&mut named, fold(byte)),
         Item::Escaped(byte) => add(&mut escaped, byte),
         Item::Range(low, high) => (fold(low)..=fold(high)).for_each(|byte| add(&mut named, byte)),
@@ -233,7 +234,7 @@ fn parse_set(set: &[u8], ignore_case: bool) -> (Unit, usize) {
     (all, width)
 }
 
-/// Whether the text begins with this.
-fn fits_at(part: &[Unit], text: &[u8]) -> bool {
+/// Whether `part` matches a prefix of `text`.
+fn matches_prefix(part: &[Unit], text: &[u8]) -> bool {
     part.len() <= text.len() && part.iter().zip(text).all(|(unit, byte)| unit.fits(*byte))
 }

@@ -1,16 +1,16 @@
-//! The 80-bit extended float in software: what INCRBYFLOAT and HINCRBYFLOAT compute with (R12).
+//! Software emulation of 80-bit extended floats, for INCRBYFLOAT and HINCRBYFLOAT (R12).
 //!
-//! Redis adds with C's `long double`, which on x86-64 is the x87 format with 64 bits of mantissa, and prints
-//! with 17 decimals. That is why 0.1 + 0.2 is 0.3 there, and why a `double` would not do.
+//! Redis adds in C's `long double`, which on x86-64 is the x87 format with a 64-bit mantissa, and prints 17 decimals. That is why 0.1 + 0.2
+//! gives 0.3 in Redis. A `double` would give a different reply.
 
 use num_bigint::BigUint;
 
 use super::rounding::{EXTENDED80, Rounded, round, round_scanned};
 use super::scan::{Magnitude, scan};
 
-/// Longest text read as an extended float, in bytes (Redis's buffer of 5 KiB with its terminator).
+/// The maximum text length of an extended float, in bytes: Redis's 5 KiB buffer minus the terminator.
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
-/// Decimals printed before trailing zeros go.
+/// The number of decimals printed, before trailing zeros are stripped.
 const DECIMALS: usize = 17;
 const DECIMALS_SCALE: u128 = 10u128.pow(DECIMALS as u32);
 
@@ -24,11 +24,11 @@ pub enum Extended {
     },
     /// `±mantissa × 2^exponent`; the mantissa's leading bit is set unless the number is zero or denormal.
     Finite {
-        /// The sign; zero has one too.
+        /// The sign. Zero is signed too.
         negative: bool,
         /// 64 bits, the leading one explicit.
         mantissa: u64,
-        /// Of the mantissa's last bit.
+        /// The exponent of the lowest mantissa bit.
         exponent: i32,
     },
 }
@@ -42,7 +42,7 @@ pub enum IncrementError {
     NotFinite,
 }
 
-/// Adds two texts as INCRBYFLOAT does and gives the text of the sum.
+/// Adds two numbers given as text, as INCRBYFLOAT does, and returns the text of the sum.
 ///
 /// # Errors
 /// See [`IncrementError`].
@@ -57,11 +57,9 @@ impl Extended {
     /// The largest finite number.
     pub const MAX: Self = Self::Finite { negative: false, mantissa: u64::MAX, exponent: 16320 };
 
-    /// Reads what C's `strtold` reads, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf`,
-    /// `infinity`.
+    /// Parses what C's `strtold` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and `infinity`.
     ///
-    /// `None` for NaN, blanks, trailing text, an overflow, an underflow to zero, and texts of 5120 bytes or
-    /// more.
+    /// Returns `None` for NaN, whitespace, trailing text, overflow, underflow to zero, and texts of 5120 bytes or more.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         if text.len() > TEXT_BYTES_MAX {
@@ -109,7 +107,7 @@ impl Extended {
         }
     }
 
-    /// The text Redis shows: 17 decimals, rounded half to even, without trailing zeros; `None` when infinite.
+    /// Formats the number as Redis does: 17 decimals, rounded half to even, without trailing zeros. `None` if it is infinite.
     #[must_use]
     pub fn format_human(self) -> Option<String> {
         let Self::Finite { negative, mantissa, exponent } = self else {
@@ -158,15 +156,15 @@ impl Extended {
 
 /// Adds `small` to `large`, whose magnitude is not smaller.
 fn add_finite(large: (bool, u64, i32), small: (bool, u64, i32)) -> Extended {
-    /// Room below the larger mantissa: one bit stays free above it for the carry.
+    /// The extra bits below the larger mantissa. One bit above it stays free for the carry.
     const GUARD_BITS: u32 = 63;
     let (negative, large_mantissa, large_exponent) = large;
     let (small_negative, small_mantissa, small_exponent) = small;
     let distance = large_exponent.abs_diff(small_exponent);
     let wide_large = u128::from(large_mantissa) << GUARD_BITS;
     let wide_small = u128::from(small_mantissa) << GUARD_BITS;
-    // What falls off the end is kept as a set last bit. More than 60 guard bits remain above it after any
-    // cancellation it takes part in, so it decides ties and nothing else.
+    // Bits that are shifted out become a sticky bit. More than 60 guard bits remain above it after any cancellation, so it only breaks
+    // ties.
     let mut shifted = wide_small.checked_shr(distance).unwrap_or(0);
     if small_mantissa != 0 && distance > wide_small.trailing_zeros() {
         shifted |= 1;
@@ -179,7 +177,7 @@ fn add_finite(large: (bool, u64, i32), small: (bool, u64, i32)) -> Extended {
     match round(EXTENDED80, sum, large_exponent - GUARD_BITS as i32, false) {
         Rounded::Finite { mantissa, exponent } => Extended::Finite { negative, mantissa, exponent },
         Rounded::Overflow => Extended::Infinite { negative },
-        Rounded::Underflow => unreachable!("a sum of numbers is a multiple of the smallest number"),
+        Rounded::Underflow => unreachable!("a sum is a multiple of the smallest denormal number"),
     }
 }
 

@@ -1,16 +1,15 @@
-//! `double` as Redis reads it in arguments and writes it in replies.
+//! Parsing and formatting of `double`, as Redis does it for arguments and replies.
 
 use super::rounding::{BINARY64, Rounded, round_scanned};
 use super::scan::{Magnitude, scan};
 
-/// Longest hexadecimal text read as a `double`, in bytes. Redis has no limit; nobody writes more by hand, and
-/// rounding costs the square of the length.
+/// The maximum length of a hexadecimal `double`, in bytes. Redis has no limit, but rounding takes quadratic time, and real inputs are far
+/// shorter.
 const HEXADECIMAL_BYTES_MAX: usize = 5 * 1024;
 
-/// Reads what C's `strtod` reads, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf`, `infinity`.
+/// Parses what C's `strtod` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and `infinity`.
 ///
-/// `None` for NaN, blanks, trailing text, an overflow, and an underflow to zero: `ERR value is not a valid
-/// float`.
+/// Returns `None` for NaN, whitespace, trailing text, overflow, and underflow to zero (`ERR value is not a valid float`).
 #[must_use]
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let scanned = scan(text)?;
@@ -29,8 +28,7 @@ fn parse_decimal(text: &[u8]) -> Option<f64> {
 }
 
 fn parse_hexadecimal(text_bytes: usize, magnitude: &Magnitude<'_>) -> Option<f64> {
-    /// Of the stored exponent: it counts from the smallest denormal number's, which shares the first normal
-    /// one's.
+    /// The implicit leading bit of a normal number. Denormal numbers lack it, and share the exponent of the smallest normal number.
     const HIDDEN_BIT: u64 = 1 << 52;
     if text_bytes > HEXADECIMAL_BYTES_MAX {
         return None;
@@ -48,12 +46,12 @@ fn parse_hexadecimal(text_bytes: usize, magnitude: &Magnitude<'_>) -> Option<f64
     }
 }
 
-/// The text Redis 7.2 replies with: the fewest digits that read back as the same number.
+/// Formats a number as Redis 7.2 does: with the fewest digits that parse back to the same number.
 ///
-/// Integers within ±2^62 are written in full. Elsewhere the notation is scientific when it is much shorter.
+/// Integers within ±2^62 are written in full. Other numbers use scientific notation if that is much shorter.
 #[must_use]
 pub fn format_f64(number: f64) -> String {
-    /// Beyond it Redis does not try whether a number is an integer.
+    /// Redis does not test larger numbers for being integers.
     const INTEGER_MAX: f64 = (1u64 << 62) as f64;
     if let Some(text) = format_special(number) {
         return text;
@@ -72,7 +70,7 @@ pub fn format_f64_17g(number: f64) -> String {
     format_g(number, 17)
 }
 
-/// The text of C's `%.*g` with that many digits, at least one, with Redis's names for infinity and NaN.
+/// The text of C's `%.*g` with a precision of `digits` (at least 1), with Redis's names for infinity and NaN.
 #[must_use]
 pub fn format_g(number: f64, digits: usize) -> String {
     if let Some(text) = format_special(number) {
@@ -109,14 +107,14 @@ struct Decimal {
 }
 
 impl Decimal {
-    /// Reads the standard library's `{:e}`.
+    /// Parses the output of the standard library's `{:e}`.
     fn new(scientific: &str) -> Self {
         let (digits, exponent) = scientific.split_once('e').expect("{:e} writes an exponent");
         let exponent = exponent.parse().expect("{:e} writes a decimal exponent");
         Self { digits: digits.replace('.', ""), exponent }
     }
 
-    /// Redis's choice of notation for shortest digits.
+    /// Chooses between positional and scientific notation as Redis does.
     fn format_short(&self) -> String {
         let count = self.digits.len() as i32;
         // Powers of ten after the last digit.

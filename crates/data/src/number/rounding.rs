@@ -17,10 +17,10 @@ pub(super) struct Format {
 
 /// `double`.
 pub(super) const BINARY64: Format = Format { mantissa_bits: 53, exponent_min: -1074, exponent_max: 971 };
-/// The 80-bit format of the x87: `long double` where most Redis servers run.
+/// The 80-bit x87 format, which is `long double` on the platform of most Redis servers.
 pub(super) const EXTENDED80: Format = Format { mantissa_bits: 64, exponent_min: -16445, exponent_max: 16320 };
 
-/// What rounding leaves of a number that is not zero.
+/// The result of rounding a non-zero number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rounded {
     /// Smaller than half of the smallest number.
@@ -31,15 +31,15 @@ pub(super) enum Rounded {
     Overflow,
 }
 
-/// Rounds `mantissa × 2^exponent`; `sticky` says that a positive amount below one unit was cut off.
+/// Rounds `mantissa × 2^exponent`. `sticky` means that a positive amount below one unit was truncated.
 ///
-/// A caller that sets `sticky` gives at least two bits more than the format keeps.
+/// A caller that sets `sticky` must pass at least 2 more bits than the format holds.
 pub(super) fn round(format: Format, mantissa: u128, exponent: i32, sticky: bool) -> Rounded {
     assert!(mantissa != 0, "zero has no leading bit to round at");
     let bits = (u128::BITS - mantissa.leading_zeros()) as i32;
     let surplus = (bits - format.mantissa_bits).max(format.exponent_min - exponent);
     if surplus <= 0 {
-        assert!(!sticky, "bits were cut that the format could have kept");
+        assert!(!sticky, "bits were truncated that the format could have kept");
         let raised = (format.mantissa_bits - bits).min(exponent - format.exponent_min);
         return finite(format, mantissa << raised, exponent - raised);
     }
@@ -77,7 +77,8 @@ pub(super) fn round_scanned(format: Format, magnitude: &Magnitude<'_>) -> Rounde
     let significant = digits.iter().rposition(|digit| *digit != b'0').map_or(0, |last| last + 1);
     let places = fraction.len() as i64 - (digits.len() - significant) as i64;
     let radix = if *hexadecimal { 16 } else { 10 };
-    let number = BigUint::parse_bytes(&digits[..significant], radix).expect("the scanner takes only digits");
+    let number =
+        BigUint::parse_bytes(&digits[..significant], radix).expect("the scanner accepts only digits");
     if *hexadecimal {
         round_ratio(format, &number, &BigUint::from(1u8), exponent - 4 * places)
     } else {
@@ -87,7 +88,7 @@ pub(super) fn round_scanned(format: Format, magnitude: &Magnitude<'_>) -> Rounde
 
 /// Rounds `number × 10^exponent`, where `number` has `digits` decimal digits.
 fn round_decimal(format: Format, number: &BigUint, digits: usize, exponent: i64) -> Rounded {
-    // No power of ten is computed for what no format of at most 16 bits of exponent can hold.
+    // Skip computing the power of ten if the number is out of range for any format with at most 16 exponent bits.
     let magnitude = exponent + digits as i64;
     if magnitude > 5_000 {
         return Rounded::Overflow;
@@ -105,7 +106,7 @@ fn round_decimal(format: Format, number: &BigUint, digits: usize, exponent: i64)
 
 /// Rounds `numerator / denominator × 2^exponent`.
 fn round_ratio(format: Format, numerator: &BigUint, denominator: &BigUint, exponent: i64) -> Rounded {
-    // Enough quotient bits to round by, and few enough for 128 bits.
+    // Enough quotient bits for rounding, and few enough to fit a `u128`.
     const QUOTIENT_BITS: i64 = 100;
     let lifted = QUOTIENT_BITS - (numerator.bits() as i64 - denominator.bits() as i64);
     let (numerator, denominator) = if lifted >= 0 {

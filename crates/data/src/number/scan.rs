@@ -1,4 +1,4 @@
-//! The grammar of C's `strtod`, of which Redis takes all but blanks, trailing text and NaN.
+//! The grammar of C's `strtod`. Redis accepts all of it except whitespace, trailing text and NaN.
 
 /// Exponents beyond this are infinite or zero in every format; clamping keeps the arithmetic in range.
 const EXPONENT_MAX: i64 = 1 << 40;

@@ -1,35 +1,35 @@
-//! What stands around values in a file of Redis.
+//! The framing of RDB files: opcodes, the checksum, and a writer.
 
 use super::{CRC, FOOTER_LEN, Version, lzf, save};
 use crate::value::Value;
 
-/// What may stand in a file in the place of a value's type.
+/// The opcodes that can appear in place of a type byte.
 pub mod opcode {
-    /// Sizes of a slot.
+    /// Size hints for a slot.
     pub const SLOT_INFO: u8 = 244;
-    /// The source of a library.
+    /// The source code of a function library.
     pub const FUNCTION: u8 = 245;
-    /// What a module keeps beside keys.
+    /// Auxiliary data of a module.
     pub const MODULE_AUX: u8 = 247;
-    /// For how long the next key was not used.
+    /// The LRU idle time of the next key.
     pub const IDLE: u8 = 248;
-    /// How often it was.
+    /// The LFU frequency of the next key.
     pub const FREQUENCY: u8 = 249;
-    /// A name and a text.
+    /// An auxiliary field: a name and a value.
     pub const AUX: u8 = 250;
-    /// Sizes of a database.
-    pub const SIZES: u8 = 251;
-    /// The deadline of the next key.
-    pub const DEADLINE_MS: u8 = 252;
-    /// The same in seconds.
-    pub const DEADLINE_S: u8 = 253;
-    /// The database of the next keys.
+    /// Size hints for a database (`RESIZEDB` in Redis).
+    pub const RESIZEDB: u8 = 251;
+    /// The expiry time of the next key, in milliseconds.
+    pub const EXPIRETIME_MS: u8 = 252;
+    /// The expiry time of the next key, in seconds.
+    pub const EXPIRETIME: u8 = 253;
+    /// Selects the database of the following keys.
     pub const SELECT: u8 = 254;
-    /// Only the checksum follows.
+    /// The end of the file. Only the checksum follows.
     pub const END: u8 = 255;
 }
 
-/// The checksum of a file so far.
+/// The running CRC-64 of a file.
 #[derive(Clone)]
 pub struct Checksum(crc::Digest<'static, u64, crc::Table<16>>);
 
@@ -40,18 +40,18 @@ impl Default for Checksum {
 }
 
 impl Checksum {
-    /// Takes in the next bytes.
+    /// Adds the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// Of all so far.
+    /// The checksum of all bytes so far.
     pub fn value(&self) -> u64 {
         self.0.clone().finalize()
     }
 }
 
-/// Writes a file of version 11, piece by piece. Its length does not depend on the order of the keys.
+/// Writes an RDB file of version 11 incrementally. The length of the file does not depend on the order of the keys.
 pub struct Writer {
     out: Vec<u8>,
     checksum: Checksum,
@@ -64,42 +64,42 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Appends a name and a text. Servers pass over names that they do not know.
+    /// Appends an auxiliary field. Servers ignore names that they do not know.
     pub fn aux(&mut self, name: &str, text: &[u8]) {
         self.out.push(opcode::AUX);
         save::put_blob(&mut self.out, name.as_bytes());
         save::put_blob(&mut self.out, text);
     }
 
-    /// Appends a library of functions.
+    /// Appends a function library.
     pub fn function(&mut self, source: &[u8]) {
         self.out.push(opcode::FUNCTION);
         save::put_blob(&mut self.out, source);
     }
 
-    /// Appends a key. A deadline of 0 is none.
-    pub fn key(&mut self, db: usize, key: &[u8], value: &Value, deadline_ms: u64) {
+    /// Appends a key. An expiry time of 0 means no TTL.
+    pub fn key(&mut self, db: usize, key: &[u8], value: &Value, expires_at_ms: u64) {
         self.out.push(opcode::SELECT);
         save::put_length(&mut self.out, db as u64);
-        if deadline_ms != 0 {
-            self.out.push(opcode::DEADLINE_MS);
-            self.out.extend_from_slice(&deadline_ms.to_le_bytes());
+        if expires_at_ms != 0 {
+            self.out.push(opcode::EXPIRETIME_MS);
+            self.out.extend_from_slice(&expires_at_ms.to_le_bytes());
         }
         let begin = self.out.len();
         save::put_blob(&mut self.out, key);
         let kind_at = self.out.len();
         save::put_value(&mut self.out, value, Version::V11);
-        // The type stands before the key.
+        // In a file, the type byte precedes the key.
         self.out[begin..=kind_at].rotate_right(1);
     }
 
-    /// What was appended since the last call.
+    /// Returns the bytes appended since the last call.
     pub fn take(&mut self) -> Vec<u8> {
         self.checksum.update(&self.out);
         std::mem::take(&mut self.out)
     }
 
-    /// The rest of the file.
+    /// Ends the file and returns its remaining bytes.
     pub fn finish(mut self) -> Vec<u8> {
         self.out.push(opcode::END);
         let mut rest = self.take();
@@ -108,7 +108,7 @@ impl Writer {
     }
 }
 
-/// A value as it stands in a file of this version, as a payload for RESTORE.
+/// Wraps a value from an RDB file of `version` into a RESTORE payload.
 pub fn payload(kind: u8, value: &[u8], version: u16) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + value.len() + FOOTER_LEN);
     out.push(kind);
@@ -118,12 +118,12 @@ pub fn payload(kind: u8, value: &[u8], version: u16) -> Vec<u8> {
     out
 }
 
-/// A packed string, if it has this length.
-pub fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    lzf::unpack(packed, len)
+/// Decompresses an LZF string. `None` if it is invalid or does not expand to `len` bytes.
+pub fn decompress(packed: &[u8], len: usize) -> Option<Vec<u8>> {
+    lzf::decompress(packed, len)
 }
 
-/// A hash as Redis packed it before 2.6, as a value of the plain type of hashes.
+/// Converts a zipmap, the hash encoding before Redis 2.6, to the body of a plain RDB hash.
 pub fn hash_of_zipmap(zipmap: &[u8]) -> Option<Vec<u8>> {
     let (mut rest, mut strings) = (zipmap.get(1..)?, Vec::new());
     loop {

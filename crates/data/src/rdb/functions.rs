@@ -1,14 +1,16 @@
-//! Libraries of functions: one after the other, and the footer of every payload.
+//! The payload of FUNCTION DUMP: a sequence of libraries, followed by the usual footer.
 
 use std::borrow::Cow;
 
-use super::{Refused, Version, check_footer, put_footer, reader::Reader, save};
-use crate::{level::Behaviour, rules::Rules};
+use super::reader::Reader;
+use super::{PayloadError, Version, check_footer, put_footer, save};
+use crate::encodings::EncodingRules;
+use crate::level::Behaviour;
 
-/// Stands before the source of a library.
+/// The opcode before the source code of each library.
 const FUNCTION: u8 = 245;
 
-/// Sources as a payload.
+/// Serializes the source code of function libraries.
 pub fn dump_functions<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for source in sources {
@@ -19,15 +21,15 @@ pub fn dump_functions<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     out
 }
 
-/// The sources in a payload.
+/// Returns the source code of each library in a payload.
 pub fn restore_functions<'a>(
     payload: &'a [u8],
-    rules: &Rules,
+    rules: &EncodingRules,
     level: &Behaviour,
-) -> Result<Vec<Cow<'a, [u8]>>, Refused> {
-    let (body, _) = check_footer(payload, rules.skips_checksums, level).ok_or(Refused::Footer)?;
-    let mut reader = Reader::new(body, level.limits_unpacking);
-    take_sources(&mut reader).ok_or_else(|| Refused::by(&reader))
+) -> Result<Vec<Cow<'a, [u8]>>, PayloadError> {
+    let (body, _) = check_footer(payload, rules.skips_checksums, level).ok_or(PayloadError::Footer)?;
+    let mut reader = Reader::new(body, level.limits_decompression);
+    take_sources(&mut reader).ok_or_else(|| PayloadError::from_reader(&reader))
 }
 
 fn take_sources<'a>(reader: &mut Reader<'a>) -> Option<Vec<Cow<'a, [u8]>>> {

@@ -1,36 +1,28 @@
-//! Values from bytes.
+//! Deserialization of RDB values.
 
 use std::ops::Deref;
 
 use smallvec::SmallVec;
 
-use super::{
-    Family, kind,
-    reader::Reader,
-    save, stream,
-    timed::{self, Form},
-    ziplist,
-};
-use crate::{
-    level::Behaviour,
-    listpack::{self, Element, Text},
-    number::parse_f64,
-    rules::Rules,
-    small_bytes::SmallBytes,
-    types::{
-        hash::Hash,
-        list::List,
-        set::Set,
-        sorted_set::{Scored, SortedSet},
-        string::Str,
-    },
-    value::Value,
-};
+use super::member_ttl::{self, TtlFormat};
+use super::reader::Reader;
+use super::{Family, kind, save, stream, ziplist};
+use crate::encodings::EncodingRules;
+use crate::level::Behaviour;
+use crate::listpack::{self, Element, Text};
+use crate::number::parse_f64;
+use crate::small_bytes::SmallBytes;
+use crate::types::hash::Hash;
+use crate::types::list::List;
+use crate::types::set::Set;
+use crate::types::sorted_set::{ScoredMember, SortedSet};
+use crate::types::string::Str;
+use crate::value::Value;
 
-/// The value that the bytes begin with. Never an empty one, apart from a stream.
+/// Reads a type byte and a value. Rejects empty collections, except streams.
 pub(super) fn take_value(
     reader: &mut Reader<'_>,
-    rules: &Rules,
+    rules: &EncodingRules,
     family: Family,
     level: &Behaviour,
 ) -> Option<Value> {
@@ -42,47 +34,55 @@ pub(super) fn take_value(
         kind::LIST_QUICKLIST_2 => take_quicklist(reader, rules, true)?.into(),
         kind::SET => take_set(reader, rules)?.into(),
         kind::SET_INTSET => set_of_ints(&ziplist::ints(&reader.container()?)?, rules)?.into(),
-        kind::SET_LISTPACK => set_of_elements(&pack(&reader.container()?)?, rules)?.into(),
+        kind::SET_LISTPACK => set_of_elements(&listpack_elements(&reader.container()?)?, rules)?.into(),
         kind::HASH => take_hash(reader, rules)?.into(),
         kind::HASH_ZIPLIST => hash_of(&ziplist::elements(&reader.container()?)?, rules)?.into(),
-        kind::HASH_LISTPACK => hash_of(&pack(&reader.container()?)?, rules)?.into(),
+        kind::HASH_LISTPACK => hash_of(&listpack_elements(&reader.container()?)?, rules)?.into(),
         kind::SORTED_SET => take_sorted_set(reader, rules, Reader::double_as_text)?.into(),
         kind::SORTED_SET_2 => take_sorted_set(reader, rules, Reader::double)?.into(),
         kind::SORTED_SET_ZIPLIST => sorted_set_of(&ziplist::elements(&reader.container()?)?, rules)?.into(),
-        kind::SORTED_SET_LISTPACK => sorted_set_of(&pack(&reader.container()?)?, rules)?.into(),
+        kind::SORTED_SET_LISTPACK => sorted_set_of(&listpack_elements(&reader.container()?)?, rules)?.into(),
         version @ (kind::STREAM | kind::STREAM_2 | kind::STREAM_3) => {
             stream::take(reader, version, level)?.into()
         }
-        later => take_later(reader, rules, family, later, level)?,
+        later => take_newer_type(reader, rules, family, later, level)?,
     };
     Some(value)
 }
 
-/// A type that has come since Redis 7.2.
-fn take_later(
+/// Reads a value of a type added after Redis 7.2.
+fn take_newer_type(
     reader: &mut Reader<'_>,
-    rules: &Rules,
+    rules: &EncodingRules,
     family: Family,
     kind: u8,
     level: &Behaviour,
 ) -> Option<Value> {
     use Family::{Redis, Valkey};
     match (family, kind) {
-        (Redis, kind::HASH_TIMED_EARLY) => timed::take(reader, rules, Hash::default(), Form::InFront),
-        (Redis, kind::HASH_LISTPACK_TIMED_EARLY) => timed::take(reader, rules, Hash::default(), Form::Packed),
-        (Redis, kind::HASH_TIMED) => timed::take(reader, rules, Hash::default(), Form::FromEarliest),
-        (Redis, kind::HASH_LISTPACK_TIMED) => {
-            timed::take(reader, rules, Hash::default(), Form::EarliestAndPacked)
+        (Redis, kind::HASH_TTL_EARLY) => {
+            member_ttl::take(reader, rules, Hash::default(), TtlFormat::Prefixed)
         }
-        (Redis, kind::SET_TIMED) => timed::take(reader, rules, Set::default(), Form::FromEarliest),
-        (Redis, kind::SET_LISTPACK_TIMED) => {
-            timed::take(reader, rules, Set::default(), Form::EarliestAndPacked)
+        (Redis, kind::HASH_LISTPACK_TTL_EARLY) => {
+            member_ttl::take(reader, rules, Hash::default(), TtlFormat::Packed)
         }
-        (Redis, kind::SORTED_SET_TIMED) => {
-            timed::take(reader, rules, SortedSet::default(), Form::FromEarliest)
+        (Redis, kind::HASH_TTL) => member_ttl::take(reader, rules, Hash::default(), TtlFormat::FromEarliest),
+        (Redis, kind::HASH_LISTPACK_TTL) => {
+            member_ttl::take(reader, rules, Hash::default(), TtlFormat::EarliestAndPacked)
         }
-        (Valkey, kind::VALKEY_HASH_TIMED) => timed::take(reader, rules, Hash::default(), Form::Behind),
-        (Valkey, kind::VALKEY_SET_TIMED) => timed::take(reader, rules, Set::default(), Form::Behind),
+        (Redis, kind::SET_TTL) => member_ttl::take(reader, rules, Set::default(), TtlFormat::FromEarliest),
+        (Redis, kind::SET_LISTPACK_TTL) => {
+            member_ttl::take(reader, rules, Set::default(), TtlFormat::EarliestAndPacked)
+        }
+        (Redis, kind::SORTED_SET_TTL) => {
+            member_ttl::take(reader, rules, SortedSet::default(), TtlFormat::FromEarliest)
+        }
+        (Valkey, kind::VALKEY_HASH_TTL) => {
+            member_ttl::take(reader, rules, Hash::default(), TtlFormat::Suffixed)
+        }
+        (Valkey, kind::VALKEY_SET_TTL) => {
+            member_ttl::take(reader, rules, Set::default(), TtlFormat::Suffixed)
+        }
 
         (Redis, kind::STREAM_4 | kind::STREAM_5) => stream::take(reader, kind, level).map(Value::from),
         (Redis, kind::STREAM_WITH_RETENTION) if level.dumps_every_type => {
@@ -95,35 +95,35 @@ fn take_later(
     }
 }
 
-/// A hash that shared the names of its fields with others.
-fn take_template(reader: &mut Reader<'_>, rules: &Rules, kind: u8) -> Option<Hash> {
+/// Reads a template hash, which shared its field names with other hashes.
+fn take_template(reader: &mut Reader<'_>, rules: &EncodingRules, kind: u8) -> Option<Hash> {
     let fields = match reader.length()? {
-        0 => texts(&pack(&reader.container()?)?),
+        0 => texts(&listpack_elements(&reader.container()?)?),
         1 => reader.count().and_then(|count| take_strings(reader, count))?,
         _ => return None,
     };
     let values = match kind {
         kind::HASH_TEMPLATE => take_strings(reader, fields.len())?,
-        // The number of the template comes first.
-        _ => texts(pack(&reader.container()?)?.get(1..)?),
+        // The first element is the ID of the template.
+        _ => texts(listpack_elements(&reader.container()?)?.get(1..)?),
     };
     let mut hash = Hash::new();
-    let all_differ = fields.iter().zip(&values).all(|(field, value)| hash.set(rules, field, value));
-    (all_differ && fields.len() == values.len() && !hash.is_empty()).then_some(hash)
+    let all_distinct = fields.iter().zip(&values).all(|(field, value)| hash.set(rules, field, value));
+    (all_distinct && fields.len() == values.len() && !hash.is_empty()).then_some(hash)
 }
 
 fn take_strings(reader: &mut Reader<'_>, count: usize) -> Option<Vec<Vec<u8>>> {
     (0..count).map(|_| reader.string().map(|string| string.into_owned())).collect()
 }
 
-/// The elements of a listpack, if it is sound.
-pub(super) fn pack(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+/// Validates a listpack and returns its elements.
+pub(super) fn listpack_elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::with_capacity(listpack::validate(bytes)?);
     elements.extend(listpack::elements(bytes));
     Some(elements)
 }
 
-/// The texts of elements that are few enough to be looked at twice.
+/// The texts of the elements, if there are few enough that a second pass over them is cheap.
 fn few_texts<'a>(elements: &[Element<'a>]) -> Option<SmallVec<[Text<'a>; 16]>> {
     const FEW: usize = 1024;
     (elements.len() <= FEW).then(|| elements.iter().map(|element| element.text()).collect())
@@ -133,13 +133,13 @@ fn texts(elements: &[Element<'_>]) -> Vec<Vec<u8>> {
     elements.iter().map(|element| element.text().to_vec()).collect()
 }
 
-/// A list that is kept as its size asks for.
-fn finish_list(mut list: List, rules: &Rules) -> Option<List> {
+/// Chooses the encoding of a list by its size. Rejects an empty list.
+fn finish_list(mut list: List, rules: &EncodingRules) -> Option<List> {
     list.encode_for_growth(rules.list_limit, &[]);
     (!list.is_empty()).then_some(list)
 }
 
-fn take_list(reader: &mut Reader<'_>, rules: &Rules) -> Option<List> {
+fn take_list(reader: &mut Reader<'_>, rules: &EncodingRules) -> Option<List> {
     let mut list = List::new();
     for _ in 0..reader.count()? {
         list.push_back(&reader.string()?);
@@ -147,7 +147,7 @@ fn take_list(reader: &mut Reader<'_>, rules: &Rules) -> Option<List> {
     finish_list(list, rules)
 }
 
-fn list_of_ziplist(bytes: &[u8], rules: &Rules) -> Option<List> {
+fn list_of_ziplist(bytes: &[u8], rules: &EncodingRules) -> Option<List> {
     let mut list = List::new();
     push_all(&mut list, &ziplist::elements(bytes)?);
     finish_list(list, rules)
@@ -160,8 +160,9 @@ fn push_all(list: &mut List, elements: &[Element<'_>]) {
     }
 }
 
-/// Several nodes: ziplists, or since version 2 listpacks and long elements. Only what is one listpack may become one again.
-fn take_quicklist(reader: &mut Reader<'_>, rules: &Rules, is_2: bool) -> Option<List> {
+/// Reads a quicklist. Its nodes are ziplists or, in version 2, listpacks and large elements. Only a list with a single packed node can get
+/// the listpack encoding.
+fn take_quicklist(reader: &mut Reader<'_>, rules: &EncodingRules, is_2: bool) -> Option<List> {
     let mut list = List::new();
     let (mut nodes, mut has_plain) = (0, false);
     for _ in 0..reader.count()? {
@@ -175,7 +176,7 @@ fn take_quicklist(reader: &mut Reader<'_>, rules: &Rules, is_2: bool) -> Option<
         } else if container != u64::from(save::PACKED) {
             return None;
         } else if is_2 {
-            push_all(&mut list, &pack(&bytes)?);
+            push_all(&mut list, &listpack_elements(&bytes)?);
         } else {
             push_all(&mut list, &ziplist::elements(&bytes)?);
         }
@@ -188,29 +189,29 @@ fn take_quicklist(reader: &mut Reader<'_>, rules: &Rules, is_2: bool) -> Option<
     Some(list)
 }
 
-fn take_set(reader: &mut Reader<'_>, rules: &Rules) -> Option<Set> {
+fn take_set(reader: &mut Reader<'_>, rules: &EncodingRules) -> Option<Set> {
     let count = reader.count()?;
     set_of(&take_strings(reader, count)?, rules)
 }
 
-fn set_of_ints(ints: &[i64], rules: &Rules) -> Option<Set> {
+fn set_of_ints(ints: &[i64], rules: &EncodingRules) -> Option<Set> {
     let members: Vec<Vec<u8>> = ints.iter().map(|int| int.to_string().into_bytes()).collect();
     set_of(&members, rules)
 }
 
-fn set_of_elements(elements: &[Element<'_>], rules: &Rules) -> Option<Set> {
+fn set_of_elements(elements: &[Element<'_>], rules: &EncodingRules) -> Option<Set> {
     match few_texts(elements) {
         Some(members) => Set::packed_of(rules, &members).or_else(|| set_of(&members, rules)),
         None => set_of(&texts(elements), rules),
     }
 }
 
-fn set_of(members: &[impl Deref<Target = [u8]>], rules: &Rules) -> Option<Set> {
+fn set_of(members: &[impl Deref<Target = [u8]>], rules: &EncodingRules) -> Option<Set> {
     let mut set = Set::for_members(rules, members.first()?, members.len());
     members.iter().all(|member| set.add(rules, member)).then_some(set)
 }
 
-fn take_hash(reader: &mut Reader<'_>, rules: &Rules) -> Option<Hash> {
+fn take_hash(reader: &mut Reader<'_>, rules: &EncodingRules) -> Option<Hash> {
     let mut hash = Hash::new();
     for _ in 0..reader.count()? {
         let (field, value) = (reader.string()?, reader.string()?);
@@ -221,7 +222,7 @@ fn take_hash(reader: &mut Reader<'_>, rules: &Rules) -> Option<Hash> {
     (!hash.is_empty()).then_some(hash)
 }
 
-fn hash_of(elements: &[Element<'_>], rules: &Rules) -> Option<Hash> {
+fn hash_of(elements: &[Element<'_>], rules: &EncodingRules) -> Option<Hash> {
     let (pairs @ [_, ..], []) = elements.as_chunks::<2>() else { return None };
     few_texts(elements).and_then(|texts| Hash::small_of(rules, &texts)).or_else(|| {
         let mut hash = Hash::new();
@@ -231,18 +232,18 @@ fn hash_of(elements: &[Element<'_>], rules: &Rules) -> Option<Hash> {
 
 fn take_sorted_set<'a>(
     reader: &mut Reader<'a>,
-    rules: &Rules,
+    rules: &EncodingRules,
     score: impl Fn(&mut Reader<'a>) -> Option<f64>,
 ) -> Option<SortedSet> {
     let mut all = Vec::new();
     for _ in 0..reader.count()? {
         let member = SmallBytes::new(&reader.string()?);
-        all.push(Scored { member, score: score(reader)? });
+        all.push(ScoredMember { member, score: score(reader)? });
     }
     finish_sorted_set(all, rules)
 }
 
-fn sorted_set_of(elements: &[Element<'_>], rules: &Rules) -> Option<SortedSet> {
+fn sorted_set_of(elements: &[Element<'_>], rules: &EncodingRules) -> Option<SortedSet> {
     let (pairs, rest) = elements.as_chunks::<2>();
     let mut all = Vec::with_capacity(pairs.len());
     for [member, score] in pairs {
@@ -250,16 +251,16 @@ fn sorted_set_of(elements: &[Element<'_>], rules: &Rules) -> Option<SortedSet> {
             Some(Ok(exact)) => exact.into(),
             _ => parse_f64(&score.text()).filter(|score| !score.is_nan())?,
         };
-        all.push(Scored { member: SmallBytes::new(&member.text()), score });
+        all.push(ScoredMember { member: SmallBytes::new(&member.text()), score });
     }
     if rest.is_empty() { finish_sorted_set(all, rules) } else { None }
 }
 
-fn finish_sorted_set(all: Vec<Scored>, rules: &Rules) -> Option<SortedSet> {
-    let all_differ = {
+fn finish_sorted_set(all: Vec<ScoredMember>, rules: &EncodingRules) -> Option<SortedSet> {
+    let all_distinct = {
         let mut members: SmallVec<[_; 16]> = all.iter().map(|scored| scored.member.as_bytes()).collect();
         members.sort_unstable();
         members.is_sorted_by(|a, b| a < b)
     };
-    (all_differ && !all.is_empty()).then(|| SortedSet::of(rules, all))
+    (all_distinct && !all.is_empty()).then(|| SortedSet::of(rules, all))
 }

@@ -1,8 +1,8 @@
-//! LZF, in which Redis packs long strings: runs of literal bytes, and references to what came before.
+//! LZF decompression. Redis compresses long strings into literal runs and back references.
 
-/// The unpacked bytes, of which there must be `len`. Room is made only for what is there.
-pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    if unpacked_len(packed)? != len {
+/// Decompresses data that must expand to exactly `len` bytes. The length is verified before anything is allocated.
+pub(super) fn decompress(packed: &[u8], len: usize) -> Option<Vec<u8>> {
+    if decompressed_len(packed)? != len {
         return None;
     }
     let mut out = Vec::with_capacity(len);
@@ -19,7 +19,7 @@ pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
             }
             let back = (usize::from(control & 0x1f) << 8 | usize::from(take_byte(&mut rest)?)) + 1;
             let begin = out.len().checked_sub(back)?;
-            // It may reach into what it writes.
+            // The source range may overlap the bytes being written.
             for i in 0..count + 2 {
                 out.push(out[begin + i]);
             }
@@ -28,8 +28,8 @@ pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// How many bytes it unpacks to.
-pub(super) fn unpacked_len(packed: &[u8]) -> Option<usize> {
+/// Computes the decompressed length.
+pub(super) fn decompressed_len(packed: &[u8]) -> Option<usize> {
     let (mut len, mut rest) = (0_usize, packed);
     while let Some(control) = take_byte(&mut rest) {
         let count = if control < 32 {
@@ -57,9 +57,9 @@ mod tests {
 
     #[test]
     fn references_may_overlap_what_they_write() {
-        assert_eq!(unpack(b"\x00a\xe0\x00\x00", 10), Some(b"aaaaaaaaaa".to_vec()));
-        assert_eq!(unpack(b"\x02abc\x20\x02", 6), Some(b"abcabc".to_vec()));
-        assert_eq!(unpack(b"", 0), Some(Vec::new()));
+        assert_eq!(decompress(b"\x00a\xe0\x00\x00", 10), Some(b"aaaaaaaaaa".to_vec()));
+        assert_eq!(decompress(b"\x02abc\x20\x02", 6), Some(b"abcabc".to_vec()));
+        assert_eq!(decompress(b"", 0), Some(Vec::new()));
     }
 
     #[test]
@@ -73,7 +73,7 @@ mod tests {
             (b"\x20", 3),
             (b"\x00a", usize::MAX),
         ] {
-            assert_eq!(unpack(packed, len), None, "{}", packed.escape_ascii());
+            assert_eq!(decompress(packed, len), None, "{}", packed.escape_ascii());
         }
     }
 }

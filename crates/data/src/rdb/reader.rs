@@ -1,48 +1,48 @@
-//! Lengths, strings and numbers.
+//! Reading of RDB primitives: lengths, strings and numbers.
 
 use std::borrow::Cow;
 
 use super::lzf;
 use crate::{listpack::Element, number::parse_f64, types::string::STRING_BYTES_MAX};
 
-/// What the strings of one payload may unpack to, all together.
-const UNPACKED_BYTES_MAX: usize = 1 << 30;
+/// The limit on the total decompressed size of the strings in one payload.
+const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 
-/// What may be unpacked that holds several elements, each of which takes more memory than it has there.
+/// The limit on the decompressed size of one container, such as a listpack. Its elements take more memory once they are loaded.
 const CONTAINER_BYTES_MAX: usize = 16 << 20;
 
-/// What is left of a payload.
+/// A cursor over the unread part of a payload.
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
-    /// How many bytes may still be unpacked.
-    room: usize,
+    /// The remaining decompression budget in bytes.
+    budget: usize,
     is_limited: bool,
     is_too_large: bool,
 }
 
-/// What a length may be in the place of one.
+/// A decoded length prefix.
 enum Length {
     Is(u64),
-    /// The string is packed so.
+    /// Not a length: the string has this special encoding.
     Encoding(u8),
 }
 
 impl<'a> Reader<'a> {
-    /// `is_limited`: what is packed has limits, too.
+    /// `is_limited` enables the limits on decompressed sizes.
     pub(super) fn new(bytes: &'a [u8], is_limited: bool) -> Self {
-        let room = if is_limited { UNPACKED_BYTES_MAX } else { usize::MAX };
-        Self { rest: bytes, room, is_limited, is_too_large: false }
+        let budget = if is_limited { DECOMPRESSED_BYTES_MAX } else { usize::MAX };
+        Self { rest: bytes, budget, is_limited, is_too_large: false }
     }
 
-    /// Whether nothing came because it would have been too large.
+    /// Whether a read failed because it exceeded a size limit.
     pub(super) fn is_too_large(&self) -> bool {
         self.is_too_large
     }
 
-    /// Counts bytes that stand once in the payload and are kept once more, as if they were unpacked.
-    pub(super) fn repeat(&mut self, len: usize) -> Option<()> {
-        self.is_too_large = len > self.room;
-        self.room = self.room.checked_sub(len)?;
+    /// Charges the decompression budget for a further in-memory copy of bytes that occur once in the payload.
+    pub(super) fn charge_copy(&mut self, len: usize) -> Option<()> {
+        self.is_too_large = len > self.budget;
+        self.budget = self.budget.checked_sub(len)?;
         Some(())
     }
 
@@ -78,7 +78,7 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A number that is a length.
+    /// Reads a length-encoded number.
     pub(super) fn length(&mut self) -> Option<u64> {
         match self.length_or_encoding()? {
             Length::Is(length) => Some(length),
@@ -86,7 +86,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// How many of something follow, each of which takes a byte at least.
+    /// Reads a count of items. Each item takes at least 1 byte, so a count above the remaining length is rejected.
     pub(super) fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.length()?).ok()?;
         (count <= self.rest.len()).then_some(count)
@@ -107,17 +107,17 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A string, however it is packed.
+    /// Reads a string in any encoding.
     pub(super) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
         self.string_of(STRING_BYTES_MAX)
     }
 
-    /// A string that holds several elements.
+    /// Reads a string that holds a container, such as a listpack.
     pub(super) fn container(&mut self) -> Option<Cow<'a, [u8]>> {
         self.string_of(CONTAINER_BYTES_MAX)
     }
 
-    fn string_of(&mut self, unpacked_max: usize) -> Option<Cow<'a, [u8]>> {
+    fn string_of(&mut self, decompressed_max: usize) -> Option<Cow<'a, [u8]>> {
         let number = match self.length_or_encoding()? {
             Length::Is(length) => return self.bytes(usize::try_from(length).ok()?).map(Cow::Borrowed),
             Length::Encoding(0) => i64::from(i8::from_le_bytes(self.array()?)),
@@ -127,24 +127,24 @@ impl<'a> Reader<'a> {
                 let (packed, len) = (self.length()?, self.length()?);
                 let packed = self.bytes(usize::try_from(packed).ok()?)?;
                 let len = usize::try_from(len).ok()?;
-                if self.is_limited && len > self.room.min(unpacked_max) {
-                    self.is_too_large = lzf::unpacked_len(packed) == Some(len);
+                if self.is_limited && len > self.budget.min(decompressed_max) {
+                    self.is_too_large = lzf::decompressed_len(packed) == Some(len);
                     return None;
                 }
-                self.room = self.room.saturating_sub(len);
-                return lzf::unpack(packed, len).map(Cow::Owned);
+                self.budget = self.budget.saturating_sub(len);
+                return lzf::decompress(packed, len).map(Cow::Owned);
             }
             Length::Encoding(_) => return None,
         };
         Some(Cow::Owned(Element::Int(number).text().to_vec()))
     }
 
-    /// A number as 8 bytes. Never NaN.
+    /// Reads an 8-byte double. Rejects NaN.
     pub(super) fn double(&mut self) -> Option<f64> {
         self.array().map(f64::from_le_bytes).filter(|number| !number.is_nan())
     }
 
-    /// A number as text with its length in front. Never NaN.
+    /// Reads a double stored as length-prefixed text. Rejects NaN.
     pub(super) fn double_as_text(&mut self) -> Option<f64> {
         match self.byte()? {
             255 => Some(f64::NEG_INFINITY),

@@ -1,4 +1,4 @@
-//! Values as bytes.
+//! Serialization of values to RDB.
 
 use super::{Version, kind, stream};
 use crate::{
@@ -9,18 +9,18 @@ use crate::{
     value::Value,
 };
 
-/// A node of a list ends when it has so many bytes: Redis's default. A longer element is a node of its own.
+/// The maximum size of a quicklist node, which is Redis's default. A larger element gets its own node.
 const LIST_NODE_BYTES: usize = 8 << 10;
 
-/// How elements of a list's node lie.
+/// The container types of a quicklist node.
 pub(super) const PLAIN: u8 = 1;
 pub(super) const PACKED: u8 = 2;
 
-/// Appends what says the type, and the value.
+/// Appends the type byte and the value.
 pub(super) fn put_value(out: &mut Vec<u8>, value: &Value, version: Version) {
     match value {
         Value::String(string) => put_str(out, string),
-        // Only replies below level 7 contain these two forms. No lock or queue leaves a node in them.
+        // Only replies below cluster version 7 contain these two forms. They are never used to transfer a lock or a queue.
         Value::Lock(lock) => put_str(out, lock.as_string()),
         Value::Queue(_) => put_str(out, &Str::text(b"")),
         Value::List(list) => put_list(out, list),
@@ -49,13 +49,13 @@ pub(super) fn put_length(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// Appends bytes as they are.
+/// Appends a length and the raw bytes.
 pub(super) fn put_blob(out: &mut Vec<u8>, bytes: &[u8]) {
     put_length(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Appends a string; a short integer as such.
+/// Appends a string, using the integer encoding if it is an integer of up to 32 bits.
 pub(super) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     match parse_i64(bytes) {
         Some(number @ -0x80..=0x7f) => out.extend_from_slice(&[0xc0, number as u8]),
@@ -85,7 +85,7 @@ fn put_listpack(out: &mut Vec<u8>, fields: Fields<'_>) {
     put_blob(out, &pack);
 }
 
-/// Appends strings one by one, in front of them how many there are, in units of `step`.
+/// Appends the number of fields divided by `step`, then each field as a string.
 fn put_strings(out: &mut Vec<u8>, collection: &dyn Collection, step: usize) {
     put_length(out, (collection.field_count() / step) as u64);
     collection.fields_from(0).for_each(|field| put_string(out, &field));
@@ -102,11 +102,11 @@ fn put_list(out: &mut Vec<u8>, list: &List) {
     out.extend_from_slice(&nodes.nodes);
 }
 
-/// The nodes of a list, written as they fill.
+/// Builds the nodes of a quicklist, writing each one when it is full.
 struct ListNodes {
     count: u64,
     nodes: Vec<u8>,
-    /// The one that is open.
+    /// The node being filled.
     pack: Vec<u8>,
 }
 
@@ -155,7 +155,7 @@ fn put_set(out: &mut Vec<u8>, set: &Set, version: Version) {
     }
 }
 
-/// The size of an integer, their number, and the integers in order.
+/// Encodes an intset: the integer width, the count, and the integers in ascending order.
 fn intset(set: &Set) -> Vec<u8> {
     let members = Collection::fields_from(set, 0).filter_map(|member| parse_i64(&member));
     let mut ints: Vec<i64> = members.collect();

@@ -1,4 +1,4 @@
-//! Streams and their groups.
+//! RDB serialization of streams and their consumer groups.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{
     level::Behaviour,
-    types::stream::{Config, Consumer, Gaps, Group, Node, Numbered, Pending, Stream, StreamId},
+    types::stream::{Config, Consumer, Gaps, Group, IdempotencyRecord, Node, Pending, Stream, StreamId},
 };
 
-/// A number of entries that is not known.
+/// Encodes an unknown entry count or active time.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Follows a stream whose subscribers may have missed entries. It precedes what only `XSUB` needs: the last trimmed ID, and the gaps of each group.
-/// Redis and Valkey ignore the bytes between a value and the footer, so they still accept the payload.
+/// Marks a trailer after a stream whose subscribers may have missed entries. The trailer holds what only `XSUB` needs: the last trimmed ID,
+/// and the gaps of each group. Redis and Valkey ignore the bytes between a value and the footer, so they still accept the payload.
 const GAPS_MARK: &[u8] = b"gaps";
 
 /// Appends a stream in the format of `version`, which has no settings and no producers.
@@ -32,15 +32,15 @@ pub(super) fn put(out: &mut Vec<u8>, stream: &Stream, version: Version) {
 /// Appends a stream in the oldest format that loses nothing, and returns the version of that format.
 ///
 /// [`Version::V10`] is the fallback for old servers. There a consumer without a name gets the entries that `XNACK` has released.
-pub(super) fn put_whole(out: &mut Vec<u8>, stream: &Stream, version: Version, now_ms: u64) -> u16 {
+pub(super) fn put_lossless(out: &mut Vec<u8>, stream: &Stream, version: Version, now_ms: u64) -> u16 {
     let config = stream.extra().map(|extra| extra.config).unwrap_or_default();
-    let has_given_back = || stream.groups().any(|group| given_back(group).next().is_some());
+    let has_released = || stream.groups().any(|group| released(group).next().is_some());
     let number = if stream.has_retention() {
         out.push(kind::STREAM_WITH_RETENTION);
-        [config.most, config.age_ms].into_iter().for_each(|setting| put_length(out, setting));
+        [config.max_len, config.max_age_ms].into_iter().for_each(|setting| put_length(out, setting));
         put_with_producers(out, stream, config);
         super::REDIS_8_12
-    } else if stream.has_producers(now_ms) || version >= Version::V11 && has_given_back() {
+    } else if stream.has_producers(now_ms) || version >= Version::V11 && has_released() {
         out.push(kind::STREAM_5);
         put_with_producers(out, stream, config);
         super::REDIS_8_8
@@ -83,17 +83,18 @@ fn take_gaps(reader: &mut Reader<'_>, stream: &mut Stream) -> Option<()> {
 
 fn put_with_producers(out: &mut Vec<u8>, stream: &Stream, config: Config) {
     put_entries_and_groups(out, stream, kind::STREAM_5);
-    put_length(out, config.number_seconds);
-    put_length(out, config.numbers);
-    let all: Vec<&Numbered> = stream.extra().into_iter().flat_map(|extra| extra.made.by_producer()).collect();
+    put_length(out, config.idmp_duration_s);
+    put_length(out, config.idmp_max_size);
+    let all: Vec<&IdempotencyRecord> =
+        stream.extra().into_iter().flat_map(|extra| extra.idempotency.by_producer()).collect();
     let producers = all.chunk_by(|a, b| a.producer == b.producer);
     put_length(out, producers.clone().count() as u64);
     for numbers in producers {
         put_string(out, &numbers[0].producer);
         put_length(out, numbers.len() as u64);
-        for numbered in numbers {
-            put_string(out, &numbered.number);
-            put_id(out, numbered.id);
+        for record in numbers {
+            put_string(out, &record.idempotency_id);
+            put_id(out, record.id);
         }
     }
     // Redis counts all additions and all duplicates. Quorate does not, and writes the lower bounds.
@@ -122,7 +123,7 @@ fn put_id(out: &mut Vec<u8>, id: StreamId) {
 }
 
 /// The pending entries that `XNACK` has released.
-fn given_back(group: &Group) -> impl Iterator<Item = StreamId> {
+fn released(group: &Group) -> impl Iterator<Item = StreamId> {
     group.pending_from(StreamId::MIN).filter(|pending| pending.owner.is_none()).map(|pending| pending.id)
 }
 
@@ -137,11 +138,11 @@ fn put_group(out: &mut Vec<u8>, group: &Group, format: u8) {
         put_length(out, pending.deliveries);
     }
     // Before Redis 8.8 every pending entry has a consumer: one without a name gets the released entries.
-    let given_back: Vec<StreamId> = given_back(group).collect();
-    let adopted = if format >= kind::STREAM_5 { &[] } else { &given_back[..] };
-    let nobody = (!adopted.is_empty() && group.consumer(b"").is_none()).then(|| Consumer::new(b"", 0));
-    put_length(out, (group.consumers().len() + usize::from(nobody.is_some())) as u64);
-    for consumer in nobody.iter().chain(group.consumers()) {
+    let released: Vec<StreamId> = released(group).collect();
+    let adopted = if format >= kind::STREAM_5 { &[] } else { &released[..] };
+    let unnamed = (!adopted.is_empty() && group.consumer(b"").is_none()).then(|| Consumer::new(b"", 0));
+    put_length(out, (group.consumers().len() + usize::from(unnamed.is_some())) as u64);
+    for consumer in unnamed.iter().chain(group.consumers()) {
         put_string(out, consumer.name());
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
         if format >= kind::STREAM_3 {
@@ -152,24 +153,24 @@ fn put_group(out: &mut Vec<u8>, group: &Group, format: u8) {
         consumer.pending_from(StreamId::MIN).chain(more).for_each(|id| out.extend_from_slice(&id.to_bytes()));
     }
     if format >= kind::STREAM_5 {
-        put_length(out, given_back.len() as u64);
-        given_back.iter().for_each(|id| out.extend_from_slice(&id.to_bytes()));
+        put_length(out, released.len() as u64);
+        released.iter().for_each(|id| out.extend_from_slice(&id.to_bytes()));
     }
 }
 
-/// Takes a stream with `MAXLEN` and `MAXAGE`.
+/// Reads a stream with `MAXLEN` and `MAXAGE`.
 pub(super) fn take_with_retention(reader: &mut Reader<'_>, level: &Behaviour) -> Option<Stream> {
     // The bounds of XCFGSET.
     const AGE_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
-    let most = reader.length().filter(|most| i64::try_from(*most).is_ok())?;
+    let max_len = reader.length().filter(|max_len| i64::try_from(*max_len).is_ok())?;
     let age_ms = reader.length().filter(|ms| *ms <= AGE_MS_MAX)?;
     let mut stream = take(reader, kind::STREAM_5, level)?;
     let config = &mut stream.extra_mut().config;
-    (config.most, config.age_ms) = (most, age_ms);
+    (config.max_len, config.max_age_ms) = (max_len, age_ms);
     Some(stream)
 }
 
-/// Takes a stream of any version.
+/// Reads a stream in any format version.
 pub(super) fn take(reader: &mut Reader<'_>, version: u8, level: &Behaviour) -> Option<Stream> {
     let mut nodes = Vec::new();
     for _ in 0..reader.count()? {
@@ -181,7 +182,7 @@ pub(super) fn take(reader: &mut Reader<'_>, version: u8, level: &Behaviour) -> O
     let last_id = take_id(reader)?;
     let (mut max_deleted_id, mut entries_added) = (StreamId::MIN, len);
     if version != kind::STREAM {
-        // The first id follows from the entries.
+        // Skip the first ID, which is recomputed from the entries.
         take_id(reader)?;
         max_deleted_id = take_id(reader)?;
         entries_added = reader.length()?;
@@ -199,12 +200,12 @@ pub(super) fn take(reader: &mut Reader<'_>, version: u8, level: &Behaviour) -> O
     Some(stream)
 }
 
-/// For how long and how many numbers of producers are remembered, and those that are.
+/// Reads the IDMP settings (duration and maximum count) and the recorded idempotency IDs.
 fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream, level: &Behaviour) -> Option<()> {
     // The bounds of XCFGSET.
-    let number_seconds = reader.length().filter(|seconds| (1..=86_400).contains(seconds))?;
+    let idmp_duration_s = reader.length().filter(|seconds| (1..=86_400).contains(seconds))?;
     let numbers = reader.length().filter(|numbers| (1..=10_000).contains(numbers))?;
-    let config = Config { number_seconds, numbers, ..Config::default() };
+    let config = Config { idmp_duration_s, idmp_max_size: numbers, ..Config::default() };
     if config != Config::default() {
         stream.extra_mut().config = config;
     }
@@ -212,23 +213,23 @@ fn take_producers(reader: &mut Reader<'_>, stream: &mut Stream, level: &Behaviou
     for _ in 0..reader.count()? {
         let producer = reader.string()?;
         for _ in 0..reader.count()? {
-            reader.repeat(producer.len())?;
-            all.push(Numbered {
+            reader.charge_copy(producer.len())?;
+            all.push(IdempotencyRecord {
                 producer: (*producer).into(),
-                number: reader.string()?.into(),
+                idempotency_id: reader.string()?.into(),
                 id: take_id(reader)?,
             });
         }
     }
-    // How many were added and how many repeated, ever: not counted here.
+    // Skip the lifetime counts of additions and duplicates, which Quorate does not track.
     reader.length().and(reader.length())?;
-    all.sort_by_key(|numbered| numbered.id);
+    all.sort_by_key(|record| record.id);
     if !level.dumps_every_type {
-        // Level 6 does not expect the IDs that XSETID can leave behind.
-        all.retain(|numbered| numbered.id <= stream.last_id());
+        // Cluster version 6 does not expect the IDs that XSETID can leave behind.
+        all.retain(|record| record.id <= stream.last_id());
         all.is_sorted_by(|a, b| a.id < b.id).then_some(())?;
     }
-    all.into_iter().all(|numbered| stream.extra_mut().made.restore(numbered)).then_some(())
+    all.into_iter().all(|record| stream.extra_mut().idempotency.restore(record)).then_some(())
 }
 
 fn take_id(reader: &mut Reader<'_>) -> Option<StreamId> {
@@ -249,7 +250,7 @@ fn take_groups(reader: &mut Reader<'_>, version: u8, mut stream: Stream) -> Opti
     Some(stream)
 }
 
-/// When and how often an entry was delivered, and to which consumer once that is known.
+/// The delivery time and count of a pending entry. The owner is filled in when the consumers are read.
 struct Delivery {
     at_ms: u64,
     times: u64,
@@ -277,10 +278,10 @@ fn take_group(reader: &mut Reader<'_>, version: u8, stream: &Stream) -> Option<G
     }
     consumers.sort_by(|a, b| a.name().cmp(b.name()));
     let count = if version >= kind::STREAM_5 { reader.count()? } else { 0 };
-    let given_back: BTreeSet<_> = (0..count).map(|_| take_raw_id(reader)).collect::<Option<_>>()?;
+    let released: BTreeSet<_> = (0..count).map(|_| take_raw_id(reader)).collect::<Option<_>>()?;
     let mut pending = Vec::with_capacity(deliveries.len());
     for (id, delivery) in deliveries {
-        let place = match (&delivery.owner, given_back.contains(&id)) {
+        let place = match (&delivery.owner, released.contains(&id)) {
             (Some(owner), false) => consumers.binary_search_by(|consumer| consumer.name().cmp(owner)).ok()?,
             (None, true) => 0,
             _ => return None,
@@ -293,7 +294,7 @@ fn take_group(reader: &mut Reader<'_>, version: u8, stream: &Stream) -> Option<G
     Group::from_parts(&name, last_id, entries_read, consumers, pending)
 }
 
-/// Takes a consumer and marks as its own what it has.
+/// Reads a consumer and records it as the owner of its pending entries.
 fn take_consumer(
     reader: &mut Reader<'_>,
     version: u8,

@@ -9,22 +9,22 @@ use crate::{
         hash::Hash,
         list::List,
         set::Set,
-        sorted_set::{Scored, SortedSet},
+        sorted_set::{ScoredMember, SortedSet},
         stream::{Group, Stream, StreamId},
         string::Str,
     },
     value::Parts,
 };
 
-fn rules() -> Rules {
-    Rules::default()
+fn rules() -> EncodingRules {
+    EncodingRules::default()
 }
 
-fn restore(payload: &[u8], rules: &Rules) -> Result<Value, Refused> {
+fn restore(payload: &[u8], rules: &EncodingRules) -> Result<Value, PayloadError> {
     super::restore(payload, rules, behaviour(NEWEST))
 }
 
-/// What a value consists of.
+/// The type tag, the encoding and the fields of a value.
 fn contents(value: &Value) -> (u8, &'static str, Vec<Vec<u8>>) {
     let fields = match value.parts() {
         Parts::String(string) => vec![string.bytes(&mut [0; 20]).to_vec()],
@@ -61,9 +61,11 @@ fn hash(fields: impl Iterator<Item = Vec<u8>>) -> Value {
 }
 
 fn sorted_set(count: usize) -> Value {
-    let scored =
-        |(i, member): (usize, Vec<u8>)| Scored { score: i as f64 / 3.0, member: SmallBytes::new(&member) };
-    let mut all: Vec<Scored> = words(count).enumerate().map(scored).collect();
+    let scored = |(i, member): (usize, Vec<u8>)| ScoredMember {
+        score: i as f64 / 3.0,
+        member: SmallBytes::new(&member),
+    };
+    let mut all: Vec<ScoredMember> = words(count).enumerate().map(scored).collect();
     all[0].score = f64::INFINITY;
     SortedSet::of(&rules(), all).into()
 }
@@ -87,7 +89,7 @@ fn stream() -> Value {
     stream.into()
 }
 
-/// One of everything, in every encoding.
+/// A value of every type in every encoding.
 fn samples() -> Vec<Value> {
     vec![
         Str::new(b"").into(),
@@ -120,19 +122,19 @@ fn what_is_dumped_is_restored() {
 }
 
 #[test]
-fn what_redis_7_0_takes_holds_the_same() {
+fn the_redis_7_0_format_keeps_the_contents() {
     for value in samples() {
         let payload = dump(&value, Version::V10);
         assert!(payload[0] <= kind::STREAM_2, "{}", payload[0]);
         assert_eq!(payload[payload.len() - FOOTER_LEN..][..2], [10, 0]);
         let again = restore(&payload, &rules()).unwrap();
         if let (Value::Stream(stream), Value::Stream(again)) = (&value, &again) {
-            // When a consumer was active is not in it.
+            // Version 10 does not store the active times of consumers.
             assert_eq!((again.len(), again.last_id()), (stream.len(), stream.last_id()));
             assert_eq!(again.group_count(), stream.group_count());
         } else {
             let mut both = [contents(&value), contents(&again)];
-            // A small set comes in the order in which it is written, which is not kept.
+            // Version 10 does not preserve the order of a small set.
             both.iter_mut().for_each(|(_, encoding, fields)| match *encoding {
                 "listpack" if matches!(value, Value::Set(_)) => fields.sort(),
                 _ => {}
@@ -147,17 +149,17 @@ fn a_footer_must_fit() {
     let good = dump(&Str::new(b"text").into(), Version::V11);
     assert!(restore(&good, &rules()).is_ok());
     for len in 0..good.len() {
-        assert_eq!(restore(&good[..len], &rules()).unwrap_err(), Refused::Footer);
+        assert_eq!(restore(&good[..len], &rules()).unwrap_err(), PayloadError::Footer);
     }
     for i in 0..good.len() {
         let mut bad = good.clone();
         bad[i] ^= 1;
-        assert_eq!(restore(&bad, &rules()).unwrap_err(), Refused::Footer);
+        assert_eq!(restore(&bad, &rules()).unwrap_err(), PayloadError::Footer);
     }
 }
 
-/// A payload whose checksum fits.
-fn sealed(body: &[u8], version: u16) -> Vec<u8> {
+/// Appends a valid footer to `body`.
+fn with_footer(body: &[u8], version: u16) -> Vec<u8> {
     let mut payload = body.to_vec();
     payload.extend_from_slice(&version.to_le_bytes());
     let crc = CRC.checksum(&payload);
@@ -167,16 +169,16 @@ fn sealed(body: &[u8], version: u16) -> Vec<u8> {
 
 #[test]
 fn later_versions_and_unknown_kinds_are_refused() {
-    assert!(restore(&sealed(b"\x00\x01x", 6), &rules()).is_ok());
-    assert_eq!(restore(&sealed(b"\x00\x01x", 18), &rules()).unwrap_err(), Refused::Footer);
+    assert!(restore(&with_footer(b"\x00\x01x", 6), &rules()).is_ok());
+    assert_eq!(restore(&with_footer(b"\x00\x01x", 18), &rules()).unwrap_err(), PayloadError::Footer);
     for kind in [6, 7, 8, 9, 22, 255] {
-        assert_eq!(restore(&sealed(&[kind, 1, b'x'], 11), &rules()).unwrap_err(), Refused::Format);
+        assert_eq!(restore(&with_footer(&[kind, 1, b'x'], 11), &rules()).unwrap_err(), PayloadError::Format);
     }
 }
 
 #[test]
 fn nothing_is_allocated_for_what_is_not_there() {
-    // Each tells of a gigabyte or more.
+    // Each payload declares a size of 1 GiB or more.
     let claims: [&[u8]; 8] = [
         b"\x00\x81\x00\x00\x00\x40\x00\x00\x00\x00",
         b"\x00\x80\xff\xff\xff\xff",
@@ -189,15 +191,15 @@ fn nothing_is_allocated_for_what_is_not_there() {
     ];
     for claim in claims {
         assert_eq!(
-            restore(&sealed(claim, 11), &rules()).unwrap_err(),
-            Refused::Format,
+            restore(&with_footer(claim, 11), &rules()).unwrap_err(),
+            PayloadError::Format,
             "{}",
             claim.escape_ascii()
         );
     }
 }
 
-/// A string of `len` times the same byte, packed as tightly as can be.
+/// A string of about `len` equal bytes, with maximal LZF compression.
 fn packed(kind: u8, len: usize) -> Vec<u8> {
     let runs = (len - 1) / 264;
     let mut packed = b"\x00a".to_vec();
@@ -212,23 +214,23 @@ fn packed(kind: u8, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_packed_has_the_limits_of_values() {
+fn decompression_is_limited() {
     let at = |level, kind, len| {
-        let payload = sealed(&packed(kind, len), 11);
+        let payload = with_footer(&packed(kind, len), 11);
         super::restore(&payload, &rules(), behaviour(level)).map(|value| value.type_name())
     };
     assert_eq!(at(6, kind::STRING, 20 << 20), Ok("string"));
-    assert_eq!(at(6, kind::STRING, (512 << 20) + 300), Err(Refused::TooLarge));
+    assert_eq!(at(6, kind::STRING, (512 << 20) + 300), Err(PayloadError::TooLarge));
     assert_eq!(
         at(6, kind::LIST_ZIPLIST, 20 << 20),
-        Err(Refused::TooLarge),
-        "elements take more than their bytes"
+        Err(PayloadError::TooLarge),
+        "containers have a lower limit than strings"
     );
-    assert_eq!(at(5, kind::LIST_ZIPLIST, 20 << 20), Err(Refused::Format));
+    assert_eq!(at(5, kind::LIST_ZIPLIST, 20 << 20), Err(PayloadError::Format));
 }
 
 #[test]
-fn empty_collections_and_doubles_are_refused() {
+fn empty_collections_and_duplicates_are_rejected() {
     let bodies: [&[u8]; 9] = [
         b"\x01\x00",
         b"\x02\x00",
@@ -242,20 +244,20 @@ fn empty_collections_and_doubles_are_refused() {
     ];
     for body in bodies {
         assert_eq!(
-            restore(&sealed(body, 11), &rules()).unwrap_err(),
-            Refused::Format,
+            restore(&with_footer(body, 11), &rules()).unwrap_err(),
+            PayloadError::Format,
             "{}",
             body.escape_ascii()
         );
     }
-    assert_eq!(restore(&sealed(b"\x03\x01\x01a\xfd", 11), &rules()).unwrap_err(), Refused::Format);
-    assert!(restore(&sealed(b"\x03\x01\x01a\xfe", 11), &rules()).is_ok());
+    assert_eq!(restore(&with_footer(b"\x03\x01\x01a\xfd", 11), &rules()).unwrap_err(), PayloadError::Format);
+    assert!(restore(&with_footer(b"\x03\x01\x01a\xfe", 11), &rules()).is_ok());
 }
 
 #[test]
 fn encodings_of_older_versions_are_read() {
-    let parts = |body: &[u8]| contents(&restore(&sealed(body, 6), &rules()).unwrap());
-    // A ziplist of "a", 1, 300, -70000, each in an encoding of its own.
+    let parts = |body: &[u8]| contents(&restore(&with_footer(body, 6), &rules()).unwrap());
+    // A ziplist of "a", 1, 300 and -70000, each in a different encoding.
     let ziplist = b"\x1a\0\0\0\x13\0\0\0\x04\0\x00\x01a\x03\xf2\x02\xc0\x2c\x01\x04\xd0\x90\xee\xfe\xff\xff";
     let with = |kind: u8| [&[kind, ziplist.len() as u8][..], ziplist].concat();
     let texts = |texts: &[&str]| texts.iter().map(|text| text.as_bytes().to_vec()).collect::<Vec<_>>();
@@ -265,7 +267,7 @@ fn encodings_of_older_versions_are_read() {
     assert_eq!(parts(&[&[14, 1][..], &with(10)[1..]].concat()).2, texts(&["a", "1", "300", "-70000"]));
 }
 
-/// A sample, and some of its bytes changed.
+/// The body of a sample payload with some bytes changed.
 fn mutated() -> impl Strategy<Value = Vec<u8>> {
     let bodies: Vec<Vec<u8>> = samples()
         .iter()
@@ -279,7 +281,7 @@ fn mutated() -> impl Strategy<Value = Vec<u8>> {
     let changes = prop::collection::vec(change, 1..5);
     (prop::sample::select(bodies), changes, any::<prop::sample::Index>(), 0..4).prop_map(
         |(mut body, changes, cut, is_cut)| {
-            // Mostly near the beginning, where the structure is.
+            // Mutate near the start, where the structure is.
             for (at, byte) in changes {
                 let at = at.index(body.len()).min(at.index(64));
                 let at = at.min(body.len() - 1);
@@ -297,9 +299,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn hostile_payloads_are_refused_or_make_sound_values(body in mutated()) {
-        if let Ok(value) = restore(&sealed(&body, 11), &rules()) {
-            // It can be read, and written again.
+    fn mutated_payloads_are_rejected_or_give_valid_values(body in mutated()) {
+        if let Ok(value) = restore(&with_footer(&body, 11), &rules()) {
+            // The value must survive another round trip.
             let again = restore(&dump(&value, Version::V11), &rules()).unwrap();
             prop_assert_eq!(contents(&again).2, contents(&value).2);
             if let Value::Stream(stream) = &value {
@@ -310,7 +312,7 @@ proptest! {
         }
     }
 
-    /// Small values are made at once of a listpack, and element by element of the plain forms.
+    /// Small values are built in one step from a listpack, but element by element from the plain types. Both must agree.
     #[test]
     fn a_listpack_gives_what_its_elements_give_one_by_one(
         texts in prop::collection::vec("[a-f]{0,2}|-?[0-9]|[a-f]{3}|x{128,300}", 0..12),
@@ -334,7 +336,7 @@ proptest! {
             save::put_blob(&mut packed, &pack);
             save::put_length(&mut plain, texts.len().div_ceil(step) as u64);
             texts.iter().for_each(|text| save::put_blob(&mut plain, text.as_bytes()));
-            let made = |body: &[u8]| restore(&sealed(body, 11), &rules).map(|value| contents(&value));
+            let made = |body: &[u8]| restore(&with_footer(body, 11), &rules).map(|value| contents(&value));
             prop_assert_eq!(made(&packed), made(&plain));
         }
     }
@@ -342,12 +344,12 @@ proptest! {
     #[test]
     fn random_bytes_are_harmless(body in prop::collection::vec(any::<u8>(), 0..200), kind in 0_u8..23) {
         let body = [vec![kind], body].concat();
-        let _ = restore(&sealed(&body, 11), &rules());
+        let _ = restore(&with_footer(&body, 11), &rules());
     }
 }
 
-/// Version and body of values with the members `a`, which ends at 5, and `b`, in each form.
-fn with_deadlines() -> Vec<(u16, Vec<u8>)> {
+/// The version and body of a value in each TTL form. Member `a` expires at time 5, and member `b` has no TTL.
+fn with_ttls() -> Vec<(u16, Vec<u8>)> {
     let packed = |words: &str| {
         let (mut pack, mut out) = (crate::listpack::new(0), Vec::new());
         let mut appender = crate::listpack::Appender::new(&mut pack);
@@ -372,29 +374,26 @@ fn with_deadlines() -> Vec<(u16, Vec<u8>)> {
 
 #[test]
 fn the_version_says_what_a_later_type_means() {
-    for (version, body) in with_deadlines() {
-        let value = restore(&sealed(&body, version), &rules()).unwrap();
-        assert_eq!(
-            (value.member_count(), value.deadline_of(b"a"), value.deadline_of(b"b")),
-            (2, Some(5), None)
-        );
+    for (version, body) in with_ttls() {
+        let value = restore(&with_footer(&body, version), &rules()).unwrap();
+        assert_eq!((value.member_count(), value.expiry_of(b"a"), value.expiry_of(b"b")), (2, Some(5), None));
         assert_eq!(contents(&restore(&dump(&value, Version::V10), &rules()).unwrap()), contents(&value));
-        assert_eq!(restore(&sealed(&body, 11), &rules()).unwrap_err(), Refused::Format);
+        assert_eq!(restore(&with_footer(&body, 11), &rules()).unwrap_err(), PayloadError::Format);
     }
-    let template = restore(&sealed(b"\x1f\x01\x02\x01a\x01b\x01v\x01w", 15), &rules()).unwrap();
+    let template = restore(&with_footer(b"\x1f\x01\x02\x01a\x01b\x01v\x01w", 15), &rules()).unwrap();
     assert_eq!(contents(&template).2, [b"a", b"v", b"b", b"w"]);
 }
 
 #[test]
-fn damaged_deadlines_are_refused_or_belong_to_members() {
-    for (version, body) in with_deadlines() {
+fn corrupt_ttls_are_rejected_or_belong_to_members() {
+    for (version, body) in with_ttls() {
         for at in 0..body.len() {
-            assert!(restore(&sealed(&body[..at], version), &rules()).is_err());
+            assert!(restore(&with_footer(&body[..at], version), &rules()).is_err());
             for byte in [0, 1, b'a', 0x7f, 0x81, 0xff] {
                 let damaged = [&body[..at], &[byte], &body[at + 1..]].concat();
-                if let Ok(mut value) = restore(&sealed(&damaged, version), &rules()) {
+                if let Ok(mut value) = restore(&with_footer(&damaged, version), &rules()) {
                     value.expire_members(&rules(), i64::MAX as u64);
-                    assert!(value.deadlines().is_none());
+                    assert!(value.expirations().is_none());
                 }
             }
         }

@@ -1,19 +1,19 @@
-//! Ziplists and intsets, in which Redis kept small values before version 7.
+//! Decoding of intsets, and of ziplists, which Redis used for small values before version 7.
 
 use crate::listpack::Element;
 
-/// Total length, place of the last entry, number of entries.
+/// The size of the header: total length, offset of the last entry, and entry count.
 const HEADER_LEN: usize = 10;
 
 const END: u8 = 0xff;
 
-/// The number of entries that stands for one that does not fit.
+/// The entry count in the header when the real count does not fit.
 const COUNT_UNKNOWN: u16 = u16::MAX;
 
-/// A length of the entry before that does not fit in a byte.
-const LONG_BEFORE: u8 = 0xfe;
+/// Marks a previous-entry length that does not fit in 1 byte.
+const BIG_PREVLEN: u8 = 0xfe;
 
-/// The elements of a ziplist, if it is sound.
+/// Validates a ziplist and returns its elements.
 pub(super) fn elements(list: &[u8]) -> Option<Vec<Element<'_>>> {
     let number = |at: usize| list.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
     if list.len() < HEADER_LEN + 1 || number(0)? as usize != list.len() || *list.last()? != END {
@@ -27,20 +27,20 @@ pub(super) fn elements(list: &[u8]) -> Option<Vec<Element<'_>>> {
         elements.push(element);
         (before, last, at) = (next - at, at, next);
     }
-    let is_sound = at == list.len() - 1
+    let is_valid = at == list.len() - 1
         && number(4)? as usize == last
         && (count == COUNT_UNKNOWN || usize::from(count) == elements.len());
-    is_sound.then_some(elements)
+    is_valid.then_some(elements)
 }
 
-/// The entry at `at`, which follows one of `before` bytes, and where the next one begins.
+/// Decodes the entry at offset `at`, whose predecessor has `before` bytes. Also returns the offset of the next entry.
 fn take_entry(list: &[u8], at: usize, before: usize) -> Option<(Element<'_>, usize)> {
-    let (told, mut at) = match *list.get(at)? {
-        LONG_BEFORE => (u32::from_le_bytes(list.get(at + 1..at + 5)?.try_into().ok()?) as usize, at + 5),
+    let (prevlen, mut at) = match *list.get(at)? {
+        BIG_PREVLEN => (u32::from_le_bytes(list.get(at + 1..at + 5)?.try_into().ok()?) as usize, at + 5),
         END => return None,
-        told => (usize::from(told), at + 1),
+        prevlen => (usize::from(prevlen), at + 1),
     };
-    if told != before {
+    if prevlen != before {
         return None;
     }
     let head = *list.get(at)?;
@@ -70,7 +70,7 @@ fn take_entry(list: &[u8], at: usize, before: usize) -> Option<(Element<'_>, usi
     }
 }
 
-/// The integers of an intset, if it is sound.
+/// Validates an intset and returns its integers.
 pub(super) fn ints(set: &[u8]) -> Option<Vec<i64>> {
     let (size, rest) = set.split_first_chunk()?;
     let (count, rest) = rest.split_first_chunk()?;

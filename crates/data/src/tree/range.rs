@@ -1,23 +1,23 @@
-//! Going through a part of a sequence, from either end.
+//! Iteration over a range of a tree.
 
 use super::Tree;
 
-/// The elements at some positions.
+/// A double-ended iterator over a range of positions.
 #[derive(Clone)]
 pub struct Range<'a, E> {
     tree: &'a Tree<E>,
-    /// What is left.
+    /// The remaining positions are `begin..end`.
     begin: usize,
     end: usize,
-    /// The leaf that holds `begin`, and the position of its first element.
+    /// The cached leaf at the front, and the position of its first element.
     front: (&'a [E], usize),
-    /// The same for the last element.
+    /// The cached leaf at the back, and the position of its first element.
     back: (&'a [E], usize),
 }
 
 impl<'a, E: Clone> Range<'a, E> {
     pub(super) fn new(tree: &'a Tree<E>, range: std::ops::Range<usize>) -> Self {
-        assert!(range.end <= tree.len, "positions up to {} of {}", range.end, tree.len);
+        assert!(range.end <= tree.len, "range end {} exceeds the length {}", range.end, tree.len);
         let (begin, end) = (range.start.min(range.end), range.end);
         Self { tree, begin, end, front: (&[], 0), back: (&[], 0) }
     }

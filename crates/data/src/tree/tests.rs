@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 impl<E: Clone> Tree<E> {
-    /// Depth, after checking what every node promises.
+    /// Checks the invariants of every node and returns the depth.
     fn check(&self) -> usize
     where
         E: PartialEq + fmt::Debug,
@@ -76,7 +76,7 @@ fn a_clone_keeps_what_the_other_changes() {
 fn release_takes_a_leaf_at_a_time_and_ends() {
     let mut tree = Tree::from_ordered(0..10_000_u32);
     let shared = tree.clone();
-    assert_eq!(tree.release(1), 10_000, "what is shared goes at once");
+    assert_eq!(tree.release(1), 10_000, "a shared tree is released in one step");
     drop(tree);
     let mut tree = shared;
     let mut calls = 0;
@@ -161,7 +161,7 @@ proptest! {
     }
 }
 
-/// A number and, to tell apart those of one hash, another one.
+/// A hash, and a number that distinguishes elements with the same hash.
 type Pair = (u64, u32);
 
 struct Wanted(Pair);
@@ -171,11 +171,11 @@ impl Seek<Pair> for Wanted {
         pair.cmp(&self.0)
     }
 
-    fn number(pair: &Pair) -> u64 {
+    fn hint(pair: &Pair) -> u64 {
         pair.0
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         self.0.0
     }
 }
@@ -183,9 +183,9 @@ impl Seek<Pair> for Wanted {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Spread evenly, all close together, and many of one number.
+    /// Covers hashes that are uniform, clustered, and all equal.
     #[test]
-    fn what_is_sought_is_found_and_changed(
+    fn elements_are_found_and_changed_by_key(
         spread in prop_oneof![Just(u64::MAX / 6000), Just(3), Just(0)],
         steps in prop::collection::vec((0_u64..6000, 0_u32..3, any::<bool>()), 0..6000),
     ) {

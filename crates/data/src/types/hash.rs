@@ -1,30 +1,26 @@
-//! Maps from strings to strings.
+//! The hash type: a map from strings to strings.
 //!
-//! A small one is packed and stays in the order of its history, as in Redis; one that has grown above the thresholds is
-//! ordered by hashes, and stays so. Which of the two it is, is part of the state: OBJECT ENCODING shows it.
+//! As in Redis, a small hash is packed and keeps its insertion order. A hash that exceeds the thresholds is converted to a tree ordered by
+//! field hash, and never converts back. OBJECT ENCODING exposes the encoding, so it is part of the state.
 
 use std::borrow::Cow;
 
-use crate::{
-    collection::{Builder, Collection, Fields},
-    listpack::Text,
-    packed::{self, Packed},
-    rules::Rules,
-    tree::Range,
-    types::{
-        deadlines::Deadlines,
-        hashed::{Entry, Hashed},
-    },
-    value::Value,
-};
+use super::expirations::Expirations;
+use crate::collection::{Builder, Collection, Fields};
+use crate::encodings::EncodingRules;
+use crate::listpack::Text;
+use crate::packed::{self, Packed};
+use crate::tree::Range;
+use crate::types::hashed::{Entry, Hashed};
+use crate::value::Value;
 
 const LAYOUT_PACKED: u8 = 0;
 const LAYOUT_HASHED: u8 = 1;
 
-/// Redis packs no more than this into one listpack, whatever the thresholds.
+/// Redis's hard limit for one listpack, regardless of the thresholds.
 const PACKED_BYTES_MAX: usize = 1 << 30;
 
-/// See the module: 16 bytes, so that a small hash takes no allocation but that of its strings.
+/// A hash value. It occupies 16 bytes, so a small hash needs only the allocation for its strings.
 #[derive(Clone, Debug, Default)]
 pub struct Hash(Repr);
 
@@ -42,17 +38,18 @@ impl Default for Repr {
 }
 
 impl Hash {
-    /// A hash without fields.
+    /// Creates an empty hash.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What [`Self::set`] makes of these fields and values in turn, at once. `None` unless that is a small hash and all fields differ.
-    pub(crate) fn small_of(rules: &Rules, strings: &[Text<'_>]) -> Option<Self> {
+    /// Builds in one step what calling [`Self::set`] for each field and value would build. `None` if the result is not packed or a field
+    /// repeats.
+    pub(crate) fn small_of(rules: &EncodingRules, strings: &[Text<'_>]) -> Option<Self> {
         let fits = strings.len() / 2 <= rules.hash_entries_max
             && strings.iter().all(|string| string.len() <= rules.hash_value_max);
-        let packed = fits.then(|| Packed::of(strings)).filter(|packed| packed.all_differ(2))?;
+        let packed = fits.then(|| Packed::of(strings)).filter(|packed| packed.all_distinct(2))?;
         Some(Self(Repr::Packed(packed)))
     }
 
@@ -65,13 +62,13 @@ impl Hash {
         }
     }
 
-    /// Whether there are none.
+    /// Whether the hash has no fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         match &self.0 {
@@ -80,7 +77,7 @@ impl Hash {
         }
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {
@@ -90,7 +87,7 @@ impl Hash {
     }
 
     /// The value of a field.
-    pub fn get(&self, rules: &Rules, field: &[u8]) -> Option<&[u8]> {
+    pub fn get(&self, rules: &EncodingRules, field: &[u8]) -> Option<&[u8]> {
         match &self.0 {
             Repr::Packed(packed) => {
                 Pairs(packed.iter()).find(|(name, _)| *name == field).map(|(_, value)| value)
@@ -99,10 +96,10 @@ impl Hash {
         }
     }
 
-    /// Decides how the hash is kept before these fields and values, in turn, are put in.
+    /// Chooses the encoding before these alternating fields and values are inserted.
     ///
-    /// As in Redis, so many or so long arguments decide it at once, even if fields among them repeat.
-    pub fn prepare_for(&mut self, rules: &Rules, fields_and_values: &[&[u8]]) {
+    /// As in Redis, too many or too long arguments convert the hash immediately, even if some fields repeat.
+    pub fn prepare_for(&mut self, rules: &EncodingRules, fields_and_values: &[&[u8]]) {
         let Repr::Packed(packed) = &self.0 else { return };
         let bytes: usize = fields_and_values.iter().map(|string| string.len()).sum();
         let too_long = fields_and_values.iter().any(|string| string.len() > rules.hash_value_max);
@@ -112,8 +109,8 @@ impl Hash {
         }
     }
 
-    /// Gives a field a value. True if the field is new.
-    pub fn set(&mut self, rules: &Rules, field: &[u8], value: &[u8]) -> bool {
+    /// Sets a field. Returns true if the field is new.
+    pub fn set(&mut self, rules: &EncodingRules, field: &[u8], value: &[u8]) -> bool {
         if field.len().max(value.len()) > rules.hash_value_max {
             self.make_hashed(rules);
         }
@@ -133,8 +130,8 @@ impl Hash {
         true
     }
 
-    /// Removes a field. False if it is not there.
-    pub fn remove(&mut self, rules: &Rules, field: &[u8]) -> bool {
+    /// Removes a field. Returns false if it does not exist.
+    pub fn remove(&mut self, rules: &EncodingRules, field: &[u8]) -> bool {
         match &mut self.0 {
             Repr::Packed(packed) => {
                 let found = packed.find(field, 0, 2);
@@ -152,7 +149,7 @@ impl Hash {
         }
     }
 
-    /// The fields at these positions, which ascend, with their values.
+    /// The fields and values at these ascending positions.
     pub fn at<'a>(&'a self, positions: &'a [usize]) -> Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a> {
         match &self.0 {
             Repr::Packed(packed) => {
@@ -170,7 +167,7 @@ impl Hash {
         }
     }
 
-    /// What a large hash is made of; a small one is scanned at once.
+    /// The table of a large hash. `None` for a small hash, which HSCAN returns in one call.
     pub fn as_hashed(&self) -> Option<&Hashed> {
         match &self.0 {
             Repr::Packed(_) => None,
@@ -178,25 +175,25 @@ impl Hash {
         }
     }
 
-    /// Takes the deadlines of these fields away.
+    /// Removes the TTLs of these fields.
     #[inline]
     pub fn persist<'a>(&mut self, fields: impl Iterator<Item = &'a [u8]>) {
         if let Repr::Hashed(hashed) = &mut self.0
-            && !hashed.deadlines.is_empty()
+            && !hashed.expirations.is_empty()
         {
-            fields.for_each(|field| hashed.deadlines.remove(field));
+            fields.for_each(|field| hashed.expirations.remove(field));
         }
     }
 
-    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> Option<&mut Deadlines> {
+    pub(crate) fn expirations_mut(&mut self, rules: &EncodingRules) -> Option<&mut Expirations> {
         self.make_hashed(rules);
         match &mut self.0 {
             Repr::Packed(_) => None,
-            Repr::Hashed(hashed) => Some(&mut hashed.deadlines),
+            Repr::Hashed(hashed) => Some(&mut hashed.expirations),
         }
     }
 
-    fn make_hashed(&mut self, rules: &Rules) {
+    fn make_hashed(&mut self, rules: &EncodingRules) {
         if let Repr::Packed(packed) = &self.0 {
             let pairs = Pairs(packed.iter());
             let entries = pairs.map(|(field, value)| Entry::new(rules.hash(field), field, value)).collect();
@@ -204,8 +201,8 @@ impl Hash {
         }
     }
 
-    /// What makes a hash of the parts that [`Collection`] gives.
-    pub fn builder(rules: &Rules) -> Box<dyn Builder> {
+    /// Returns a builder that rebuilds a hash from its [`Collection`] fields.
+    pub fn builder(rules: &EncodingRules) -> Box<dyn Builder> {
         Box::new(HashBuilder { rules: *rules, parts: Packed::new() })
     }
 }
@@ -214,12 +211,12 @@ fn pair_of(entry: &Entry) -> (&[u8], &[u8]) {
     (entry.key(), entry.value())
 }
 
-/// See [`Hash::iter`].
+/// An iterator over the fields and values of a hash.
 #[derive(Clone)]
 pub enum Iter<'a> {
-    /// Of a small hash.
+    /// Over a small hash.
     Packed(Pairs<'a>),
-    /// Of a large one.
+    /// Over a large hash.
     Hashed(Range<'a, Entry>),
 }
 
@@ -234,7 +231,7 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-/// The strings of a packed hash, two by two.
+/// An iterator over the field-value pairs of a packed hash.
 #[derive(Clone)]
 pub struct Pairs<'a>(packed::Iter<'a>);
 
@@ -269,10 +266,10 @@ impl Collection for Hash {
         }
     }
 
-    fn pieces(&self) -> usize {
+    fn free_effort(&self) -> usize {
         match &self.0 {
             Repr::Packed(_) => 1,
-            Repr::Hashed(hashed) => hashed.pieces(),
+            Repr::Hashed(hashed) => hashed.free_effort(),
         }
     }
 
@@ -285,8 +282,8 @@ impl Collection for Hash {
 }
 
 struct HashBuilder {
-    rules: Rules,
-    /// Fields and values in turn.
+    rules: EncodingRules,
+    /// Alternating fields and values.
     parts: Packed,
 }
 
@@ -301,7 +298,7 @@ impl Builder for HashBuilder {
             return None;
         }
         let hash = match layout {
-            LAYOUT_PACKED if !parts.all_differ(2) => return None,
+            LAYOUT_PACKED if !parts.all_distinct(2) => return None,
             LAYOUT_PACKED => Repr::Packed(parts),
             LAYOUT_HASHED => {
                 let entry = |(field, value): (&[u8], &[u8])| Entry::new(rules.hash(field), field, value);

@@ -1,26 +1,24 @@
-//! Keys with values in the order of the keys' hashes: what large sets and hashes are kept in.
+//! A map ordered by key hash: the `hashtable` encoding of large sets and hashes.
 //!
-//! The hash is keyed by the cluster's secret and stands in the entry. So the order, scan cursors and random picks follow
-//! from the contents alone (R11), nobody can choose keys that collide, and a set that is compared with another one need
-//! not be hashed again.
+//! The hash is keyed with the cluster's secret, so clients cannot craft collisions. Iteration order, scan cursors and random picks depend
+//! only on the contents (R11). Each entry stores its hash, so set operations need not rehash members.
 
 mod pair;
 
 use std::cmp::Ordering;
 
-pub use self::pair::Pair;
-use crate::{
-    tree::{Range, Seek, Tree},
-    types::deadlines::Deadlines,
-};
+use super::expirations::Expirations;
+use crate::tree::{Range, Seek, Tree};
 
-/// See the module.
+pub use self::pair::Pair;
+
+/// A map from byte strings to byte strings, stored in a [`Tree`] in order of hash and key.
 #[derive(Clone, Debug, Default)]
 pub struct Hashed {
     entries: Tree<Entry>,
-    /// Allocated by the pairs.
+    /// The heap bytes of the pairs.
     heap_bytes: usize,
-    pub(crate) deadlines: Deadlines,
+    pub(crate) expirations: Expirations,
 }
 
 /// A key with its value and its hash.
@@ -31,7 +29,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// A key, whose hash is `hash`, and its value.
+    /// Creates an entry. `hash` must be the hash of `key`.
     pub fn new(hash: u64, key: &[u8], value: &[u8]) -> Self {
         Self { hash, pair: Pair::new(key, value) }
     }
@@ -56,35 +54,35 @@ impl Entry {
     }
 }
 
-/// A key that is looked for.
-struct Sought<'a> {
+/// The search key for an entry.
+struct SearchKey<'a> {
     hash: u64,
     key: &'a [u8],
 }
 
-impl Seek<Entry> for Sought<'_> {
+impl Seek<Entry> for SearchKey<'_> {
     fn order(&self, entry: &Entry) -> Ordering {
         entry.compare(self.hash, self.key)
     }
 
-    fn number(entry: &Entry) -> u64 {
+    fn hint(entry: &Entry) -> u64 {
         entry.hash
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         self.hash
     }
 }
 
 impl Hashed {
-    /// Of entries in any order, no two of which have the same key.
+    /// Builds a map from entries with distinct keys, in any order.
     pub fn new(mut entries: Vec<Entry>) -> Self {
         entries.sort_unstable_by(|a, b| a.compare(b.hash, b.key()));
         let heap_bytes = entries.iter().map(|entry| entry.pair.heap_bytes()).sum();
-        Self { entries: Tree::from_ordered(entries), heap_bytes, deadlines: Deadlines::default() }
+        Self { entries: Tree::from_ordered(entries), heap_bytes, expirations: Expirations::default() }
     }
 
-    /// Of entries that must be in order; `None` if they are not, or if a key is there twice.
+    /// Builds a map from sorted entries. `None` if they are out of order or a key repeats.
     pub fn from_ordered(entries: Vec<Entry>) -> Option<Self> {
         let in_order = entries.is_sorted_by(|a, b| a.compare(b.hash, b.key()).is_lt());
         in_order.then(|| Self::new(entries))
@@ -95,19 +93,19 @@ impl Hashed {
         self.entries.len()
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
-        /// Leaves have next to no room to spare.
+        /// Allows for the small spare capacity of the leaves.
         const ENTRY_BYTES: usize = size_of::<Entry>() * 9 / 8;
-        size_of::<Self>() - size_of::<Deadlines>()
-            + self.deadlines.memory_bytes()
+        size_of::<Self>() - size_of::<Expirations>()
+            + self.expirations.memory_bytes()
             + self.len() * ENTRY_BYTES
             + self.heap_bytes
     }
 
     /// The entry of a key.
     pub fn get(&self, hash: u64, key: &[u8]) -> Option<&Entry> {
-        self.entries.find(&Sought { hash, key })
+        self.entries.find(&SearchKey { hash, key })
     }
 
     /// The entry at a position.
@@ -115,32 +113,32 @@ impl Hashed {
         self.entries.get(position)
     }
 
-    /// All entries from a position on.
+    /// Iterates over the entries starting at `position`.
     ///
     /// # Panics
-    /// If it is beyond the end.
+    /// If `position` is past the end.
     pub fn iter_from(&self, position: usize) -> Range<'_, Entry> {
         self.entries.range(position..self.entries.len())
     }
 
-    /// All entries from a hash on, with their hashes.
+    /// Iterates over the entries whose hash is at least `hash`, with their hashes.
     pub fn iter_from_hash(&self, hash: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let position = self.entries.position(|entry| entry.hash < hash);
         self.iter_from(position).map(|entry| (entry.hash, entry))
     }
 
-    /// Gives a key a value. True if the key is new.
+    /// Inserts or overwrites a key. Returns true if the key is new.
     pub fn insert(&mut self, hash: u64, key: &[u8], value: &[u8]) -> bool {
-        let sought = Sought { hash, key };
-        let Some(old) = self.entries.find(&sought) else {
+        let search_key = SearchKey { hash, key };
+        let Some(old) = self.entries.find(&search_key) else {
             let entry = Entry::new(hash, key, value);
             self.heap_bytes += entry.pair.heap_bytes();
-            self.entries.insert_at(&sought, entry);
+            self.entries.insert_at(&search_key, entry);
             return true;
         };
         if old.value() != value {
             let old_bytes = old.pair.heap_bytes();
-            let new_bytes = self.entries.update_at(&sought, |entry| {
+            let new_bytes = self.entries.update_at(&search_key, |entry| {
                 entry.pair.set_value(value);
                 entry.pair.heap_bytes()
             });
@@ -149,13 +147,13 @@ impl Hashed {
         false
     }
 
-    /// Removes a key. False if it is not there.
+    /// Removes a key and its TTL. Returns false if it does not exist.
     pub fn remove(&mut self, hash: u64, key: &[u8]) -> bool {
-        let sought = Sought { hash, key };
-        let found = self.entries.find(&sought).is_some();
+        let search_key = SearchKey { hash, key };
+        let found = self.entries.find(&search_key).is_some();
         if found {
-            self.deadlines.remove(key);
-            self.heap_bytes -= self.entries.remove_at(&sought).pair.heap_bytes();
+            self.expirations.remove(key);
+            self.heap_bytes -= self.entries.remove_at(&search_key).pair.heap_bytes();
         }
         found
     }
@@ -163,19 +161,19 @@ impl Hashed {
     /// Removes the entry at a position, if there is one.
     pub fn remove_at(&mut self, position: usize) {
         if let Some(entry) = self.entries.remove(position) {
-            self.deadlines.remove(entry.key());
+            self.expirations.remove(entry.key());
             self.heap_bytes -= entry.pair.heap_bytes();
         }
     }
 
-    /// Roughly how many allocations go when it goes.
-    pub fn pieces(&self) -> usize {
+    /// The approximate number of allocations that dropping the map frees.
+    pub fn free_effort(&self) -> usize {
         1 + self.len()
     }
 
-    /// Frees about `max` entries and tells how many; 0 at the end.
+    /// Frees about `max` entries and returns their number. Returns 0 when nothing is left.
     pub fn release(&mut self, max: usize) -> usize {
-        self.entries.release(max) + self.deadlines.release(max)
+        self.entries.release(max) + self.expirations.release(max)
     }
 }
 
@@ -204,7 +202,7 @@ mod tests {
         prop::collection::vec(step, 0..300)
     }
 
-    /// Few hashes, so that many keys share one.
+    /// Has only 8 values, so that many keys collide.
     fn hash(key: u8) -> u64 {
         u64::from(key % 8) << 50
     }

@@ -1,11 +1,11 @@
-//! HyperLogLog: counting different elements approximately, in a string of at most 12 KiB.
+//! HyperLogLog: approximate counting of distinct elements, in a string of at most 12 KiB.
 //!
-//! The bytes are Redis's, so that a string may come from there or go there. Behind a header of 16 bytes (`HYLL`, the
-//! encoding, three bytes unused, the last estimate with a mark in the highest bit when it is out of date) stand 16384
-//! registers, either of 6 bits each, the lowest bits first (dense), or as runs (sparse: see [`sparse`]).
+//! The format is Redis's, so the strings are interchangeable. The 16-byte header holds `HYLL`, the encoding, 3 unused bytes, and the cached
+//! estimate, whose highest bit marks it as stale. 16384 registers follow. They are either dense (6 bits each, lowest bits first) or
+//! run-length encoded (module `sparse`).
 //!
-//! An element's hash chooses a register by 14 bits, and the register keeps the longest run of zeros, plus one, among the
-//! other 50 of all of its elements (Flajolet, Fusy, Gandouet, Meunier, AofA 2007). The estimate is Ertl's (arXiv:1702.01284).
+//! 14 bits of an element's hash (module `hash`) select a register. The register holds the longest run of zeros seen in the other 50 bits,
+//! plus 1 (Flajolet, Fusy, Gandouet, Meunier, AofA 2007). Module `estimate` implements Ertl's estimator (arXiv:1702.01284).
 
 mod estimate;
 mod hash;
@@ -31,15 +31,15 @@ const ESTIMATE_AT: usize = 8;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 
-/// The highest byte of the estimate, and the mark in it.
+/// The offset of the highest byte of the cached estimate, and the stale bit in it.
 const MARK_AT: usize = 15;
-const OUT_OF_DATE: u8 = 0x80;
+const STALE: u8 = 0x80;
 
-/// Bytes of all registers, and of a whole dense string.
+/// The size of the dense registers, and of a whole dense string.
 const DENSE_REGISTERS_LEN: usize = REGISTERS * 6 / 8;
 const DENSE_LEN: usize = HEADER_LEN + DENSE_REGISTERS_LEN;
 
-/// The runs do not cover the registers.
+/// The runs of a sparse HyperLogLog do not add up to the number of registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Corrupted;
 
@@ -51,15 +51,15 @@ impl From<Corrupted> for CommandError {
 
 type Result<T> = std::result::Result<T, Corrupted>;
 
-/// The value that an element asks of a register.
+/// The register that an element maps to, and the minimum value that the element gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RegisterUpdate {
     index: u16,
     value: u8,
 }
 
-impl Place {
-    /// Of an element.
+impl RegisterUpdate {
+    /// Hashes an element.
     pub fn of(element: &[u8]) -> Self {
         let hash = hash::murmur64a(element);
         let run = (hash >> INDEX_BITS | 1 << RUN_BITS).trailing_zeros();
@@ -67,7 +67,7 @@ impl Place {
     }
 }
 
-/// A HyperLogLog without elements: sparse, with an estimate of 0.
+/// Creates an empty HyperLogLog: sparse, with an estimate of 0.
 pub fn new() -> Vec<u8> {
     let mut bytes = header(SPARSE).to_vec();
     bytes.extend_from_slice(&sparse::EMPTY);
@@ -81,8 +81,8 @@ fn header(encoding: u8) -> [u8; HEADER_LEN] {
     header
 }
 
-/// Whether a string is one, as far as its header says; all else here expects that.
-pub fn is_one(bytes: &[u8]) -> bool {
+/// Whether a string has a valid HyperLogLog header. All other functions of this module require one.
+pub fn is_hyperloglog(bytes: &[u8]) -> bool {
     bytes.len() >= HEADER_LEN
         && bytes.starts_with(MAGIC)
         && match bytes[ENCODING_AT] {
@@ -92,48 +92,48 @@ pub fn is_one(bytes: &[u8]) -> bool {
         }
 }
 
-/// Whether it is dense.
+/// Whether the encoding is dense.
 pub fn is_dense(bytes: &[u8]) -> bool {
     bytes[ENCODING_AT] == DENSE
 }
 
-/// Marks the estimate as out of date.
-pub fn mark_changed(bytes: &mut [u8]) {
-    bytes[MARK_AT] |= OUT_OF_DATE;
+/// Marks the cached estimate as stale.
+pub fn invalidate_cache(bytes: &mut [u8]) {
+    bytes[MARK_AT] |= STALE;
 }
 
-/// The estimate: the one in the header, if it is up to date.
+/// Returns the estimate, using the cached one unless it is stale.
 pub fn count(bytes: &[u8]) -> Result<u64> {
-    if bytes[MARK_AT] & OUT_OF_DATE == 0 {
+    if bytes[MARK_AT] & STALE == 0 {
         let estimate = bytes[ESTIMATE_AT..HEADER_LEN].try_into().expect("eight bytes");
         return Ok(u64::from_le_bytes(estimate));
     }
     let mut histogram = Histogram::default();
     if is_dense(bytes) {
-        for_each_dense(bytes, |i, value| histogram.take(i, value));
+        for_each_dense(bytes, |i, value| histogram.add(i, value));
     } else {
         for run in sparse::runs(bytes) {
             let run = run?;
-            histogram.take_run(run.value, run.len);
+            histogram.add_run(run.value, run.len);
         }
     }
     Ok(histogram.estimate())
 }
 
-/// The registers of the union of several.
+/// The registers of a union of HyperLogLogs.
 #[derive(Clone)]
 pub struct Union(Box<[u8; REGISTERS]>);
 
 impl Default for Union {
-    /// Of none.
+    /// The empty union.
     fn default() -> Self {
         Self(Box::new([0; REGISTERS]))
     }
 }
 
 impl Union {
-    /// Takes one more in.
-    pub fn take(&mut self, bytes: &[u8]) -> Result<()> {
+    /// Merges a HyperLogLog into the union.
+    pub fn merge(&mut self, bytes: &[u8]) -> Result<()> {
         if is_dense(bytes) {
             for_each_dense(bytes, |i, value| self.0[i] = self.0[i].max(value));
             return Ok(());
@@ -149,10 +149,10 @@ impl Union {
         Ok(())
     }
 
-    /// The estimate.
+    /// The estimated cardinality of the union.
     pub fn count(&self) -> u64 {
         let mut histogram = Histogram::default();
-        self.0.iter().enumerate().for_each(|(i, &value)| histogram.take(i, value));
+        self.0.iter().enumerate().for_each(|(i, &value)| histogram.add(i, value));
         histogram.estimate()
     }
 
@@ -161,12 +161,12 @@ impl Union {
         &self.0
     }
 
-    /// Raises the registers of another one to these.
+    /// Merges the union into the HyperLogLog `bytes`.
     pub fn merge_into(&self, bytes: &mut Vec<u8>, sparse_len_max: usize) -> Result<()> {
         for (index, &value) in (0..).zip(self.0.iter()).filter(|(_, value)| **value > 0) {
-            raise(bytes, Place { index, value }, sparse_len_max)?;
+            raise(bytes, RegisterUpdate { index, value }, sparse_len_max)?;
         }
-        mark_changed(bytes);
+        invalidate_cache(bytes);
         Ok(())
     }
 
@@ -181,11 +181,11 @@ impl Union {
     }
 }
 
-/// Makes a sparse one dense. The estimate stays.
+/// Converts to the dense encoding, keeping the cached estimate.
 pub fn make_dense(bytes: &mut Vec<u8>) -> Result<()> {
     if !is_dense(bytes) {
         let mut union = Union::default();
-        union.take(bytes)?;
+        union.merge(bytes)?;
         let mut dense = union.to_dense();
         dense[ESTIMATE_AT..HEADER_LEN].copy_from_slice(&bytes[ESTIMATE_AT..HEADER_LEN]);
         *bytes = dense;
@@ -193,31 +193,31 @@ pub fn make_dense(bytes: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-/// Raises a register, if it is lower. A sparse one may become dense. Whether something has changed.
-pub fn raise(bytes: &mut Vec<u8>, place: Place, sparse_len_max: usize) -> Result<bool> {
+/// Raises a register if it is lower, and returns whether it changed. This may convert a sparse HyperLogLog to dense.
+pub fn raise(bytes: &mut Vec<u8>, update: RegisterUpdate, sparse_len_max: usize) -> Result<bool> {
     if !is_dense(bytes) {
-        match sparse::raise(bytes, place, sparse_len_max)? {
+        match sparse::raise(bytes, update, sparse_len_max)? {
             sparse::Raised::Yes => return Ok(true),
             sparse::Raised::No => return Ok(false),
             sparse::Raised::DoesNotFit => make_dense(bytes)?,
         }
     }
-    Ok(raise_dense(bytes, place))
+    Ok(raise_dense(bytes, update))
 }
 
-/// Whether a dense one would change.
-pub fn would_raise_dense(bytes: &[u8], place: Place) -> bool {
-    let (word, shift) = dense_word(bytes, place.index);
-    (word >> shift & 0x3f) < u16::from(place.value)
+/// Whether [`raise_dense`] would change the register.
+pub fn would_raise_dense(bytes: &[u8], update: RegisterUpdate) -> bool {
+    let (word, shift) = dense_word(bytes, update.index);
+    (word >> shift & 0x3f) < u16::from(update.value)
 }
 
-/// Raises a register of a dense one, if it is lower. Whether something has changed.
-pub fn raise_dense(bytes: &mut [u8], place: Place) -> bool {
-    let changed = would_raise_dense(bytes, place);
+/// Raises a register of a dense HyperLogLog if it is lower, and returns whether it changed.
+pub fn raise_dense(bytes: &mut [u8], update: RegisterUpdate) -> bool {
+    let changed = would_raise_dense(bytes, update);
     if changed {
-        let (word, shift) = dense_word(bytes, place.index);
-        let word = word & !(0x3f << shift) | u16::from(place.value) << shift;
-        let at = dense_at(place.index);
+        let (word, shift) = dense_word(bytes, update.index);
+        let word = word & !(0x3f << shift) | u16::from(update.value) << shift;
+        let at = dense_at(update.index);
         let rest = &mut bytes[at..];
         let len = rest.len().min(2);
         rest[..len].copy_from_slice(&word.to_le_bytes()[..len]);
@@ -229,14 +229,14 @@ fn dense_at(index: u16) -> usize {
     HEADER_LEN + usize::from(index) * 6 / 8
 }
 
-/// The two bytes that hold a register, of which the second may be missing, and how far it stands from the right.
+/// The 2 bytes that contain a register, and its bit offset in them. The second byte is 0 past the end of the string.
 fn dense_word(bytes: &[u8], index: u16) -> (u16, u32) {
     let at = dense_at(index);
     let second = bytes.get(at + 1).copied().unwrap_or(0);
     (u16::from_le_bytes([bytes[at], second]), u32::from(index) * 6 % 8)
 }
 
-/// Goes through the registers of a dense one.
+/// Calls `take` with the index and value of each dense register.
 fn for_each_dense(bytes: &[u8], mut take: impl FnMut(usize, u8)) {
     let (packed, _) = bytes[HEADER_LEN..].as_chunks::<3>();
     for (i, &[a, b, c]) in packed.iter().enumerate() {
@@ -247,7 +247,7 @@ fn for_each_dense(bytes: &[u8], mut take: impl FnMut(usize, u8)) {
     }
 }
 
-/// The runs of a sparse one as `PFDEBUG DECODE` shows them.
+/// Formats the runs of a sparse HyperLogLog for `PFDEBUG DECODE`.
 pub fn describe_runs(bytes: &[u8]) -> Result<String> {
     let texts: Vec<String> =
         sparse::runs(bytes).map(|run| run.map(|run| run.to_string())).collect::<Result<_>>()?;

@@ -1,8 +1,9 @@
-//! Lists of strings.
+//! The list type.
 //!
-//! A short one is packed into one allocation. One that has outgrown that is made of chunks and stays so: see [`long`].
-//! Which of the two it is, and where chunks begin and end, depends on the list's history, and nothing that a client can
-//! see depends on it (R11).
+//! A short list is packed into one allocation. A list that outgrows it is split into chunks and never converts back. The representation and
+//! the chunk boundaries depend on the history of the list, and clients cannot observe them (R11).
+//!
+//! `long` and `chunk` define the chunked representation, `edit` changes it in the middle, and `range` iterates.
 
 mod chunk;
 mod edit;
@@ -17,10 +18,10 @@ use range::Repr as RangeRepr;
 
 use crate::{listpack::Text, number::parse_i64, packed::Packed};
 
-/// Most elements of a short list: what finding one may have to walk over.
+/// The maximum number of elements of a short list. It bounds the cost of a lookup.
 const SHORT_ELEMENTS_MAX: usize = 64;
 
-/// Most bytes of a short list, about: what a change may have to move, or to copy after a snapshot.
+/// The approximate maximum size of a short list. It bounds the bytes that a change moves, or copies after a snapshot.
 const SHORT_BYTES_MAX: usize = 512;
 
 const LAYOUT_LISTPACK: u8 = 0;
@@ -29,19 +30,19 @@ const LAYOUT_QUICKLIST: u8 = 1;
 /// One of the two ends of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Before the first element: LPUSH, LPOP.
+    /// The head: LPUSH, LPOP.
     Front,
-    /// Behind the last element: RPUSH, RPOP.
+    /// The tail: RPUSH, RPOP.
     Back,
 }
 
-/// A list value: 16 bytes, so that a short list takes no allocation but that of its elements.
+/// A list value. It occupies 16 bytes, so a short list needs only the allocation for its elements.
 #[derive(Clone, Default)]
 pub struct List(Repr);
 
 #[derive(Clone)]
 enum Repr {
-    /// `OBJECT ENCODING` says `listpack`.
+    /// `OBJECT ENCODING` always reports `listpack`.
     Short(Packed),
     Long(Box<Long>),
 }
@@ -52,8 +53,7 @@ impl Default for Repr {
     }
 }
 
-/// How large a list may get before `OBJECT ENCODING` says `quicklist`: the parameter
-/// `list-max-listpack-size`.
+/// The parsed `list-max-listpack-size`: the size above which `OBJECT ENCODING` reports `quicklist`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListpackLimit {
     bytes: usize,
@@ -62,8 +62,8 @@ pub struct ListpackLimit {
 }
 
 impl ListpackLimit {
-    /// Reads the parameter: a positive number limits the elements (and the bytes to 8 KiB), -1 to -5 the
-    /// bytes to 4, 8, 16, 32, 64 KiB.
+    /// Parses the parameter. A positive number limits the element count, and the size to 8 KiB. -1 to -5 limit the size to 4, 8, 16, 32 or
+    /// 64 KiB.
     #[must_use]
     pub const fn new(list_max_listpack_size: i64) -> Self {
         let (bytes, elements) = match list_max_listpack_size {
@@ -119,7 +119,7 @@ impl List {
         }
     }
 
-    /// Adds elements behind the last: at once, where they make a short list.
+    /// Appends elements. An empty list is built in one step if the result is short.
     pub(crate) fn extend(&mut self, elements: &[Text<'_>]) {
         let short = (self.is_empty() && elements.len() <= SHORT_ELEMENTS_MAX).then(|| Packed::of(elements));
         match (&mut self.0, short.filter(|packed| packed.memory_bytes() <= SHORT_BYTES_MAX)) {
@@ -128,7 +128,7 @@ impl List {
         }
     }
 
-    /// Adds an element behind the last.
+    /// Appends an element.
     pub fn push_back(&mut self, element: &[u8]) {
         self.push(End::Back, element);
     }
@@ -143,7 +143,7 @@ impl List {
         }
     }
 
-    /// Removes the element at an end; false if there is none.
+    /// Removes the element at an end. Returns false if the list is empty.
     pub fn remove(&mut self, end: End) -> bool {
         match &mut self.0 {
             Repr::Short(packed) => {
@@ -164,7 +164,7 @@ impl List {
         }
     }
 
-    /// Up to `count` elements from index `start` on; reversible.
+    /// A double-ended iterator over up to `count` elements starting at index `start`.
     #[must_use]
     pub fn range(&self, start: usize, count: usize) -> Range<'_> {
         Range(match &self.0 {
@@ -179,7 +179,7 @@ impl List {
         self.range(start, usize::MAX)
     }
 
-    /// Replaces the element at `index`. False if there is none.
+    /// Replaces the element at `index`. Returns false if the index is out of range.
     pub fn set(&mut self, index: usize, element: &[u8]) -> bool {
         if index >= self.len() {
             return false;
@@ -191,7 +191,7 @@ impl List {
         true
     }
 
-    /// Adds an element before the one at `index`, or at the end if there is none.
+    /// Inserts an element before `index`, or at the end if the index is out of range.
     pub fn insert(&mut self, index: usize, element: &[u8]) {
         let index = index.min(self.len());
         match self.short_with_room(element) {
@@ -200,8 +200,8 @@ impl List {
         }
     }
 
-    /// Drops everything but `count` elements from `start` on.
-    pub fn keep(&mut self, start: usize, count: usize) {
+    /// Trims the list to the `count` elements starting at `start`.
+    pub fn trim(&mut self, start: usize, count: usize) {
         match &mut self.0 {
             Repr::Short(packed) => {
                 let start = start.min(packed.len());
@@ -209,11 +209,11 @@ impl List {
                 packed.remove(end, packed.len() - end);
                 packed.remove(0, start);
             }
-            Repr::Long(long) => long.keep(start, count),
+            Repr::Long(long) => long.trim(start, count),
         }
     }
 
-    /// Removes the elements at these indices, which ascend; all of them equal `element`.
+    /// Removes the elements at these ascending indices. All of them must equal `element`.
     pub fn remove_equal(&mut self, element: &[u8], indices: &[usize]) {
         match &mut self.0 {
             Repr::Short(packed) => indices.iter().rev().for_each(|&index| packed.remove(index, 1)),
@@ -221,10 +221,10 @@ impl List {
         }
     }
 
-    /// Decides the encoding of a list that is about to get `elements` at once.
+    /// Chooses the encoding before `elements` are added.
     ///
-    /// As in Redis, the decision counts their bytes before they are packed, so that many small ones may
-    /// exceed the limit until the next push.
+    /// As in Redis, the decision uses their raw length, not their encoded length. Many small elements can therefore exceed the limit until
+    /// the next push.
     pub fn encode_for_growth(&mut self, limit: ListpackLimit, elements: &[&[u8]]) {
         let bytes = self.listpack_total_bytes() + elements.iter().map(|element| element.len()).sum::<usize>();
         if bytes > limit.bytes || self.len() + elements.len() > limit.elements {
@@ -232,8 +232,7 @@ impl List {
         }
     }
 
-    /// Decides the encoding of a list that has lost elements: only one below half of the limit goes back to a
-    /// listpack.
+    /// Chooses the encoding after elements were removed. A quicklist becomes a listpack again only at half of the limit or less.
     pub fn encode_after_shrinking(&mut self, limit: ListpackLimit) {
         if self.shrinks(limit) {
             self.long_mut().quicklist = false;
@@ -248,7 +247,7 @@ impl List {
     }
 
     fn listpack_total_bytes(&self) -> usize {
-        /// The total, the count, and the end mark.
+        /// The total length, the count, and the end marker.
         const HEADER_AND_END_BYTES: usize = 7;
         let elements = match &self.0 {
             Repr::Short(packed) => packed.iter().map(listpack_entry_bytes).sum(),
@@ -257,7 +256,7 @@ impl List {
         HEADER_AND_END_BYTES + elements
     }
 
-    /// How many listpacks of this limit the elements fill, and their bytes: both follow from the contents.
+    /// The number of listpacks that the elements would fill under `limit`, and their size in bytes. Both depend only on the contents.
     pub fn listpacks(&self, limit: ListpackLimit) -> (usize, usize) {
         let bytes = self.listpack_total_bytes();
         (bytes.div_ceil(limit.bytes).max(self.len().div_ceil(limit.elements)), bytes)
@@ -267,19 +266,19 @@ impl List {
         matches!(&self.0, Repr::Long(long) if long.quicklist)
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         if self.is_quicklist() { "quicklist" } else { "listpack" }
     }
 
-    /// What the encoding depends on beside the elements: a snapshot and a digest must hold it too (R11).
+    /// The encoding as a byte. It cannot be derived from the elements, so snapshots and digests include it (R11).
     #[must_use]
     pub fn layout(&self) -> u8 {
         if self.is_quicklist() { LAYOUT_QUICKLIST } else { LAYOUT_LISTPACK }
     }
 
-    /// Called once all elements of a restored list are pushed. False if `layout` is none.
+    /// Sets the encoding of a restored list after all its elements are pushed. Returns false if `layout` is invalid.
     #[must_use]
     pub fn restore_layout(&mut self, layout: u8) -> bool {
         if layout == LAYOUT_QUICKLIST {
@@ -288,15 +287,15 @@ impl List {
         matches!(layout, LAYOUT_LISTPACK | LAYOUT_QUICKLIST)
     }
 
-    /// `OBJECT ENCODING` says `quicklist`, whatever the size.
+    /// Makes `OBJECT ENCODING` report `quicklist`, regardless of the size.
     pub fn mark_as_quicklist(&mut self) {
         self.long_mut().quicklist = true;
     }
 
-    /// Frees at least one and about `elements_max` elements of a list that is going away; returns how many
-    /// are gone, at most `elements_max`. 0 if the rest goes at once.
+    /// Frees about `elements_max` elements, at least one, of a list that is being dropped. Returns their number, capped at `elements_max`,
+    /// or 0 if the rest can be dropped at once.
     ///
-    /// What a clone shares goes a segment at a time, which costs nothing.
+    /// A segment shared with a clone is dropped whole, at no cost.
     pub fn release(&mut self, elements_max: usize) -> usize {
         match &mut self.0 {
             Repr::Short(_) => 0,
@@ -304,7 +303,7 @@ impl List {
         }
     }
 
-    /// Bytes allocated for the elements, about.
+    /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {
@@ -313,7 +312,7 @@ impl List {
         }
     }
 
-    /// The elements, if there is room for one more among them.
+    /// The packed elements, if the list is short and has space for `element`.
     fn short_with_room(&mut self, element: &[u8]) -> Option<&mut Packed> {
         let Repr::Short(packed) = &mut self.0 else { return None };
         let has_room =
@@ -329,7 +328,7 @@ impl List {
         }
         match &mut self.0 {
             Repr::Long(long) => long,
-            Repr::Short(_) => unreachable!("it has just been made long"),
+            Repr::Short(_) => unreachable!("the list was just converted to a long one"),
         }
     }
 }
@@ -340,7 +339,7 @@ impl fmt::Debug for List {
     }
 }
 
-/// What an element takes in Redis's listpack: head, data, and the length for walking backwards.
+/// The size of an element in a Redis listpack: header, data and backlen.
 fn listpack_entry_bytes(element: &[u8]) -> usize {
     let encoded = match parse_i64(element) {
         Some(0..=127) => 1,

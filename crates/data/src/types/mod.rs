@@ -1,6 +1,10 @@
-//! The types of values: one file each.
+//! The data types.
+//!
+//! - Redis's types: [`string`], [`list`], [`set`], [`hash`], [`sorted_set`], [`stream`] and [`hyperloglog`].
+//! - Quorate's own types: [`lock`] and the job [`queue`].
+//! - Shared parts: [`hashed`] (large sets and hashes), [`expirations`] (member TTLs) and [`sample`] (random picks).
 
-pub mod deadlines;
+pub mod expirations;
 pub mod hash;
 pub mod hashed;
 pub mod hyperloglog;

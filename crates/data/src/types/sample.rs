@@ -1,17 +1,16 @@
-//! Random choice of some positions out of many.
+//! Random sampling of positions, for commands such as SRANDMEMBER and HRANDFIELD.
 
 use std::collections::BTreeSet;
 
 use crate::random::Random;
 
-/// Most picks that may repeat in one command. Redis goes on until the client's connection has no room for more.
+/// The maximum number of picks with repetition in one command. Redis continues until the client's output buffer is full.
 pub const REPEATED_PICKS_MAX: u64 = 1 << 24;
 
-/// When more than one in this many is chosen, all are gone through.
+/// If more than 1 in this many positions is chosen, selection sampling scans all of them.
 const SPARSE: usize = 16;
 
-/// `count` different positions out of `0..len` in ascending order, every such choice equally likely; all if there are not
-/// so many.
+/// Chooses `count` distinct positions in `0..len` uniformly at random, in ascending order. Returns all if `count >= len`.
 pub fn sample(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     if count >= len {
         (0..len).collect()
@@ -24,7 +23,7 @@ pub fn sample(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     }
 }
 
-/// Selection sampling (Knuth, TAOCP 2, 3.4.2, algorithm S): takes each position with the probability that it needs.
+/// Selection sampling (Knuth, TAOCP 2, 3.4.2, algorithm S): one pass that picks each position with the required probability.
 fn sample_by_selection(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     let mut chosen = Vec::with_capacity(count);
     for position in 0..len {
@@ -55,12 +54,12 @@ fn sample_by_tree(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Fails if these counts are no fair draw from equally likely outcomes. The bound is four standard deviations above
-    /// the mean of chi-square, which a fair draw exceeds less than once in a thousand tests; the seeds are fixed.
+    /// A chi-square test that the counts come from a uniform distribution. The bound is 4 standard deviations above the mean, which a fair
+    /// draw exceeds in less than 0.1 % of tests. The seeds are fixed.
     pub(crate) fn assert_fair(counts: &[u32]) {
         let freedom = (counts.len() - 1) as f64;
         let mean = counts.iter().map(|n| f64::from(*n)).sum::<f64>() / counts.len() as f64;
-        assert!(mean >= 20.0, "too few draws to tell");
+        assert!(mean >= 20.0, "too few draws for a chi-square test");
         let chi_square: f64 = counts.iter().map(|n| (f64::from(*n) - mean).powi(2) / mean).sum();
         assert!(chi_square < freedom + 4.0 * (2.0 * freedom).sqrt() + 4.0, "{chi_square} {counts:?}");
     }

@@ -1,8 +1,10 @@
-//! Sets of strings.
+//! The set type.
 //!
-//! A set of integers is a sorted array, another small one is packed and stays in the order of its history, and one that
-//! has grown above the thresholds is ordered by hashes, and stays so: as in Redis. Which of the three it is, is part of
-//! the state: OBJECT ENCODING shows it.
+//! As in Redis, there are three encodings. A small set of integers is a sorted array (`ints`). Any other small set is packed and keeps its
+//! insertion order. A set that exceeds the thresholds is ordered by member hash, and does not convert back when single members are removed.
+//! OBJECT ENCODING exposes the encoding, so it is part of the state.
+//!
+//! `algebra` has the set operations, and `builder` restores a set from a snapshot.
 
 mod algebra;
 mod builder;
@@ -10,53 +12,50 @@ mod ints;
 
 use std::borrow::Cow;
 
+use self::ints::IntSet;
+use super::expirations::Expirations;
+use crate::collection::{Builder, Collection, Fields};
+use crate::encodings::EncodingRules;
+use crate::listpack::Text;
+use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
+use crate::packed::{self, Packed};
+use crate::tree::Range;
+use crate::types::hashed::{Entry, Hashed};
+
 pub use self::algebra::{difference, intersection, union};
-use self::ints::Ints;
-use crate::{
-    collection::{Builder, Collection, Fields},
-    listpack::Text,
-    number::{I64_TEXT_BYTES_MAX, parse_i64},
-    packed::{self, Packed},
-    rules::Rules,
-    tree::Range,
-    types::{
-        deadlines::Deadlines,
-        hashed::{Entry, Hashed},
-    },
-};
 
 const LAYOUT_INTS: u8 = 0;
 const LAYOUT_PACKED: u8 = 1;
 const LAYOUT_HASHED: u8 = 2;
 
-/// Redis packs no more than this into one listpack, whatever the thresholds.
+/// Redis's hard limit for one listpack, regardless of the thresholds.
 const PACKED_BYTES_MAX: usize = 1 << 30;
 
-/// Redis has no more integers than this in one array, whatever the threshold.
+/// Redis's hard limit for one intset, regardless of the threshold.
 const INTS_MAX: usize = 1 << 30;
 
-/// When this many times what stays is not more than what goes, a set is made anew of what stays.
+/// A removal rebuilds the set if it removes at least this many times as many members as remain.
 const REBUILD_FACTOR: usize = 5;
 
-/// See the module: 16 bytes, so that a small set takes no allocation but that of its members.
+/// A set value. It occupies 16 bytes, so a small set needs only the allocation for its members.
 #[derive(Clone, Debug)]
-pub struct Set(Kept);
+pub struct Set(Stored);
 
 #[derive(Clone, Debug)]
-enum Kept {
-    /// The bytes of [`Ints`] or of [`Packed`]; the first one tells them apart.
+enum Stored {
+    /// The bytes of an intset or of [`Packed`]. The first byte distinguishes them.
     Small(Box<[u8]>),
     Hashed(Box<Hashed>),
 }
 
-/// A set, to be changed.
+/// The owned form of a set, used while it is being modified.
 enum Repr {
-    Ints(Ints),
+    Ints(IntSet),
     Packed(Packed),
     Hashed(Box<Hashed>),
 }
 
-/// A set, to be read.
+/// The borrowed form of a set, used for reading.
 enum View<'a> {
     Ints(ints::View<'a>),
     Packed(packed::Iter<'a>),
@@ -66,26 +65,26 @@ enum View<'a> {
 impl From<Repr> for Set {
     fn from(repr: Repr) -> Self {
         Self(match repr {
-            Repr::Ints(ints) => Kept::Small(ints.into_bytes()),
-            Repr::Packed(packed) => Kept::Small(packed.into_bytes()),
-            Repr::Hashed(hashed) => Kept::Hashed(hashed),
+            Repr::Ints(ints) => Stored::Small(ints.into_bytes()),
+            Repr::Packed(packed) => Stored::Small(packed.into_bytes()),
+            Repr::Hashed(hashed) => Stored::Hashed(hashed),
         })
     }
 }
 
-/// A member, as the set has it.
+/// A member in its stored form.
 #[derive(Clone, Copy, Debug)]
 pub enum Member<'a> {
-    /// An integer's canonical text.
+    /// An integer, which stands for its canonical text.
     Int(i64),
-    /// Bytes.
+    /// Raw bytes.
     Bytes(&'a [u8]),
     /// Bytes whose hash is known.
     Hashed(&'a Entry),
 }
 
 impl<'a> Member<'a> {
-    /// Its bytes; an integer is written into `scratch`.
+    /// The bytes of the member. An integer is formatted into `scratch`.
     pub fn bytes<'b>(self, scratch: &'b mut [u8; I64_TEXT_BYTES_MAX]) -> &'b [u8]
     where
         'a: 'b,
@@ -102,7 +101,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// The integer whose canonical text it is.
+    /// The member as an integer, if it is the canonical text of one.
     fn as_i64(self) -> Option<i64> {
         match self {
             Self::Int(int) => Some(int),
@@ -111,7 +110,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    fn hash(self, rules: &Rules, bytes: &[u8]) -> u64 {
+    fn hash(self, rules: &EncodingRules, bytes: &[u8]) -> u64 {
         match self {
             Self::Int(_) | Self::Bytes(_) => rules.hash(bytes),
             Self::Hashed(entry) => entry.hash(),
@@ -121,14 +120,14 @@ impl<'a> Member<'a> {
 
 impl Default for Set {
     fn default() -> Self {
-        Repr::Ints(Ints::default()).into()
+        Repr::Ints(IntSet::default()).into()
     }
 }
 
 impl Set {
-    /// An empty set, about to get `members` of which `first` is the first: how it is kept is decided by their number, as
-    /// in Redis, even if some of them repeat.
-    pub fn for_members(rules: &Rules, first: &[u8], members: usize) -> Self {
+    /// Creates an empty set that is about to receive `members` members, starting with `first`. As in Redis, these two choose the encoding,
+    /// even if some members repeat.
+    pub fn for_members(rules: &EncodingRules, first: &[u8], members: usize) -> Self {
         if parse_i64(first).is_some() && members <= rules.set_ints_max {
             Self::default()
         } else if members <= rules.set_entries_max {
@@ -138,13 +137,14 @@ impl Set {
         }
     }
 
-    /// What [`Self::for_members`] and [`Self::add`] make of these, at once. `None` unless that is packed from the first one on, and all differ.
-    pub(crate) fn packed_of(rules: &Rules, members: &[Text<'_>]) -> Option<Self> {
+    /// Builds in one step what [`Self::for_members`] and [`Self::add`] would build. `None` unless the set is packed from the first member
+    /// on and all members are distinct.
+    pub(crate) fn packed_of(rules: &EncodingRules, members: &[Text<'_>]) -> Option<Self> {
         let fits = parse_i64(members.first()?).is_none()
             && members.len() <= rules.set_entries_max
             && members.iter().all(|member| member.len() <= rules.set_value_max);
-        let is_sound = |packed: &Packed| packed.memory_bytes() <= PACKED_BYTES_MAX && packed.all_differ(1);
-        Some(Repr::Packed(fits.then(|| Packed::of(members)).filter(is_sound)?).into())
+        let is_valid = |packed: &Packed| packed.memory_bytes() <= PACKED_BYTES_MAX && packed.all_distinct(1);
+        Some(Repr::Packed(fits.then(|| Packed::of(members)).filter(is_valid)?).into())
     }
 
     fn packed() -> Self {
@@ -153,27 +153,27 @@ impl Set {
 
     fn view(&self) -> View<'_> {
         match &self.0 {
-            Kept::Small(bytes) => {
+            Stored::Small(bytes) => {
                 ints::View::of(bytes).map_or_else(|| View::Packed(packed::Iter::of(bytes)), View::Ints)
             }
-            Kept::Hashed(hashed) => View::Hashed(hashed),
+            Stored::Hashed(hashed) => View::Hashed(hashed),
         }
     }
 
     fn change<R>(&mut self, change: impl FnOnce(&mut Repr) -> R) -> R {
         let mut repr = match &mut self.0 {
-            Kept::Small(bytes) => {
+            Stored::Small(bytes) => {
                 let is_ints = ints::View::of(bytes).is_some();
                 let bytes = std::mem::take(bytes);
                 if is_ints {
-                    Repr::Ints(Ints::from_bytes(bytes))
+                    Repr::Ints(IntSet::from_bytes(bytes))
                 } else {
                     Repr::Packed(Packed::from_bytes(bytes))
                 }
             }
-            Kept::Hashed(_) => match std::mem::replace(&mut self.0, Kept::Small(Box::default())) {
-                Kept::Hashed(hashed) => Repr::Hashed(hashed),
-                Kept::Small(_) => unreachable!("it has just been seen to be hashed"),
+            Stored::Hashed(_) => match std::mem::replace(&mut self.0, Stored::Small(Box::default())) {
+                Stored::Hashed(hashed) => Repr::Hashed(hashed),
+                Stored::Small(_) => unreachable!("the set was just matched as hashed"),
             },
         };
         let result = change(&mut repr);
@@ -191,13 +191,13 @@ impl Set {
         }
     }
 
-    /// Whether there are none.
+    /// Whether the set has no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         match self.view() {
@@ -207,19 +207,19 @@ impl Set {
         }
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        /// The allocation.
+        /// Allocator overhead.
         const OVERHEAD_BYTES: usize = 8;
         match &self.0 {
-            Kept::Small(bytes) => OVERHEAD_BYTES + bytes.len(),
-            Kept::Hashed(hashed) => hashed.memory_bytes(),
+            Stored::Small(bytes) => OVERHEAD_BYTES + bytes.len(),
+            Stored::Hashed(hashed) => hashed.memory_bytes(),
         }
     }
 
-    /// Decides how the set is kept before so many members are added, even if some of them are there already.
-    pub fn prepare_for(&mut self, rules: &Rules, members: usize) {
+    /// Chooses the encoding before `members` members are added, even if some of them already exist.
+    pub fn prepare_for(&mut self, rules: &EncodingRules, members: usize) {
         let too_many = match self.view() {
             View::Ints(_) => members > rules.set_ints_max,
             View::Packed(_) => members > rules.set_entries_max,
@@ -230,12 +230,12 @@ impl Set {
         }
     }
 
-    /// Whether it has this member.
-    pub fn contains(&self, rules: &Rules, member: &[u8]) -> bool {
+    /// Whether the set contains `member`.
+    pub fn contains(&self, rules: &EncodingRules, member: &[u8]) -> bool {
         self.has(rules, Member::Bytes(member))
     }
 
-    fn has(&self, rules: &Rules, member: Member<'_>) -> bool {
+    fn has(&self, rules: &EncodingRules, member: Member<'_>) -> bool {
         let mut scratch = [0; _];
         match self.view() {
             View::Ints(ints) => member.as_i64().is_some_and(|int| ints.position(int).is_ok()),
@@ -250,21 +250,21 @@ impl Set {
         }
     }
 
-    /// Adds a member. False if it is there already.
-    pub fn add(&mut self, rules: &Rules, member: &[u8]) -> bool {
+    /// Adds a member. Returns false if it already exists.
+    pub fn add(&mut self, rules: &EncodingRules, member: &[u8]) -> bool {
         self.put(rules, Member::Bytes(member))
     }
 
-    fn put(&mut self, rules: &Rules, member: Member<'_>) -> bool {
+    fn put(&mut self, rules: &EncodingRules, member: Member<'_>) -> bool {
         self.change(|repr| repr.put(rules, member))
     }
 
-    /// Removes a member. False if it is not there.
-    pub fn remove(&mut self, rules: &Rules, member: &[u8]) -> bool {
+    /// Removes a member. Returns false if it does not exist.
+    pub fn remove(&mut self, rules: &EncodingRules, member: &[u8]) -> bool {
         self.take(rules, Member::Bytes(member))
     }
 
-    fn take(&mut self, rules: &Rules, member: Member<'_>) -> bool {
+    fn take(&mut self, rules: &EncodingRules, member: Member<'_>) -> bool {
         self.change(|repr| repr.take(rules, member))
     }
 
@@ -277,7 +277,7 @@ impl Set {
         }
     }
 
-    /// The members at these positions, which ascend.
+    /// The members at these ascending positions.
     pub fn at<'a>(&'a self, positions: &'a [usize]) -> Box<dyn Iterator<Item = Member<'a>> + 'a> {
         match self.view() {
             View::Ints(ints) => {
@@ -298,13 +298,13 @@ impl Set {
         }
     }
 
-    /// Removes the members at these positions, which ascend and are not all.
+    /// Removes the members at these ascending positions. At least one member must remain.
     ///
-    /// As in Redis, a set that loses most of its members is made anew of those that stay, and may get small again.
-    pub fn remove_at(&mut self, rules: &Rules, positions: &[usize]) {
+    /// As in Redis, a set that loses most of its members is rebuilt from the rest, and may return to a small encoding.
+    pub fn remove_at(&mut self, rules: &EncodingRules, positions: &[usize]) {
         let stay = self.len() - positions.len();
         if stay * REBUILD_FACTOR <= positions.len()
-            && self.as_hashed().is_none_or(|hashed| hashed.deadlines.is_empty())
+            && self.as_hashed().is_none_or(|hashed| hashed.expirations.is_empty())
         {
             let mut gone = positions.iter().peekable();
             let rest =
@@ -324,42 +324,42 @@ impl Set {
         });
     }
 
-    /// What a large set is made of; a small one is scanned at once.
+    /// The table of a large set. `None` for a small set, which SSCAN returns in one call.
     pub fn as_hashed(&self) -> Option<&Hashed> {
         match &self.0 {
-            Kept::Small(_) => None,
-            Kept::Hashed(hashed) => Some(hashed),
+            Stored::Small(_) => None,
+            Stored::Hashed(hashed) => Some(hashed),
         }
     }
 
-    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> Option<&mut Deadlines> {
+    pub(crate) fn expirations_mut(&mut self, rules: &EncodingRules) -> Option<&mut Expirations> {
         if self.as_hashed().is_none() {
             self.make_hashed(rules);
         }
         match &mut self.0 {
-            Kept::Small(_) => None,
-            Kept::Hashed(hashed) => Some(&mut hashed.deadlines),
+            Stored::Small(_) => None,
+            Stored::Hashed(hashed) => Some(&mut hashed.expirations),
         }
     }
 
-    fn make_hashed(&mut self, rules: &Rules) {
+    fn make_hashed(&mut self, rules: &EncodingRules) {
         self.change(|repr| repr.make_hashed(rules));
     }
 
-    /// Makes it a set of integers, if all members are such and they are not too many.
-    fn try_make_ints(&mut self, rules: &Rules) {
+    /// Converts to an intset if all members are integers and their number is within the threshold.
+    fn try_make_ints(&mut self, rules: &EncodingRules) {
         if matches!(self.view(), View::Ints(_)) || self.len() > rules.set_ints_max.min(INTS_MAX) {
             return;
         }
         let ints: Option<Vec<i64>> = self.iter().map(Member::as_i64).collect();
         if let Some(mut ints) = ints {
             ints.sort_unstable();
-            *self = Repr::Ints(Ints::from_sorted(&ints)).into();
+            *self = Repr::Ints(IntSet::from_sorted(&ints)).into();
         }
     }
 
-    /// What makes a set of the parts that [`Collection`] gives.
-    pub fn builder(rules: &Rules) -> Box<dyn Builder> {
+    /// Returns a builder that rebuilds a set from its [`Collection`] fields.
+    pub fn builder(rules: &EncodingRules) -> Box<dyn Builder> {
         Box::new(builder::SetBuilder::new(rules))
     }
 }
@@ -373,7 +373,7 @@ impl Repr {
         }
     }
 
-    fn put(&mut self, rules: &Rules, member: Member<'_>) -> bool {
+    fn put(&mut self, rules: &EncodingRules, member: Member<'_>) -> bool {
         let mut scratch = [0; _];
         match self {
             Self::Ints(ints) => {
@@ -418,7 +418,7 @@ impl Repr {
         }
     }
 
-    fn take(&mut self, rules: &Rules, member: Member<'_>) -> bool {
+    fn take(&mut self, rules: &EncodingRules, member: Member<'_>) -> bool {
         let mut scratch = [0; _];
         match self {
             Self::Ints(ints) => {
@@ -444,7 +444,7 @@ impl Repr {
         *self = Self::Packed(packed);
     }
 
-    fn make_hashed(&mut self, rules: &Rules) {
+    fn make_hashed(&mut self, rules: &EncodingRules) {
         let entry = |member: Member<'_>| {
             let mut scratch = [0; _];
             let bytes = member.bytes(&mut scratch);
@@ -455,14 +455,14 @@ impl Repr {
     }
 }
 
-/// See [`Set::iter`].
+/// An iterator over the members of a set.
 #[derive(Clone)]
 pub enum Iter<'a> {
-    /// Of a set of integers.
+    /// Over an intset.
     Ints(ints::View<'a>, std::ops::Range<usize>),
-    /// Of a small set.
+    /// Over a packed set.
     Packed(packed::Iter<'a>),
-    /// Of a large one.
+    /// Over a large set.
     Hashed(Range<'a, Entry>),
 }
 
@@ -502,17 +502,17 @@ impl Collection for Set {
         }
     }
 
-    fn pieces(&self) -> usize {
+    fn free_effort(&self) -> usize {
         match &self.0 {
-            Kept::Small(_) => 1,
-            Kept::Hashed(hashed) => hashed.pieces(),
+            Stored::Small(_) => 1,
+            Stored::Hashed(hashed) => hashed.free_effort(),
         }
     }
 
     fn release(&mut self, max: usize) -> usize {
         match &mut self.0 {
-            Kept::Small(_) => 0,
-            Kept::Hashed(hashed) => hashed.release(max),
+            Stored::Small(_) => 0,
+            Stored::Hashed(hashed) => hashed.release(max),
         }
     }
 }

@@ -1,10 +1,12 @@
-//! Strings in the order of their scores.
+//! The sorted set type.
 //!
-//! A small one is packed: member and score in turn, in order. A large one is two trees: in the order of (score, member),
-//! which knows ranks, and in the order of (hash, member), which finds the score of a member. The hash is keyed by the
-//! cluster's secret. So the order of scans and random picks follow from the contents alone (R11).
+//! A small sorted set (`small`) packs alternating members and scores in order. A large one (`large`) is two trees: one ordered by (score,
+//! member) for ranks, and one ordered by (hash, member) for score lookups. The hash is keyed with the cluster's secret, so scan order and
+//! random picks depend only on the contents (R11).
 //!
-//! Scores are never NaN. -0 and 0 are equal in order; a packed score has no -0, as in Redis.
+//! Scores are never NaN. -0 and 0 compare as equal. As in Redis, the small encoding stores -0 as 0.
+//!
+//! `score` encodes scores, `pairs` iterates, and `build` restores a sorted set from a snapshot.
 
 mod build;
 mod large;
@@ -12,21 +14,24 @@ mod pairs;
 mod score;
 mod small;
 
-use std::{borrow::Cow, cmp::Ordering, ops::Range};
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use self::build::SortedSetBuilder;
+use self::large::Large;
+use self::small::Small;
+use super::expirations::Expirations;
+use crate::collection::{Builder, Collection, Fields};
+use crate::encodings::EncodingRules;
+use crate::small_bytes::SmallBytes;
 
 pub use self::pairs::Pairs;
-use self::{build::SortedSetBuilder, large::Large, small::Small};
-use crate::{
-    collection::{Builder, Collection, Fields},
-    rules::Rules,
-    small_bytes::SmallBytes,
-    types::deadlines::Deadlines,
-};
 
 const LAYOUT_LISTPACK: u8 = 0;
 const LAYOUT_SKIPLIST: u8 = 1;
 
-/// See the module.
+/// A sorted set value: distinct members, ordered by score and then by their bytes.
 #[derive(Clone, Debug, Default)]
 pub struct SortedSet(Repr);
 
@@ -44,46 +49,47 @@ impl Default for Repr {
 
 /// A member with its score.
 #[derive(Clone, Debug)]
-pub struct Scored {
-    /// Never NaN.
+pub struct ScoredMember {
+    /// The score, which is never NaN.
     pub score: f64,
-    /// See above.
+    /// The member.
     pub member: SmallBytes,
 }
 
-impl From<(&[u8], f64)> for Scored {
+impl From<(&[u8], f64)> for ScoredMember {
     fn from((member, score): (&[u8], f64)) -> Self {
         Self { score, member: SmallBytes::new(member) }
     }
 }
 
-impl Scored {
+impl ScoredMember {
     fn order(&self, score: f64, member: &[u8]) -> Ordering {
         compare((self.score, self.member.as_bytes()), (score, member))
     }
 }
 
-/// The order of a sorted set.
+/// Compares two (score, member) pairs in sorted set order.
 pub fn compare(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
     a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
 }
 
 impl SortedSet {
-    /// One that is about to get `count` members, the first of which has this length: those decide how it begins.
+    /// Creates an empty sorted set that is about to receive `count` members, the first of length `first_len`. These two choose the initial
+    /// encoding.
     #[must_use]
-    pub fn for_members(rules: &Rules, count: usize, first_len: usize) -> Self {
+    pub fn for_members(rules: &EncodingRules, count: usize, first_len: usize) -> Self {
         let mut set = Self::default();
         if first_len > rules.zset_value_max {
             set.make_large(rules);
         }
-        set.expect(rules, count);
+        set.prepare_for(rules, count);
         set
     }
 
-    /// Of these, no two of which have the same member.
-    pub fn of(rules: &Rules, mut all: Vec<Scored>) -> Self {
+    /// Builds a sorted set from distinct members in any order.
+    pub fn of(rules: &EncodingRules, mut all: Vec<ScoredMember>) -> Self {
         all.sort_unstable_by(|a, b| a.order(b.score, b.member.as_bytes()));
-        let fits = |scored: &Scored| scored.member.as_bytes().len() <= rules.zset_value_max;
+        let fits = |scored: &ScoredMember| scored.member.as_bytes().len() <= rules.zset_value_max;
         if all.len() <= rules.zset_entries_max && all.iter().all(fits) {
             return Self(Repr::Small(Small::of(&all)));
         }
@@ -99,24 +105,24 @@ impl SortedSet {
         }
     }
 
-    /// Whether there are none.
+    /// Whether the set has no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         if self.is_packed() { "listpack" } else { "skiplist" }
     }
 
-    /// Whether it is kept as a small one.
+    /// Whether the set has the small encoding.
     pub fn is_packed(&self) -> bool {
         matches!(self.0, Repr::Small(_))
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {
@@ -126,7 +132,7 @@ impl SortedSet {
     }
 
     /// The score of a member.
-    pub fn score(&self, rules: &Rules, member: &[u8]) -> Option<f64> {
+    pub fn score(&self, rules: &EncodingRules, member: &[u8]) -> Option<f64> {
         match &self.0 {
             Repr::Small(small) => small.find(member).map(|(_, score)| score),
             Repr::Large(large) => large.score(rules, member),
@@ -134,7 +140,7 @@ impl SortedSet {
     }
 
     /// The rank of a member, counted from 0, and its score.
-    pub fn rank(&self, rules: &Rules, member: &[u8]) -> Option<(usize, f64)> {
+    pub fn rank(&self, rules: &EncodingRules, member: &[u8]) -> Option<(usize, f64)> {
         match &self.0 {
             Repr::Small(small) => small.find(member),
             Repr::Large(large) => large.rank(rules, member),
@@ -149,8 +155,7 @@ impl SortedSet {
         }
     }
 
-    /// The number of members at the beginning for which `is_before` holds. It must hold for no member behind one for
-    /// which it does not.
+    /// The number of leading members for which `is_before` is true. As for `partition_point`, it must be false for all others.
     pub fn position(&self, is_before: impl Fn(&[u8], f64) -> bool) -> usize {
         match &self.0 {
             Repr::Small(small) => {
@@ -160,10 +165,10 @@ impl SortedSet {
         }
     }
 
-    /// The members of these ranks; the last one first if `reverse`.
+    /// Iterates over a range of ranks, backwards if `reverse` is set.
     ///
     /// # Panics
-    /// If the range ends beyond the end.
+    /// If the range extends past the end.
     pub fn range(&self, ranks: Range<usize>, reverse: bool) -> Pairs<'_> {
         match &self.0 {
             Repr::Small(small) => Pairs::of_small(small, ranks, reverse),
@@ -176,7 +181,7 @@ impl SortedSet {
         self.range(0..self.len(), false)
     }
 
-    /// The members of a large one from a hash on, in the order of hashes, with them. Of a small one: nothing.
+    /// Iterates in hash order over the members whose hash is at least `hash`, with their hashes. Empty for a small sorted set.
     pub fn iter_from_hash(&self, hash: u64) -> impl Iterator<Item = (u64, (&[u8], f64))> {
         let large = match &self.0 {
             Repr::Small(_) => None,
@@ -185,16 +190,21 @@ impl SortedSet {
         large.into_iter().flatten()
     }
 
-    /// Prepares for `count` members that are about to come, whether they are there already or not: more than a small one
-    /// may have make it a large one, as in Redis.
-    pub fn expect(&mut self, rules: &Rules, count: usize) {
+    /// Chooses the encoding before `count` members are added. As in Redis, a count above the threshold converts the set, even if the
+    /// members already exist.
+    pub fn prepare_for(&mut self, rules: &EncodingRules, count: usize) {
         if count > rules.zset_entries_max {
             self.make_large(rules);
         }
     }
 
-    /// Gives a member the score that `decide` makes of its old one, if it makes one. A score must not be NaN.
-    pub fn update(&mut self, rules: &Rules, member: &[u8], decide: impl FnOnce(Option<f64>) -> Option<f64>) {
+    /// Calls `decide` with the current score of a member, and stores the score that it returns, if any. That must not be NaN.
+    pub fn update(
+        &mut self,
+        rules: &EncodingRules,
+        member: &[u8],
+        decide: impl FnOnce(Option<f64>) -> Option<f64>,
+    ) {
         if let Repr::Small(small) = &mut self.0 {
             let found = small.find(member);
             let Some(score) = decide(found.map(|(_, score)| score)) else { return };
@@ -209,8 +219,8 @@ impl SortedSet {
         }
     }
 
-    /// Removes a member. False if it is not there.
-    pub fn remove(&mut self, rules: &Rules, member: &[u8]) -> bool {
+    /// Removes a member. Returns false if it does not exist.
+    pub fn remove(&mut self, rules: &EncodingRules, member: &[u8]) -> bool {
         match &mut self.0 {
             Repr::Small(small) => {
                 let found = small.find(member);
@@ -221,7 +231,7 @@ impl SortedSet {
     }
 
     /// Removes the members of these ranks.
-    pub fn remove_range(&mut self, rules: &Rules, ranks: Range<usize>) {
+    pub fn remove_range(&mut self, rules: &EncodingRules, ranks: Range<usize>) {
         match &mut self.0 {
             Repr::Small(small) => small.remove(ranks),
             Repr::Large(large) => large.remove_range(rules, ranks),
@@ -229,36 +239,36 @@ impl SortedSet {
     }
 
     #[inline]
-    pub(crate) fn deadlines(&self) -> Option<&Deadlines> {
+    pub(crate) fn expirations(&self) -> Option<&Expirations> {
         match &self.0 {
             Repr::Small(_) => None,
-            Repr::Large(large) => Some(&large.deadlines),
+            Repr::Large(large) => Some(&large.expirations),
         }
     }
 
-    pub(crate) fn deadlines_mut(&mut self, rules: &Rules) -> &mut Deadlines {
-        &mut self.make_large(rules).deadlines
+    pub(crate) fn expirations_mut(&mut self, rules: &EncodingRules) -> &mut Expirations {
+        &mut self.make_large(rules).expirations
     }
 
-    fn make_large(&mut self, rules: &Rules) -> &mut Large {
+    fn make_large(&mut self, rules: &EncodingRules) -> &mut Large {
         if let Repr::Small(small) = &self.0 {
-            let scored = |(member, score)| Scored { score, member: SmallBytes::new(member) };
+            let scored = |(member, score)| ScoredMember { score, member: SmallBytes::new(member) };
             let large = Large::from_ordered(rules, small.pairs().map(scored).collect());
             self.0 = Repr::Large(Box::new(large));
         }
         match &mut self.0 {
             Repr::Large(large) => large,
-            Repr::Small(_) => unreachable!("it has just been made large"),
+            Repr::Small(_) => unreachable!("the set was just converted to a large one"),
         }
     }
 
-    /// What makes one of the parts that [`Collection`] gives.
-    pub fn builder(rules: &Rules) -> Box<dyn Builder> {
+    /// Returns a builder that rebuilds a sorted set from its [`Collection`] fields.
+    pub fn builder(rules: &EncodingRules) -> Box<dyn Builder> {
         Box::new(SortedSetBuilder::new(rules))
     }
 }
 
-/// Member and score in turn, in order.
+/// The fields are alternating members and scores, in rank order.
 impl Collection for SortedSet {
     fn layout(&self) -> u8 {
         if self.is_packed() { LAYOUT_LISTPACK } else { LAYOUT_SKIPLIST }
@@ -276,10 +286,10 @@ impl Collection for SortedSet {
         Box::new(fields.skip(start % 2))
     }
 
-    fn pieces(&self) -> usize {
+    fn free_effort(&self) -> usize {
         match &self.0 {
             Repr::Small(_) => 1,
-            Repr::Large(large) => large.pieces(),
+            Repr::Large(large) => large.free_effort(),
         }
     }
 

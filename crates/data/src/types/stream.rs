@@ -1,84 +1,90 @@
-//! Entries in the order of their times, and who has read them.
+//! The stream type: entries in ID order, and their consumer groups.
 //!
-//! Entries lie in nodes of some dozens ([`node`]), nodes in a [`Tree`] by the id of their first entry; the last one,
-//! which grows, stands beside it. Groups of consumers ([`group`]) keep what is delivered and not acknowledged in trees of
-//! their own. So a clone takes constant time, and a change after it copies a node.
+//! Entries are stored in nodes of a few dozen each. The nodes are in a [`Tree`], ordered by the ID of their first entry, except for the
+//! last node, which is still growing. Consumer groups keep their pending entries in trees too. A clone therefore takes constant time, and a
+//! later change copies one node.
 //!
-//! Where nodes begin and end shows in what approximate trimming leaves. It is part of the state, as a snapshot and the
-//! digest have whole nodes ([`parts`]).
+//! Approximate trimming exposes the node boundaries. They are therefore part of the state, and snapshots and digests contain whole nodes.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `id`, [`node`], `range` | entry IDs, listpack nodes, and iteration |
+//! | [`group`], `reads`, `gaps` | consumer groups, their lag, and the entries that subscribers have missed |
+//! | `trim`, `trim_entries` | trimming by node and by entry |
+//! | `config`, `idempotency` | `XCFGSET` settings and idempotent producers |
+//! | `snapshot` | snapshot serialization |
 
 mod config;
 mod gaps;
 pub mod group;
 mod id;
-mod made;
 pub mod node;
-mod parts;
 mod range;
 mod reads;
 mod trim;
 mod trim_entries;
 
-use std::{cmp::Ordering, sync::Arc};
+use std::cmp::Ordering;
+use std::sync::Arc;
 
+use crate::encodings::EncodingRules;
+use crate::tree::Tree;
+
+pub use self::config::{Config, Extra};
+pub use self::gaps::Gaps;
+pub use self::group::{Consumer, Group, Pending};
+pub use self::node::Node;
+pub use self::range::Entries;
+pub use self::trim::{Trim, TrimTo};
+pub use self::trim_entries::{Removable, TrimPlan};
 pub use self::{
-    config::{Config, Extra},
-    gaps::Gaps,
-    group::{Consumer, Group, Pending},
-    made::{Made, Numbered},
-    node::Node,
-    range::Entries,
-    trim::{Trim, TrimTo},
-    trim_entries::{Removable, TrimPlan},
-};
-pub use self::{
-    id::{StreamId, WantedId},
+    id::{RequestedId, StreamId},
     node::Entry,
 };
-use crate::{rules::Rules, tree::Tree};
+pub use idempotency::{IdempotencyIndex, IdempotencyRecord};
 
-/// Longest entry: all its fields and values together, in bytes.
+/// The maximum total size of the fields and values of one entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = node::BYTES_MAX;
 
-/// Up to so many nodes the radix tree that Redis would keep them in is counted; beyond, it is estimated.
+/// Up to this many stream nodes, the size of Redis's radix tree is computed exactly. Beyond that it is extrapolated.
 const RADIX_KEYS_COUNTED_MAX: usize = 16_384;
 
-/// See the module.
+/// A stream value, including its consumer groups.
 #[derive(Clone, Debug, Default)]
 pub struct Stream {
     /// All nodes but the last.
     sealed: Tree<Node>,
-    /// The last one: none if there are no others either.
+    /// The last node. `None` only if the stream has no nodes.
     tail: Option<Node>,
-    /// Entries that are not deleted.
+    /// The number of entries, excluding deleted ones.
     len: u64,
-    /// The highest id that was ever given to an entry, or set.
+    /// The last generated ID, which `XSETID` can also set.
     last_id: StreamId,
-    /// The id of the first entry; zero without one.
+    /// The ID of the first entry, or `0-0` if the stream is empty.
     first_id: StreamId,
     /// The highest id that `XDEL` has removed.
     max_deleted_id: StreamId,
-    /// The last entry that was trimmed away and noted: see [`Self::trim_and_note`].
+    /// The last trimmed ID that [`Self::trim_and_record`] has recorded.
     trimmed_id: StreamId,
-    /// All entries that ever were added.
+    /// The number of entries ever added.
     entries_added: u64,
-    /// By name.
+    /// Sorted by name.
     groups: Option<Tree<Arc<Group>>>,
-    /// Changes that do not count for who watches the key.
-    aside: Aside,
-    /// What few streams have.
+    /// The latest changes that WATCH ignores.
+    group_changes: GroupChanges,
+    /// Settings and idempotency IDs. They are boxed because few streams have them.
     extra: Option<Box<Extra>>,
 }
 
-/// The last run of changes that were only to what groups keep: the key's version before and after them.
+/// The key's version before and after the latest run of changes that affected only consumer groups.
 #[derive(Clone, Copy, Debug, Default)]
-struct Aside {
+struct GroupChanges {
     before: u64,
     after: u64,
 }
 
 impl Stream {
-    /// A stream without entries.
+    /// Creates an empty stream.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -90,43 +96,43 @@ impl Stream {
         self.len as usize
     }
 
-    /// Whether there are none.
+    /// Whether the stream has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The highest id that was ever given to an entry, or set.
+    /// The last generated ID, which `XSETID` can also set.
     #[must_use]
     pub fn last_id(&self) -> StreamId {
         self.last_id
     }
 
-    /// The id of the first entry; zero without one.
+    /// The ID of the first entry, or `0-0` if the stream is empty.
     #[must_use]
     pub fn first_id(&self) -> StreamId {
         self.first_id
     }
 
-    /// The highest id that was deleted one by one.
+    /// The highest ID that was deleted individually, as by `XDEL`.
     #[must_use]
     pub fn max_deleted_id(&self) -> StreamId {
         self.max_deleted_id
     }
 
-    /// Up to where entries were trimmed away, as far as that was noted.
+    /// The highest ID that trimming is recorded to have removed.
     #[must_use]
     pub fn trimmed_id(&self) -> StreamId {
         self.trimmed_id
     }
 
-    /// How many entries were ever added.
+    /// The number of entries ever added.
     #[must_use]
     pub fn entries_added(&self) -> u64 {
         self.entries_added
     }
 
-    /// Sets what a replica of Redis would be told (`XSETID`).
+    /// Sets the last ID and, optionally, the counters, as `XSETID` does.
     pub fn set_id(
         &mut self,
         last_id: StreamId,
@@ -138,26 +144,26 @@ impl Stream {
         self.max_deleted_id = max_deleted_id.unwrap_or(self.max_deleted_id);
     }
 
-    /// The id that an entry added at `now_ms` gets. `None` if it would not be above all others.
+    /// The ID for an entry added at `now_ms`. `None` if it would not be greater than the last ID.
     #[must_use]
-    pub fn resolve(&self, wanted: WantedId, now_ms: u64) -> Option<StreamId> {
+    pub fn resolve(&self, wanted: RequestedId, now_ms: u64) -> Option<StreamId> {
         let id = match wanted {
-            WantedId::Next => self.last_id.following(now_ms)?,
-            WantedId::InMs(ms) if ms == self.last_id.ms => {
+            RequestedId::Next => self.last_id.following(now_ms)?,
+            RequestedId::InMs(ms) if ms == self.last_id.ms => {
                 StreamId::new(ms, self.last_id.seq.checked_add(1)?)
             }
-            WantedId::InMs(ms) => StreamId::new(ms, 0),
-            WantedId::Exactly(id) => id,
+            RequestedId::InMs(ms) => StreamId::new(ms, 0),
+            RequestedId::Exactly(id) => id,
         };
         (id > self.last_id).then_some(id)
     }
 
-    /// Adds an entry, whose id must be above all others.
+    /// Appends an entry.
     ///
     /// # Panics
-    /// If it is not.
-    pub fn append(&mut self, id: StreamId, pairs: &[&[u8]], rules: &Rules) {
-        assert!(id > self.last_id, "{id} is not behind {}", self.last_id);
+    /// If `id` is not greater than the last ID.
+    pub fn append(&mut self, id: StreamId, pairs: &[&[u8]], rules: &EncodingRules) {
+        assert!(id > self.last_id, "{id} is not greater than the last ID {}", self.last_id);
         let bytes: usize = pairs.iter().map(|text| text.len()).sum();
         let (bytes_max, entries_max) = (rules.stream_node_bytes_max, rules.stream_node_entries_max);
         match &mut self.tail {
@@ -178,13 +184,13 @@ impl Stream {
         }
     }
 
-    /// Whether there is an entry of this id.
+    /// Whether an entry with this ID exists.
     #[must_use]
     pub fn contains(&self, id: StreamId) -> bool {
         self.entry(id).is_some()
     }
 
-    /// The entry of this id.
+    /// The entry with this ID.
     #[must_use]
     pub fn entry(&self, id: StreamId) -> Option<Entry<'_>> {
         self.entries(id, id).next()
@@ -196,12 +202,12 @@ impl Stream {
         self.entries(StreamId::MIN, StreamId::MAX).next_back()
     }
 
-    /// The entries between two ids, both included, from either end.
+    /// A double-ended iterator over the entries from `start` to `end`, inclusive.
     pub fn entries(&self, start: StreamId, end: StreamId) -> Entries<'_> {
         Entries::new(self, start, end)
     }
 
-    /// Removes these entries, and returns how many there were.
+    /// Deletes these entries, and returns how many of them existed.
     pub fn delete(&mut self, ids: &[StreamId]) -> usize {
         let mut deleted = 0;
         let mut first_is_gone = false;
@@ -228,14 +234,14 @@ impl Stream {
         true
     }
 
-    /// The node that holds an entry, and its place in it.
+    /// The index of the node that contains an entry, and the entry's offset in it.
     fn find(&self, id: StreamId) -> Option<(usize, usize)> {
         let i = self.node_for(id)?;
         let entry = self.node(i)?.all_entries().find(|entry| entry.id >= id)?;
-        (entry.id == id && !entry.is_deleted()).then_some((i, entry.place()))
+        (entry.id == id && !entry.is_deleted()).then_some((i, entry.offset()))
     }
 
-    /// Looks anew for the first entry.
+    /// Recomputes `first_id`.
     fn find_first(&mut self) {
         let first = self.entries(StreamId::MIN, StreamId::MAX).next();
         self.first_id = first.map_or(StreamId::MIN, |entry| entry.id);
@@ -247,7 +253,7 @@ impl Stream {
         self.sealed.len() + usize::from(self.tail.is_some())
     }
 
-    /// A node.
+    /// The node at index `i`.
     pub fn node(&self, i: usize) -> Option<&Node> {
         if i == self.sealed.len() { self.tail.as_ref() } else { self.sealed.get(i) }
     }
@@ -262,7 +268,7 @@ impl Stream {
         self.sealed.range(start.min(len)..len).chain(self.tail.iter().skip(start.saturating_sub(len)))
     }
 
-    /// The last node whose first entry is not behind `id`: the only one that may hold it.
+    /// The last node whose first ID is at most `id`. No other node can contain that ID.
     fn node_for(&self, id: StreamId) -> Option<usize> {
         match &self.tail {
             Some(tail) if tail.first() <= id => Some(self.sealed.len()),
@@ -272,10 +278,9 @@ impl Stream {
 
     fn modify_node(&mut self, i: usize, change: impl FnOnce(&mut Node)) {
         if i == self.sealed.len() {
-            change(self.tail.as_mut().expect("the last of some nodes"));
+            change(self.tail.as_mut().expect("a stream with nodes has a tail"));
         } else if let Some(mut node) = self.sealed.remove(i) {
-            // Taken out, as the tree may hold a second reference to a node that is the first of several, which would
-            // have to be copied to be changed.
+            // Remove and reinsert the node. Inner tree nodes may hold a second reference to it, which would force a copy.
             change(&mut node);
             self.sealed.insert(i, node);
         }
@@ -289,20 +294,20 @@ impl Stream {
         }
     }
 
-    /// Notes that only groups have changed, which has brought the key from one version to another.
-    pub fn set_aside(&mut self, before: u64, after: u64) {
-        self.aside = Aside { before: self.watched_version(before), after };
+    /// Records that a change to consumer groups alone has moved the key's version from `before` to `after`.
+    pub fn note_group_change(&mut self, before: u64, after: u64) {
+        self.group_changes = GroupChanges { before: self.watched_version(before), after };
     }
 
-    /// Notes that more than groups has changed.
-    pub fn forget_aside(&mut self) {
-        self.aside = Aside::default();
+    /// Records that a change has affected more than consumer groups.
+    pub fn clear_group_changes(&mut self) {
+        self.group_changes = GroupChanges::default();
     }
 
-    /// The version of the last change of more than groups, if that of the last change is `version`.
+    /// The version that WATCH compares, given the key's current `version`. It ignores changes that affected only consumer groups.
     #[must_use]
     pub fn watched_version(&self, version: u64) -> u64 {
-        if version == self.aside.after { self.aside.before } else { version }
+        if version == self.group_changes.after { self.group_changes.before } else { version }
     }
 
     /// Number of groups.
@@ -311,7 +316,7 @@ impl Stream {
         self.groups.as_ref().map_or(0, Tree::len)
     }
 
-    /// Its groups, by name.
+    /// The consumer groups, sorted by name.
     pub fn groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.iter().flat_map(|groups| groups.iter().map(|group| &**group))
     }
@@ -322,14 +327,14 @@ impl Stream {
         groups.get(find_group(groups, name).ok()?).map(|group| &**group)
     }
 
-    /// Changes the group of this name. `None` if there is none.
+    /// Modifies a group. `None` if it does not exist.
     pub fn modify_group<R>(&mut self, name: &[u8], change: impl FnOnce(&mut Group) -> R) -> Option<R> {
         let groups = self.groups.as_mut()?;
         let place = find_group(groups, name).ok()?;
         groups.update(place, |group| change(Arc::make_mut(group)))
     }
 
-    /// Adds a group. False if there is one of this name.
+    /// Adds a group. Returns false if the name is in use.
     pub fn create_group(&mut self, group: Group) -> bool {
         let groups = self.groups.get_or_insert_default();
         match find_group(groups, group.name()) {
@@ -341,7 +346,7 @@ impl Stream {
         }
     }
 
-    /// Removes a group. False if there is none of this name.
+    /// Removes a group. Returns false if it does not exist.
     pub fn destroy_group(&mut self, name: &[u8]) -> bool {
         let Some(groups) = &mut self.groups else { return false };
         let Ok(place) = find_group(groups, name) else { return false };
@@ -352,7 +357,7 @@ impl Stream {
         true
     }
 
-    /// How many nodes the radix tree would have in which Redis keeps the nodes, for `XINFO`.
+    /// The number of nodes that Redis's radix tree would have for this stream, for `XINFO`.
     #[must_use]
     pub fn radix_nodes(&self) -> usize {
         let keys: Vec<[u8; 16]> =
@@ -361,10 +366,10 @@ impl Stream {
         if keys.is_empty() { counted } else { counted * self.node_count() / keys.len() }
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        /// Nodes of one stream are about equally large.
+        /// The sample size. The nodes of one stream have similar sizes.
         const MEASURED_MAX: usize = 64;
         let measured: usize = self.sealed.iter().take(MEASURED_MAX).map(Node::memory_bytes).sum();
         let sealed = match self.sealed.len() {
@@ -373,10 +378,10 @@ impl Stream {
         };
         let tail = self.tail.as_ref().map_or(0, Node::memory_bytes);
         let groups: usize = self.groups().map(Group::memory_bytes).sum();
-        /// The three trees, and short names.
-        const MADE_BYTES: usize = 200;
-        let made = self.extra().map_or(0, |extra| extra.made.len() * MADE_BYTES);
-        size_of::<Self>() + 16 + size_of::<Vec<Node>>() + sealed + tail + groups + made
+        /// The three index entries of an idempotency record, assuming short names.
+        const IDEMPOTENCY_RECORD_BYTES: usize = 200;
+        let idempotency = self.extra().map_or(0, |extra| extra.idempotency.len() * IDEMPOTENCY_RECORD_BYTES);
+        size_of::<Self>() + 16 + size_of::<Vec<Node>>() + sealed + tail + groups + idempotency
     }
 }
 
@@ -384,8 +389,8 @@ fn find_group(groups: &Tree<Arc<Group>>, name: &[u8]) -> Result<usize, usize> {
     group::search(groups, |group| -> Ordering { group.name().cmp(name) })
 }
 
-/// Nodes of a radix tree of these keys, ascending and different, below their first `depth` bytes: one for each place
-/// where keys part, one for each run of bytes between such places, and one for each end.
+/// Counts the nodes of the radix tree for these sorted, distinct keys, below their first `depth` bytes. Each branch, each compressed run
+/// between branches, and each leaf is one node.
 fn radix_nodes(keys: &[[u8; 16]], depth: usize) -> usize {
     let [first, .., last] = keys else {
         return match keys {
@@ -399,5 +404,7 @@ fn radix_nodes(keys: &[[u8; 16]], depth: usize) -> usize {
     usize::from(parts_at > depth) + 1 + below.sum::<usize>()
 }
 
+pub(crate) mod idempotency;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;

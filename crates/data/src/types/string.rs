@@ -1,4 +1,4 @@
-//! Strings of bytes.
+//! The string type.
 
 use std::{fmt, sync::Arc};
 
@@ -7,31 +7,30 @@ use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
 /// Longest string, in bytes: Redis's default for `proto-max-bulk-len`.
 pub const STRING_BYTES_MAX: usize = 512 << 20;
 
-/// Longest string kept within the value itself, in bytes.
+/// The maximum length that is stored inline, in bytes.
 const INLINE_BYTES_MAX: usize = 22;
 /// Longest string that `OBJECT ENCODING` calls `embstr`, in bytes.
 const EMBSTR_BYTES_MAX: usize = 44;
-/// Most spare room a growing string reserves, in bytes.
+/// The maximum spare capacity that a growing string reserves, in bytes.
 const SPARE_BYTES_MAX: usize = 1 << 20;
-/// What a string behind a pointer costs beside its bytes: the counts of the `Arc` and the allocation.
+/// The overhead of a shared string: the reference counts of the `Arc`, and allocator overhead.
 const SHARED_OVERHEAD_BYTES: usize = 16 + 8;
-/// What a changed one costs: the counts of the `Arc`, the `Vec`, and two allocations.
+/// The overhead of a growable string: the reference counts of the `Arc`, the `Vec`, and allocator overhead for two allocations.
 const HEAP_OVERHEAD_BYTES: usize = 16 + 24 + 16;
 
 const LAYOUT_PLAIN: u8 = 0;
 const LAYOUT_INT: u8 = 1;
 const LAYOUT_CHANGED: u8 = 2;
 
-/// A string value of 24 bytes: an integer, up to 22 bytes in place, or more behind a pointer.
+/// A string value. It occupies 24 bytes, which hold an integer, up to 22 inline bytes, or a pointer.
 ///
-/// A clone shares the bytes, so that a snapshot costs nothing until one of the two changes. What `OBJECT
-/// ENCODING` answers is part of the value, because it depends on how the value came to be: see
-/// [`Str::layout`].
+/// Clones share the bytes, so a snapshot costs nothing until the string changes. The encoding that `OBJECT ENCODING` reports depends on the
+/// history of the value, so it is part of the state ([`Str::layout`]).
 #[derive(Clone)]
 pub struct Str(Repr);
 
-/// Strings that APPEND or the like has changed in place are told apart: Redis calls them `raw` whatever their
-/// length. So it does with those of commands that make a string themselves, such as PFADD.
+/// Tracks whether a command such as APPEND has modified the string in place. Redis reports such strings as `raw` at any length, and also
+/// those that commands such as PFADD create.
 #[derive(Clone)]
 enum Repr {
     /// Canonical text of a 64-bit integer.
@@ -40,9 +39,9 @@ enum Repr {
     Inline(Inline),
     /// More than [`INLINE_BYTES_MAX`] bytes, as SET stored them: one allocation.
     Shared(Arc<[u8]>),
-    /// More than [`INLINE_BYTES_MAX`] and at most [`EMBSTR_BYTES_MAX`] bytes, which are called `raw`.
+    /// More than [`INLINE_BYTES_MAX`] and at most [`EMBSTR_BYTES_MAX`] bytes, reported as `raw`.
     Raw(Arc<[u8]>),
-    /// More than [`INLINE_BYTES_MAX`] bytes that APPEND or the like has changed: with room to grow.
+    /// More than [`INLINE_BYTES_MAX`] bytes that have been modified in place, with spare capacity.
     Heap(Arc<Vec<u8>>),
 }
 
@@ -72,25 +71,25 @@ impl Inline {
 }
 
 impl Str {
-    /// A string as SET stores it: the text of an integer becomes one.
+    /// Creates a string as SET does: the canonical text of an integer is stored as an integer.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
         parse_i64(bytes).map_or_else(|| Self::text(bytes), Self::from_i64)
     }
 
-    /// As [`Str::new`].
+    /// Like [`Str::new`].
     #[must_use]
     pub fn from_vec(bytes: Vec<u8>) -> Self {
         Self::new(&bytes)
     }
 
-    /// The text of an integer.
+    /// Creates a string with the `int` encoding.
     #[must_use]
     pub fn from_i64(number: i64) -> Self {
         Self(Repr::Int(number))
     }
 
-    /// A string that stays text even if it is that of an integer, as INCRBYFLOAT stores it.
+    /// Creates a string that is never stored as an integer, as INCRBYFLOAT does.
     #[must_use]
     pub fn text(bytes: &[u8]) -> Self {
         if bytes.len() <= INLINE_BYTES_MAX {
@@ -100,20 +99,20 @@ impl Str {
         }
     }
 
-    /// A string as if it had been changed in place: `OBJECT ENCODING` says `raw`.
+    /// Creates a string with the `raw` encoding, as if it had been modified in place.
     #[must_use]
     pub fn raw(bytes: Vec<u8>) -> Self {
         let layout = if bytes.len() > EMBSTR_BYTES_MAX { LAYOUT_PLAIN } else { LAYOUT_CHANGED };
         Self::restore(layout, bytes).expect("the layout was chosen to fit")
     }
 
-    /// Whether these bytes are stored behind a pointer; then they are no integer either.
+    /// Whether these bytes are too long to store inline. Such bytes are never an integer.
     pub fn is_long(bytes: &[u8]) -> bool {
         bytes.len() > INLINE_BYTES_MAX
     }
 
-    /// Becomes `bytes` without an allocation, if the string has as many and nobody shares them: the common case
-    /// of a value that is set again and again.
+    /// Overwrites the string without allocating, if it is unshared and has the same length as `bytes`. Returns whether it did. This is the
+    /// fast path for a key that is SET repeatedly.
     pub fn overwrite(&mut self, bytes: &[u8]) -> bool {
         match &mut self.0 {
             Repr::Shared(old) if old.len() == bytes.len() => match Arc::get_mut(old) {
@@ -127,8 +126,8 @@ impl Str {
         }
     }
 
-    /// Reads the beginning and, as memory comes in lines of 64 bytes, the end of a short string.
-    pub fn touch(&self) -> u64 {
+    /// Prefetches the first 64 bytes into the CPU cache. It reads both ends, because they can span two cache lines.
+    pub fn prefetch(&self) -> u64 {
         let bytes = match &self.0 {
             Repr::Int(_) | Repr::Inline(_) => return 0,
             Repr::Shared(bytes) | Repr::Raw(bytes) => bytes,
@@ -155,7 +154,7 @@ impl Str {
         self.len() == 0
     }
 
-    /// The bytes; an integer is written into `scratch`.
+    /// The bytes of the string. An integer is formatted into `scratch`.
     #[must_use]
     pub fn bytes<'a>(&'a self, scratch: &'a mut [u8; I64_TEXT_BYTES_MAX]) -> &'a [u8] {
         match &self.0 {
@@ -171,7 +170,7 @@ impl Str {
         }
     }
 
-    /// The bytes, unless the string is kept as an integer.
+    /// The bytes, unless the string is stored as an integer.
     #[must_use]
     pub fn as_slice(&self) -> Option<&[u8]> {
         match &self.0 {
@@ -196,27 +195,26 @@ impl Str {
         self.set_range(self.len(), suffix);
     }
 
-    /// Overwrites the bytes from `offset` on; a gap between the old end and `offset` becomes zeros.
+    /// Overwrites the bytes starting at `offset`. A gap between the old end and `offset` is filled with zeros.
     pub fn set_range(&mut self, offset: usize, part: &[u8]) {
         let end = offset + part.len();
         self.bytes_mut(end)[offset..end].copy_from_slice(part);
     }
 
-    /// All bytes for changing them, after filling up with zeros to at least `len_min`. Bytes that a clone
-    /// shares are copied first.
+    /// Pads the string with zeros to at least `len_min` bytes and returns them for writing. Shared bytes are copied first.
     ///
-    /// From then on `OBJECT ENCODING` says `raw`.
+    /// From then on, `OBJECT ENCODING` reports `raw`.
     pub fn bytes_mut(&mut self, len_min: usize) -> &mut [u8] {
         let len = self.len().max(len_min);
         self.make_changeable(len);
         match &mut self.0 {
             Repr::Inline(inline) => &mut inline.bytes[..len],
             Repr::Heap(bytes) => Arc::get_mut(bytes).expect("just made unshared"),
-            Repr::Int(_) | Repr::Shared(_) | Repr::Raw(_) => unreachable!("just made changeable"),
+            Repr::Int(_) | Repr::Shared(_) | Repr::Raw(_) => unreachable!("just made mutable"),
         }
     }
 
-    /// Makes the string unshared, changed text of `len` bytes, which is not less than it has.
+    /// Converts the string to an unshared, modified one of `len` bytes. `len` must be at least the current length.
     fn make_changeable(&mut self, len: usize) {
         if let Repr::Heap(bytes) = &mut self.0
             && let Some(bytes) = Arc::get_mut(bytes)
@@ -242,7 +240,7 @@ impl Str {
         self.0 = repr;
     }
 
-    /// The name that `OBJECT ENCODING` answers.
+    /// The name that `OBJECT ENCODING` reports.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         match (self.layout(), self.len()) {
@@ -252,13 +250,13 @@ impl Str {
         }
     }
 
-    /// What [`Str::encoding`] depends on beside the bytes: a snapshot and a digest must hold it too (R11).
+    /// The part of [`Str::encoding`] that cannot be derived from the bytes. Snapshots and digests include it (R11).
     #[must_use]
     pub fn layout(&self) -> u8 {
         let changed = match &self.0 {
             Repr::Int(_) => return LAYOUT_INT,
             Repr::Inline(inline) => inline.is_changed(),
-            // Longer strings are raw anyway, so that the mark would tell apart what nobody can.
+            // Longer strings are `raw` anyway, so the flag would distinguish states that no client can tell apart.
             Repr::Shared(_) => false,
             Repr::Raw(_) => true,
             Repr::Heap(bytes) => bytes.len() <= EMBSTR_BYTES_MAX,
@@ -266,7 +264,7 @@ impl Str {
         if changed { LAYOUT_CHANGED } else { LAYOUT_PLAIN }
     }
 
-    /// The string of these bytes with this layout; `None` if they do not fit each other.
+    /// Rebuilds a string from its layout and bytes. `None` if they are inconsistent.
     #[must_use]
     pub fn restore(layout: u8, bytes: Vec<u8>) -> Option<Self> {
         match layout {
@@ -279,7 +277,7 @@ impl Str {
         }
     }
 
-    /// Bytes allocated for this string, beside the value itself.
+    /// Heap usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {

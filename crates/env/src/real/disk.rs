@@ -1,14 +1,13 @@
-//! The disk of the operating system: one writer thread a queue.
+//! The real disk, with one writer thread per queue.
 
-use std::fs;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
-use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, thread};
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
@@ -19,34 +18,34 @@ use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space};
 use crate::random::Random;
 use crate::real::RealRandom;
 
-/// Open handles that a queue keeps. The log writes to one file at a time and prepares the next.
+/// The number of open files that a queue caches. The log writes to one segment at a time and prepares the next.
 const HANDLES_MAX: usize = 16;
 
-/// Buffers that one pwritev(2) takes: IOV_MAX on Linux.
+/// The most buffers that one pwritev(2) accepts on Linux.
 const IOV_MAX: usize = 1024;
 
-/// More than this is not written on the caller's thread: that would take longer than waking another one.
-const PROMPT_BYTES_MAX: usize = 64 << 10;
+/// The largest write done on the caller's thread. A larger one would take longer than waking the writer thread.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// When a write on the caller's thread has taken so long, the disk is under pressure,
-const PROMPT_PATIENCE: Duration = Duration::from_millis(10);
+/// A write on the caller's thread that takes longer than this means that the disk is overloaded.
+const INLINE_SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// and its own thread does all writes for so long.
-const PROMPT_PAUSE: Duration = Duration::from_secs(10);
+/// After such a slow write, the writer thread does all writes for this long.
+const INLINE_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The operating system's files. Dropping it waits for what was submitted.
+/// A [`Disk`] backed by the file system. Dropping it waits for all submitted operations.
 #[derive(Debug)]
 pub struct RealDisk {
     log: Writer,
     log_sync: Writer,
     snapshot: Writer,
-    /// Handles whose locks end with this process, or with this disk.
+    /// The open lock files. The locks are released when this disk is dropped or the process exits.
     locks: Mutex<Vec<OwnedFd>>,
     boot_id: String,
 }
 
 impl RealDisk {
-    /// Starts the writer threads; an error says that the system refused them.
+    /// Starts the writer threads. Fails if the operating system cannot create them.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             log: Writer::start("disk-log")?,
@@ -73,36 +72,35 @@ impl Disk for RealDisk {
         self.writer(queue).submit(Submission { ops, done });
     }
 
-    fn submit_prompt(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
+    fn submit_inline(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
         let writer = self.writer(queue);
-        match writer.at_work.write_now(ops) {
+        match writer.state.try_write_inline(ops) {
             Ok(result) => done(result),
             Err(ops) => writer.submit(Submission { ops, done }),
         }
     }
 
-    fn space(&self, folder: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
-        let folder = folder.to_owned();
-        // On the thread that a disk which hangs holds up the least.
-        self.snapshot
-            .submit(Submission { ops: Vec::new(), done: Box::new(move |_| found(space_of(&folder))) });
+    fn space(&self, dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
+        let dir = dir.to_owned();
+        // Use the snapshot thread, where a hung disk does the least harm.
+        self.snapshot.submit(Submission { ops: Vec::new(), done: Box::new(move |_| found(space_of(&dir))) });
     }
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
         let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| named("open", path, errno))?;
-        read_at(&file, offset, len).map(Bytes::from).map_err(|errno| named("read", path, errno))
+            .map_err(|errno| with_context("open", path, errno))?;
+        read_at(&file, offset, len).map(Bytes::from).map_err(|errno| with_context("read", path, errno))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(|error| named("read folder", path, error))?,
+            entries => entries.map_err(|error| with_context("read directory", path, error))?,
         };
         let mut names = entries
             .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
             .collect::<io::Result<Vec<_>>>()
-            .map_err(|error| named("read folder", path, error))?;
+            .map_err(|error| with_context("read directory", path, error))?;
         names.sort_unstable();
         Ok(names)
     }
@@ -111,25 +109,22 @@ impl Disk for RealDisk {
         match rustix::fs::stat(path) {
             Ok(stat) => Ok(Some(u64::try_from(stat.st_size).unwrap_or(0))),
             Err(Errno::NOENT) => Ok(None),
-            Err(errno) => Err(named("stat", path, errno)),
+            Err(errno) => Err(with_context("stat", path, errno)),
         }
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let missing: Vec<&Path> = path
-            .ancestors()
-            .filter(|folder| !folder.as_os_str().is_empty())
-            .take_while(|p| !p.is_dir())
-            .collect();
-        for folder in missing.into_iter().rev() {
-            match rustix::fs::mkdir(folder, Mode::from_raw_mode(0o700)) {
-                Err(errno) if errno != Errno::EXIST || !folder.is_dir() => {
-                    return Err(named("create folder", folder, errno));
+        let missing: Vec<&Path> =
+            path.ancestors().filter(|dir| !dir.as_os_str().is_empty()).take_while(|p| !p.is_dir()).collect();
+        for dir in missing.into_iter().rev() {
+            match rustix::fs::mkdir(dir, Mode::from_raw_mode(0o700)) {
+                Err(errno) if errno != Errno::EXIST || !dir.is_dir() => {
+                    return Err(with_context("create directory", dir, errno));
                 }
-                _ => sync_dir(parent(folder))?,
+                _ => sync_dir(parent(dir))?,
             }
         }
-        // It may have been made by a process that died before it could do this.
+        // The process that created the directory may have died before it could fsync the parent.
         sync_dir(parent(path))
     }
 
@@ -143,8 +138,8 @@ impl Disk for RealDisk {
         self.boot_id.clone()
     }
 
-    fn place(&self, path: &Path) -> String {
-        birth(&path.join(LOCK_FILE)).unwrap_or_default()
+    fn dir_fingerprint(&self, path: &Path) -> String {
+        file_fingerprint(&path.join(LOCK_FILE)).unwrap_or_default()
     }
 
     fn run(&self, ops: Vec<Op>) -> io::Result<()> {
@@ -157,21 +152,21 @@ struct Submission {
     done: Completion,
 }
 
-/// A thread that carries out submissions, oldest first.
+/// A thread that executes submissions in FIFO order.
 #[derive(Debug)]
 struct Writer {
-    /// `None` only while dropping. It never blocks, so that a completion may submit.
+    /// `None` only during drop. The channel is unbounded, so that a completion can submit without blocking.
     submissions: Option<mpsc::Sender<Submission>>,
     thread: Option<thread::JoinHandle<()>>,
-    at_work: Arc<AtWork>,
+    state: Arc<WriterState>,
 }
 
 impl Writer {
     #[allow(clippy::disallowed_methods, reason = "the writer threads of the real disk live here")]
     fn start(name: &str) -> io::Result<Self> {
         let (submissions, queue) = mpsc::channel::<Submission>();
-        let at_work = Arc::new(AtWork::default());
-        let mine = at_work.clone();
+        let state = Arc::new(WriterState::default());
+        let mine = state.clone();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             for Submission { ops, done } in queue {
                 let result = mine.handles.lock().unwrap_or_else(PoisonError::into_inner).execute(ops);
@@ -179,38 +174,38 @@ impl Writer {
                 mine.outstanding.fetch_sub(1, Ordering::Release);
             }
         })?;
-        Ok(Self { submissions: Some(submissions), thread: Some(thread), at_work })
+        Ok(Self { submissions: Some(submissions), thread: Some(thread), state })
     }
 
     fn submit(&self, submission: Submission) {
-        self.at_work.outstanding.fetch_add(1, Ordering::Relaxed);
+        self.state.outstanding.fetch_add(1, Ordering::Relaxed);
         let sent = self.submissions.as_ref().map(|submissions| submissions.send(submission));
-        // A completion has panicked and ended the thread: what is submitted can never be done.
+        // A completion panicked and killed the thread, so this submission can never execute.
         if let Some(Err(mpsc::SendError(submission))) = sent {
             (submission.done)(Err(io::Error::other("the writer thread of this disk has died")));
         }
     }
 }
 
-/// What a writer thread shares with those who would rather write for themselves.
+/// State that a writer thread shares with callers that write on their own thread.
 #[derive(Debug, Default)]
-struct AtWork {
+struct WriterState {
     handles: Mutex<Handles>,
     /// Submissions that the thread has yet to complete.
     outstanding: AtomicUsize,
-    /// Until when all writes are left to the thread: [`Instant::as_nanos`].
+    /// All writes go to the writer thread until this time ([`Instant::as_nanos`]).
     pause_until: AtomicU64,
 }
 
-impl AtWork {
-    /// Carries out `ops` on this thread, or gives them back: see [`Disk::submit_prompt`].
-    fn write_now(&self, ops: Vec<Op>) -> Result<io::Result<()>, Vec<Op>> {
+impl WriterState {
+    /// Executes `ops` on this thread, or returns them for queueing. See [`Disk::submit_inline`].
+    fn try_write_inline(&self, ops: Vec<Op>) -> Result<io::Result<()>, Vec<Op>> {
         let size = |op: &Op| match op {
             Op::Write { bufs, .. } => bufs.iter().map(Bytes::len).sum(),
             _ => usize::MAX,
         };
         let bytes = ops.iter().map(size).fold(0, usize::saturating_add);
-        if bytes > PROMPT_BYTES_MAX || self.outstanding.load(Ordering::Acquire) > 0 {
+        if bytes > INLINE_BYTES_MAX || self.outstanding.load(Ordering::Acquire) > 0 {
             return Err(ops);
         }
         let began = Instant::now();
@@ -221,8 +216,8 @@ impl AtWork {
         let result = handles.execute(ops);
         drop(handles);
         let ended = Instant::now();
-        if ended - began > PROMPT_PATIENCE {
-            self.pause_until.store((ended + PROMPT_PAUSE).as_nanos(), Ordering::Relaxed);
+        if ended - began > INLINE_SLOW_THRESHOLD {
+            self.pause_until.store((ended + INLINE_BACKOFF).as_nanos(), Ordering::Relaxed);
         }
         Ok(result)
     }
@@ -232,14 +227,14 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.submissions = None;
         let Some(thread) = self.thread.take() else { return };
-        // The last handle of a disk may go in one of its own completions; a thread cannot wait for itself.
+        // The last reference to a disk may be dropped in one of its completions, and a thread cannot join itself.
         if thread.thread().id() != thread::current().id() {
             let _ended = thread.join();
         }
     }
 }
 
-/// Open files, the one used last at the end.
+/// An LRU cache of open files, most recently used last.
 #[derive(Debug, Default)]
 struct Handles {
     open: Vec<(PathBuf, OwnedFd)>,
@@ -255,17 +250,17 @@ impl Handles {
             Op::Create { path, len } => self.create(path, len),
             Op::Write { path, offset, bufs } => {
                 let file = self.file(&path)?;
-                write_all(file, offset, &bufs).map_err(|error| named("write", &path, error))
+                write_all(file, offset, &bufs).map_err(|error| with_context("write", &path, error))
             }
             Op::Sync { path } => {
                 let file = self.file(&path)?;
-                // Not repeated whatever it says: after a failure the kernel calls lost pages clean (R7).
-                rustix::fs::fdatasync(file).map_err(|errno| named("fdatasync", &path, errno))
+                // Never retried: after a failed fsync the kernel marks the lost pages clean (R7).
+                rustix::fs::fdatasync(file).map_err(|errno| with_context("fdatasync", &path, errno))
             }
             Op::SetLen { path, len } => {
                 let file = self.file(&path)?;
                 retry(|| rustix::fs::ftruncate(file, len))
-                    .map_err(|errno| named("set length of", &path, errno))
+                    .map_err(|errno| with_context("set length of", &path, errno))
             }
             Op::Rename { from, to } => self.rename(&from, &to),
             Op::Remove { path } => self.remove(&path),
@@ -280,8 +275,8 @@ impl Handles {
     fn create(&mut self, path: PathBuf, len: u64) -> io::Result<()> {
         let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
         let file = retry(|| rustix::fs::open(&path, flags, Mode::from_raw_mode(0o600)))
-            .map_err(|errno| named("create", &path, errno))?;
-        reserve(&file, len).map_err(|errno| named("reserve room for", &path, errno))?;
+            .map_err(|errno| with_context("create", &path, errno))?;
+        preallocate(&file, len).map_err(|errno| with_context("preallocate space for", &path, errno))?;
         self.close(&path);
         self.keep(path, file);
         Ok(())
@@ -289,7 +284,7 @@ impl Handles {
 
     fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         rustix::fs::rename(from, to)
-            .map_err(|errno| named(&format!("rename {} to", from.display()), to, errno))?;
+            .map_err(|errno| with_context(&format!("rename {} to", from.display()), to, errno))?;
         self.close(to);
         if let Some(at) = self.position(from) {
             self.open[at].0 = to.to_owned();
@@ -299,19 +294,19 @@ impl Handles {
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.close(path);
-        match super::shredder::remove(path) {
+        match super::gradual_delete::remove(path) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(errno) => Err(named("remove", path, errno)),
+            Err(errno) => Err(with_context("remove", path, errno)),
         }
     }
 
-    /// The handle of a file that exists, opened if need be.
+    /// Returns the handle of an existing file, opening it if necessary.
     fn file(&mut self, path: &Path) -> io::Result<&OwnedFd> {
         match self.position(path) {
             Some(at) => self.open[at..].rotate_left(1),
             None => {
                 let file = retry(|| rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()))
-                    .map_err(|errno| named("open", path, errno))?;
+                    .map_err(|errno| with_context("open", path, errno))?;
                 self.keep(path.to_owned(), file);
             }
         }
@@ -370,8 +365,8 @@ fn read_at(file: &OwnedFd, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
     Ok(bytes)
 }
 
-/// Gives the file `len` bytes of zeros, with room on the disk where the file system can promise it.
-fn reserve(file: &OwnedFd, len: u64) -> Result<(), Errno> {
+/// Extends the file to `len` zero bytes, preallocated if the file system supports that.
+fn preallocate(file: &OwnedFd, len: u64) -> Result<(), Errno> {
     if len == 0 {
         return Ok(());
     }
@@ -381,17 +376,17 @@ fn reserve(file: &OwnedFd, len: u64) -> Result<(), Errno> {
     }
 }
 
-/// Some file systems say nothing, in zeros.
-fn space_of(folder: &Path) -> Option<Space> {
-    let stat = rustix::fs::statvfs(folder).ok().filter(|stat| stat.f_blocks > 0)?;
+/// Returns `None` for file systems that report zero blocks.
+fn space_of(dir: &Path) -> Option<Space> {
+    let stat = rustix::fs::statvfs(dir).ok().filter(|stat| stat.f_blocks > 0)?;
     Some(Space { free: stat.f_bavail * stat.f_frsize, size: stat.f_blocks * stat.f_frsize })
 }
 
 fn sync_dir(path: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let folder =
-        rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| named("open folder", path, errno))?;
-    rustix::fs::fsync(&folder).map_err(|errno| named("fsync folder", path, errno))
+    let dir = rustix::fs::open(path, flags, Mode::empty())
+        .map_err(|errno| with_context("open directory", path, errno))?;
+    rustix::fs::fsync(&dir).map_err(|errno| with_context("fsync directory", path, errno))
 }
 
 fn parent(path: &Path) -> &Path {
@@ -402,33 +397,33 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Number and time of birth of a file. File systems that give new numbers at each mount (FUSE) tell no time of birth, and then
-/// nothing is known.
-fn birth(path: &Path) -> Option<String> {
+/// The inode number and creation time of a file. File systems that renumber inodes on each mount (FUSE) report no creation time, which
+/// yields `None`.
+fn file_fingerprint(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
-    let born = metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(format!("{}-{}", metadata.ino(), born.as_nanos()))
+    let created = metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(format!("{}-{}", metadata.ino(), created.as_nanos()))
 }
 
-fn take_lock(folder: &Path) -> io::Result<OwnedFd> {
-    let path = folder.join(LOCK_FILE);
+fn take_lock(dir: &Path) -> io::Result<OwnedFd> {
+    let path = dir.join(LOCK_FILE);
     let flags = OFlags::CREATE | OFlags::RDWR | OFlags::CLOEXEC;
     let file = rustix::fs::open(&path, flags, Mode::from_raw_mode(0o600))
-        .map_err(|errno| named("open", &path, errno))?;
+        .map_err(|errno| with_context("open", &path, errno))?;
     match retry(|| rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)) {
         Ok(()) => {}
-        Err(Errno::WOULDBLOCK) => return Err(held(folder, &file)),
-        Err(errno) => return Err(named("lock", &path, errno)),
+        Err(Errno::WOULDBLOCK) => return Err(already_locked_error(dir, &file)),
+        Err(errno) => return Err(with_context("lock", &path, errno)),
     }
     let pid = Bytes::from(format!("{}\n", rustix::process::getpid()));
     rustix::fs::ftruncate(&file, 0)
         .map_err(io::Error::from)
         .and_then(|()| write_all(&file, 0, &[pid]))
-        .map_err(|error| named("write", &path, error))?;
+        .map_err(|error| with_context("write", &path, error))?;
     Ok(file)
 }
 
-fn held(folder: &Path, lock: &OwnedFd) -> io::Error {
+fn already_locked_error(dir: &Path, lock: &OwnedFd) -> io::Error {
     let pid = read_at(lock, 0, 32).unwrap_or_default();
     let holder = match str::from_utf8(&pid).map(str::trim) {
         Ok(pid) if !pid.is_empty() => format!("process {pid}"),
@@ -436,15 +431,15 @@ fn held(folder: &Path, lock: &OwnedFd) -> io::Error {
     };
     io::Error::new(
         io::ErrorKind::ResourceBusy,
-        format!("data folder {} is in use by {holder}: stop it, or use another folder", folder.display()),
+        format!("data directory {} is in use by {holder}: stop it, or use another directory", dir.display()),
     )
 }
 
-/// A variable of the process: the file that names the present boot of the machine, in place of the kernel's. Who takes
-/// a disk's power away without a boot says so by this (`quorate torture`).
+/// The environment variable that names a file to read the boot ID from, instead of the kernel's. `quorate torture` uses it to signal a
+/// simulated power loss without a reboot.
 pub const BOOT_ID_FILE: &str = "QUORATE_BOOT_ID_FILE";
 
-/// Where nobody tells, every start counts as a boot: that errs on the safe side (R8).
+/// If the boot ID is unreadable, every start counts as a reboot, which is the safe assumption (R8).
 fn boot_id() -> String {
     let file = std::env::var_os(BOOT_ID_FILE).unwrap_or_else(|| "/proc/sys/kernel/random/boot_id".into());
     match fs::read_to_string(file) {
@@ -457,14 +452,14 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     rustix::io::retry_on_intr(&mut call)
 }
 
-/// Says what failed where; keeps the kind, so that callers can tell a full disk.
-fn named(operation: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
+/// Adds the operation and path to an error. Keeps the kind, so that callers can detect a full disk.
+fn with_context(operation: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
     let error = error.into();
     io::Error::new(error.kind(), format!("{operation} {}: {error}", path.display()))
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "the test looks at the file by itself")]
+#[allow(clippy::disallowed_methods, reason = "the test reads the file directly")]
 mod tests {
     use super::*;
 
@@ -473,30 +468,30 @@ mod tests {
     }
 
     #[test]
-    fn only_small_writes_that_nothing_stands_before_are_carried_out_on_the_caller_s_thread() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("file");
-        let at_work = AtWork::default();
+    fn only_small_writes_to_an_empty_queue_run_inline() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("file");
+        let state = WriterState::default();
         let create = Op::Create { path: path.clone(), len: 0 };
-        at_work.handles.lock().expect("no panic").execute(vec![create]).expect("created");
-        let is_left = |ops| at_work.write_now(ops).is_err_and(|ops| !ops.is_empty());
+        state.handles.lock().expect("no panic").execute(vec![create]).expect("created");
+        let is_left = |ops| state.try_write_inline(ops).is_err_and(|ops| !ops.is_empty());
 
-        assert!(matches!(at_work.write_now(ops(&path, 100)), Ok(Ok(()))));
+        assert!(matches!(state.try_write_inline(ops(&path, 100)), Ok(Ok(()))));
         assert_eq!(fs::read(&path).expect("readable"), [7; 100]);
-        assert!(is_left(ops(&path, PROMPT_BYTES_MAX + 1)), "a large one");
+        assert!(is_left(ops(&path, INLINE_BYTES_MAX + 1)), "a large one");
         let mut synced = ops(&path, 1);
         synced.push(Op::Sync { path: path.as_path().into() });
         assert!(is_left(synced), "an fsync");
-        at_work.outstanding.store(1, Ordering::Relaxed);
-        assert!(is_left(ops(&path, 1)), "it would overtake");
-        at_work.outstanding.store(0, Ordering::Relaxed);
-        let busy = at_work.handles.lock();
+        state.outstanding.store(1, Ordering::Relaxed);
+        assert!(is_left(ops(&path, 1)), "it would overtake a queued write");
+        state.outstanding.store(0, Ordering::Relaxed);
+        let busy = state.handles.lock();
         assert!(is_left(ops(&path, 1)));
         drop(busy);
-        at_work.pause_until.store(u64::MAX, Ordering::Relaxed);
+        state.pause_until.store(u64::MAX, Ordering::Relaxed);
         assert!(is_left(ops(&path, 1)), "the disk is under pressure");
-        at_work.pause_until.store(0, Ordering::Relaxed);
-        let missing = at_work.write_now(ops(&folder.path().join("missing"), 1)).expect("carried out");
+        state.pause_until.store(0, Ordering::Relaxed);
+        let missing = state.try_write_inline(ops(&dir.path().join("missing"), 1)).expect("executed");
         assert_eq!(missing.expect_err("nothing to write to").kind(), io::ErrorKind::NotFound);
         assert_eq!(fs::read(&path).expect("readable").len(), 100);
     }

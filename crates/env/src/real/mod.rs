@@ -1,24 +1,30 @@
-//! The real outside world: the operating system (Linux).
+//! The production environment, backed by the operating system (Linux).
+//!
+//! - `disk`: files, with one writer thread per queue.
+//! - `gradual_delete`: frees the space of large deleted files in steps.
+//! - `net`: TCP.
+//! - `local`: Unix sockets.
+//! - `loops`: I/O threads for client sockets.
+//! - `random`: the random number generator.
 
 mod disk;
+pub(crate) mod gradual_delete;
 mod local;
 mod loops;
 mod net;
 mod random;
-mod shredder;
 
 use std::io;
 use std::sync::Arc;
+
+use crate::{Budget, Env};
 
 pub use disk::{BOOT_ID_FILE, RealDisk};
 pub use loops::{Loops, RESTLESS};
 pub use net::{RealNetwork, bound_socket, listen_on};
 pub use random::RealRandom;
 
-use crate::{Budget, Env};
-
-/// The operating system's disk, network and randomness. Starts the writer threads of the disk; an error
-/// says that the system refused them.
+/// Returns the operating system's disk, network and randomness. Fails if the disk's writer threads cannot be started.
 pub fn env() -> io::Result<Env> {
     Ok(Env {
         disk: Arc::new(RealDisk::new()?),

@@ -1,5 +1,5 @@
 //! TCP through tokio.
-#![allow(clippy::disallowed_types, reason = "the real half of env is where sockets live")]
+#![allow(clippy::disallowed_types, reason = "the real env implements sockets")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,46 +10,46 @@ use std::time::Duration;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::net::{BoxFuture, Duplex, Listener, Listening, Liveness, Network, Stream};
+use crate::net::{BoxFuture, Duplex, Keepalive, ListenOptions, Listener, Network, Stream};
 
-/// The longest silence before a question that Linux takes, in seconds (MAX_TCP_KEEPIDLE).
+/// The largest keepalive idle time that Linux accepts, in seconds (MAX_TCP_KEEPIDLE).
 const IDLE_MAX: u64 = 32_767;
 
 impl Duplex for TcpStream {
-    fn settle_here(&mut self) -> io::Result<()> {
-        // A second handle: the first one stays if the system refuses.
+    fn reregister(&mut self) -> io::Result<()> {
+        // Duplicate the descriptor, so that the original stays usable if registration fails.
         let handle = self.as_fd().try_clone_to_owned()?;
         *self = TcpStream::from_std(handle.into())?;
         Ok(())
     }
 }
 
-/// TCP of the operating system, with TCP_NODELAY. Needs a tokio runtime with its I/O driver on.
+/// The operating system's TCP, with TCP_NODELAY. Needs a tokio runtime with the I/O driver enabled.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealNetwork;
 
 impl Network for RealNetwork {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        self.listen_with(addr, Listening::default())
+        self.listen_with(addr, ListenOptions::default())
     }
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        self.connect_with(addr, Liveness::default())
+        self.connect_with(addr, Keepalive::default())
     }
 
     fn listen_with(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener =
-                listen(addr, options).map_err(|error| named("listen on", &addr.to_string(), error))?;
+                listen(addr, options).map_err(|error| with_context("listen on", &addr.to_string(), error))?;
             Ok(Box::new(listener) as Box<dyn Listener>)
         })
     }
 
-    fn listen_local(
+    fn listen_unix(
         &self,
         path: &Path,
         mode: u32,
@@ -58,13 +58,14 @@ impl Network for RealNetwork {
         let path = path.to_path_buf();
         Box::pin(async move {
             let listener = super::local::listen(&path, mode, backlog).await;
-            listener.map_err(|error| named("listen on", &path.display().to_string(), error))
+            listener.map_err(|error| with_context("listen on", &path.display().to_string(), error))
         })
     }
 
-    fn connect_with<'a>(&'a self, addr: &'a str, watch: Liveness) -> BoxFuture<'a, io::Result<Stream>> {
+    fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let stream = connect(addr, watch).await.map_err(|error| named("connect to", addr, error))?;
+            let stream =
+                connect(addr, keepalive).await.map_err(|error| with_context("connect to", addr, error))?;
             Ok(Box::new(stream) as Stream)
         })
     }
@@ -72,14 +73,14 @@ impl Network for RealNetwork {
 
 struct RealListener {
     listener: TcpListener,
-    options: Listening,
+    options: ListenOptions,
 }
 
 impl RealListener {
     async fn next(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let (stream, from) = self.listener.accept().await?;
-        prepare(&stream, (self.options.watch)())?;
-        Ok((stream, plain(from)))
+        set_socket_options(&stream, (self.options.keepalive)())?;
+        Ok((stream, canonical_addr(from)))
     }
 }
 
@@ -96,14 +97,15 @@ impl Listener for RealListener {
     }
 }
 
-fn listen(addr: SocketAddr, options: Listening) -> io::Result<RealListener> {
+fn listen(addr: SocketAddr, options: ListenOptions) -> io::Result<RealListener> {
     Ok(RealListener { listener: bound_socket(addr, false)?.listen(options.backlog)?, options })
 }
 
-/// A socket that is bound to `addr` and does not listen yet. Without `ipv6_only`, `[::]` also takes IPv4 if the system is set so.
+/// Returns a socket bound to `addr` that is not yet listening. Without `ipv6_only`, `[::]` also accepts IPv4 if the system is configured
+/// that way.
 pub fn bound_socket(addr: SocketAddr, ipv6_only: bool) -> io::Result<TcpSocket> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A restarted node takes its port back while old connections are still in TIME_WAIT.
+    // Lets a restarted node bind its port while old connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     if ipv6_only && addr.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, true)?;
@@ -113,43 +115,42 @@ pub fn bound_socket(addr: SocketAddr, ipv6_only: bool) -> io::Result<TcpSocket> 
 }
 
 /// Listens on a [`bound_socket`], as [`RealNetwork`] does on an address.
-pub fn listen_on(socket: TcpSocket, options: Listening) -> io::Result<Box<dyn Listener>> {
+pub fn listen_on(socket: TcpSocket, options: ListenOptions) -> io::Result<Box<dyn Listener>> {
     Ok(Box::new(RealListener { listener: socket.listen(options.backlog)?, options }))
 }
 
-async fn connect(addr: &str, watch: Liveness) -> io::Result<TcpStream> {
+async fn connect(addr: &str, keepalive: Keepalive) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(addr).await?;
-    prepare(&stream, watch)?;
+    set_socket_options(&stream, keepalive)?;
     Ok(stream)
 }
 
-/// Who comes by IPv4 to a socket for IPv6 has an IPv4 address, whatever the system writes in front of it: what is asked of an
-/// address (does it belong to this machine, which one calls too often) has one answer on every socket.
-fn plain(from: SocketAddr) -> SocketAddr {
+/// Converts an IPv4-mapped IPv6 address to IPv4, so that loopback checks and per-address limits see the same address on every socket.
+fn canonical_addr(from: SocketAddr) -> SocketAddr {
     match from.ip().to_canonical() {
         ip if ip == from.ip() => from,
         ip => SocketAddr::new(ip, from.port()),
     }
 }
 
-/// What every connection gets.
-fn prepare(stream: &TcpStream, watch: Liveness) -> io::Result<()> {
+/// Sets the socket options of a new connection.
+fn set_socket_options(stream: &TcpStream, keepalive: Keepalive) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    if watch.idle > Duration::ZERO {
+    if keepalive.idle > Duration::ZERO {
         let seconds = |time: Duration| Duration::from_secs(time.as_secs().clamp(1, IDLE_MAX));
         sockopt::set_socket_keepalive(stream, true)?;
-        sockopt::set_tcp_keepidle(stream, seconds(watch.idle))?;
-        sockopt::set_tcp_keepintvl(stream, seconds(watch.interval))?;
-        sockopt::set_tcp_keepcnt(stream, watch.probes.clamp(1, 127))?;
+        sockopt::set_tcp_keepidle(stream, seconds(keepalive.idle))?;
+        sockopt::set_tcp_keepintvl(stream, seconds(keepalive.interval))?;
+        sockopt::set_tcp_keepcnt(stream, keepalive.probes.clamp(1, 127))?;
     }
-    let unacknowledged = u32::try_from(watch.unacknowledged.as_millis()).unwrap_or(u32::MAX);
+    let unacknowledged = u32::try_from(keepalive.user_timeout.as_millis()).unwrap_or(u32::MAX);
     if unacknowledged > 0 {
         sockopt::set_tcp_user_timeout(stream, unacknowledged)?;
     }
     Ok(())
 }
 
-fn named(what: &str, addr: &str, error: io::Error) -> io::Error {
+fn with_context(what: &str, addr: &str, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{what} {addr}: {error}"))
 }
 
@@ -162,8 +163,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Whether TCP asks, after which silence, how often and how many times, and how long it waits for acknowledgements.
-    fn shown(stream: &TcpStream) -> (bool, Duration, Duration, u32, u32) {
+    /// Returns whether keepalive is on, its idle time, interval and probe count, and the TCP user timeout.
+    fn socket_options(stream: &TcpStream) -> (bool, Duration, Duration, u32, u32) {
         (
             sockopt::socket_keepalive(stream).unwrap(),
             sockopt::tcp_keepidle(stream).unwrap(),
@@ -174,13 +175,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn callers_by_ipv4_are_known_by_it() {
-        let Ok(listener) = listen("[::]:0".parse().unwrap(), Listening::default()) else {
+    async fn ipv4_peers_of_an_ipv6_socket_have_ipv4_addresses() {
+        let Ok(listener) = listen("[::]:0".parse().unwrap(), ListenOptions::default()) else {
             return; // A machine without IPv6.
         };
         let port = listener.local_addr().unwrap().port();
         for ip in ["127.0.0.1", "[::1]"] {
-            let calling = connect(&format!("{ip}:{port}"), Liveness::default()).await.unwrap();
+            let calling = connect(&format!("{ip}:{port}"), Keepalive::default()).await.unwrap();
             let (_, from) = listener.next().await.unwrap();
             assert_eq!(from, calling.local_addr().unwrap());
             assert!(from.ip().is_loopback(), "{from}");
@@ -188,24 +189,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_ends_watch_as_they_are_told() {
+    async fn both_ends_apply_their_keepalive_settings() {
         let idle = Arc::new(AtomicU64::new(300));
         let asked = idle.clone();
-        let watch = Arc::new(move || Liveness::after(Duration::from_secs(asked.load(Ordering::Relaxed))));
-        let listener = listen("127.0.0.1:0".parse().unwrap(), Listening { backlog: 5, watch }).unwrap();
+        let keepalive =
+            Arc::new(move || Keepalive::after(Duration::from_secs(asked.load(Ordering::Relaxed))));
+        let listener =
+            listen("127.0.0.1:0".parse().unwrap(), ListenOptions { backlog: 5, keepalive }).unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let bus = Liveness { unacknowledged: 3 * SECOND, ..Liveness::after(SECOND) };
+        let bus = Keepalive { user_timeout: 3 * SECOND, ..Keepalive::after(SECOND) };
         let calling = connect(&addr, bus).await.unwrap();
-        assert_eq!(shown(&calling), (true, SECOND, SECOND, 3, 3000));
+        assert_eq!(socket_options(&calling), (true, SECOND, SECOND, 3, 3000));
         let (accepted, _) = listener.next().await.unwrap();
-        assert_eq!(shown(&accepted), (true, 300 * SECOND, 100 * SECOND, 3, 0));
-        // A new value is for connections that come after it; more than the system takes is its most.
+        assert_eq!(socket_options(&accepted), (true, 300 * SECOND, 100 * SECOND, 3, 0));
+        // A new value applies only to later connections, and is clamped to the kernel's maximum.
         for (seconds, shows) in [(0, false), (u64::from(u32::MAX), true)] {
             idle.store(seconds, Ordering::Relaxed);
-            let plain = connect(&addr, Liveness::default()).await.unwrap();
-            assert!(!shown(&plain).0);
-            assert_eq!(shown(&listener.next().await.unwrap().0).0, shows);
+            let plain = connect(&addr, Keepalive::default()).await.unwrap();
+            assert!(!socket_options(&plain).0);
+            assert_eq!(socket_options(&listener.next().await.unwrap().0).0, shows);
         }
-        assert_eq!(shown(&accepted).1, 300 * SECOND);
+        assert_eq!(socket_options(&accepted).1, 300 * SECOND);
     }
 }

@@ -2,14 +2,13 @@
 
 use crate::random::Random;
 
-/// The kernel's CSPRNG, fit for secrets. A system call each (a microsecond): for seeds, identities and
-/// jitter.
+/// The kernel's CSPRNG, suitable for secrets. Each number costs a system call (about 1 µs), which is fine for seeds, identities and jitter.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealRandom;
 
 impl Random for RealRandom {
     fn next_u64(&self) -> u64 {
-        // getrandom(2) does not fail once the machine is up; a node without randomness must not go on.
-        getrandom::u64().expect("the kernel has random numbers")
+        // getrandom(2) does not fail after boot, and a node without randomness must not continue.
+        getrandom::u64().expect("getrandom should succeed")
     }
 }

@@ -1,25 +1,19 @@
-//! `ACL`: what concerns the users of the cluster. What concerns a connection or a node, the session answers.
+//! The `ACL` subcommands that read or change the cluster's users. The session handles those about a connection or a node.
 
 use quorate_data::error::CommandError;
 
 use super::Command;
-use crate::{
-    command::{
-        Categories,
-        context::{ReadCtx, WriteCtx},
-        lookup,
-        reply::Reply,
-        resolve,
-        rights::{RuleError, categories, category_of, check_level},
-    },
-    state::users::DEFAULT_NAME,
-};
+use super::permissions::{RuleError, categories, category_of, check_level};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::command::{Categories, lookup, resolve};
+use crate::state::users::DEFAULT_NAME;
 
 type Outcome = Result<(), CommandError>;
 
-const NOT_THE_DEFAULT: CommandError = CommandError::fixed("ERR The 'default' user cannot be removed");
+const DEFAULT_NOT_REMOVABLE: CommandError = CommandError::fixed("ERR The 'default' user cannot be removed");
 
-/// `ACL SETUSER username [rule ...]`: all rules take effect or, after an error, none.
+/// `ACL SETUSER username [rule ...]`: applies all rules or, after an error, none.
 pub(super) fn setuser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (name, rules) = (ctx.arg(2), &ctx.args[3..]);
     check_level(rules, ctx.keyspace.level().level).map_err(|error| error.error().clone())?;
@@ -31,11 +25,11 @@ pub(super) fn setuser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     Ok(())
 }
 
-/// `ACL DELUSER username [username ...]`: answers how many there were.
+/// `ACL DELUSER username [username ...]`: replies with the number of deleted users.
 pub(super) fn deluser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let names = &ctx.args[2..];
     if names.contains(&DEFAULT_NAME) {
-        return Err(NOT_THE_DEFAULT);
+        return Err(DEFAULT_NOT_REMOVABLE);
     }
     let mut removed = 0;
     ctx.keyspace.change_users(|users| {
@@ -63,20 +57,20 @@ pub(super) fn getuser(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply.bulk(b"passwords");
     reply.array(user.hashes().count());
     user.hashes().for_each(|hash| reply.bulk(hash.as_bytes()));
-    let mut rights = user.rights();
+    let mut rights = user.permissions();
     if let Some(own) = rights.next() {
-        put_rights(&own, reply);
+        reply_selector(&own, reply);
     }
     reply.bulk(b"selectors");
     reply.array(rights.len());
     for other in rights {
         reply.map(3);
-        put_rights(&other, reply);
+        reply_selector(&other, reply);
     }
     Ok(())
 }
 
-fn put_rights(rights: &[Vec<u8>; 3], reply: &mut Reply<'_>) {
+fn reply_selector(rights: &[Vec<u8>; 3], reply: &mut Reply<'_>) {
     for (name, text) in ["commands", "keys", "channels"].into_iter().zip(rights) {
         reply.bulk(name.as_bytes());
         reply.bulk(text);
@@ -99,8 +93,8 @@ pub(super) fn users(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The categories that there are at a level.
-pub(crate) fn known_at(level: u16) -> Categories {
+/// The ACL categories that exist at a cluster version.
+pub(crate) fn categories_at(level: u16) -> Categories {
     if level < 6 { Categories::all() - Categories::LOCK - Categories::QUEUE } else { Categories::all() }
 }
 
@@ -108,14 +102,14 @@ pub(crate) fn known_at(level: u16) -> Categories {
 pub(super) fn cat(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     match ctx.args {
         [_, _] => {
-            let known = known_at(ctx.keyspace.level().level);
+            let known = categories_at(ctx.keyspace.level().level);
             reply.array(known.iter_names().count());
             known.iter_names().for_each(|(name, _)| reply.bulk(name.to_ascii_lowercase().as_bytes()));
             Ok(())
         }
         [_, _, name] => {
             let level = ctx.keyspace.level().level;
-            let category = category_of(name).filter(|category| known_at(level).contains(*category));
+            let category = category_of(name).filter(|category| categories_at(level).contains(*category));
             let category = category.ok_or_else(|| {
                 CommandError::new(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
             })?;
@@ -137,12 +131,16 @@ pub(super) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let user = ctx.keyspace.users().get(name).ok_or_else(|| {
         CommandError::new(format!("ERR User '{}' not found", String::from_utf8_lossy(name)))
     })?;
-    let command = asked_for(line)?;
-    let inner = ctx.keyspace.effective(line);
-    let nested =
-        (inner.len() < line.len()).then(|| asked_for(inner)).transpose()?.map(|command| (command, inner));
+    let command = resolve_dryrun(line)?;
+    let inner = ctx.keyspace.effective_line(line);
+    let nested = (inner.len() < line.len())
+        .then(|| resolve_dryrun(inner))
+        .transpose()?
+        .map(|command| (command, inner));
     let denial = |(command, line)| {
-        user.judge_keys(command, line, ctx.keyspace.level()).err().map(|denied| denied.in_full(command, line))
+        user.check_at_level(command, line, ctx.keyspace.level())
+            .err()
+            .map(|denied| denied.dryrun_message(command, line))
     };
     match std::iter::once((command, line)).chain(nested).find_map(denial) {
         None => reply.ok(),
@@ -151,10 +149,10 @@ pub(super) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-fn asked_for(line: &[&[u8]]) -> Result<&'static Command, CommandError> {
-    // What follows DEBUG are arguments, for Redis: any will do.
-    let debug =
-        lookup(b"debug").filter(|debug| line[0].eq_ignore_ascii_case(b"debug") && debug.takes(line.len()));
+fn resolve_dryrun(line: &[&[u8]]) -> Result<&'static Command, CommandError> {
+    // Redis treats the subcommands of DEBUG as plain arguments, so any word is accepted.
+    let debug = lookup(b"debug")
+        .filter(|debug| line[0].eq_ignore_ascii_case(b"debug") && debug.accepts_arg_count(line.len()));
     debug.map_or_else(|| resolve(line), Ok).map_err(|error| {
         match error.text().starts_with("ERR wrong number of arguments") {
             true => error,

@@ -1,23 +1,19 @@
-//! Commands on the bits of strings. Bit 0 is the highest of the first byte.
+//! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
 mod field;
 mod range;
 
-use quorate_data::{
-    error::CommandError,
-    number::{I64_TEXT_BYTES_MAX, parse_i64},
-    types::string::Str,
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
+use quorate_data::types::string::Str;
+
+use self::range::{BitRange, Unit};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 pub(super) use self::field::{bitfield, bitfield_ro};
-use self::range::{BitRange, Unit};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
 
 const BIT_OFFSET: CommandError = CommandError::fixed("ERR bit offset is not an integer or out of range");
 
@@ -26,7 +22,7 @@ const STRING_BYTES_MAX: u64 = 512 << 20;
 
 type Outcome = Result<(), CommandError>;
 
-/// The bytes of a string; of none if there is no string.
+/// The bytes of a string; empty for a missing key.
 fn bytes_of<'a>(string: Option<&'a Str>, scratch: &'a mut [u8; I64_TEXT_BYTES_MAX]) -> &'a [u8] {
     string.map_or(b"", |string| string.bytes(scratch))
 }
@@ -57,13 +53,13 @@ pub(super) fn setbit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             bytes[len - 1] = bytes[len - 1] & !mask | if bit { mask } else { 0 };
         };
         change(ctx, key, len, put)?;
-        ctx.notify(Events::STRING, "setbit", key);
+        ctx.notify(NotifyFlags::STRING, "setbit", key);
     }
     reply.int(i64::from(old_bit));
     Ok(())
 }
 
-/// Changes the bytes of a string after filling it up with zeros to at least `len`; makes one if there is none.
+/// Pads a string with zeros to at least `len` bytes, then changes it. Creates the key if it is missing.
 fn change(ctx: &mut WriteCtx<'_>, key: &[u8], len: usize, change: impl FnOnce(&mut [u8])) -> Outcome {
     if let Some(string) = ctx.modify_string(key)? {
         change(string.bytes_mut(len));
@@ -122,7 +118,7 @@ pub(super) fn bitpos(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         _ => return Err(CommandError::SYNTAX),
     };
     let Some(string) = ctx.get_string(ctx.arg(1))? else {
-        // As if it were zeros without end.
+        // A missing key counts as an endless run of zeros.
         reply.int(if bit { -1 } else { 0 });
         return Ok(());
     };
@@ -136,7 +132,7 @@ pub(super) fn bitpos(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// What BITOP does.
+/// The operation of BITOP.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     And,
@@ -156,8 +152,8 @@ impl Operation {
         }
     }
 
-    /// Takes one more source into the result, which is as long as the longest of them.
-    fn take(self, result: &mut [u8], source: &[u8]) {
+    /// Combines one more source into the result, which is as long as the longest source.
+    fn combine(self, result: &mut [u8], source: &[u8]) {
         let (head, tail) = result.split_at_mut(source.len());
         let pairs = head.iter_mut().zip(source);
         match self {
@@ -190,7 +186,7 @@ pub(super) fn bitop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         if i == 0 && operation != Operation::Not {
             result[..bytes.len()].copy_from_slice(bytes);
         } else {
-            operation.take(&mut result, bytes);
+            operation.combine(&mut result, bytes);
         }
     }
     keys.iter().for_each(|key| ctx.count_as_read(key));
@@ -198,7 +194,7 @@ pub(super) fn bitop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         ctx.delete(destination);
     } else {
         ctx.set(destination, Str::raw(result), Expiry::Clear);
-        ctx.notify(Events::STRING, "set", destination);
+        ctx.notify(NotifyFlags::STRING, "set", destination);
     }
     reply.count(len);
     Ok(())

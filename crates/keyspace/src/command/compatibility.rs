@@ -1,5 +1,7 @@
-//! What of Redis 7.2 there is: every command of it by name. `docs/COMPATIBILITY.md` is drawn from this and from the table
-//! of commands, and so is what a client is told that sends a command that does not exist here.
+//! The support status of every Redis 7.2 command.
+//!
+//! `docs/reference/redis-commands.md` is generated from these lists and the command table. The note of an absent command is also part of
+//! the error that a client gets for it.
 
 mod document;
 mod server;
@@ -12,46 +14,46 @@ use quorate_data::error::CommandError;
 pub use self::document::markdown;
 use super::Group;
 
-/// How far a command of Redis is there.
+/// How well a Redis command is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// With all that Redis 7.2 does.
+pub enum Support {
+    /// It does everything that it does in Redis 7.2.
     Complete,
-    /// With what the note says.
+    /// It does what the note describes.
     Partial,
-    /// Not, and it is not going to be.
+    /// It is not implemented, and not planned.
     Absent,
 }
 
-/// A command, or subcommand, of Redis 7.2.
+/// The status of one command or subcommand.
 #[derive(Debug)]
 pub struct Entry {
-    /// As in the table of commands: `config|get`.
+    /// The name as in the command table: `config|get`.
     pub name: &'static str,
-    /// How far it is there.
-    pub state: State,
-    /// What differs, what is missing, or why it is not there. May be empty if it is complete.
+    /// How well it is supported.
+    pub state: Support,
+    /// What differs, what is missing, or why the command is absent. May be empty for a complete command.
     pub note: &'static str,
 }
 
 const fn complete(name: &'static str) -> Entry {
-    Entry { name, state: State::Complete, note: "" }
+    Entry { name, state: Support::Complete, note: "" }
 }
 
-/// Complete, and differs by design.
+/// A complete command that differs by design.
 const fn with_note(name: &'static str, note: &'static str) -> Entry {
-    Entry { name, state: State::Complete, note }
+    Entry { name, state: Support::Complete, note }
 }
 
 const fn partial(name: &'static str, note: &'static str) -> Entry {
-    Entry { name, state: State::Partial, note }
+    Entry { name, state: Support::Partial, note }
 }
 
 const fn absent(name: &'static str, note: &'static str) -> Entry {
-    Entry { name, state: State::Absent, note }
+    Entry { name, state: Support::Absent, note }
 }
 
-/// The commands of Redis 7.2, family by family.
+/// The commands of Redis 7.2, by group.
 pub static REDIS_7_2: &[(Group, &[Entry])] = &[
     (Group::String, values::STRING),
     (Group::Bitmap, values::BITMAP),
@@ -72,12 +74,12 @@ pub static REDIS_7_2: &[(Group, &[Entry])] = &[
     (Group::Sentinel, server::SENTINEL),
 ];
 
-/// All of them.
+/// The entries of all groups.
 pub fn entries() -> impl Iterator<Item = &'static Entry> {
     REDIS_7_2.iter().flat_map(|(_, entries)| entries.iter())
 }
 
-/// What only sessions know, scripts miss. They may look at this text, and so it is the same for ever.
+/// Commands that only sessions know, and that scripts therefore lack. A script can inspect these error texts, so they must never change.
 static MISSING_IN_SCRIPTS: [Entry; 4] = [
     absent("sentinel", "failover is built in: no other software watches the nodes"),
     absent("psync", server::REPLICATION),
@@ -85,14 +87,13 @@ static MISSING_IN_SCRIPTS: [Entry; 4] = [
     absent("sync", server::REPLICATION),
 ];
 
-/// Those that are not there, by name.
+/// The absent commands, by name.
 static MISSING: LazyLock<BTreeMap<&'static str, &'static Entry>> = LazyLock::new(|| {
-    let missing = entries().filter(|entry| entry.state == State::Absent);
+    let missing = entries().filter(|entry| entry.state == Support::Absent);
     missing.chain(&MISSING_IN_SCRIPTS).map(|entry| (entry.name, entry)).collect()
 });
 
-/// The error for a command of Redis that is not there: `container` and `word` are in any letters. `None` if Redis has no
-/// such command either.
+/// The error for a Redis command that is not implemented. `word` is case-insensitive. `None` if Redis has no such command either.
 pub(super) fn not_implemented(container: Option<&str>, word: &[u8]) -> Option<CommandError> {
     let word = std::str::from_utf8(word).ok()?.to_ascii_lowercase();
     let name = container.map_or_else(|| word.clone(), |container| format!("{container}|{word}"));

@@ -1,4 +1,4 @@
-//! Commands that concern the connection, as they are within a transaction.
+//! Connection commands, as they run inside a transaction or a script.
 
 use quorate_data::{error::CommandError, number::parse_i64};
 
@@ -20,7 +20,7 @@ pub(super) fn echo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
     Ok(())
 }
 
-/// `TIME`: within a transaction or a script the log's time, which is the same on every replica.
+/// `TIME`: in a transaction or a script, the log time, which is the same on every replica.
 pub(super) fn time(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let ms = ctx.now_ms();
     reply.array(2);
@@ -29,14 +29,14 @@ pub(super) fn time(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
     Ok(())
 }
 
-/// `SELECT index`: the session has already noted with each command which database it means.
+/// `SELECT index`: only validates the index. The session has already tagged each command with its database.
 pub(super) fn select(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     parse_db(ctx.arg(1), ctx.keyspace.databases())?;
     reply.ok();
     Ok(())
 }
 
-/// The number of a database.
+/// Parses a database index.
 pub(super) fn parse_db(arg: &[u8], databases: usize) -> Result<usize, CommandError> {
     let index = parse_i64(arg).and_then(|n| i32::try_from(n).ok()).ok_or(CommandError::NOT_AN_INTEGER)?;
     let index = usize::try_from(index).ok().filter(|&db| db < databases);

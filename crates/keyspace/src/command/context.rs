@@ -1,48 +1,48 @@
-//! What a command sees and may do.
+//! [`ReadCtx`] and [`WriteCtx`]: a command handler's access to its arguments and to the keyspace.
 
 use std::cell::Cell;
 
-use quorate_data::{
-    error::CommandError,
-    random::Random,
-    rules::Rules,
-    types::{
-        deadlines::Deadlines, hash::Hash, list::List, queue::Queue, set::Set, sorted_set::SortedSet,
-        stream::Stream, string::Str,
-    },
-    value::Value,
-};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::random::Random;
+use quorate_data::types::expirations::Expirations;
+use quorate_data::types::hash::Hash;
+use quorate_data::types::list::List;
+use quorate_data::types::queue::Queue;
+use quorate_data::types::set::Set;
+use quorate_data::types::sorted_set::SortedSet;
+use quorate_data::types::stream::Stream;
+use quorate_data::types::string::Str;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
 
-use crate::state::{
-    database::Database,
-    keyspace::{Expiry, Keyspace, is_past},
-    news::Events,
-    notebook::All,
-    table::Record,
-    waiters::{WAITER_BYTES_MAX, Wait},
-};
+use crate::state::access_set::AllKeys;
+use crate::state::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
+use crate::state::database::Database;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::{Expiry, Keyspace, is_past};
+use crate::state::table::Record;
 
-/// What a command that only reads sees: the state after the last entry.
+/// The context of a read-only command: the state after the last applied entry.
 pub struct ReadCtx<'a> {
     /// The command's name and its arguments.
     pub args: &'a [&'a [u8]],
     pub(crate) keyspace: &'a Keyspace,
     db: usize,
-    /// The number of who has sent the command.
+    /// The id of the user that sent the command.
     user: u64,
     seed: u64,
     now_ms: u64,
-    /// A client of this node asks, outside of an entry: what only this node knows may be told.
-    is_of_node: bool,
-    /// The latest deadline up to `now_ms` that the reply depends on and that the log has not reached; 0 is none.
+    /// The read is for a client of this node, outside of any log entry, so the reply may include node-local data.
+    is_node_local: bool,
+    /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached; 0 if none.
     needs_ms: Cell<u64>,
     first_key_hash: Cell<Option<u64>>,
-    looked_up: LookedUp,
+    lookups: LookupStats,
 }
 
-/// What a command that writes sees and may do. What it changes takes effect at once, so it must judge its arguments
-/// and the types of values first: a command that returns an error has changed nothing.
+/// The context of a write command. Changes take effect at once, so a handler must validate its arguments and the types of values first: a
+/// command that returns an error must have changed nothing.
 pub struct WriteCtx<'a> {
     /// The command's name and its arguments.
     pub args: &'a [&'a [u8]],
@@ -50,44 +50,44 @@ pub struct WriteCtx<'a> {
     db: usize,
     seed: u64,
     sleep_ms: u64,
-    may_wait: bool,
-    wait: Option<Wait>,
+    may_block: bool,
+    block: Option<BlockRequest>,
     first_key_hash: Cell<Option<u64>>,
-    pub(crate) looked_up: LookedUp,
+    pub(crate) lookups: LookupStats,
 }
 
-/// The keys that a command has looked up to read them.
+/// The keyspace hits and misses of one command.
 #[derive(Default)]
-pub(crate) struct LookedUp {
+pub(crate) struct LookupStats {
     hits: Cell<u64>,
     misses: Cell<u64>,
-    /// Where the last of them stands: handlers mostly look up one argument several times.
+    /// The address of the last key. Handlers often look up one argument several times, which counts once.
     last: Cell<Option<*const u8>>,
 }
 
-impl LookedUp {
-    fn note(&self, key: &[u8], found: bool) {
+impl LookupStats {
+    fn record(&self, key: &[u8], found: bool) {
         if self.last.replace(Some(key.as_ptr())) != Some(key.as_ptr()) {
             let counter = if found { &self.hits } else { &self.misses };
             counter.set(counter.get() + 1);
         }
     }
 
-    /// How many were there, and how many were not.
+    /// The numbers of hits and misses.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())
     }
 }
 
 /// Refuses a command line that is too large to be kept while it blocks. A handler that writes before it blocks calls this first.
-pub(crate) fn check_size_of_waiter(args: &[&[u8]]) -> Result<(), CommandError> {
+pub(crate) fn check_blocking_size(args: &[&[u8]]) -> Result<(), CommandError> {
     const TOO_LARGE: CommandError =
         CommandError::fixed("ERR a command that waits may have at most 1 MiB of arguments");
     let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<Box<[u8]>>()).sum();
-    if bytes > WAITER_BYTES_MAX { Err(TOO_LARGE) } else { Ok(()) }
+    if bytes > BLOCKED_BYTES_MAX { Err(TOO_LARGE) } else { Ok(()) }
 }
 
-/// A look at a value of one type.
+/// Defines a typed getter.
 macro_rules! get_type {
     ($view:lifetime, $get:ident, $as:ident, $type:ty, $what:literal) => {
         #[doc = concat!("The ", $what, " that a key holds.")]
@@ -100,7 +100,7 @@ macro_rules! get_type {
     };
 }
 
-/// A value of one type, to be changed.
+/// Defines a typed mutable getter.
 macro_rules! modify_type {
     ($modify:ident, $get:ident, $as_mut:ident, $type:ty, $what:literal) => {
         #[doc = concat!("The ", $what, " that a key holds, to be changed in place. An error changes nothing.")]
@@ -116,28 +116,28 @@ macro_rules! modify_type {
     };
 }
 
-/// The reads, the same for both.
+/// Defines the read methods that both contexts share.
 macro_rules! reads {
     ($view:lifetime) => {
-        /// The number of the selected database.
+        /// The index of the selected database.
         #[must_use]
         pub fn db(&self) -> usize {
             self.db
         }
 
-        /// The log's time in milliseconds since 1970.
+        /// The log time in Unix milliseconds.
         #[must_use]
         pub fn time_ms(&self) -> u64 {
             self.keyspace.time_ms()
         }
 
-        /// The command's random numbers. Each call begins the same stream anew: call it once.
+        /// The command's random number generator. Each call restarts the same sequence, so call it once.
         #[must_use]
         pub fn random(&self) -> Random {
             Random::new(self.seed)
         }
 
-        /// Argument `i`, or nothing if there are fewer.
+        /// Argument `i`, or an empty slice if there are fewer.
         #[must_use]
         pub fn arg(&self, i: usize) -> &'a [u8] {
             self.args.get(i).copied().unwrap_or_default()
@@ -149,7 +149,7 @@ macro_rules! reads {
             self.record_in(self.db, key).map(|record| &record.value)
         }
 
-        /// The same, which is no use of the key.
+        /// Like `get`, but does not count as an access for LRU and LFU.
         #[must_use]
         pub fn peek(&self, key: &[u8]) -> Option<&$view Value> {
             self.peek_in(self.db, key).map(|record| &record.value)
@@ -175,20 +175,20 @@ macro_rules! reads {
         get_type!($view, get_stream, as_stream, Stream, "stream");
         get_type!($view, get_queue, as_queue, Queue, "work queue");
 
-        /// How values are to be kept.
+        /// The rules that choose the encodings of values.
         #[must_use]
-        pub fn rules(&self) -> Rules {
+        pub fn rules(&self) -> EncodingRules {
             self.keyspace.settings.rules
         }
 
-        /// The deadline of a key in milliseconds since 1970. Outer `None`: no such key; inner: no deadline.
+        /// The expiry time of a key in Unix milliseconds. Outer `None`: no such key. Inner `None`: no TTL.
         #[must_use]
         pub fn expire_at(&self, key: &[u8]) -> Option<Option<u64>> {
             let record = self.peek_in(self.db, key)?;
             Some(Some(record.expire_at_ms()).filter(|ms| *ms != 0))
         }
 
-        /// The hash of a key. Handlers mostly ask for that of the first argument, and twice.
+        /// The hash of a key. That of the first argument is cached, because most handlers need it twice.
         fn hash(&self, key: &[u8]) -> u64 {
             let is_first = self.args.get(1).is_some_and(|first| std::ptr::eq(*first, key));
             if !is_first {
@@ -212,7 +212,7 @@ impl<'a> ReadCtx<'a> {
         seed: u64,
     ) -> Self {
         let (needs_ms, first_key_hash) = (Cell::new(0), Cell::new(None));
-        let looked_up = LookedUp::default();
+        let lookups = LookupStats::default();
         let user = keyspace.caller;
         Self {
             args,
@@ -221,102 +221,104 @@ impl<'a> ReadCtx<'a> {
             user,
             seed,
             now_ms,
-            is_of_node: false,
+            is_node_local: false,
             needs_ms,
             first_key_hash,
-            looked_up,
+            lookups,
         }
     }
 
-    /// The same for the user with this number.
-    pub(crate) fn by(self, user: u64) -> Self {
+    /// Sets the user that the command runs as.
+    pub(crate) fn with_user(self, user: u64) -> Self {
         Self { user, ..self }
     }
 
-    /// Whether whoever has sent the command may read all keys with it.
+    /// Whether the user may read all keys with this command.
     pub(crate) fn may_read_all_keys(&self) -> bool {
         self.keyspace.may_read_all_keys(self.user, self.args)
     }
 
-    /// The same for a client of this node that asks outside of an entry.
-    pub(crate) fn of_node(self) -> Self {
-        Self { is_of_node: true, ..self }
+    /// Marks the read as one for a client of this node, outside of any log entry.
+    pub(crate) fn node_local(self) -> Self {
+        Self { is_node_local: true, ..self }
     }
 
-    /// Whether what only this node knows may be told. What every replica answers must not depend on it.
-    pub(crate) fn is_of_node(&self) -> bool {
-        self.is_of_node
+    /// Whether the reply may include node-local data. A reply that every replica computes must not.
+    pub(crate) fn is_node_local(&self) -> bool {
+        self.is_node_local
     }
 
-    /// When the reply is made, in milliseconds since 1970: the log's time within an entry, else the clock of who answers, which
-    /// goes on while nobody writes. Never earlier than the log's time.
+    /// The time of the reply in Unix milliseconds: the log time inside an entry, otherwise the clock of the replying node, which advances
+    /// even without writes. Never earlier than the log time.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now_ms.max(self.time_ms())
     }
 
-    /// Says that the reply depends on every key of the database.
-    pub(crate) fn whole_database(&self) {
-        self.keyspace.needs_all(All::Loaded);
+    /// Declares that the reply depends on every key of the selected database.
+    pub(crate) fn depend_on_database(&self) {
+        self.keyspace.needs_all(AllKeys::Loaded);
         let database = &self.keyspace.databases[self.db];
-        if let Some(deadline_ms) = database.first_deadline_after(self.time_ms()) {
-            self.note_deadline(deadline_ms);
+        if let Some(deadline_ms) = database.first_expiry_after(self.time_ms()) {
+            self.depend_on_expiry(deadline_ms);
         }
     }
 
-    /// Says that the reply depends on every key there is.
-    pub(crate) fn all_databases(&self) {
-        self.keyspace.needs_all(All::Loaded);
-        let first = |database: &Database| database.first_deadline_after(self.time_ms());
+    /// Declares that the reply depends on every key of every database.
+    pub(crate) fn depend_on_all_databases(&self) {
+        self.keyspace.needs_all(AllKeys::Loaded);
+        let first = |database: &Database| database.first_expiry_after(self.time_ms());
         self.keyspace
             .databases
             .iter()
             .filter_map(first)
-            .for_each(|deadline_ms| self.note_deadline(deadline_ms));
+            .for_each(|deadline_ms| self.depend_on_expiry(deadline_ms));
     }
 
-    /// The deadline that the log must reach before this reply may be given.
+    /// The expiry time that the log time must reach before this reply may be sent.
     pub(crate) fn needs_ms(&self) -> Option<u64> {
         Some(self.needs_ms.get()).filter(|&ms| ms != 0)
     }
 
-    pub(crate) fn looked_up(&self) -> &LookedUp {
-        &self.looked_up
+    pub(crate) fn lookups(&self) -> &LookupStats {
+        &self.lookups
     }
 
-    fn note_deadline(&self, deadline_ms: u64) {
+    fn depend_on_expiry(&self, deadline_ms: u64) {
         if is_past(deadline_ms, self.now_ms) {
             self.needs_ms.set(self.needs_ms.get().max(deadline_ms));
         }
     }
 
-    /// The record of a key that exists, which is used.
+    /// The record of a live key. Counts as an access for LRU and LFU.
     pub(crate) fn record_in(&self, db: usize, key: &[u8]) -> Option<&'a Record> {
         let record = self.peek_in(db, key)?;
-        self.keyspace.used(record);
+        self.keyspace.record_access(record);
         Some(record)
     }
 
-    /// The same, which is no use of the key.
+    /// The record of a live key, without counting an access.
     pub(crate) fn peek_in(&self, db: usize, key: &[u8]) -> Option<&'a Record> {
         let record = self.keyspace.live(db, self.hash(key), key);
-        self.looked_up.note(key, record.is_some());
+        self.lookups.record(key, record.is_some());
         if record.is_none() {
-            self.keyspace.missed(db, self.hash(key), key);
+            self.keyspace.record_miss(db, self.hash(key), key);
         }
-        if is_planted(Bug::ExpiryOutsideTheLog) {
+        if is_injected(Bug::ExpiryOutsideTheLog) {
             return record.filter(|record| !is_past(record.expire_at_ms(), self.now_ms));
         }
-        self.note_deadline(record?.expire_at_ms());
-        if let Some(deadlines) = record?.value.deadlines() {
-            self.note_members(deadlines);
+        self.depend_on_expiry(record?.expire_at_ms());
+        if let Some(deadlines) = record?.value.expirations() {
+            self.depend_on_member_expiry(deadlines);
         }
         record
     }
 
     #[cold]
-    fn note_members(&self, deadlines: &Deadlines) {
-        self.note_deadline(deadlines.last_by(self.now_ms).filter(|ms| *ms > self.time_ms()).unwrap_or(0));
+    fn depend_on_member_expiry(&self, deadlines: &Expirations) {
+        self.depend_on_expiry(
+            deadlines.last_until(self.now_ms).filter(|ms| *ms > self.time_ms()).unwrap_or(0),
+        );
     }
 }
 
@@ -324,22 +326,23 @@ impl<'a> WriteCtx<'a> {
     reads!('_);
 
     pub(crate) fn new(keyspace: &'a mut Keyspace, db: usize, args: &'a [&'a [u8]], seed: u64) -> Self {
-        let (first_key_hash, looked_up) = (Cell::new(None), LookedUp::default());
-        let (may_wait, wait) = (false, None);
-        Self { args, keyspace, db, seed, sleep_ms: 0, may_wait, wait, first_key_hash, looked_up }
+        let first_key_hash = Cell::new(args.get(1).and_then(|key| keyspace.known_hash.of(key)));
+        let lookups = LookupStats::default();
+        let (may_block, wait) = (false, None);
+        Self { args, keyspace, db, seed, sleep_ms: 0, may_block, block: wait, first_key_hash, lookups }
     }
 
-    /// Whether whoever has sent the command may read all keys with it.
+    /// Whether the user may read all keys with this command.
     pub(crate) fn may_read_all_keys(&self) -> bool {
         self.keyspace.may_read_all_keys(self.keyspace.caller, self.args)
     }
 
-    /// Says that the reply tells what a key holds or that it is missing: it counts as read (INFO's `keyspace_hits`).
+    /// Counts a key in INFO's `keyspace_hits` or `keyspace_misses`. Call it if the reply shows the key's value or absence.
     pub fn count_as_read(&self, key: &[u8]) {
-        self.looked_up.note(key, self.exists(key));
+        self.lookups.record(key, self.exists(key));
     }
 
-    /// The value of a key, to be changed in place. Counts as a change: look at it with [`WriteCtx::get`] first.
+    /// The value of a key, to be changed in place. This always counts as a change, so check with [`WriteCtx::get`] first.
     pub fn modify(&mut self, key: &[u8]) -> Option<&mut Value> {
         let hash = self.hash(key);
         self.keyspace.modify(self.db, hash, key)
@@ -353,49 +356,49 @@ impl<'a> WriteCtx<'a> {
     modify_type!(modify_stream, get_stream, as_stream_mut, Stream, "stream");
     modify_type!(modify_queue, get_queue, as_queue_mut, Queue, "work queue");
 
-    /// The stream that a key holds, if it holds one, to change what groups keep of it: that is no change for who watches
-    /// the key.
+    /// The stream at a key, if there is one, for changing its consumer groups. This does not count as a change for WATCH.
     pub(crate) fn modify_groups(&mut self, key: &[u8]) -> Option<&mut Stream> {
         let hash = self.hash(key);
         self.keyspace.modify_groups(self.db, hash, key, false)
     }
 
-    /// The same for a change that who waits for a group must hear of.
-    pub(crate) fn modify_groups_and_tell(&mut self, key: &[u8]) -> Option<&mut Stream> {
+    /// Like `modify_groups`, and also signals the clients that are blocked on a group.
+    pub(crate) fn modify_groups_and_signal(&mut self, key: &[u8]) -> Option<&mut Stream> {
         let hash = self.hash(key);
         self.keyspace.modify_groups(self.db, hash, key, true)
     }
 
-    /// Gives a key a value, whether it exists or not and whatever its type.
+    /// Sets a key to a value, replacing any existing value of any type.
     pub fn set(&mut self, key: &[u8], value: impl Into<Value>, expiry: Expiry) {
         self.set_in(self.db, key, value, expiry);
     }
 
-    /// Gives a key a string, as SET stores it.
+    /// Sets a key to a string, encoded as SET does.
     pub fn set_bytes(&mut self, key: &[u8], bytes: &[u8], expiry: Expiry) {
         let hash = self.hash(key);
         self.keyspace.set_bytes(self.db, hash, key, bytes, expiry);
     }
 
-    /// The same as [`Self::set`] in any database.
+    /// Like [`Self::set`], in any database.
     pub fn set_in(&mut self, db: usize, key: &[u8], value: impl Into<Value>, expiry: Expiry) {
         let (hash, value) = (self.hash(key), value.into());
-        if !is_planted(Bug::ReplacedKeepsMembers) {
-            self.keyspace.databases[db].visits.note(hash, &value);
+        if !is_injected(Bug::ReplacedKeepsMembers) {
+            self.keyspace.databases[db].member_expiries.track(hash, &value);
         }
         self.keyspace.set(db, hash, key, value, expiry);
     }
 
-    /// Members of a key have got deadlines.
-    pub(crate) fn note_deadlines(&mut self, key: &[u8]) {
+    /// Registers a key for expiry after some of its fields or members got a TTL.
+    pub(crate) fn track_member_expiry(&mut self, key: &[u8]) {
+        self.keyspace.abort_speculation();
         let hash = self.hash(key);
         let database = &mut self.keyspace.databases[self.db];
         if let Some(record) = database.table.get(hash, key) {
-            database.visits.note(hash, &record.value);
+            database.member_expiries.track(hash, &record.value);
         }
     }
 
-    /// Gives a key another deadline in milliseconds since 1970, or none. False if the key does not exist.
+    /// Sets the expiry time of a key in Unix milliseconds, or removes it. False if the key does not exist.
     pub fn set_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) -> bool {
         let hash = self.hash(key);
         self.keyspace.set_expiry(self.db, hash, key, expire_at_ms.map_or(0, |ms| ms.max(1)))
@@ -407,17 +410,17 @@ impl<'a> WriteCtx<'a> {
         self.keyspace.remove(self.db, hash, key)
     }
 
-    /// Removes a key and returns its value and its deadline (0: none).
+    /// Removes a key and returns its value and its expiry time (0: none).
     pub fn take(&mut self, key: &[u8]) -> Option<(Value, u64)> {
         let hash = self.hash(key);
         self.keyspace.take(self.db, hash, key)
     }
 
-    /// Removes a key and tells so, as DEL does. False if it does not exist.
+    /// Removes a key and publishes the `del` notification, as DEL does. False if it does not exist.
     pub fn delete(&mut self, key: &[u8]) -> bool {
         let is_gone = self.remove(key);
         if is_gone {
-            self.notify(Events::GENERIC, "del", key);
+            self.notify(NotifyFlags::GENERIC, "del", key);
         }
         is_gone
     }
@@ -427,73 +430,73 @@ impl<'a> WriteCtx<'a> {
         self.get(key).is_some_and(Value::is_empty) && self.delete(key)
     }
 
-    /// Whether the command may wait: not within a transaction or a script.
+    /// Whether the command may block. It may not in a transaction or a script.
     #[must_use]
-    pub(crate) fn may_wait(&self) -> bool {
-        self.may_wait
+    pub(crate) fn may_block(&self) -> bool {
+        self.may_block
     }
 
-    pub(crate) fn allow_waiting(&mut self, may_wait: bool) {
-        self.may_wait = may_wait;
+    pub(crate) fn allow_blocking(&mut self, may_block: bool) {
+        self.may_block = may_block;
     }
 
-    /// Leaves the command waiting for a key (R17): it is carried out anew whenever one of its keys is ready. It must have
-    /// written nothing, and [`WriteCtx::may_wait`].
+    /// Blocks the command on its keys (R17). It is executed again whenever one of them is ready. The command must have written nothing, and
+    /// [`WriteCtx::may_block`] must be true.
     ///
     /// # Errors
-    /// If its arguments are too long to be kept.
-    pub(crate) fn wait(&mut self, wait: Wait) -> Result<(), CommandError> {
-        assert!(self.may_wait, "not every command may wait");
-        check_size_of_waiter(self.args)?;
-        self.wait = Some(wait);
+    /// If its arguments are too large to be kept.
+    pub(crate) fn block(&mut self, wait: BlockRequest) -> Result<(), CommandError> {
+        assert!(self.may_block, "a command must not block in a transaction or a script");
+        check_blocking_size(self.args)?;
+        self.block = Some(wait);
         Ok(())
     }
 
-    pub(crate) fn take_wait(&mut self) -> Option<Wait> {
-        self.wait.take()
+    pub(crate) fn take_wait(&mut self) -> Option<BlockRequest> {
+        self.block.take()
     }
 
-    /// Publishes a keyspace notification: something of a class happened to a key of this database (R18).
-    pub(crate) fn notify(&mut self, class: Events, event: &'static str, key: &[u8]) {
+    /// Publishes a keyspace notification for a key of the selected database (R18).
+    pub(crate) fn notify(&mut self, class: NotifyFlags, event: &'static str, key: &[u8]) {
         self.notify_in(self.db, class, event, key);
     }
 
-    /// The same for any database.
-    pub(crate) fn notify_in(&mut self, db: usize, class: Events, event: &'static str, key: &[u8]) {
-        self.keyspace.gazette.event(class, event, db, key);
+    /// Like [`Self::notify`], in any database.
+    pub(crate) fn notify_in(&mut self, db: usize, class: NotifyFlags, event: &'static str, key: &[u8]) {
+        self.keyspace.events.event(class, event, db, key);
     }
 
-    /// As [`Self::notify`], of these fields or members.
+    /// Like [`Self::notify`], and also reports the affected fields or members.
     #[inline]
     pub(crate) fn notify_members<'m>(
         &mut self,
-        class: Events,
+        class: NotifyFlags,
         event: &'static str,
         key: &[u8],
         members: impl Iterator<Item = &'m [u8]>,
     ) {
         self.notify(class, event, key);
-        self.keyspace.gazette.members(class, event, self.db, key, members);
+        self.keyspace.events.members(class, event, self.db, key, members);
     }
 
-    /// Asks every replica to stand still for that long after this command (`DEBUG SLEEP`).
+    /// Makes every replica sleep for `ms` after this command (`DEBUG SLEEP`).
     pub(crate) fn sleep(&mut self, ms: u64) {
         self.sleep_ms = ms;
     }
 
-    /// How long every replica is to stand still.
+    /// How long every replica must sleep.
     pub(crate) fn sleep_ms(&self) -> u64 {
         self.sleep_ms
     }
 
-    /// The record of a key that exists, which is used.
+    /// The record of a live key. Counts as an access for LRU and LFU.
     pub(crate) fn record_in(&self, db: usize, key: &[u8]) -> Option<&Record> {
         let record = self.peek_in(db, key)?;
-        self.keyspace.used(record);
+        self.keyspace.record_access(record);
         Some(record)
     }
 
-    /// The same, which is no use of the key.
+    /// The record of a live key, without counting an access.
     pub(crate) fn peek_in(&self, db: usize, key: &[u8]) -> Option<&Record> {
         self.keyspace.live(db, self.hash(key), key)
     }

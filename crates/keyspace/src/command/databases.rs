@@ -1,7 +1,7 @@
 //! Commands on a whole database.
 
 use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::Random};
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
 use super::{
     connection::parse_db,
@@ -17,7 +17,7 @@ use crate::{
 
 /// `KEYS pattern`
 pub(super) fn keys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    ctx.whole_database();
+    ctx.depend_on_database();
     let (pattern, glob) = (ctx.arg(1), Glob::new(ctx.arg(1)));
     let mut found: Vec<&[u8]> = Vec::new();
     for (_, record) in live_from(ctx, 0) {
@@ -35,14 +35,14 @@ pub(super) fn keys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
 
 /// `DBSIZE`
 pub(super) fn dbsize(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    ctx.whole_database();
+    ctx.depend_on_database();
     reply.count(ctx.keyspace.live_keys(ctx.db()));
     Ok(())
 }
 
 /// `RANDOMKEY`
 pub(super) fn randomkey(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    ctx.whole_database();
+    ctx.depend_on_database();
     match random_record(ctx.keyspace, ctx.db(), &mut ctx.random()) {
         Some(record) => reply.bulk(record.key.as_bytes()),
         None => reply.null(),
@@ -50,25 +50,25 @@ pub(super) fn randomkey(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
-/// Some key that exists, each with the same probability: a function of the keys and the random numbers alone (R11).
+/// A uniformly random live key. The choice depends only on the keys and the random numbers (R11).
 ///
-/// Rejection sampling: choose one of 2^`bits` ranges of hashes, with about 16 to 32 keys each; accept it with a
-/// probability in proportion to its keys, then choose one of them.
+/// Rejection sampling: choose one of 2^`bits` hash ranges, with about 16 to 32 keys each. Accept it with a probability proportional to its
+/// number of keys, then choose one of them.
 pub(crate) fn random_record<'a>(
     keyspace: &'a Keyspace,
     db: usize,
     random: &mut Random,
 ) -> Option<&'a Record> {
-    /// More keys than ever lie in one range: a Poisson variable of mean 32 exceeds 128 once in 10^36.
+    /// An upper bound on the keys in one range: a Poisson variable of mean 32 exceeds 128 once in 10^36.
     const RANGE_KEYS_MAX: u64 = 128;
-    /// One attempt in sixteen succeeds at worst, unless most keys are past their deadline.
+    /// At least 1 attempt in 16 succeeds, unless most keys have expired.
     const ATTEMPTS_MAX: usize = 2000;
     let table = &keyspace.databases[db].table;
     let keys = table.len() as u64;
     if keys == 0 {
         return None;
     }
-    if is_planted(Bug::RandomPickByLayout) {
+    if is_injected(Bug::RandomPickByLayout) {
         return table.any_by_layout(random.next_u64());
     }
     let bits = (keys / 16).checked_ilog2().unwrap_or(0);
@@ -97,20 +97,20 @@ pub(super) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
         type_name = Some(value);
         option.eq_ignore_ascii_case(b"type")
     })?;
-    ctx.whole_database();
+    ctx.depend_on_database();
     let table = &ctx.keyspace.databases[ctx.db()].table;
     let is_type =
         |name: &[u8], record: &Record| name.eq_ignore_ascii_case(record.value.type_name().as_bytes());
-    let portion = options.portion(
+    let page = options.page(
         cursor,
         |hash| table.iter_from(hash),
         |record| {
             !ctx.keyspace.is_expired(record)
                 && type_name.is_none_or(|name| is_type(name, record))
-                && options.wants(record.key.as_bytes())
+                && options.matches(record.key.as_bytes())
         },
     )?;
-    portion.reply(reply, 1, |reply, record| reply.bulk(record.key.as_bytes()));
+    page.reply(reply, 1, |reply, record| reply.bulk(record.key.as_bytes()));
     Ok(())
 }
 
@@ -119,7 +119,7 @@ fn live_from<'a>(ctx: &ReadCtx<'a>, hash: u64) -> impl Iterator<Item = (u64, &'a
     keyspace.databases[ctx.db()].table.iter_from(hash).filter(|(_, record)| !keyspace.is_expired(record))
 }
 
-/// `FLUSHDB [ASYNC | SYNC]`: the memory is freed later in both.
+/// `FLUSHDB [ASYNC | SYNC]`: both modes free memory lazily.
 pub(super) fn flushdb(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_flush(ctx.args)?;
     let db = ctx.db();
@@ -128,7 +128,7 @@ pub(super) fn flushdb(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     Ok(())
 }
 
-/// `FLUSHALL [ASYNC | SYNC]`: the memory is freed later in both.
+/// `FLUSHALL [ASYNC | SYNC]`: both modes free memory lazily.
 pub(super) fn flushall(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_flush(ctx.args)?;
     for db in 0..ctx.keyspace.databases() {

@@ -1,7 +1,7 @@
-//! `DEBUG`: what tests of clients and of the server use. The session asks `enable-debug-command` first.
+//! `DEBUG`: subcommands for tests of clients and of the server. The session checks `enable-debug-command` first.
 //!
-//! What would change how commands answer is part of the state (R12): [`SCRIPTS_MAY_DEBUG`] and its neighbours. What tunes
-//! a thing that Quorate does not have is accepted and does nothing.
+//! Switches that change replies, such as [`SCRIPTS_MAY_DEBUG`], are replicated settings (R12). Subcommands that tune a feature which
+//! Quorate lacks are accepted and do nothing.
 
 mod digest;
 
@@ -29,21 +29,21 @@ use crate::{
 
 type Outcome = Result<(), CommandError>;
 
-/// Longest that DEBUG SLEEP lets the replicas stand still.
+/// The longest DEBUG SLEEP.
 const SLEEP_MS_MAX: f64 = 3_600_000.0;
 
-/// What DEBUG POPULATE may create at once: every replica does it within one entry.
+/// The limits of one DEBUG POPULATE. Every replica executes it within one entry.
 const POPULATE_KEYS_MAX: usize = 10_000_000;
 const POPULATE_BYTES_MAX: usize = 4 << 30;
 
-/// Subcommands of Redis that make a server fail.
-const HARMFUL: [&str; 9] =
+/// Redis subcommands whose purpose is to make the server fail.
+const CRASHING_SUBCOMMANDS: [&str; 9] =
     ["segfault", "panic", "oom", "assert", "leak", "restart", "crash-and-recover", "replicate", "crash"];
 
-/// The error for what follows DEBUG and is none of its subcommands, or has a wrong number of arguments.
-pub(super) fn not_understood(word: &[u8]) -> CommandError {
+/// The error for an unknown DEBUG subcommand or a wrong number of arguments.
+pub(super) fn bad_subcommand(word: &[u8]) -> CommandError {
     let shown = String::from_utf8_lossy(&word[..word.len().min(128)]);
-    if HARMFUL.iter().any(|harmful| harmful.eq_ignore_ascii_case(&shown)) {
+    if CRASHING_SUBCOMMANDS.iter().any(|harmful| harmful.eq_ignore_ascii_case(&shown)) {
         let name = shown.to_ascii_uppercase();
         return CommandError::new(format!("ERR DEBUG {name} is refused: it exists to make a server fail"));
     }
@@ -52,7 +52,7 @@ pub(super) fn not_understood(word: &[u8]) -> CommandError {
     ))
 }
 
-/// `DEBUG SLEEP seconds`: every replica stands still, for tests of R20.
+/// `DEBUG SLEEP seconds`: every replica sleeps. Tests use it to show that heartbeats do not wait for apply (R20).
 pub(super) fn sleep(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let seconds: Option<f64> = std::str::from_utf8(ctx.arg(2)).ok().and_then(|text| text.parse().ok());
     let ms = seconds.filter(|seconds| seconds.is_finite()).ok_or(CommandError::NOT_A_FLOAT)? * 1000.0;
@@ -75,8 +75,8 @@ pub(super) fn populate(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         ));
     }
     let prefix = if ctx.args.len() > 3 { ctx.arg(3) } else { b"key" };
-    // Each shard makes its own keys.
-    let count = if ctx.keyspace.notebook.is_some() { 0 } else { count };
+    // Each shard creates its own keys, so a workspace creates none.
+    let count = if ctx.keyspace.access_set.is_some() { 0 } else { count };
     for n in 0..count {
         let key = [prefix, format!(":{n}").as_bytes()].concat();
         if ctx.keyspace.owns(&key) && !ctx.exists(&key) {
@@ -96,37 +96,37 @@ pub(super) fn set_disable_deny_scripts(ctx: &mut WriteCtx<'_>, reply: &mut Reply
     switch(ctx, SCRIPTS_MAY_DEBUG, is_on(ctx.arg(2)), reply)
 }
 
-/// `DEBUG SET-SKIP-CHECKSUM-VALIDATION 0 | 1`: whether RESTORE takes payloads whose checksum is wrong.
+/// `DEBUG SET-SKIP-CHECKSUM-VALIDATION 0 | 1`: whether RESTORE accepts payloads with a wrong checksum.
 pub(super) fn set_skip_checksum_validation(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     switch(ctx, SKIPS_CHECKSUMS, is_on(ctx.arg(2)), reply)
 }
 
-/// `DEBUG SET-ACTIVE-EXPIRE 0 | 1`: with 0, keys past their deadline are gone for everybody as ever, but are freed, and told
-/// of, only after somebody has looked for one of them.
+/// `DEBUG SET-ACTIVE-EXPIRE 0 | 1`: with 0, expired keys are invisible as always, but they are freed and notified only after a command has
+/// looked one of them up.
 pub(super) fn set_active_expire(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     switch(ctx, RECLAIMS_LAZILY, !is_on(ctx.arg(2)), reply)
 }
 
 fn switch(ctx: &mut WriteCtx<'_>, setting: &str, on: bool, reply: &mut Reply<'_>) -> Outcome {
-    if on || ctx.keyspace.directory().contains_key(setting) {
-        ctx.keyspace.set_directory(setting, on.then_some(b"1"));
+    if on || ctx.keyspace.metadata().contains_key(setting) {
+        ctx.keyspace.set_metadata(setting, on.then_some(b"1"));
     }
     reply.ok();
     Ok(())
 }
 
-/// As C reads a number: what is none is 0.
+/// As with C's `atoi`, text that is not a number counts as 0.
 fn is_on(arg: &[u8]) -> bool {
     parse_i64(arg).is_some_and(|n| n != 0)
 }
 
-/// `DEBUG CHANGE-REPL-ID`: replicas follow a log, whose identity never changes.
+/// Replies OK, for subcommands such as `DEBUG CHANGE-REPL-ID`: the identity of the Raft log never changes.
 pub(super) fn nothing_to_do(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply.ok();
     Ok(())
 }
 
-/// `DEBUG QUICKLIST-PACKED-THRESHOLD size`: which elements of a list stand alone is not to be chosen.
+/// `DEBUG QUICKLIST-PACKED-THRESHOLD size`: only validates the size. The threshold is not configurable.
 pub(super) fn quicklist_packed_threshold(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const MAX: u64 = (4 << 30) - (1 << 20);
     const BAD: CommandError =
@@ -136,7 +136,7 @@ pub(super) fn quicklist_packed_threshold(ctx: &ReadCtx<'_>, reply: &mut Reply<'_
     Ok(())
 }
 
-/// `100`, `100b`, `1kb` …
+/// Parses a size such as `100`, `100b` or `1kb`.
 fn memory_value(text: &[u8]) -> Option<u64> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let factor: u64 = match text[digits..].to_ascii_lowercase().as_slice() {
@@ -153,9 +153,9 @@ fn memory_value(text: &[u8]) -> Option<u64> {
     number.checked_mul(factor)
 }
 
-/// `DEBUG DIGEST`: of the contents of all databases.
+/// `DEBUG DIGEST`: the digest of all databases.
 pub(super) fn whole_digest(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    ctx.all_databases();
+    ctx.depend_on_all_databases();
     let keyspace = ctx.keyspace;
     let mut digest = Digest::default();
     for (db, database) in keyspace.databases.iter().enumerate() {
@@ -170,7 +170,7 @@ pub(super) fn whole_digest(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     Ok(())
 }
 
-/// `DEBUG DIGEST-VALUE [key ...]`: of each value; zeros where there is none.
+/// `DEBUG DIGEST-VALUE [key ...]`: the digest of each value; zeros for a missing key.
 pub(super) fn value_digests(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let keys = &ctx.args[2..];
     reply.array(keys.len());
@@ -188,7 +188,7 @@ fn record<'a>(ctx: &ReadCtx<'a>) -> Result<&'a Record, CommandError> {
     ctx.peek_in(ctx.db(), ctx.arg(2)).ok_or(CommandError::NO_SUCH_KEY)
 }
 
-/// `DEBUG OBJECT key`. Addresses never show (R13): in place of one stands the hash that says where in its table the key is.
+/// `DEBUG OBJECT key`. Addresses differ between replicas, so the hash of the key is shown instead (R13).
 pub(super) fn object(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let value = &record(ctx)?.value;
     let serialized_len = match value {
@@ -218,7 +218,7 @@ pub(super) fn object(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `DEBUG SDSLEN key`: lengths, and what is allocated for them, as far as that follows from the contents.
+/// `DEBUG SDSLEN key`: lengths and allocation sizes, derived from the contents alone.
 pub(super) fn sdslen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const NO_STRING: CommandError = CommandError::fixed("ERR Not an sds encoded string.");
     let record = record(ctx)?;
@@ -235,16 +235,16 @@ pub(super) fn sdslen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `DEBUG LISTPACK key`
 pub(super) fn listpack(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    show_parts(ctx, "listpack", CommandError::fixed("ERR Not a listpack encoded object."), reply)
+    reply_elements(ctx, "listpack", CommandError::fixed("ERR Not a listpack encoded object."), reply)
 }
 
 /// `DEBUG QUICKLIST key`
 pub(super) fn quicklist(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    show_parts(ctx, "quicklist", CommandError::fixed("ERR Not a quicklist encoded object."), reply)
+    reply_elements(ctx, "quicklist", CommandError::fixed("ERR Not a quicklist encoded object."), reply)
 }
 
-/// The parts of a value, one a line, to whoever asks: not on the server's standard output, where Redis writes them.
-fn show_parts(ctx: &ReadCtx<'_>, encoding: &str, other: CommandError, reply: &mut Reply<'_>) -> Outcome {
+/// Replies with the elements of a value, one per line. Redis writes them to the server's standard output instead.
+fn reply_elements(ctx: &ReadCtx<'_>, encoding: &str, other: CommandError, reply: &mut Reply<'_>) -> Outcome {
     let value = &record(ctx)?.value;
     let Parts::Collection(collection) = value.parts() else { return Err(other) };
     if value.encoding() != encoding {
@@ -263,7 +263,7 @@ pub(super) fn htstats(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const OUT_OF_RANGE: CommandError = CommandError::fixed("ERR Out of range database");
     let db = parse_i64(ctx.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let db = usize::try_from(db).ok().filter(|db| *db < ctx.keyspace.databases()).ok_or(OUT_OF_RANGE)?;
-    ctx.all_databases();
+    ctx.depend_on_all_databases();
     let stats = ctx.keyspace.stats(db);
     let text = format!(
         "[Dictionary HT]\n number of elements: {}\n[Expires HT]\n number of elements: {}\n",
@@ -273,7 +273,7 @@ pub(super) fn htstats(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `DEBUG HTSTATS-KEY key`: large collections are trees in the order of hashes.
+/// `DEBUG HTSTATS-KEY key`: large collections are trees ordered by hash.
 pub(super) fn htstats_key(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const NO_TABLE: CommandError = CommandError::fixed(
         "ERR The value stored at the specified key is not represented using an hash table",
@@ -295,14 +295,14 @@ pub(super) fn stringmatch_len(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outco
     Ok(())
 }
 
-/// `DEBUG STRUCTSIZE`: bytes of what there is one of for each key.
+/// `DEBUG STRUCTSIZE`: the sizes in bytes of the per-key structures.
 pub(super) fn structsize(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (record, value) = (size_of::<Record>(), size_of::<Value>());
     reply.bulk(format!("bits:{} record:{record} value:{value} ", usize::BITS).as_bytes());
     Ok(())
 }
 
-/// `DEBUG ERROR text`: that error.
+/// `DEBUG ERROR text`: replies with that error.
 pub(super) fn error(ctx: &ReadCtx<'_>, _: &mut Reply<'_>) -> Outcome {
     Err(CommandError::new(String::from_utf8_lossy(ctx.arg(2)).into_owned()))
 }

@@ -2,26 +2,18 @@
 
 mod queues;
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    rdb::{self, Refused, Version},
-    value::Value,
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::rdb::{self, PayloadError, Version};
+use quorate_data::value::Value;
 
-use super::keys::tell_replaced;
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        locks::check_copy,
-        reply::Reply,
-    },
-    state::{
-        database::NEVER_MS,
-        keyspace::{Expiry, Keyspace},
-        news::Events,
-    },
-};
+use super::keys::notify_replaced;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::locks::check_copy;
+use crate::command::reply::Reply;
+use crate::state::database::NEVER_MS;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::{Expiry, Keyspace};
 
 /// `DUMP key`
 pub(super) fn dump(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
@@ -38,8 +30,8 @@ pub(super) fn dump(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
 
 /// A key as key restore sends it to a running cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dumped {
-    /// The expiry time in milliseconds since 1970, or 0.
+pub struct DumpedKey {
+    /// The expiry time in Unix milliseconds, or 0.
     pub expire_at_ms: u64,
     /// The argument for `RESTORE`. A lock has none: its fencing token would become valid again.
     pub payload: Option<Vec<u8>>,
@@ -48,7 +40,7 @@ pub struct Dumped {
 }
 
 impl Keyspace {
-    /// The payload of a value at the current level. The caller refuses locks, and below level 7 queues.
+    /// The payload of a value at the current cluster version. The caller rejects locks, and queues below version 7.
     pub(super) fn payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
         match self.level().dumps_every_type {
             true => self.whole_payload(value, version, now_ms),
@@ -66,13 +58,12 @@ impl Keyspace {
         }
     }
 
-    /// A key with everything that it holds, also if this state is of a level whose `DUMP` leaves something out. `None` if the key does
-    /// not exist.
+    /// A key with its complete value, even at a cluster version whose `DUMP` omits something. `None` if the key does not exist.
     #[must_use]
-    pub fn dump_whole(&self, db: usize, key: &[u8]) -> Option<Dumped> {
+    pub fn dump_whole(&self, db: usize, key: &[u8]) -> Option<DumpedKey> {
         let record = self.live(db, self.hash(key), key)?;
         let is_lock = matches!(record.value, Value::Lock(_));
-        Some(Dumped {
+        Some(DumpedKey {
             expire_at_ms: Some(record.expire_at_ms()).filter(|ms| *ms != NEVER_MS).unwrap_or(0),
             payload: (!is_lock)
                 .then(|| self.whole_payload(&record.value, Version::default(), self.time_ms())),
@@ -90,8 +81,7 @@ impl Keyspace {
     }
 }
 
-/// The options of `RESTORE`. How long a key was idle and how often it was used belong to a node (R12): each one notes it by
-/// its own clock.
+/// The options of `RESTORE`. Idle time and access frequency are node-local (R12): each node records them by its own clock.
 #[derive(Default)]
 struct Options {
     replace: bool,
@@ -145,10 +135,10 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     let ttl = parse_i64(ctx.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let ttl = u64::try_from(ttl).map_err(|_| BAD_TTL)?;
     let (payload, rules, level) = (ctx.arg(3), ctx.rules(), ctx.keyspace.level());
-    let error = |refused: Refused| match refused {
-        Refused::Footer => BAD_FOOTER,
-        Refused::Format => BAD_FORMAT,
-        Refused::TooLarge => TOO_LARGE,
+    let error = |refused: PayloadError| match refused {
+        PayloadError::Footer => BAD_FOOTER,
+        PayloadError::Format => BAD_FORMAT,
+        PayloadError::TooLarge => TOO_LARGE,
     };
     let mut value = match rdb::is_queue(payload) {
         true => queues::admit(ctx, rdb::restore_queue(payload, &rules, level).map_err(error)?)?,
@@ -163,18 +153,18 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     if value.is_empty() || expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
         ctx.delete(key);
     } else {
-        tell_replaced(ctx, ctx.db(), key);
+        notify_replaced(ctx, ctx.db(), key);
         ctx.set(key, value, expire_at_ms.map_or(Expiry::Clear, Expiry::At));
-        ctx.notify(Events::GENERIC, "restore", key);
+        ctx.notify(NotifyFlags::GENERIC, "restore", key);
     }
     let access = &ctx.keyspace.access;
-    let last_use = match (ctx.keyspace.settings.policy.counts_uses(), options.idle_s, options.frequency) {
-        (false, Some(idle_s), _) => Some(access.use_before(idle_s)),
+    let last_use = match (ctx.keyspace.settings.policy.is_lfu(), options.idle_s, options.frequency) {
+        (false, Some(idle_s), _) => Some(access.bits_for_idle(idle_s)),
         (true, _, Some(frequency)) => Some(access.with_minute(frequency)),
         _ => None,
     };
     if let Some(last_use) = last_use {
-        ctx.keyspace.set_use(ctx.db(), key, last_use);
+        ctx.keyspace.set_access_bits(ctx.db(), key, last_use);
     }
     reply.ok();
     Ok(())

@@ -1,69 +1,68 @@
-//! Carrying out one command.
+//! Executes one command: resolves it, checks admission, calls the handler, and rolls the reply back on an error.
 
 use quorate_data::error::CommandError;
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
-use crate::{
-    command::{
-        self, Categories, Command, Flags, Handler,
-        admission::{NOT_HERE, Refusal, Route},
-        containment::{INTERNAL_ERROR, contain, panic_if_injected},
-        context::{LookedUp, ReadCtx, WriteCtx},
-        meter::{Meter, Place},
-        reply::Reply,
-        rights::Denied,
-    },
-    state::{database::Database, keyspace::Keyspace, users::DEFAULT_USER, waiters::Wait},
-};
+use super::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected};
+use super::permissions::Denied;
+use crate::command::admission::{Refusal, Route, SESSION_ONLY};
+use crate::command::context::{LookupStats, ReadCtx, WriteCtx};
+use crate::command::meter::{CallContext, Meter};
+use crate::command::reply::Reply;
+use crate::command::{self, Categories, Command, Flags, Handler};
+use crate::state::blocked_clients::BlockRequest;
+use crate::state::database::Database;
+use crate::state::keyspace::Keyspace;
+use crate::state::users::DEFAULT_USER;
 
-/// What became of a read.
+/// The outcome of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadOutcome {
     /// The reply is written.
     Done,
-    /// Nothing is written: the reply depends on whether a key whose deadline is this (milliseconds since 1970) still
-    /// exists. Commit an entry with that time or a later one, then read again (R2).
+    /// Nothing is written: the reply depends on whether a key with this expiry time (Unix milliseconds) still exists. Commit an entry with
+    /// that time or a later one, then read again (R2).
     NeedsTime(u64),
 }
 
-/// What a command of an entry asks for.
+/// What an executed command asks of the apply loop.
 #[derive(Debug, Default)]
 pub(crate) struct Executed {
-    /// For how many milliseconds every replica is to stand still.
+    /// How long every replica must sleep, in milliseconds.
     pub(crate) sleep_ms: u64,
-    /// It waits for a key.
-    pub(crate) wait: Option<Wait>,
+    /// Set if the command blocks.
+    pub(crate) wait: Option<BlockRequest>,
 }
 
-/// Answers a command that is not admitted, and reports it to the client's statistics and ACL log.
+/// Replies to a command that is not admitted, and reports it to the command statistics and the ACL log.
 #[cold]
 pub(crate) fn reject(
     refusal: &Refusal,
     command: &'static Command,
     args: &[&[u8]],
-    place: Place,
+    context: CallContext,
     reply: &mut Reply<'_>,
 ) {
     let (command, denied) = match refusal {
         Refusal::Denied(command, denied) => (*command, denied),
-        Refusal::Error(error) => return reply.reject(Some(command), place, error),
+        Refusal::Error(error) => return reply.reject(Some(command), context, error),
     };
-    let error = match place {
-        Place::Client => denied.error(command),
-        Place::Transaction => denied.error_at_exec(),
-        Place::Script => denied.error_in_script(command),
+    let error = match context {
+        CallContext::Client => denied.error(command),
+        CallContext::Transaction => denied.error_at_exec(),
+        CallContext::Script => denied.error_in_script(command),
     };
-    reply.reject(Some(command), place, &error);
+    reply.reject(Some(command), context, &error);
     if let (Some(meter), Some(denial)) = (reply.meter(), denied.denial(command, args)) {
-        meter.denied(&denial, place);
+        meter.denied(&denial, context);
     }
 }
 
 impl Keyspace {
-    /// Carries out a command that only reads, on the state after the last entry applied.
+    /// Executes a read-only command on the state after the last applied entry.
     ///
-    /// `now_ms` is the leader's clock, or [`Keyspace::time_ms`] for a read that judges expiry by applied time. The
-    /// reply may be an error, also if the command is not one that only reads.
+    /// `now_ms` is the leader's clock, or [`Keyspace::time_ms`] for a read that evaluates expiry at the applied log time. The reply may be
+    /// an error, for example if the command is not read-only.
     pub fn read(
         &self,
         db: usize,
@@ -72,7 +71,7 @@ impl Keyspace {
         seed: u64,
         reply: &mut Reply<'_>,
     ) -> ReadOutcome {
-        match command::resolve_asked(args, self.level()) {
+        match command::resolve_read(args, self.level()) {
             Ok(command) => self.read_command(command, (DEFAULT_USER, db), args, now_ms, seed, reply),
             Err(error) => {
                 reply.error(&error);
@@ -81,8 +80,8 @@ impl Keyspace {
         }
     }
 
-    /// The same for the user with this number, if it may do that now.
-    pub fn read_by(
+    /// Like [`Self::read`], as the user with this id, whose permissions are checked first.
+    pub fn read_as_user(
         &self,
         user: u64,
         db: usize,
@@ -91,8 +90,10 @@ impl Keyspace {
         seed: u64,
         reply: &mut Reply<'_>,
     ) -> ReadOutcome {
-        match command::resolve_asked(args, self.level()) {
-            Ok(command) if self.refuses(user, command, args, Place::Client, reply) => ReadOutcome::Done,
+        match command::resolve_read(args, self.level()) {
+            Ok(command) if self.reject_unless_admitted(user, command, args, CallContext::Client, reply) => {
+                ReadOutcome::Done
+            }
             Ok(command) => self.read_command(command, (user, db), args, now_ms, seed, reply),
             Err(error) => {
                 reply.error(&error);
@@ -109,30 +110,35 @@ impl Keyspace {
                 .is_ok_and(|command| users.may_read_all_keys(user, command, args, self.level()))
     }
 
-    /// Refuses a command of the user with this number, if it may not do that.
-    fn refuses(
+    /// Checks admission for the user with this id. If the command may not run, writes the error and returns true.
+    fn reject_unless_admitted(
         &self,
         user: u64,
         command: &'static Command,
         args: &[&[u8]],
-        place: Place,
+        context: CallContext,
         reply: &mut Reply<'_>,
     ) -> bool {
-        if is_planted(Bug::UserJudgedAtArrival) {
+        if is_injected(Bug::AclCheckedAtArrival) {
             return false;
         }
-        let route = if place == Place::Transaction { Route::Transaction } else { Route::Direct };
+        let route = if context == CallContext::Transaction { Route::Transaction } else { Route::Direct };
         let Err(refusal) = self.admit_command(user, route, command, args) else { return false };
-        reject(&refusal, command, args, place, reply);
+        reject(&refusal, command, args, context, reply);
         true
     }
 
-    /// Whether the user with this number may do what a command line says.
-    pub(crate) fn judge(&self, user: u64, command: &'static Command, args: &[&[u8]]) -> Result<(), Denied> {
+    /// Checks a command line against the ACL permissions of the user with this id.
+    pub(crate) fn check_acl(
+        &self,
+        user: u64,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Result<(), Denied> {
         if user == DEFAULT_USER && self.meta.users.is_open() {
             return Ok(());
         }
-        self.meta.users.judge_keys(user, command, args, self.level())
+        self.meta.users.check_at_level(user, command, args, self.level())
     }
 
     fn read_command(
@@ -147,17 +153,17 @@ impl Keyspace {
         match command.handler {
             Handler::Read(handler)
             | Handler::Connection(handler)
-            | Handler::ReadOrWait { read: handler, .. } => {
+            | Handler::ReadOrBlock { read: handler, .. } => {
                 let begun = reply.begin();
                 let outcome = self.call_read(handler, (user, db), args, now_ms, seed, true, reply);
                 if outcome == ReadOutcome::Done {
-                    self.note_read(db, command, args, reply);
-                    reply.end(begun, command, args, Place::Client, 0);
+                    self.track_read(db, command, args, reply);
+                    reply.end(begun, command, args, CallContext::Client, 0);
                 }
                 outcome
             }
-            Handler::Write(_) | Handler::Aside(_) | Handler::Session | Handler::Container => {
-                reply.error(&NOT_HERE);
+            Handler::Write(_) | Handler::SessionOrWrite(_) | Handler::Session | Handler::Container => {
+                reply.error(&SESSION_ONLY);
                 ReadOutcome::Done
             }
         }
@@ -170,7 +176,7 @@ impl Keyspace {
         args: &[&[u8]],
         now_ms: u64,
         seed: u64,
-        is_of_node: bool,
+        is_node_local: bool,
         reply: &mut Reply<'_>,
     ) -> ReadOutcome {
         if db >= self.databases() {
@@ -178,8 +184,8 @@ impl Keyspace {
             return ReadOutcome::Done;
         }
         let mark = reply.mark();
-        let ctx = ReadCtx::new(self, db, args, now_ms, seed).by(user);
-        let ctx = if is_of_node { ctx.of_node() } else { ctx };
+        let ctx = ReadCtx::new(self, db, args, now_ms, seed).with_user(user);
+        let ctx = if is_node_local { ctx.node_local() } else { ctx };
         let run = || {
             panic_if_injected(ctx.arg(1));
             handler(&ctx, reply)
@@ -189,7 +195,7 @@ impl Keyspace {
             reply.rollback(mark);
             return ReadOutcome::NeedsTime(deadline_ms);
         }
-        self.count(ctx.looked_up(), reply);
+        self.count_lookups(ctx.lookups(), reply);
         if let Err(error) = result {
             reply.rollback(mark);
             reply.error(&error);
@@ -197,36 +203,36 @@ impl Keyspace {
         ReadOutcome::Done
     }
 
-    /// Carries out a command of an entry that may not wait: one of a transaction or a script. Returns for how many
-    /// milliseconds every replica is to stand still.
+    /// Executes a command of a log entry that may not block: one of a transaction or a script. Returns how long every replica must sleep,
+    /// in milliseconds.
     pub(crate) fn execute(&mut self, db: usize, args: &[&[u8]], seed: u64, reply: &mut Reply<'_>) -> u64 {
-        self.execute_and_note(db, args, seed, false, reply).sleep_ms
+        self.execute_as_step(db, args, seed, false, reply).sleep_ms
     }
 
-    /// Carries out a command of an entry. If it is to wait it has written nothing.
-    pub(crate) fn execute_or_wait(
+    /// Executes a command of a log entry. A command that blocks has written nothing.
+    pub(crate) fn execute_or_block(
         &mut self,
         db: usize,
         args: &[&[u8]],
         seed: u64,
         reply: &mut Reply<'_>,
     ) -> Executed {
-        self.execute_and_note(db, args, seed, true, reply)
+        self.execute_as_step(db, args, seed, true, reply)
     }
 
-    fn execute_and_note(
+    fn execute_as_step(
         &mut self,
         db: usize,
         args: &[&[u8]],
         seed: u64,
-        may_wait: bool,
+        may_block: bool,
         reply: &mut Reply<'_>,
     ) -> Executed {
-        if self.notebook.is_none() {
-            return self.execute_logged(db, args, seed, may_wait, reply);
+        if self.access_set.is_none() {
+            return self.execute_logged(db, args, seed, may_block, reply);
         }
         self.begin_step();
-        let executed = self.execute_logged(db, args, seed, may_wait, reply);
+        let executed = self.execute_logged(db, args, seed, may_block, reply);
         self.end_step(db, args, seed);
         executed
     }
@@ -236,7 +242,7 @@ impl Keyspace {
         db: usize,
         args: &[&[u8]],
         seed: u64,
-        may_wait: bool,
+        may_block: bool,
         reply: &mut Reply<'_>,
     ) -> Executed {
         let command = match command::resolve_logged(args, self.level()) {
@@ -250,66 +256,68 @@ impl Keyspace {
                 return Executed::default();
             }
         };
-        let place = if may_wait { Place::Client } else { Place::Transaction };
-        if self.refuses(self.caller, command, args, place, reply) {
+        let context = if may_block { CallContext::Client } else { CallContext::Transaction };
+        if self.reject_unless_admitted(self.caller, command, args, context, reply) {
             return Executed::default();
         }
         self.end_leases_for(command, db, args);
-        self.note_read(db, command, args, reply);
+        self.track_read(db, command, args, reply);
         let begun = reply.begin();
         let mut executed = Executed::default();
         match command.handler {
-            Handler::Write(handler) | Handler::Aside(handler) => {
-                executed = self.call_write(handler, db, args, seed, may_wait, reply);
+            Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
+                executed = self.call_write(handler, db, args, seed, may_block, reply);
             }
-            Handler::ReadOrWait { wait, .. } if command.may_wait(args) => {
-                executed = self.call_write(wait, db, args, seed, may_wait, reply);
+            Handler::ReadOrBlock { wait, .. } if command.may_block(args) => {
+                executed = self.call_write(wait, db, args, seed, may_block, reply);
             }
             Handler::Read(handler)
             | Handler::Connection(handler)
-            | Handler::ReadOrWait { read: handler, .. } => {
+            | Handler::ReadOrBlock { read: handler, .. } => {
                 self.call_read(handler, (self.caller, db), args, self.time_ms(), seed, false, reply);
             }
-            Handler::Session | Handler::Container => reply.error(&NOT_HERE),
+            Handler::Session | Handler::Container => reply.error(&SESSION_ONLY),
         }
-        self.write_notes();
-        if executed.wait.is_none() && !self.has_strayed() {
-            reply.end(begun, command, args, place, executed.sleep_ms);
+        self.flush_captures();
+        if executed.wait.is_none() && !self.has_rerouted() {
+            reply.end(begun, command, args, context, executed.sleep_ms);
         }
         executed
     }
 
-    /// Tells whoever gets the reply that it holds what a command reads.
-    pub(crate) fn note_read(&self, db: usize, command: &'static Command, args: &[&[u8]], reply: &Reply<'_>) {
-        // A script reads by its calls.
+    /// Reports the keys that a command reads to the reply's meter, for client-side caching.
+    pub(crate) fn track_read(&self, db: usize, command: &'static Command, args: &[&[u8]], reply: &Reply<'_>) {
+        // The reads of a script are reported by the commands that it calls.
         let is_script = || command.categories.contains(Categories::SCRIPTING);
         if let Some(meter) = reply.meter()
             && command.flags.contains(Flags::READONLY)
             && !is_script()
         {
-            // A bench does not count the changes of the shards: whatever changes from now on is told.
-            let at = if self.notebook.is_some() { 0 } else { self.gazette.changes() };
+            // A workspace does not have the shards' change counters, so every change from now on causes an invalidation.
+            let at = if self.access_set.is_some() { 0 } else { self.events.changes() };
             if self.interest().keys {
-                self.note_expired(db, command, args, meter);
+                self.track_expired(db, command, args, meter);
             }
             meter.reads(command, args, at);
         }
     }
 
-    /// Keys are reclaimed some at a time, and none while they are held. Who sees one gone is told before that.
+    /// Reports keys that have expired but are not reclaimed yet. Reclaiming is incremental and skips locked keys, and a client must get the
+    /// invalidation before it sees the key missing.
     #[cold]
-    fn note_expired(&self, db: usize, command: &Command, args: &[&[u8]], meter: &dyn Meter) {
-        let is_behind = |database: &Database| database.first_deadline_ms() <= self.time_ms();
+    fn track_expired(&self, db: usize, command: &Command, args: &[&[u8]], meter: &dyn Meter) {
+        let is_behind = |database: &Database| database.first_expiry_ms() <= self.time_ms();
         if !self.settings.reclaims_lazily && self.databases.get(db).is_some_and(is_behind) {
             let keys = command.key_positions(args).unwrap_or_default().into_iter().map(|at| args[at]);
-            keys.filter(|key| self.is_overdue(db, key, self.time_ms())).for_each(|key| meter.expired(key));
+            keys.filter(|key| self.has_expired_data(db, key, self.time_ms()))
+                .for_each(|key| meter.expired(key));
         }
     }
 
-    /// Counts what was looked up for a client of this node: other nodes discard the reply.
-    fn count(&self, looked_up: &LookedUp, reply: &Reply<'_>) {
-        if reply.is_wanted() {
-            let (hits, misses) = looked_up.counts();
+    /// Counts hits and misses, only for clients of this node. Other nodes discard the reply.
+    fn count_lookups(&self, lookups: &LookupStats, reply: &Reply<'_>) {
+        if reply.has_client() {
+            let (hits, misses) = lookups.counts();
             self.counters.looked_up(hits, misses);
         }
     }
@@ -320,22 +328,23 @@ impl Keyspace {
         db: usize,
         args: &[&[u8]],
         seed: u64,
-        may_wait: bool,
+        may_block: bool,
         reply: &mut Reply<'_>,
     ) -> Executed {
-        let (mark, steps) = (reply.mark(), self.notebook.as_ref().map(|notebook| notebook.begun.len()));
+        let (mark, steps) =
+            (reply.mark(), self.access_set.as_ref().map(|access_set| access_set.running.len()));
         let executed = contain(|| {
             self.begin_command();
             let mut ctx = WriteCtx::new(self, db, args, seed);
-            ctx.allow_waiting(may_wait);
+            ctx.allow_blocking(may_block);
             let result = ctx.call(handler, reply);
             panic_if_injected(ctx.arg(1));
             let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
-            let looked_up = std::mem::take(&mut ctx.looked_up);
-            self.count(&looked_up, reply);
+            let lookups = std::mem::take(&mut ctx.lookups);
+            self.count_lookups(&lookups, reply);
             let changed = self.end_command();
             if let Err(error) = result {
-                assert!(!changed, "a command that fails changes nothing: {error}");
+                assert!(!changed, "a failed command must not change anything: {error}");
                 reply.rollback(mark);
                 reply.error(&error);
             }
@@ -343,8 +352,8 @@ impl Keyspace {
         });
         executed.unwrap_or_else(|| {
             self.scripts.running = false;
-            if let (Some(notebook), Some(steps)) = (&mut self.notebook, steps) {
-                notebook.begun.truncate(steps);
+            if let (Some(access_set), Some(steps)) = (&mut self.access_set, steps) {
+                access_set.running.truncate(steps);
             }
             self.repair_after_panic(db, args);
             self.end_command();

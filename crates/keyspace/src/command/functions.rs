@@ -5,16 +5,16 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use quorate_data::{
     error::CommandError,
     glob::Glob,
-    rdb::{self, Refused},
+    rdb::{self, PayloadError},
 };
-use quorate_script::{Code, FunctionInfo, Job, Library, SOURCE_BYTES_MAX, Sha};
+use quorate_script::{Code, FunctionInfo, Invocation, Library, SOURCE_BYTES_MAX, Sha};
 
 use crate::{
     command::{
         context::{ReadCtx, WriteCtx},
         reply::Reply,
-        scripting::{Promises, TOO_LARGE, failure, help, is_flush_mode, keys_and_args, run},
-        shebang::{NoShebang, Shebang},
+        scripting::{ScriptFlags, TOO_LARGE, failure, help, is_flush_mode, keys_and_args, run},
+        shebang::{Shebang, ShebangError},
     },
     state::keyspace::Keyspace,
 };
@@ -38,23 +38,31 @@ pub(super) fn fcall_ro(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
 fn call(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> Outcome {
     let name = String::from_utf8_lossy(ctx.arg(1));
     let (library, name, function) = ctx.keyspace.scripts.registered(&name).ok_or(NOT_FOUND)?;
-    let promises = Promises::of(Some(&function.flags));
-    if read_only && !promises.no_writes {
+    let declared_flags = ScriptFlags::of(Some(&function.flags));
+    if read_only && !declared_flags.no_writes {
         let text = "ERR Can not execute a script with write flag using *_ro command.";
         return Err(CommandError::fixed(text));
     }
     let (source, sha, name) = (library.code.clone(), library.sha, name.clone());
     let (keys, args) = keys_and_args(ctx.args, CommandError::fixed("ERR Bad number of keys provided"))?;
-    let job = Job { function: Some(&name), keys, args };
-    run(ctx, &code_of(&source, sha), &job, promises, reply, &|failed| failure(failed, &name), &not_compiled);
+    let job = Invocation { function: Some(&name), keys, args };
+    run(
+        ctx,
+        &code_of(&source, sha),
+        &job,
+        declared_flags,
+        reply,
+        &|failed| failure(failed, &name),
+        &compile_error,
+    );
     Ok(())
 }
 
-fn not_compiled(message: String) -> CommandError {
+fn compile_error(message: String) -> CommandError {
     CommandError::new(format!("ERR Error compiling function: {message}"))
 }
 
-/// What is compiled of a library: all that follows the first line.
+/// The part of a library that is compiled: everything after the shebang line.
 fn code_of(source: &[u8], sha: Sha) -> Code<'_> {
     let text = &source[source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len())..];
     Code { sha, text, is_library: true }
@@ -81,7 +89,7 @@ pub(super) fn load(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// What a library's source says: its name and its functions.
+/// Compiles a library's source, and returns its name and its functions.
 fn read_library(keyspace: &Keyspace, code: &[u8], replace: bool) -> Result<(String, Library), CommandError> {
     if code.len() > SOURCE_BYTES_MAX {
         return Err(TOO_LARGE);
@@ -93,9 +101,9 @@ fn read_library(keyspace: &Keyspace, code: &[u8], replace: bool) -> Result<(Stri
     let sha = Sha::of(code);
     let mut interpreter = keyspace.scripts.take_interpreter(keyspace.level());
     let functions = interpreter.functions_of(&code_of(code, sha), keyspace.settings.script_memory_max);
-    keyspace.scripts.give_back(interpreter);
+    keyspace.scripts.return_interpreter(interpreter);
     let functions = functions
-        .map_err(not_compiled)?
+        .map_err(compile_error)?
         .map_err(|failed| CommandError::new(format!("ERR Error registering functions: {}", failed.text)));
     let functions: BTreeMap<String, FunctionInfo> = functions?
         .into_iter()
@@ -110,8 +118,8 @@ fn read_library(keyspace: &Keyspace, code: &[u8], replace: bool) -> Result<(Stri
 /// The name in a first line such as `#!lua name=mylib`.
 fn library_name(code: &[u8]) -> Result<String, CommandError> {
     let shebang = Shebang::of(code).map_err(|why| match why {
-        NoShebang::Missing => NO_METADATA,
-        NoShebang::Malformed => CommandError::fixed("ERR Invalid library metadata"),
+        ShebangError::Missing => NO_METADATA,
+        ShebangError::Malformed => CommandError::fixed("ERR Invalid library metadata"),
     })?;
     let mut name = None;
     for word in shebang.options() {
@@ -138,7 +146,7 @@ fn library_name(code: &[u8]) -> Result<String, CommandError> {
     Ok(name)
 }
 
-/// A function belongs to one library.
+/// Checks that no other library defines a function of the same name.
 fn check_names<'a>(others: impl Iterator<Item = &'a Library>, library: &Library) -> Outcome {
     for other in others {
         if let Some(function) = library.functions.keys().find(|function| other.function(function).is_some()) {
@@ -192,14 +200,14 @@ pub(super) fn dump(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// What FUNCTION RESTORE does with what is there.
+/// What FUNCTION RESTORE does with existing libraries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Policy {
-    /// It goes.
+    /// Deletes them.
     Flush,
-    /// It stays, and none of it may be in the payload.
+    /// Keeps them, and fails if the payload has one of the same name.
     Append,
-    /// It stays, unless the payload has it, too.
+    /// Keeps them, except those that the payload replaces.
     Replace,
 }
 
@@ -219,9 +227,9 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     };
     let (rules, level) = (ctx.rules(), ctx.keyspace.level());
     let sources = rdb::restore_functions(ctx.arg(2), &rules, level).map_err(|refused| match refused {
-        Refused::Footer => CommandError::fixed("ERR DUMP payload version or checksum are wrong"),
-        Refused::Format => CommandError::fixed("ERR failed loading functions payload"),
-        Refused::TooLarge => TOO_LARGE,
+        PayloadError::Footer => CommandError::fixed("ERR DUMP payload version or checksum are wrong"),
+        PayloadError::Format => CommandError::fixed("ERR failed loading functions payload"),
+        PayloadError::TooLarge => TOO_LARGE,
     })?;
     let new = new_libraries(ctx.keyspace, &sources, policy)?;
     if policy == Policy::Flush {
@@ -234,7 +242,7 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     Ok(())
 }
 
-/// The libraries of a payload, which fit to what stays.
+/// Compiles the libraries of a payload, and checks them for conflicts with those that stay.
 fn new_libraries(
     keyspace: &Keyspace,
     sources: &[Cow<'_, [u8]>],
@@ -315,7 +323,7 @@ fn put_function(name: &str, function: &FunctionInfo, reply: &mut Reply<'_>) {
     function.flags.iter().for_each(|flag| reply.simple(flag));
 }
 
-/// `FUNCTION STATS`: nothing runs while a command is carried out.
+/// `FUNCTION STATS`: no function can be running while this command executes.
 pub(super) fn stats(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let libraries = &ctx.keyspace.scripts.libraries;
     reply.map(2);

@@ -1,4 +1,4 @@
-//! Commands on places, which are members of sorted sets: their scores are geohashes.
+//! Geospatial commands. A location is a sorted set member whose score is a geohash.
 
 mod geohash;
 mod geometry;
@@ -93,7 +93,7 @@ fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError>
     Ok(Point { longitude, latitude })
 }
 
-/// How many meters the unit is.
+/// Parses a unit into its length in meters.
 fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
     const UNKNOWN: CommandError =
         CommandError::fixed("ERR unsupported unit provided. please use M, KM, FT, MI");
@@ -106,7 +106,7 @@ fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
     }
 }
 
-/// A distance with four digits behind the point.
+/// Writes a distance with 4 decimal places.
 fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
     let scaled = (distance * 10_000.0).round_ties_even() as u64;
     reply.bulk(format!("{}.{:04}", scaled / 10_000, scaled % 10_000).as_bytes());
@@ -118,7 +118,7 @@ fn reply_point(reply: &mut Reply<'_>, point: Point) {
     reply.double_text(&format_degrees(point.latitude));
 }
 
-/// Up to 17 digits behind the point, as Redis writes coordinates.
+/// Formats a coordinate with up to 17 decimal places, as Redis does.
 fn format_degrees(degrees: f64) -> String {
     let text = format!("{degrees:.17}");
     let text = text.trim_end_matches('0').trim_end_matches('.');

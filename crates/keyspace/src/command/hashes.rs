@@ -1,25 +1,19 @@
 //! Commands on hashes.
 
-use quorate_data::{
-    error::CommandError,
-    number::{IncrementError, increment_by_float, parse_i64},
-    random::Random,
-    rules::Rules,
-    types::{hash::Hash, sample::sample},
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::{IncrementError, increment_by_float, parse_i64};
+use quorate_data::random::Random;
+use quorate_data::types::hash::Hash;
+use quorate_data::types::sample::sample;
 use smallvec::SmallVec;
 
-use super::{
-    picks::{Count, Picks},
-    scan::{self, Cursor, ScanOptions},
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use super::random_members::{Count, Picks};
+use super::scan::{self, Cursor, ScanOptions};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 type Outcome = Result<(), CommandError>;
 
@@ -41,7 +35,7 @@ pub(super) fn hmset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Sets the fields that the arguments give and tells how many are new.
+/// Sets the fields in the arguments, and returns the number of new ones.
 fn set_pairs(ctx: &mut WriteCtx<'_>, command: &str) -> Result<usize, CommandError> {
     let fields_and_values = ctx.args.get(2..).unwrap_or_default();
     if !fields_and_values.len().is_multiple_of(2) {
@@ -55,11 +49,11 @@ fn set_pairs(ctx: &mut WriteCtx<'_>, command: &str) -> Result<usize, CommandErro
     })
 }
 
-/// Changes the hash of the first argument, or a new one if there is none, and tells so of every second argument behind it.
+/// Changes the hash at the first argument, creating it if needed. Publishes `event` for the fields among the following field-value pairs.
 fn change<R>(
     ctx: &mut WriteCtx<'_>,
     event: &'static str,
-    change: impl FnOnce(&Rules, &mut Hash) -> R,
+    change: impl FnOnce(&EncodingRules, &mut Hash) -> R,
 ) -> Result<R, CommandError> {
     let (key, rules) = (ctx.arg(1), ctx.rules());
     let result = match ctx.modify_hash(key)? {
@@ -72,7 +66,7 @@ fn change<R>(
         }
     };
     ctx.notify_members(
-        Events::HASH,
+        NotifyFlags::HASH,
         event,
         key,
         ctx.args[2..].as_chunks::<2>().0.iter().map(|[field, _]| *field),
@@ -155,7 +149,7 @@ pub(super) fn hdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         let gone: SmallVec<[&[u8]; 8]> =
             fields.iter().copied().filter(|field| hash.remove(&rules, field)).collect();
         removed = gone.len();
-        ctx.notify_members(Events::HASH, "hdel", key, gone.into_iter());
+        ctx.notify_members(NotifyFlags::HASH, "hdel", key, gone.into_iter());
         ctx.delete_if_empty(key);
     }
     reply.count(removed);
@@ -199,7 +193,7 @@ pub(super) fn hincrby(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
 /// `HINCRBYFLOAT key field increment`
 pub(super) fn hincrbyfloat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (field, by, rules) = (ctx.arg(2), ctx.arg(3), ctx.rules());
-    // The increment is judged before the key is looked up.
+    // The increment is validated before the key is looked up.
     increment_by_float(b"0", by).map_err(|error| match error {
         IncrementError::NotAFloat => CommandError::NOT_A_FLOAT,
         IncrementError::NotFinite => NOT_FINITE,
@@ -262,17 +256,17 @@ fn reply_picks(hash: &Hash, picks: Picks, with_values: bool, random: &mut Random
         }
     };
     match picks {
-        Picks::Different(count) => {
+        Picks::Distinct(count) => {
             let positions = sample(random, hash.len(), count);
             head(reply, positions.len());
             hash.at(&positions).for_each(|pair| put(reply, pair));
         }
         Picks::Repeated(count) => {
             head(reply, count);
-            // Finding a place in a small hash takes time in proportion to it.
+            // Indexing a small hash takes linear time, so collect it once.
             let small: Option<Vec<_>> = hash.as_hashed().is_none().then(|| hash.iter().collect());
             for _ in 0..count {
-                if reply.is_over() {
+                if reply.is_too_large() {
                     return;
                 }
                 let position = random.below(hash.len() as u64) as usize;
@@ -289,19 +283,19 @@ fn reply_picks(hash: &Hash, picks: Picks, with_values: bool, random: &mut Random
 pub(super) fn hscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let cursor = Cursor::parse(ctx.arg(2))?;
     let Some(hash) = ctx.get_hash(ctx.arg(1))? else {
-        scan::reply_nothing(reply);
+        scan::reply_empty(reply);
         return Ok(());
     };
     let (options, has_values) = ScanOptions::of_pairs(&ctx.args[3..], b"novalues", ctx.keyspace.level())?;
-    let wanted = |(field, _): &(&[u8], &[u8])| options.wants(field);
-    let portion = match hash.as_hashed() {
-        None => options.whole(hash.iter(), wanted)?,
+    let wanted = |(field, _): &(&[u8], &[u8])| options.matches(field);
+    let page = match hash.as_hashed() {
+        None => options.single_page(hash.iter(), wanted)?,
         Some(hashed) => {
             let from = |at| hashed.iter_from_hash(at).map(|(at, entry)| (at, (entry.key(), entry.value())));
-            options.portion(cursor, from, wanted)?
+            options.page(cursor, from, wanted)?
         }
     };
-    portion.reply(reply, 1 + usize::from(has_values), |reply, (field, value)| {
+    page.reply(reply, 1 + usize::from(has_values), |reply, (field, value)| {
         reply.bulk(field);
         if has_values {
             reply.bulk(value);

@@ -1,45 +1,40 @@
 //! Commands on HyperLogLogs, which are strings.
 
-use quorate_data::{
-    error::CommandError,
-    types::{
-        hyperloglog::{self, Corrupted, Place, Union},
-        string::Str,
-    },
-};
+use quorate_data::error::CommandError;
+use quorate_data::types::hyperloglog::{self, Corrupted, RegisterUpdate, Union};
+use quorate_data::types::string::Str;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events, table::Record},
-};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
+use crate::state::table::Record;
 
 type Outcome = Result<(), CommandError>;
 
-const NOT_ONE: CommandError = CommandError::fixed("WRONGTYPE Key is not a valid HyperLogLog string value.");
-/// The bytes of a string that is a HyperLogLog.
+const NOT_A_HYPERLOGLOG: CommandError =
+    CommandError::fixed("WRONGTYPE Key is not a valid HyperLogLog string value.");
+/// The bytes of a string that is a valid HyperLogLog.
 fn bytes_of(string: &Str) -> Result<&[u8], CommandError> {
-    // The text of an integer is none.
-    string.as_slice().filter(|bytes| hyperloglog::is_one(bytes)).ok_or(NOT_ONE)
+    // An integer-encoded string is never a HyperLogLog.
+    string.as_slice().filter(|bytes| hyperloglog::is_hyperloglog(bytes)).ok_or(NOT_A_HYPERLOGLOG)
 }
 
 /// `PFADD key [element ...]`
 pub(super) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, len_max) = (ctx.arg(1), ctx.rules().hll_sparse_bytes_max);
-    let places: SmallVec<[Place; 8]> =
-        ctx.args.get(2..).unwrap_or_default().iter().map(|element| Place::of(element)).collect();
+    let places: SmallVec<[RegisterUpdate; 8]> =
+        ctx.args.get(2..).unwrap_or_default().iter().map(|element| RegisterUpdate::of(element)).collect();
     let Some(string) = ctx.get_string(key)? else {
         let mut bytes = hyperloglog::new();
         for place in places {
             hyperloglog::raise(&mut bytes, place, len_max)?;
         }
-        hyperloglog::mark_changed(&mut bytes);
+        hyperloglog::invalidate_cache(&mut bytes);
         ctx.set(key, Str::raw(bytes), Expiry::Clear);
-        ctx.notify(Events::STRING, "pfadd", key);
+        ctx.notify(NotifyFlags::STRING, "pfadd", key);
         reply.int(1);
         return Ok(());
     };
@@ -51,7 +46,7 @@ pub(super) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                 places.iter().for_each(|place| {
                     hyperloglog::raise_dense(bytes, *place);
                 });
-                hyperloglog::mark_changed(bytes);
+                hyperloglog::invalidate_cache(bytes);
                 true
             })
     } else {
@@ -61,20 +56,20 @@ pub(super) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             changed |= hyperloglog::raise(&mut bytes, place, len_max)?;
         }
         if changed {
-            hyperloglog::mark_changed(&mut bytes);
+            hyperloglog::invalidate_cache(&mut bytes);
             ctx.set(key, Str::raw(bytes), Expiry::Keep);
         }
         changed
     };
     if changed {
-        ctx.notify(Events::STRING, "pfadd", key);
+        ctx.notify(NotifyFlags::STRING, "pfadd", key);
     }
     reply.int(i64::from(changed));
     Ok(())
 }
 
-/// `PFCOUNT key [key ...]`: a read. Redis keeps the estimate in the string; here it is made anew until the next one that
-/// comes with an estimate from elsewhere.
+/// `PFCOUNT key [key ...]`: a pure read. Redis caches the estimate in the string. Quorate never writes it there, but uses one that came
+/// with the value.
 pub(super) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let count = match ctx.args.get(1..).unwrap_or_default() {
         [key] => match ctx.get_string(key)? {
@@ -85,7 +80,7 @@ pub(super) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             let mut union = Union::default();
             for key in keys {
                 if let Some(string) = ctx.get_string(key)? {
-                    union.take(bytes_of(string)?)?;
+                    union.merge(bytes_of(string)?)?;
                 }
             }
             union.count()
@@ -95,21 +90,21 @@ pub(super) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The estimate of one that a key holds.
+/// The estimate for one key, using the node-local cache.
 fn estimate(ctx: &ReadCtx<'_>, key: &[u8], bytes: &[u8]) -> Result<u64, Corrupted> {
     let keyspace = ctx.keyspace;
     let record = keyspace.live(ctx.db(), keyspace.hash(key), key);
-    // What the command under execution has changed may change again under the same version.
+    // A key that the current command has changed may change again under the same version, so it is not cached.
     let version = record.map_or(0, Record::version);
     let settled = version <= keyspace.version();
-    // Nobody can choose keys that look alike: the seed is keyed by the cluster's secret.
+    // Clients cannot craft colliding ids: the seed depends on the cluster's secret.
     let id = xxh3_64_with_seed(key, keyspace.hash(key).wrapping_add(ctx.db() as u64));
-    if settled && let Some(count) = keyspace.estimates.get(id, version) {
+    if settled && let Some(count) = keyspace.hll_cache.get(id, version) {
         return Ok(count);
     }
     let count = hyperloglog::count(bytes)?;
     if settled {
-        keyspace.estimates.keep(id, version, count);
+        keyspace.hll_cache.insert(id, version, count);
     }
     Ok(count)
 }
@@ -123,7 +118,7 @@ pub(super) fn pfmerge(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         if let Some(string) = ctx.get_string(key)? {
             let bytes = bytes_of(string)?;
             any_dense |= hyperloglog::is_dense(bytes);
-            union.take(bytes)?;
+            union.merge(bytes)?;
         }
     }
     let mut bytes = match ctx.get_string(key)? {
@@ -136,7 +131,7 @@ pub(super) fn pfmerge(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     union.merge_into(&mut bytes, len_max)?;
     ctx.args.iter().skip(1).for_each(|key| ctx.count_as_read(key));
     ctx.set(key, Str::raw(bytes), Expiry::Keep);
-    ctx.notify(Events::STRING, "pfadd", key);
+    ctx.notify(NotifyFlags::STRING, "pfadd", key);
     reply.ok();
     Ok(())
 }
@@ -151,7 +146,7 @@ pub(super) fn pfdebug(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     match name.to_ascii_lowercase().as_slice() {
         b"getreg" => {
             let mut union = Union::default();
-            union.take(bytes)?;
+            union.merge(bytes)?;
             make_dense(ctx, key)?;
             reply.array(hyperloglog::REGISTERS);
             union.registers().iter().for_each(|&value| reply.int(value.into()));
@@ -183,27 +178,27 @@ fn make_dense(ctx: &mut WriteCtx<'_>, key: &[u8]) -> Outcome {
     Ok(())
 }
 
-/// `PFSELFTEST`: counts what is known, in both encodings.
+/// `PFSELFTEST`: counts a known number of elements in both encodings.
 pub(super) fn pfselftest(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    /// Five times the standard error of 0.81 %, for numbers of elements from this on.
+    /// Five times the standard error of 0.81 %. It is checked from `COUNT_MIN` elements on.
     const ERROR_MAX: f64 = 0.0405;
     const COUNT_MIN: u32 = 1000;
     const COUNT_MAX: u32 = 20_000;
-    /// As Redis's default: most elements are counted densely.
+    /// Redis's default. Most of the test runs with the dense encoding.
     const SPARSE_LEN_MAX: usize = 3000;
     let failed = |what: &str, n: u32| CommandError::new(format!("TESTFAILED {what} after {n} elements"));
     let (mut sparse, mut dense) = (hyperloglog::new(), hyperloglog::new());
     hyperloglog::make_dense(&mut dense)?;
     for n in 1..=COUNT_MAX {
-        let place = Place::of(&n.to_le_bytes());
+        let place = RegisterUpdate::of(&n.to_le_bytes());
         let in_sparse = hyperloglog::raise(&mut sparse, place, SPARSE_LEN_MAX)?;
         let in_dense = hyperloglog::raise(&mut dense, place, SPARSE_LEN_MAX)?;
         if in_sparse != in_dense {
             return Err(failed("the encodings differ", n));
         }
         if n >= COUNT_MIN && n.is_power_of_two() || n == COUNT_MAX {
-            hyperloglog::mark_changed(&mut sparse);
-            hyperloglog::mark_changed(&mut dense);
+            hyperloglog::invalidate_cache(&mut sparse);
+            hyperloglog::invalidate_cache(&mut dense);
             let (a, b) = (hyperloglog::count(&sparse)?, hyperloglog::count(&dense)?);
             if a != b {
                 return Err(failed("the estimates differ", n));

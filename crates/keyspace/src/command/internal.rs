@@ -1,16 +1,18 @@
-//! Commands that only Quorate itself writes into the log.
+//! Internal commands, which only Quorate itself writes to the log: bootstrap, replicated settings, unblocking, change data capture, jobs
+//! and eviction.
 
 use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
 
-use crate::{
-    command::{context::WriteCtx, holds::number, reply::Reply, rights::is_hash},
-    state::{
-        captures::{Capture, Into},
-        changes::RECLAIM_MAX,
-        users::{DEFAULT_NAME, PASSWORD_SETTING},
-        waiters::{Release, WaiterId},
-    },
-};
+use super::permissions::is_hash;
+use super::two_phase_commit::number;
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::blocked_clients::{BlockedId, UnblockReason};
+use crate::state::change_capture::{Capture, CaptureTarget};
+use crate::state::changes::RECLAIM_MAX;
+use crate::state::slot_map::table::SHARD_TABLE_SETTING;
+use crate::state::users::{DEFAULT_NAME, PASSWORD_SETTING};
 
 const NOT_SIXTEEN_BYTES: CommandError =
     CommandError::fixed("ERR the hash secret and the cluster id have 16 bytes");
@@ -18,8 +20,8 @@ const BOOTSTRAPPED: CommandError = CommandError::fixed("ERR the cluster is boots
 const NOT_A_HASH: CommandError = CommandError::fixed("ERR a password comes as its SHA-256, behind a #");
 const NOT_TEXT: CommandError = CommandError::fixed("ERR the name of a setting is text");
 
-/// `\0bootstrap hash-secret cluster-id [name value ...]`: 16 bytes each, and the settings that the cluster begins with. All
-/// of it or, in a cluster that has begun already, nothing.
+/// `\0bootstrap hash-secret cluster-id [name value ...]`: sets the secret and the id (16 bytes each) and the initial settings. Changes
+/// nothing if the cluster is already bootstrapped.
 pub(super) fn bootstrap(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let hash_key = ctx.arg(1).try_into().map_err(|_| NOT_SIXTEEN_BYTES)?;
     let cluster_id = ctx.arg(2).try_into().map_err(|_| NOT_SIXTEEN_BYTES)?;
@@ -27,8 +29,8 @@ pub(super) fn bootstrap(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result
     if !rest.is_empty() {
         return Err(CommandError::SYNTAX);
     }
-    names(settings.iter().map(|[name, _]| *name))?;
-    settings.iter().try_for_each(password)?;
+    check_names(settings.iter().map(|[name, _]| *name))?;
+    settings.iter().try_for_each(check_password)?;
     if !ctx.keyspace.bootstrap(hash_key, cluster_id) {
         return Err(BOOTSTRAPPED);
     }
@@ -45,8 +47,8 @@ pub(super) fn directory_set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
     if !rest.is_empty() {
         return Err(CommandError::SYNTAX);
     }
-    names(pairs.iter().map(|[name, _]| *name))?;
-    pairs.iter().try_for_each(password)?;
+    check_names(pairs.iter().map(|[name, _]| *name))?;
+    pairs.iter().try_for_each(check_password)?;
     for [name, value] in pairs {
         set(ctx, &String::from_utf8_lossy(name), value);
     }
@@ -54,90 +56,102 @@ pub(super) fn directory_set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
     Ok(())
 }
 
-/// Sets a replicated setting, or by the name of one the password of the default user: its hash, or nothing to take it away.
+/// Sets a replicated setting. `PASSWORD_SETTING` sets the default user's password instead: the value is its hash, or empty to remove it.
 fn set(ctx: &mut WriteCtx<'_>, name: &str, value: &[u8]) {
     if name != PASSWORD_SETTING {
-        ctx.keyspace.set_directory(name, Some(value));
+        ctx.keyspace.set_metadata(name, Some(value));
         return;
     }
     let rules: &[&[u8]] = if value.is_empty() { &[b"nopass"] } else { &[b"resetpass", value] };
     let all_channels = ctx.keyspace.all_channels();
-    // Whoever writes this setting has looked at it.
+    // The caller has validated the value.
     let _ = ctx.keyspace.change_users(|users| users.set(DEFAULT_NAME, rules, all_channels));
 }
 
-/// `\0directory.remove name [name ...]`: answers how many there were.
+/// `\0directory.remove name [name ...]`: replies with the number of removed settings.
 pub(super) fn directory_remove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    names(ctx.args[1..].iter().copied())?;
+    check_names(ctx.args[1..].iter().copied())?;
     let mut removed = 0;
     for name in &ctx.args[1..] {
-        removed += usize::from(ctx.keyspace.set_directory(&String::from_utf8_lossy(name), None));
+        removed += usize::from(ctx.keyspace.set_metadata(&String::from_utf8_lossy(name), None));
     }
     reply.count(removed);
     Ok(())
 }
 
-/// `\0unblock waiter reason`: a command stops to wait. If it was served meanwhile, that stands.
-pub(super) fn unblock(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let id = WaiterId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)?;
-    let release = Release::from_word(ctx.arg(2)).ok_or(CommandError::SYNTAX)?;
-    reply.int(ctx.keyspace.release(id, release).into());
+/// `\0table old new`: replaces the shard table if its text is `old`, and replies 1 if it was. An empty text means no table.
+pub(super) fn shard_table(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let (old, new) = (ctx.arg(1), ctx.arg(2));
+    let is_unchanged = ctx.keyspace.metadata().get(SHARD_TABLE_SETTING).map_or(&[][..], Vec::as_slice) == old
+        || is_injected(Bug::ShardTableUpdateLost);
+    if is_unchanged {
+        ctx.keyspace.set_metadata(SHARD_TABLE_SETTING, Some(new).filter(|new| !new.is_empty()));
+    }
+    reply.int(is_unchanged.into());
     Ok(())
 }
 
-/// `\0fetch waiter`: the node of a command that waits takes what is there for it.
+/// `\0unblock waiter reason`: unblocks a client. Has no effect if the client was served in the meantime.
+pub(super) fn unblock(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let id = BlockedId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)?;
+    let release = UnblockReason::from_arg(ctx.arg(2)).ok_or(CommandError::SYNTAX)?;
+    reply.int(ctx.keyspace.unblock(id, release).into());
+    Ok(())
+}
+
+/// `\0fetch waiter`: the gateway node of a blocked client collects the data that is ready for it.
 pub(super) fn fetch(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let id = WaiterId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)?;
+    let id = BlockedId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)?;
     reply.int(ctx.keyspace.fetch(id).into());
     Ok(())
 }
 
-/// `\0drop-waiters node start term`: nobody waits any more for what clients of this and earlier starts of a node asked for.
-/// So says the leader of that term; what another one takes over from it is void, because it knows better.
+/// `\0drop-waiters node start term`: drops the blocked clients of this and earlier starts of a node. The leader of `term` proposes it. It
+/// is ignored in any other term, because a new leader has fresher information.
 pub(super) fn drop_waiters(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (node, start, term) = (number(ctx.arg(1))?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let is_valid = ctx.keyspace.term() == term;
-    reply.count(if is_valid { ctx.keyspace.release_all(node, start) } else { 0 });
+    reply.count(if is_valid { ctx.keyspace.unblock_all(node, start) } else { 0 });
     Ok(())
 }
 
-/// `\0capture queue prefix`: what changes in keys that begin so becomes a job of the queue, with the new value.
-/// An empty prefix ends it.
+/// `\0capture queue prefix`: from now on, each change to a key with this prefix adds a job with the new value to the queue. An empty prefix
+/// ends the capture.
 pub(super) fn capture(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, pattern) = (ctx.db(), ctx.arg(1), ctx.arg(2));
     if pattern.is_empty() {
         ctx.keyspace.end_capture(db, key);
     } else {
         let (key, pattern) = (key.into(), pattern.into());
-        ctx.keyspace.capture(&Capture { db, key, pattern, into: Into::Queue, owner: None });
+        ctx.keyspace.start_capture(&Capture { db, key, pattern, into: CaptureTarget::Queue, owner: None });
     }
     reply.ok();
     Ok(())
 }
 
-/// `\0note key word word [word word ...]`: a change of a key of another shard is written into this one.
-pub(super) fn note(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+/// `\0note key word word [word word ...]`: appends a change from another shard to the capture target `key`.
+pub(super) fn append_change(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let words =
         Some(&ctx.args[2..]).filter(|words| words.len().is_multiple_of(2)).ok_or(CommandError::SYNTAX)?;
     if let Some(capture) = ctx.keyspace.capture_at(ctx.db(), ctx.arg(1)).cloned() {
-        ctx.keyspace.write_down(&capture, words);
+        ctx.keyspace.append_change(&capture, words);
     }
     reply.ok();
     Ok(())
 }
 
-/// `\0call queue job due-ms [ONCE ...]`, on a bench: executes the command of a job that its shard has postponed until then. The
-/// optional words repeat that command, so that the bench loads its session.
+/// `\0call queue job due-ms [ONCE ...]`, in a workspace: executes the command of a job that its shard has postponed until `due-ms`. The
+/// optional arguments repeat that command, so that the workspace loads its ONCE session.
 pub(super) fn call(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, seed) = (ctx.db(), ctx.arg(1), ctx.random().next_u64());
     let (caller, which) = (ctx.keyspace.caller, (number(ctx.arg(2))?, number(ctx.arg(3))?));
-    ctx.keyspace.call_across(db, key, which, seed);
+    ctx.keyspace.call_cross_shard(db, key, which, seed);
     ctx.keyspace.caller = caller;
     reply.ok();
     Ok(())
 }
 
-/// `\0called queue job [error | started "" | paused reason]`: the progress of that job.
+/// `\0called queue job [error | started "" | paused reason]`: records the progress of a job that `\0call` executes.
 pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, job, words) = (ctx.db(), ctx.arg(1), number(ctx.arg(2))?, &ctx.args[3..]);
     ctx.keyspace.record_call(db, key, job, words);
@@ -145,23 +159,22 @@ pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<()
     Ok(())
 }
 
-/// `\0evict key [key ...]`: what the leader has chosen goes, because memory is short there. It answers how many there were.
+/// `\0evict key [key ...]`: evicts the keys that the leader chose when it ran short of memory. Replies with their number.
 pub(super) fn evict(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let db = ctx.db();
     reply.count(ctx.args[1..].iter().filter(|key| ctx.keyspace.evict(db, key)).count());
     Ok(())
 }
 
-/// `\0reclaim`: somebody has looked for a key past its deadline, while such keys are not freed before (DEBUG
-/// SET-ACTIVE-EXPIRE 0).
+/// `\0reclaim`: frees expired keys. With DEBUG SET-ACTIVE-EXPIRE 0, it is proposed when a command has looked one up.
 pub(super) fn reclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     ctx.keyspace.reclaim(RECLAIM_MAX);
     reply.ok();
     Ok(())
 }
 
-/// Judges what is set as the password of the default user: a hash, or nothing.
-fn password([name, value]: &[&[u8]; 2]) -> Result<(), CommandError> {
+/// Checks that a value for the default user's password is a hash or empty.
+fn check_password([name, value]: &[&[u8]; 2]) -> Result<(), CommandError> {
     let is_hash = || value.strip_prefix(b"#").is_some_and(is_hash);
     if *name != PASSWORD_SETTING.as_bytes() || value.is_empty() || is_hash() {
         return Ok(());
@@ -169,7 +182,7 @@ fn password([name, value]: &[&[u8]; 2]) -> Result<(), CommandError> {
     Err(NOT_A_HASH)
 }
 
-/// Judges all names before the first one takes effect.
-fn names<'a>(mut names: impl Iterator<Item = &'a [u8]>) -> Result<(), CommandError> {
+/// Validates all setting names before any takes effect.
+fn check_names<'a>(mut names: impl Iterator<Item = &'a [u8]>) -> Result<(), CommandError> {
     if names.all(|name| std::str::from_utf8(name).is_ok()) { Ok(()) } else { Err(NOT_TEXT) }
 }

@@ -1,4 +1,4 @@
-//! What `COMMAND` answers, all of it drawn from the table.
+//! `COMMAND` and its subcommands. All replies are derived from the command table.
 
 mod key_flags;
 
@@ -10,23 +10,23 @@ use quorate_data::{
 
 pub(crate) use self::key_flags::{declared_flags, flags_by_arguments};
 use super::{
-    Argument, ArgumentFlags, Begin, Command, Find, Flags, KeyFlags, KeyPositions, KeySpec,
+    Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Flags, KeyFlags, KeyPositions, KeySpec,
     lookup::{lookup, subcommand},
     table,
 };
 use crate::command::{context::ReadCtx, reply::Reply};
 
-type Done = Result<(), CommandError>;
+type Outcome = Result<(), CommandError>;
 
 const INVALID_COMMAND: CommandError = CommandError::fixed("ERR Invalid command specified");
 
-/// The level whose key flags are reported. Outside of the log it is the newest, which the session enforces.
+/// The cluster version whose key flags are reported. Outside of the log it is the newest, which the session enforces.
 fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
-    if ctx.is_of_node() { behaviour(NEWEST) } else { ctx.keyspace.level() }
+    if ctx.is_node_local() { behaviour(NEWEST) } else { ctx.keyspace.level() }
 }
 
 /// `COMMAND`
-pub(super) fn command(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply.array(table::all().count());
     for command in table::all() {
         info(Some(command), reported_level(ctx), reply);
@@ -35,13 +35,13 @@ pub(super) fn command(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
 }
 
 /// `COMMAND COUNT`
-pub(super) fn command_count(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command_count(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply.count(table::all().count());
     Ok(())
 }
 
 /// `COMMAND INFO [name ...]`
-pub(super) fn command_info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command_info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if ctx.args.len() == 2 {
         return command(ctx, reply);
     }
@@ -53,7 +53,7 @@ pub(super) fn command_info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
 }
 
 /// `COMMAND DOCS [name ...]`
-pub(super) fn command_docs(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command_docs(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let commands: Vec<&Command> = match &ctx.args[2..] {
         [] => table::all().collect(),
         names => names.iter().filter_map(|name| by_full_name(name)).collect(),
@@ -66,7 +66,7 @@ pub(super) fn command_docs(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
-pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let mut pattern = None;
     let wanted: &dyn Fn(&Command) -> bool = match ctx.args {
         [_, _] => &|_| true,
@@ -86,7 +86,7 @@ pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
         }
         _ => return Err(CommandError::SYNTAX),
     };
-    let every = table::all().flat_map(|command| std::iter::once(command).chain(command.told_subcommands()));
+    let every = table::all().flat_map(|command| std::iter::once(command).chain(command.listed_subcommands()));
     let mut names = Vec::new();
     for name in every.filter(|command| wanted(command)).map(|command| command.name) {
         if pattern.as_ref().map_or(Ok(true), |pattern| pattern.matches(name.as_bytes()))? {
@@ -101,8 +101,8 @@ pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
 }
 
 /// `COMMAND GETKEYS command [arg ...]`
-pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
-    let args = behind_once(&ctx.args[2..]);
+pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let args = strip_once(&ctx.args[2..]);
     let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, _) in found {
@@ -112,8 +112,8 @@ pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done 
 }
 
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
-pub(super) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
-    let args = behind_once(&ctx.args[2..]);
+pub(super) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let args = strip_once(&ctx.args[2..]);
     let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, flags) in found {
@@ -124,7 +124,7 @@ pub(super) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) 
     Ok(())
 }
 
-/// The keys in a command line, and what becomes of them. One that can do without keys has none if they cannot be found.
+/// The keys of a command line, with their flags. If keys are optional for the command and cannot be found, the list is empty.
 fn described_keys<'a>(
     args: &[&'a [u8]],
     level: &Behaviour,
@@ -140,7 +140,7 @@ fn described_keys<'a>(
         }
         let mut flags = by_arguments.unwrap_or_else(|| declared_flags(command, index, level));
         if level.follows_redis_8_8 {
-            // It describes the specification, not a key that was found.
+            // INCOMPLETE describes the specification, not a key that was found.
             flags.remove(KeyFlags::INCOMPLETE);
         }
         found.extend(positions.into_iter().map(|i| (args[i], flags)));
@@ -149,12 +149,12 @@ fn described_keys<'a>(
 }
 
 /// `COMMAND HELP`
-pub(super) fn command_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Done {
+pub(super) fn command_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     help("command", reply);
     Ok(())
 }
 
-/// What `HELP` answers for a container, drawn from the table. Nothing is written if there is no such container.
+/// Writes the `HELP` reply of a container command from the table. Writes nothing if there is no such container.
 pub fn help(container: &str, reply: &mut Reply<'_>) {
     let Some(container) = lookup(container.as_bytes()) else { return };
     reply.array(1 + 2 * container.subcommands.len());
@@ -166,7 +166,7 @@ pub fn help(container: &str, reply: &mut Reply<'_>) {
     }
 }
 
-/// How a command is written: `GETEX key [EX seconds | ...]`, a subcommand without its container.
+/// The syntax of a command, such as `GETEX key [EX seconds | ...]`. A subcommand is shown without its container.
 #[must_use]
 pub fn usage(command: &Command) -> String {
     let mut text = command.short_name().to_ascii_uppercase();
@@ -198,15 +198,15 @@ fn argument_usage(argument: &Argument) -> String {
     if optional { format!("[{text}]") } else { text }
 }
 
-/// The command that is to be carried out once has the keys.
-fn behind_once<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
+/// Strips `ONCE session n`: the keys are those of the wrapped command.
+fn strip_once<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
     match args {
         [name, _, _, line @ ..] if name.eq_ignore_ascii_case(b"once") && !line.is_empty() => line,
         args => args,
     }
 }
 
-/// The command whose keys are asked for.
+/// Resolves the command that GETKEYS asks about.
 fn described_command(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     const WRONG_ARITY: CommandError =
         CommandError::fixed("ERR Invalid number of arguments specified for command");
@@ -219,10 +219,10 @@ fn described_command(args: &[&[u8]], level: &Behaviour) -> Result<&'static Comma
     if command.keys.iter().all(is_no_key) {
         return Err(NO_KEYS);
     }
-    if command.takes(args.len()) { Ok(command) } else { Err(WRONG_ARITY) }
+    if command.accepts_arg_count(args.len()) { Ok(command) } else { Err(WRONG_ARITY) }
 }
 
-/// `get`, or `config|get`.
+/// Looks up a name such as `get` or `config|get`.
 fn by_full_name(name: &[u8]) -> Option<&'static Command> {
     match name.iter().position(|&b| b == b'|') {
         None => lookup(name),
@@ -238,7 +238,7 @@ fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(command.name.as_bytes());
     reply.int(command.arity.into());
-    // Redis knows this one and does not tell.
+    // Redis has this flag but does not report it.
     let flags = command.flags.difference(Flags::MAY_REPLICATE);
     names(flags.iter_names().map(|(name, _)| name.to_ascii_lowercase()), reply);
     let (first, last, step) = legacy_range(command.keys);
@@ -257,13 +257,13 @@ fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
     for (index, spec) in command.keys.iter().enumerate() {
         key_spec(&KeySpec { flags: declared_flags(command, index, level), ..*spec }, reply);
     }
-    reply.array(command.told_subcommands().len());
-    for sub in command.told_subcommands() {
+    reply.array(command.listed_subcommands().len());
+    for sub in command.listed_subcommands() {
         info(Some(sub), level, reply);
     }
 }
 
-/// A set of simple strings.
+/// Writes a set of simple strings.
 fn names(names: impl Iterator<Item = String>, reply: &mut Reply<'_>) {
     let names: Vec<String> = names.collect();
     reply.set(names.len());
@@ -273,7 +273,7 @@ fn names(names: impl Iterator<Item = String>, reply: &mut Reply<'_>) {
 }
 
 fn key_flags(flags: KeyFlags, reply: &mut Reply<'_>) {
-    // What happens to the key as a whole is in capital letters, what happens to its contents in small ones.
+    // RO, RW, OW and RM are upper case, all other flags lower case.
     let letters = |name: &str| if name.len() == 2 { name.to_owned() } else { name.to_ascii_lowercase() };
     names(flags.iter_names().map(|(name, _)| letters(name)), reply);
 }
@@ -291,21 +291,23 @@ fn key_spec(spec: &KeySpec, reply: &mut Reply<'_>) {
     reply.map(2);
     text(reply, "type");
     match spec.begin {
-        Begin::Index(i) | Begin::FoundAt(i, _) => {
+        BeginSearch::Index(i) | BeginSearch::CustomIndex(i, _) => {
             text(reply, "index");
             text(reply, "spec");
             reply.map(1);
             number(reply, "index", i as i64);
         }
-        Begin::FoundBehind(word, from, _) => keyword(word, from, reply),
-        Begin::Found(_) | Begin::FoundAnew(..) => unknown(reply),
+        BeginSearch::CustomKeyword(word, from, _) => keyword(word, from, reply),
+        BeginSearch::Custom(_) | BeginSearch::CustomVersioned(..) => unknown(reply),
     }
     text(reply, "find_keys");
     reply.map(2);
     text(reply, "type");
     match spec.find {
-        _ if matches!(spec.begin, Begin::Found(_) | Begin::FoundAnew(..)) => unknown(reply),
-        Find::Range { last, step } => {
+        _ if matches!(spec.begin, BeginSearch::Custom(_) | BeginSearch::CustomVersioned(..)) => {
+            unknown(reply)
+        }
+        FindKeys::Range { last, step } => {
             text(reply, "range");
             text(reply, "spec");
             reply.map(3);
@@ -313,7 +315,7 @@ fn key_spec(spec: &KeySpec, reply: &mut Reply<'_>) {
             number(reply, "keystep", step as i64);
             number(reply, "limit", 0);
         }
-        Find::Part { parts, step } => {
+        FindKeys::Part { parts, step } => {
             text(reply, "range");
             text(reply, "spec");
             reply.map(3);
@@ -321,7 +323,7 @@ fn key_spec(spec: &KeySpec, reply: &mut Reply<'_>) {
             number(reply, "keystep", step as i64);
             number(reply, "limit", parts as i64);
         }
-        Find::KeyNum { number: at, first, step } => {
+        FindKeys::KeyNum { number: at, first, step } => {
             text(reply, "keynum");
             text(reply, "spec");
             reply.map(3);
@@ -332,7 +334,7 @@ fn key_spec(spec: &KeySpec, reply: &mut Reply<'_>) {
     }
 }
 
-/// A search for a word.
+/// Writes a `keyword` search specification.
 fn keyword(word: &str, from: i64, reply: &mut Reply<'_>) {
     reply.bulk(b"keyword");
     reply.bulk(b"spec");
@@ -343,18 +345,18 @@ fn keyword(word: &str, from: i64, reply: &mut Reply<'_>) {
     reply.int(from);
 }
 
-/// A search that clients cannot do.
+/// Writes an `unknown` search specification, which clients cannot evaluate.
 fn unknown(reply: &mut Reply<'_>) {
     reply.bulk(b"unknown");
     reply.bulk(b"spec");
     reply.map(0);
 }
 
-/// First key, last key and step, for clients that know nothing of key specifications; zeros if that cannot say it.
+/// First key, last key and step, for clients that predate key specifications. Zeros if the keys cannot be described that way.
 fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
     let mut whole = (0, 0, 0);
     for spec in specs {
-        let (Begin::Index(first) | Begin::FoundAt(first, _), Find::Range { last, step }) =
+        let (BeginSearch::Index(first) | BeginSearch::CustomIndex(first, _), FindKeys::Range { last, step }) =
             (spec.begin, spec.find)
         else {
             continue;
@@ -372,7 +374,7 @@ fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
 
 fn docs(command: &Command, reply: &mut Reply<'_>) {
     reply.bulk(command.name.as_bytes());
-    let more = [!command.arguments.is_empty(), !command.told_subcommands().is_empty()];
+    let more = [!command.arguments.is_empty(), !command.listed_subcommands().is_empty()];
     reply.map(4 + more.into_iter().filter(|&there| there).count());
     let group = command.group.name();
     let fields = [
@@ -389,10 +391,10 @@ fn docs(command: &Command, reply: &mut Reply<'_>) {
         reply.bulk(b"arguments");
         arguments(command.arguments, reply);
     }
-    if !command.told_subcommands().is_empty() {
+    if !command.listed_subcommands().is_empty() {
         reply.bulk(b"subcommands");
-        reply.map(command.told_subcommands().len());
-        for sub in command.told_subcommands() {
+        reply.map(command.listed_subcommands().len());
+        for sub in command.listed_subcommands() {
             docs(sub, reply);
         }
     }

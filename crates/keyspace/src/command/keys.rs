@@ -1,23 +1,19 @@
-//! Commands on single keys, whatever they hold.
+//! Generic commands on keys of any type.
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    types::string::Str,
-    value::{Parts, Value},
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::string::Str;
+use quorate_data::value::{Parts, Value};
 
-use super::{connection::parse_db, introspect};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        locks::check_copy,
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use super::connection::parse_db;
+use super::introspect;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::locks::check_copy;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
-/// `DEL key [key ...]`, `UNLINK key [key ...]`: large values are freed later in both.
+/// `DEL key [key ...]`, `UNLINK key [key ...]`: both free large values lazily.
 pub(super) fn del(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let removed = ctx.args[1..].iter().filter(|key| ctx.delete(key)).count();
     reply.count(removed);
@@ -30,7 +26,7 @@ pub(super) fn exists(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Com
     Ok(())
 }
 
-/// `TOUCH key [key ...]`: a use of each, on the node that executes it (R12).
+/// `TOUCH key [key ...]`: counts an access to each key, only on the node that executes it (R12).
 pub(super) fn touch(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     reply.count(ctx.args[1..].iter().filter(|key| ctx.get(key).is_some()).count());
     Ok(())
@@ -44,30 +40,30 @@ pub(super) fn type_name(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
 
 /// `TTL key`
 pub(super) fn ttl(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    reply.int(deadline(ctx, |at_ms| (at_ms.saturating_sub(ctx.now_ms()) + 500) / 1000));
+    reply.int(ttl_reply(ctx, |at_ms| (at_ms.saturating_sub(ctx.now_ms()) + 500) / 1000));
     Ok(())
 }
 
 /// `PTTL key`
 pub(super) fn pttl(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    reply.int(deadline(ctx, |at_ms| at_ms.saturating_sub(ctx.now_ms())));
+    reply.int(ttl_reply(ctx, |at_ms| at_ms.saturating_sub(ctx.now_ms())));
     Ok(())
 }
 
 /// `EXPIRETIME key`
 pub(super) fn expiretime(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    reply.int(deadline(ctx, |at_ms| (at_ms + 500) / 1000));
+    reply.int(ttl_reply(ctx, |at_ms| (at_ms + 500) / 1000));
     Ok(())
 }
 
 /// `PEXPIRETIME key`
 pub(super) fn pexpiretime(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    reply.int(deadline(ctx, |at_ms| at_ms));
+    reply.int(ttl_reply(ctx, |at_ms| at_ms));
     Ok(())
 }
 
-/// -2 without a key, -1 without a deadline.
-fn deadline(ctx: &ReadCtx<'_>, show: impl Fn(u64) -> u64) -> i64 {
+/// The key's expiry time converted by `show`; -2 for a missing key, -1 for a key without a TTL.
+fn ttl_reply(ctx: &ReadCtx<'_>, show: impl Fn(u64) -> u64) -> i64 {
     match ctx.expire_at(ctx.arg(1)) {
         None => -2,
         Some(None) => -1,
@@ -78,30 +74,30 @@ fn deadline(ctx: &ReadCtx<'_>, show: impl Fn(u64) -> u64) -> i64 {
 /// `EXPIRE key seconds [NX | XX | GT | LT]`
 pub(super) fn expire(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let now_ms = now(ctx);
-    set_deadline(ctx, reply, "expire", now_ms, 1000)
+    expire_generic(ctx, reply, "expire", now_ms, 1000)
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`
 pub(super) fn pexpire(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let now_ms = now(ctx);
-    set_deadline(ctx, reply, "pexpire", now_ms, 1)
+    expire_generic(ctx, reply, "pexpire", now_ms, 1)
 }
 
 /// `EXPIREAT key seconds [NX | XX | GT | LT]`
 pub(super) fn expireat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    set_deadline(ctx, reply, "expireat", 0, 1000)
+    expire_generic(ctx, reply, "expireat", 0, 1000)
 }
 
 /// `PEXPIREAT key milliseconds [NX | XX | GT | LT]`
 pub(super) fn pexpireat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    set_deadline(ctx, reply, "pexpireat", 0, 1)
+    expire_generic(ctx, reply, "pexpireat", 0, 1)
 }
 
 fn now(ctx: &WriteCtx<'_>) -> i64 {
     i64::try_from(ctx.time_ms()).unwrap_or(i64::MAX)
 }
 
-/// When a new deadline replaces the old one.
+/// The NX, XX, GT and LT options of EXPIRE.
 #[derive(Default)]
 struct Condition {
     nx: bool,
@@ -138,7 +134,7 @@ impl Condition {
         Ok(condition)
     }
 
-    /// No deadline counts as one that never comes.
+    /// A key without a TTL counts as having an infinite one.
     fn holds(&self, old_ms: Option<i64>, new_ms: i64) -> bool {
         !(self.nx && old_ms.is_some()
             || self.xx && old_ms.is_none()
@@ -147,7 +143,7 @@ impl Condition {
     }
 }
 
-fn set_deadline(
+fn expire_generic(
     ctx: &mut WriteCtx<'_>,
     reply: &mut Reply<'_>,
     command: &str,
@@ -170,7 +166,7 @@ fn set_deadline(
     match u64::try_from(when_ms) {
         Ok(when_ms) if when_ms > ctx.time_ms() => {
             ctx.set_expiry(key, Some(when_ms));
-            ctx.notify(Events::GENERIC, "expire", key);
+            ctx.notify(NotifyFlags::GENERIC, "expire", key);
         }
         _ => {
             ctx.delete(key);
@@ -186,7 +182,7 @@ pub(super) fn persist(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     let has_deadline = ctx.expire_at(key).flatten().is_some();
     if has_deadline {
         ctx.set_expiry(key, None);
-        ctx.notify(Events::GENERIC, "persist", key);
+        ctx.notify(NotifyFlags::GENERIC, "persist", key);
     }
     reply.int(i64::from(has_deadline));
     Ok(())
@@ -213,24 +209,24 @@ pub(super) fn renamenx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<
     Ok(())
 }
 
-/// Value and deadline go from the first key to the second.
+/// Moves the value and the TTL from the first key to the second.
 fn move_value(ctx: &mut WriteCtx<'_>) -> Result<(), CommandError> {
     let (from, to) = (ctx.arg(1), ctx.arg(2));
     if from == to {
         return if ctx.exists(from) { Ok(()) } else { Err(CommandError::NO_SUCH_KEY) };
     }
     let (value, expire_at_ms) = ctx.take(from).ok_or(CommandError::NO_SUCH_KEY)?;
-    tell_replaced(ctx, ctx.db(), to);
+    notify_replaced(ctx, ctx.db(), to);
     ctx.set(to, value, expiry(expire_at_ms));
-    ctx.notify(Events::GENERIC, "rename_from", from);
-    ctx.notify(Events::GENERIC, "rename_to", to);
+    ctx.notify(NotifyFlags::GENERIC, "rename_from", from);
+    ctx.notify(NotifyFlags::GENERIC, "rename_to", to);
     Ok(())
 }
 
-/// A key that is about to get another one's value counts as new, even if it exists: Redis deletes it first.
-pub(super) fn tell_replaced(ctx: &mut WriteCtx<'_>, db: usize, key: &[u8]) {
+/// Publishes `new` for an existing key that is about to be overwritten with another key's value, because Redis deletes it first.
+pub(super) fn notify_replaced(ctx: &mut WriteCtx<'_>, db: usize, key: &[u8]) {
     if ctx.peek_in(db, key).is_some() {
-        ctx.notify_in(db, Events::NEW, "new", key);
+        ctx.notify_in(db, NotifyFlags::NEW, "new", key);
     }
 }
 
@@ -261,9 +257,9 @@ pub(super) fn copy(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     let source = ctx.record_in(ctx.db(), from).map(|record| (record.value.clone(), record.expire_at_ms()));
     let copied = match source {
         Some((value, expire_at_ms)) if replace || ctx.get_in(to_db, to).is_none() => {
-            tell_replaced(ctx, to_db, to);
+            notify_replaced(ctx, to_db, to);
             ctx.set_in(to_db, to, value, expiry(expire_at_ms));
-            ctx.notify_in(to_db, Events::GENERIC, "copy_to", to);
+            ctx.notify_in(to_db, NotifyFlags::GENERIC, "copy_to", to);
             true
         }
         _ => false,
@@ -279,13 +275,13 @@ pub(super) fn move_key(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<
     if to_db == ctx.db() {
         return Err(CommandError::SAME_OBJECT);
     }
-    super::queues::check_move(ctx, key)?;
+    super::job_queues::check_move(ctx, key)?;
     let free = ctx.get_in(to_db, key).is_none();
     let moved = match if free { ctx.take(key) } else { None } {
         Some((value, expire_at_ms)) => {
             ctx.set_in(to_db, key, value, expiry(expire_at_ms));
-            ctx.notify(Events::GENERIC, "move_from", key);
-            ctx.notify_in(to_db, Events::GENERIC, "move_to", key);
+            ctx.notify(NotifyFlags::GENERIC, "move_from", key);
+            ctx.notify_in(to_db, NotifyFlags::GENERIC, "move_to", key);
             true
         }
         None => false,
@@ -303,7 +299,7 @@ pub(super) fn object_encoding(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Resul
     Ok(())
 }
 
-/// `OBJECT REFCOUNT key`: what Redis answers, where small integers are shared for ever; nothing is counted here.
+/// `OBJECT REFCOUNT key`: imitates Redis, which shares small integers. Quorate has no reference counts.
 pub(super) fn object_refcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     const SHARED: std::ops::Range<i64> = 0..10_000;
     let is_shared = |value: &Value| {
@@ -330,8 +326,7 @@ pub(super) fn object_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: an estimate that follows from the contents alone, so that all replicas share it
-/// (R13).
+/// `MEMORY USAGE key [SAMPLES count]`: an estimate that depends only on the contents, so that all replicas agree (R13).
 pub(super) fn memory_usage(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     const SAMPLES_DEFAULT: usize = 5;
     let samples = match &ctx.args[3..] {
@@ -352,15 +347,15 @@ pub(super) fn memory_usage(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     Ok(())
 }
 
-/// Bytes that a key and its value take, about; of a collection so many parts are looked at.
+/// Estimates the memory of a key and its value, from up to `samples` elements of a collection.
 fn estimate_bytes(key: &[u8], value: &Value, samples: usize) -> usize {
-    /// The key, the value, the deadline, and an allocation.
+    /// The key, the value, the expiry time, and an allocation.
     const RECORD_BYTES: usize = 48;
-    /// Its own fields, and allocations.
+    /// A collection's own fields and allocations.
     const COLLECTION_BYTES: usize = 64;
-    /// Its length, in an allocation that it shares with others.
+    /// The length prefix of an element in a shared allocation.
     const PACKED_PART_BYTES: usize = 2;
-    /// Hash, length, its place in a node, and that node's spare room.
+    /// The hash and length of an element, its slot in a tree node, and its share of the node's spare capacity.
     const PART_BYTES: usize = 32;
     let value_bytes = match value.parts() {
         Parts::String(string) => string.len(),

@@ -1,32 +1,26 @@
 //! Commands on lists.
 
-mod moving;
-mod places;
-mod popping;
+pub(crate) mod pop;
+pub(crate) mod positions;
+pub(crate) mod transfer;
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    types::list::{End, List, ListpackLimit},
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::list::{End, List, ListpackLimit};
 
-pub(super) use self::{
-    moving::{blmove, brpoplpush, lmove, rpoplpush},
-    places::{lindex, linsert, lpos, lrem, lset, ltrim},
-    popping::{blmpop, blpop, brpop, lmpop},
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
+
+pub(super) use pop::{blmpop, blpop, brpop, lmpop};
+pub(super) use positions::{lindex, linsert, lpos, lrem, lset, ltrim};
+pub(super) use transfer::{blmove, brpoplpush, lmove, rpoplpush};
 
 type Outcome = Result<(), CommandError>;
 
-/// From so many elements on they are dropped together rather than one by one.
-const MANY: usize = 64;
+/// From this count on, elements are removed in bulk instead of one by one.
+const BULK_REMOVE_MIN: usize = 64;
 
 /// `RPUSH key element [element ...]`
 pub(super) fn rpush(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
@@ -62,20 +56,20 @@ fn push(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, end: End, create: bool) -
         None => 0,
     };
     if len > 0 {
-        tell_pushed(ctx, key, end);
+        notify_pushed(ctx, key, end);
     }
     reply.count(len);
     Ok(())
 }
 
-fn tell_pushed(ctx: &mut WriteCtx<'_>, key: &[u8], end: End) {
+fn notify_pushed(ctx: &mut WriteCtx<'_>, key: &[u8], end: End) {
     let event = if end == End::Front { "lpush" } else { "rpush" };
-    ctx.notify(Events::LIST, event, key);
+    ctx.notify(NotifyFlags::LIST, event, key);
 }
 
-fn tell_popped(ctx: &mut WriteCtx<'_>, key: &[u8], end: End) {
+fn notify_popped(ctx: &mut WriteCtx<'_>, key: &[u8], end: End) {
     let event = if end == End::Front { "lpop" } else { "rpop" };
-    ctx.notify(Events::LIST, event, key);
+    ctx.notify(NotifyFlags::LIST, event, key);
 }
 
 fn push_all(list: &mut List, end: End, limit: ListpackLimit, elements: &[&[u8]]) -> usize {
@@ -130,7 +124,7 @@ fn parse_count(text: &[u8]) -> Result<usize, CommandError> {
 fn drop_elements(ctx: &mut WriteCtx<'_>, key: &[u8], end: End, count: usize, len: usize) -> Outcome {
     let limit = ctx.rules().list_limit;
     if count > 0 {
-        tell_popped(ctx, key, end);
+        notify_popped(ctx, key, end);
     }
     if count == len {
         ctx.delete(key);
@@ -138,9 +132,11 @@ fn drop_elements(ctx: &mut WriteCtx<'_>, key: &[u8], end: End, count: usize, len
         && let Some(list) = ctx.modify_list(key)?
     {
         match (end, count) {
-            (_, ..MANY) => (0..count).for_each(|_| assert!(list.remove(end), "they were counted")),
-            (End::Front, _) => list.keep(count, len),
-            (End::Back, _) => list.keep(0, len - count),
+            (_, ..BULK_REMOVE_MIN) => {
+                (0..count).for_each(|_| assert!(list.remove(end), "the list has at least `count` elements"))
+            }
+            (End::Front, _) => list.trim(count, len),
+            (End::Back, _) => list.trim(0, len - count),
         }
         list.encode_after_shrinking(limit);
     }
@@ -167,8 +163,7 @@ pub(super) fn lrange(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The first index and the number of elements from `start` to `stop` inclusive, of which negative ones count
-/// from the end.
+/// The first index and the length of the range from `start` to `stop` inclusive. Negative indexes count from the end.
 fn index_range(start: i64, stop: i64, len: usize) -> (usize, usize) {
     let len = len as i64;
     let absolute = |index: i64| if index < 0 { index.saturating_add(len) } else { index };

@@ -1,4 +1,4 @@
-//! From a name to its command.
+//! Command lookup by name, with the arity check and Redis's errors.
 
 use std::sync::LazyLock;
 
@@ -6,43 +6,44 @@ use quorate_data::{error::CommandError, level::Behaviour};
 
 use super::{Command, compatibility::not_implemented, debug, table};
 
-/// At most half of the places are taken.
-const PLACES: usize = 1024;
+/// The size of the index. At most half of the buckets are used.
+const BUCKETS: usize = 1024;
 
-/// Longest part of a command line that an error repeats.
+/// The longest part of a command line that an error quotes.
 const QUOTED_LEN_MAX: usize = 128;
 
-/// Open addressing over [`PLACES`]: this lies on the path of each command, twice.
-struct Index(Box<[Option<Place>; PLACES]>);
+/// An open-addressing hash table. It is on the hot path: every command is looked up twice.
+struct Index(Box<[Option<Bucket>; BUCKETS]>);
 
 #[derive(Clone, Copy)]
-struct Place {
-    ends: Ends,
-    /// No other word has these ends: they cover the name, and it is all letters.
-    is_unmistakable: bool,
+struct Bucket {
+    fingerprint: Fingerprint,
+    /// The fingerprint alone identifies the name: it covers every byte, and all of them are letters.
+    is_exact: bool,
     command: &'static Command,
 }
 
 static INDEX: LazyLock<Index> = LazyLock::new(|| {
-    let mut places = Box::new([None; PLACES]);
+    let mut buckets = Box::new([None; BUCKETS]);
     for command in table::all() {
         let name = command.name.as_bytes();
-        let ends = Ends::of(name).expect("every command has a name");
-        let free =
-            (ends.place()..).find(|i| places[i % PLACES].is_none()).expect("half of the places are free");
-        let is_unmistakable = name.len() <= 16 && name.iter().all(u8::is_ascii_alphabetic);
-        places[free % PLACES] = Some(Place { ends, is_unmistakable, command });
+        let fingerprint = Fingerprint::of(name).expect("every command has a name");
+        let free = (fingerprint.bucket()..)
+            .find(|i| buckets[i % BUCKETS].is_none())
+            .expect("half of the buckets are free");
+        let is_exact = name.len() <= 16 && name.iter().all(u8::is_ascii_alphabetic);
+        buckets[free % BUCKETS] = Some(Bucket { fingerprint, is_exact, command });
     }
-    Index(places)
+    Index(buckets)
 });
 
-/// The command of this name, in capital or small letters. Not the internal ones.
+/// Looks up a client command by its case-insensitive name. Internal commands are not found.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static Command> {
-    let (wanted, places) = (Ends::of(name)?, &INDEX.0);
-    let mut i = wanted.place();
-    while let Some(Place { ends, is_unmistakable, command }) = &places[i % PLACES] {
-        if *ends == wanted && (*is_unmistakable || command.name.as_bytes().eq_ignore_ascii_case(name)) {
+    let (wanted, buckets) = (Fingerprint::of(name)?, &INDEX.0);
+    let mut i = wanted.bucket();
+    while let Some(Bucket { fingerprint, is_exact, command }) = &buckets[i % BUCKETS] {
+        if *fingerprint == wanted && (*is_exact || command.name.as_bytes().eq_ignore_ascii_case(name)) {
             return Some(command);
         }
         i += 1;
@@ -50,7 +51,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command> {
     None
 }
 
-/// A command that only Quorate itself writes into the log. [`lookup`] and [`resolve`], which look up what clients send, cannot return one.
+/// A command that only Quorate itself writes to the log. [`lookup`] and [`resolve`], which handle client input, cannot return one.
 #[derive(Clone, Copy, Debug)]
 pub struct Internal(&'static Command);
 
@@ -69,36 +70,36 @@ pub fn lookup_internal(name: &[u8]) -> Option<Internal> {
     may_be.then(|| table::internal().find(|command| command.name.as_bytes() == name)).flatten().map(Internal)
 }
 
-/// The command of this name that only sessions know.
+/// Looks up a command that only sessions know, such as SENTINEL or PSYNC.
 #[must_use]
-pub fn lookup_of_session(name: &[u8]) -> Option<&'static Command> {
-    table::of_sessions().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
+pub fn lookup_session_only(name: &[u8]) -> Option<&'static Command> {
+    table::session_only().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// The command, or subcommand, that a command line means, once its number of arguments is found right.
+/// Resolves a command line to its command or subcommand, and checks the arity.
 ///
 /// # Errors
-/// With Redis's texts if there is no such command or subcommand or the number of arguments is wrong.
+/// Redis's errors for an unknown command or subcommand and for a wrong number of arguments.
 pub fn resolve(args: &[&[u8]]) -> Result<&'static Command, CommandError> {
     let Some(command) = args.first().and_then(|name| lookup(name)) else { return Err(unknown_command(args)) };
     check(command, args)
 }
 
-/// The same, for a script: below its level a command does not exist.
+/// Like [`resolve`], at a cluster version: a command that needs a later version does not exist.
 pub(crate) fn resolve_at(level: &Behaviour, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
-    exists(level, args, resolve(args)?)
+    check_level(level, args, resolve(args)?)
 }
 
-/// The same, for what stands in the log: internal commands too.
+/// Like [`resolve_at`], for a command in the log, which may be internal.
 pub(crate) fn resolve_logged(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     match args.first().and_then(|name| lookup_internal(name)) {
-        Some(internal) => exists(level, args, check(internal.record(), args)?),
+        Some(internal) => check_level(level, args, check(internal.record(), args)?),
         None => resolve_at(level, args),
     }
 }
 
 #[inline]
-fn exists(
+fn check_level(
     level: &Behaviour,
     args: &[&[u8]],
     command: &'static Command,
@@ -107,23 +108,23 @@ fn exists(
         return Ok(command);
     }
     Err(if command.name.contains('|') {
-        let container = lookup(args[0]).expect("it has this subcommand");
+        let container = lookup(args[0]).expect("the container of a resolved subcommand exists");
         unknown_subcommand(container, args[1])
     } else {
         unknown_command(args)
     })
 }
 
-/// The same, for what the node itself may ask: internal commands too. Clients' command lines are resolved before they come
+/// Like [`resolve_at`], for a read by the node itself, which may be internal. A client's command has passed [`resolve`] before it gets
 /// here.
-pub(crate) fn resolve_asked(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
+pub(crate) fn resolve_read(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     resolve_at(level, args).or_else(|error| {
         let internal = args.first().and_then(|name| lookup_internal(name)).ok_or(error)?;
         check(internal.record(), args)
     })
 }
 
-/// The command, or subcommand, that a command line names, whether or not its number of arguments is right.
+/// The command or subcommand that a command line names, without checking the arity.
 #[must_use]
 pub fn named(args: &[&[u8]]) -> Option<&'static Command> {
     let command = lookup(args.first()?)?;
@@ -135,13 +136,17 @@ pub fn named(args: &[&[u8]]) -> Option<&'static Command> {
 
 fn check(mut command: &'static Command, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
     if let ("debug", Some(word)) = (command.name, args.get(1)) {
-        let found = subcommand(command, word).filter(|command| command.takes(args.len()));
-        return found.ok_or_else(|| debug::not_understood(word));
+        let found = subcommand(command, word).filter(|command| command.accepts_arg_count(args.len()));
+        return found.ok_or_else(|| debug::bad_subcommand(word));
     }
     if let (false, Some(word)) = (command.subcommands.is_empty(), args.get(1)) {
         command = subcommand(command, word).ok_or_else(|| unknown_subcommand(command, word))?;
     }
-    if command.takes(args.len()) { Ok(command) } else { Err(CommandError::wrong_arity(command.name)) }
+    if command.accepts_arg_count(args.len()) {
+        Ok(command)
+    } else {
+        Err(CommandError::wrong_arity(command.name))
+    }
 }
 
 /// The subcommand of this name.
@@ -149,7 +154,7 @@ pub(crate) fn subcommand(container: &'static Command, word: &[u8]) -> Option<&'s
     container.subcommands.iter().find(|sub| sub.short_name().as_bytes().eq_ignore_ascii_case(word))
 }
 
-/// The error for a command line that names no command.
+/// The error for an unknown command.
 #[must_use]
 pub fn unknown_command(args: &[&[u8]]) -> CommandError {
     let name = args.first().copied().unwrap_or_default();
@@ -161,39 +166,39 @@ pub fn unknown_command(args: &[&[u8]]) -> CommandError {
         if quoted.len() >= QUOTED_LEN_MAX {
             break;
         }
-        quoted.push_str(&format!("'{}' ", beginning(arg, QUOTED_LEN_MAX - quoted.len())));
+        quoted.push_str(&format!("'{}' ", truncate_name(arg, QUOTED_LEN_MAX - quoted.len())));
     }
-    let name = beginning(name, QUOTED_LEN_MAX);
+    let name = truncate_name(name, QUOTED_LEN_MAX);
     CommandError::new(format!("ERR unknown command '{name}', with args beginning with: {quoted}"))
 }
 
-/// The error for a word that names no subcommand of `container`.
+/// The error for an unknown subcommand of `container`.
 #[must_use]
 pub fn unknown_subcommand(container: &Command, word: &[u8]) -> CommandError {
     if let Some(error) = not_implemented(Some(container.name), word) {
         return error;
     }
-    let word = beginning(word, QUOTED_LEN_MAX);
+    let word = truncate_name(word, QUOTED_LEN_MAX);
     let container = container.name.to_ascii_uppercase();
     CommandError::new(format!("ERR unknown subcommand '{word}'. Try {container} HELP."))
 }
 
-/// Up to a NUL, where a name ends for Redis.
-fn beginning(bytes: &[u8], len_max: usize) -> std::borrow::Cow<'_, str> {
+/// Truncates to `len_max` bytes, or at the first NUL, as Redis does.
+fn truncate_name(bytes: &[u8], len_max: usize) -> std::borrow::Cow<'_, str> {
     let shown = bytes.split(|&byte| byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(&shown[..shown.len().min(len_max)])
 }
 
-/// Up to eight bytes from each end of a name, the same for capital and small letters.
+/// A case-insensitive fingerprint of a name: its length, and up to 8 bytes from each end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Ends {
+struct Fingerprint {
     first: u64,
     last: u64,
     len: usize,
 }
 
-impl Ends {
-    /// `None`: nothing is named so.
+impl Fingerprint {
+    /// `None` for an empty name.
     #[inline]
     fn of(name: &[u8]) -> Option<Self> {
         let word = |from: usize| name.get(from..from + 8)?.try_into().ok().map(u64::from_le_bytes);
@@ -206,13 +211,13 @@ impl Ends {
             len @ 4..8 => (half(0)?.into(), half(len - 4)?.into()),
             len => (word(0)?, word(len - 8)?),
         };
-        // The bit in which capital letters differ from small ones.
-        const SMALL: u64 = 0x2020_2020_2020_2020;
-        Some(Self { first: first | SMALL, last: last | SMALL, len: name.len() })
+        // The bit that distinguishes lower case from upper case.
+        const LOWER_CASE: u64 = 0x2020_2020_2020_2020;
+        Some(Self { first: first | LOWER_CASE, last: last | LOWER_CASE, len: name.len() })
     }
 
-    /// Where the search for it begins.
-    fn place(self) -> usize {
+    /// The bucket at which probing starts.
+    fn bucket(self) -> usize {
         let mixed =
             self.first.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ self.last ^ self.len as u64;
         (mixed.wrapping_mul(0xd6e8_feb8_6659_fd93) >> 40) as usize
@@ -224,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_is_found_in_any_letters() {
+    fn lookup_ignores_case() {
         let mut count = 0;
         for command in table::all() {
             assert!(std::ptr::eq(lookup(command.name.as_bytes()).unwrap(), command));
@@ -232,7 +237,7 @@ mod tests {
             count += 1;
         }
         assert!(count > 80, "{count} commands");
-        assert!(count < PLACES / 2);
+        assert!(count < BUCKETS / 2);
     }
 
     #[test]
@@ -256,7 +261,7 @@ mod tests {
         }
         assert!(lookup(b"get\0").is_none());
         assert!(lookup(b"").is_none());
-        assert!(lookup(b"bitfield\x7fro").is_none(), "an underscore is no letter");
+        assert!(lookup(b"bitfield\x7fro").is_none(), "case folding must not apply to an underscore");
         assert!(lookup(b"client\x5b").is_none());
         assert!(lookup(&[b'x'; 1000]).is_none());
     }

@@ -1,13 +1,14 @@
-//! What a node notes of the commands that it carries out for its own clients: how often, how long, with what outcome.
+//! Hooks through which a node observes the commands of its own clients: statistics, latency, MONITOR, the ACL log and client tracking.
 //!
-//! Nothing of it comes back: neither the state nor a reply can depend on it (R11), and no clock is read here. A reply
-//! carries the meter of whoever waits for it; a replica that nobody waits at has none.
+//! Information flows one way: neither the state nor a reply can depend on it (R11), and no clock is read here. A reply carries the meter of
+//! the client that waits for it. On a replica without that client it has none.
 
-use crate::command::{Command, rights::Denial};
+use super::permissions::Denial;
+use crate::command::Command;
 
-/// Where commands are noted.
+/// Observes the execution of commands.
 pub trait Meter {
-    /// A command begins. The number comes back when it has ended.
+    /// A command starts. The returned value comes back in [`FinishedCommand::begun`].
     fn begin(&self) -> u64;
 
     /// A script is about to call a command.
@@ -15,55 +16,55 @@ pub trait Meter {
         let _ = (db, command, args);
     }
 
-    /// A command has read, or is about to, for whoever gets the reply: a client, its transaction or its script. `at` changes
-    /// of keys were noted before it, ever: [`News::Changed`](crate::News::Changed).
+    /// A command has read keys, or is about to, for the client that gets the reply, directly or in its transaction or script. `at` is the
+    /// total number of key changes before the read: see [`KeyspaceEvent::Changed`](crate::KeyspaceEvent::Changed).
     fn reads(&self, command: &'static Command, args: &[&[u8]], at: u64) {
         let _ = (command, args, at);
     }
 
-    /// The reply shows what has expired in a key, while the news of that is still to come.
+    /// The reply reflects an expiry in this key whose change event has not been published yet.
     fn expired(&self, key: &[u8]) {
         let _ = key;
     }
 
-    /// A command was refused, because who has sent it may not do that.
-    fn denied(&self, denial: &Denial<'_>, place: Place) {
-        let _ = (denial, place);
+    /// A command was denied by the user's ACL permissions.
+    fn denied(&self, denial: &Denial<'_>, context: CallContext) {
+        let _ = (denial, context);
     }
 
-    /// A command was refused before it was carried out, with an error of this text. None: a script called what does not exist.
-    fn rejected(&self, command: Option<&'static Command>, place: Place, error: &str) {
-        let _ = (command, place, error);
+    /// A command was rejected with this error before it ran. `command` is `None` if a script called an unknown command.
+    fn rejected(&self, command: Option<&'static Command>, context: CallContext, error: &str) {
+        let _ = (command, context, error);
     }
 
-    /// A command has ended, and its reply is written. One that goes on waiting for a key has not.
-    fn end(&self, metered: &Metered<'_>);
+    /// A command has finished and its reply is written. Not called while it is blocked.
+    fn end(&self, metered: &FinishedCommand<'_>);
 }
 
-/// Who has asked for a command.
+/// The context in which a command was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Place {
-    /// A client.
+pub enum CallContext {
+    /// Directly by a client.
     Client,
-    /// A transaction.
+    /// In a transaction.
     Transaction,
-    /// A script.
+    /// By a script.
     Script,
 }
 
-/// A command that has ended.
+/// A finished command.
 #[derive(Clone, Copy, Debug)]
-pub struct Metered<'a> {
-    /// What [`Meter::begin`] has returned.
+pub struct FinishedCommand<'a> {
+    /// The value that [`Meter::begin`] returned.
     pub begun: u64,
-    /// What it was.
+    /// The command.
     pub command: &'static Command,
-    /// With its name.
+    /// Its name and arguments.
     pub args: &'a [&'a [u8]],
-    /// Who has asked for it.
-    pub place: Place,
+    /// The context in which it was called.
+    pub context: CallContext,
     /// The text of its reply, if that is an error.
     pub error: Option<&'a [u8]>,
-    /// For how long every replica stands still because of it (`DEBUG SLEEP`).
+    /// How long it makes every replica sleep (`DEBUG SLEEP`).
     pub sleep_ms: u64,
 }

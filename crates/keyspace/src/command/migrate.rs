@@ -1,21 +1,21 @@
-//! What `MIGRATE` needs of the table and of the state; the session carries it out.
+//! The parts of `MIGRATE` that need the command table or the keyspace. The session executes the command.
 
 use quorate_data::{error::CommandError, number::parse_i64, rdb::Version, value::Value};
 
 use crate::command::{context::ReadCtx, reply::Reply};
 
-/// Where the only key stands, unless `KEYS` is to follow.
+/// The index of the single key, which is empty if `KEYS` follows.
 const KEY: usize = 3;
-/// Where options begin.
+/// The index of the first option.
 const OPTIONS: usize = 6;
 
-/// The key in its own place, if it is not left empty for the sake of `KEYS`.
+/// The index of the single key, unless it is left empty in favour of `KEYS`.
 pub(super) fn single_key(args: &[&[u8]]) -> Option<usize> {
     let is_given = args.get(KEY).is_some_and(|key| !key.is_empty());
     (is_given || listed_keys(args).is_none()).then_some(KEY)
 }
 
-/// The first of the keys behind `KEYS`, which is no password and no user.
+/// The index of the first key after the `KEYS` option. A password or user name that reads `KEYS` is skipped.
 pub(super) fn listed_keys(args: &[&[u8]]) -> Option<usize> {
     let mut i = OPTIONS;
     while let Some(option) = args.get(i) {
@@ -30,11 +30,11 @@ pub(super) fn listed_keys(args: &[&[u8]]) -> Option<usize> {
     None
 }
 
-/// `\0extract rdb-version bytes key [key ...]`: answers with the version of the state that a watch begins with (R16), and
-/// for each of the first keys its deadline (0: none) and its value in Redis's serialization, or a null. The keys end with
-/// the one whose value makes it more than so many bytes.
+/// `\0extract rdb-version bytes key [key ...]`: replies with the keyspace version at which a WATCH starts (R16) and, for each key, its
+/// expiry time (0: none) and DUMP payload, or null. It stops after the key that takes the total beyond `bytes`.
 ///
-/// From level 7 on the payload of a lock is empty. Below, a lock and a queue look like strings, and the session asks for their type.
+/// From cluster version 7 on, the payload of a lock is empty. In earlier versions, locks and queues look like strings, and the session asks
+/// for their type.
 pub(super) fn extract(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let number = |i| parse_i64(ctx.arg(i)).ok_or(CommandError::NOT_AN_INTEGER);
     let version = Version::from_number(number(1)?).ok_or(CommandError::SYNTAX)?;
@@ -52,8 +52,8 @@ pub(super) fn extract(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Co
         }
     }
     reply.array(2);
-    // That of a bench says nothing of any shard's.
-    reply.int(if ctx.keyspace.notebook.is_some() { 0 } else { ctx.keyspace.version() as i64 });
+    // The version of a workspace is unrelated to that of any shard.
+    reply.int(if ctx.keyspace.access_set.is_some() { 0 } else { ctx.keyspace.version() as i64 });
     reply.array(found.len());
     for (expire_at_ms, payload) in found {
         match payload {

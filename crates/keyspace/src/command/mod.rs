@@ -1,25 +1,37 @@
-//! Commands: what they are called, what they take, what they do.
+//! Commands: their definitions, their handlers, and their execution.
 //!
-//! A command is one [`Command`] record in one table ([`table`]). The arity check, the positions of keys, the answers of
-//! `COMMAND` and the access categories all follow from it.
+//! Each command is one [`Command`] record in the [`table`]. The arity check, the key positions, the replies of `COMMAND` and the ACL
+//! categories are all derived from it.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | definitions | [`table`], `lookup`, [`introspect`] (COMMAND), [`compatibility`] |
+//! | execution | `execute`, `context`, `reply`, `meter`, `panic_isolation`, `client_pause` |
+//! | parallel execution | `speculation`, `recorded_reply` |
+//! | access control | [`admission`], `permissions`, `acl`, `origins` |
+//! | data types | `strings`, `bitmaps`, `hyperloglog`, `lists`, `sets`, `hashes`, `sorted_sets`, `geo`, `streams`, `member_ttl` |
+//! | shared by several types | `blocking`, `scan`, `random_members` |
+//! | keys and server | `keys`, `databases`, `object`, `sort`, `dump`, `migrate`, `connection`, `pubsub`, `debug` |
+//! | scripts | `scripting`, `functions`, `shebang`, `script_results`, `node_queries` |
+//! | Quorate's extensions | `locks` (with fencing tokens), `job_queues` (with dead-letter jobs and sagas), `cache_leases`, `idempotent_retries` (ONCE) |
+//! | shards | `routing`, `two_phase_commit`, `participant`, `rewrite`, `slot_migration` |
+//! | other internal commands | `internal` |
 
 pub mod admission;
 pub mod compatibility;
 pub mod introspect;
 pub mod table;
 
-pub(crate) mod containment;
 pub(crate) mod context;
 pub(crate) mod execute;
 pub(crate) mod meter;
-pub(crate) mod reach;
 pub(crate) mod reply;
-pub(crate) mod rights;
-pub(crate) mod steps;
 
 mod acl;
-mod asked;
 mod bitmaps;
+pub(crate) mod blocking;
+pub(crate) mod cache_leases;
+pub(crate) mod client_pause;
 mod connection;
 mod databases;
 mod debug;
@@ -27,132 +39,132 @@ pub(crate) mod dump;
 mod functions;
 mod geo;
 mod hashes;
-mod holds;
 mod hyperloglog;
+pub(crate) mod idempotent_retries;
 mod internal;
+pub(crate) mod job_queues;
 mod keys;
-mod leases;
 mod lists;
 mod locks;
 mod lookup;
-mod members;
+pub(crate) mod member_ttl;
 mod migrate;
-pub(crate) mod moving;
+pub(crate) mod node_queries;
 mod object;
-pub(crate) mod once;
 mod origins;
-mod pausing;
-mod picks;
+pub(crate) mod panic_isolation;
+pub(crate) mod participant;
+pub(crate) mod permissions;
 mod pubsub;
-mod queues;
-mod results;
+pub(crate) mod random_members;
+pub(crate) mod recorded_reply;
 mod rewrite;
+pub(crate) mod routing;
 mod scan;
+pub(crate) mod script_results;
 mod scripting;
 mod sets;
 mod shebang;
+pub(crate) mod slot_migration;
 mod sort;
 mod sorted_sets;
+pub(crate) mod speculation;
 mod streams;
 mod strings;
-mod waiting;
+pub(crate) mod two_phase_commit;
 
 use bitflags::bitflags;
-use quorate_data::{
-    error::CommandError,
-    level::{Behaviour, NEWEST, behaviour},
-};
+use quorate_data::error::CommandError;
+use quorate_data::level::{Behaviour, NEWEST, behaviour};
 
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+
+pub(crate) use self::introspect::flags_by_arguments;
 pub use self::lookup::{
-    Internal, lookup, lookup_internal, lookup_of_session, named, resolve, unknown_command, unknown_subcommand,
+    Internal, lookup, lookup_internal, lookup_session_only, named, resolve, unknown_command,
+    unknown_subcommand,
 };
-pub(crate) use self::{
-    introspect::flags_by_arguments,
-    leases::is_about_lease,
-    lookup::{resolve_asked, resolve_at, resolve_logged, subcommand},
-    queues::group_of_worker,
-    waiting::streams::{claim_of, group_of},
-};
-use crate::command::{
-    context::{ReadCtx, WriteCtx},
-    reply::Reply,
-};
+pub(crate) use self::lookup::{resolve_at, resolve_logged, resolve_read, subcommand};
+pub(crate) use blocking::streams::{claim_of, group_of};
+pub(crate) use cache_leases::is_lease_command;
+pub(crate) use job_queues::qpop_group;
 
-/// A command that only reads.
+/// The handler of a read-only command.
 pub type ReadFn = fn(&ReadCtx<'_>, &mut Reply<'_>) -> Result<(), CommandError>;
 
-/// A command that writes.
+/// The handler of a write command.
 pub type WriteFn = fn(&mut WriteCtx<'_>, &mut Reply<'_>) -> Result<(), CommandError>;
 
-/// Whether the arguments of a command ask for something.
-pub type AsksFn = fn(&[&[u8]]) -> bool;
+/// A predicate on the arguments of a command.
+pub type ArgsPredicate = fn(&[&[u8]]) -> bool;
 
-/// Who carries out a command.
+/// What executes a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// A function of the state.
+    /// A function that reads the state.
     Read(ReadFn),
-    /// A function that changes the state: only from an entry of the log.
+    /// A function that changes the state. It runs only from a log entry.
     Write(WriteFn),
-    /// A function of the state, or one that waits, if the command [may wait](Command::may_wait): only from an entry of the log.
-    ReadOrWait {
-        /// What it does without waiting.
+    /// A read that runs from a log entry if its arguments [ask to block](Command::may_block).
+    ReadOrBlock {
+        /// The non-blocking handler.
         read: ReadFn,
-        /// What it does otherwise.
+        /// The blocking handler.
         wait: WriteFn,
     },
-    /// The session answers at once; within a transaction this function does, at the place of the command.
+    /// The session replies at once. In a transaction, this function replies in the command's position.
     Connection(ReadFn),
-    /// The session, outside of the log; within a transaction or a script this function, from an entry (R18).
-    Aside(WriteFn),
-    /// The session.
+    /// The session executes it outside of the log. In a transaction or a script, this function runs from the log entry (R18).
+    SessionOrWrite(WriteFn),
+    /// Only the session.
     Session,
-    /// Nobody: one of the subcommands does.
+    /// One of its subcommands.
     Container,
 }
 
-/// Everything there is to know about a command.
+/// The definition of a command.
 #[derive(Debug)]
 pub struct Command {
-    /// In small letters; a subcommand with its container: `config|get`.
+    /// The lower-case name. A subcommand includes its container: `config|get`.
     pub name: &'static str,
-    /// Below this [level](quorate_data::level) it does not exist for the log.
+    /// The first [cluster version](quorate_data::level) at which apply knows the command.
     pub level: u16,
-    /// Number of arguments with the name(s); negative: at least that many.
+    /// The number of arguments, including the name(s). A negative number is a minimum.
     pub arity: i32,
-    /// How it may be used.
+    /// The command flags.
     pub flags: Flags,
-    /// Whether the arguments ask for waiting; without it, a command that may wait always does.
-    pub waits: Option<AsksFn>,
-    /// Where its keys are.
+    /// Whether the arguments ask to block. If `None`, a command with the `BLOCKING` flag always may.
+    pub blocks: Option<ArgsPredicate>,
+    /// The key specifications.
     pub keys: &'static [KeySpec],
-    /// Its access categories beyond those that follow from `flags`.
+    /// The ACL categories, except those implied by `flags`.
     pub categories: Categories,
-    /// The version of Redis that first had it.
+    /// The Redis version that introduced it.
     pub since: &'static str,
-    /// The time it takes.
+    /// The time complexity.
     pub complexity: &'static str,
-    /// What it does, in a line.
+    /// A one-line description, for `COMMAND DOCS`.
     pub summary: &'static str,
-    /// Its family.
+    /// The documentation group.
     pub group: Group,
-    /// Hints for clients, above all for those of a cluster.
+    /// Hints for clients, mainly cluster clients.
     pub tips: &'static [&'static str],
-    /// Its arguments.
+    /// The arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
-    /// What stands in second place of a container.
+    /// The subcommands of a container.
     pub subcommands: &'static [Command],
     /// Whether a script may call it.
     pub script: ScriptPolicy,
-    /// Who carries it out.
+    /// What executes it.
     pub handler: Handler,
 }
 
 impl Command {
-    /// Whether it may leave its client waiting.
+    /// Whether the command may block with these arguments.
     #[must_use]
-    pub fn may_wait(&self, args: &[&[u8]]) -> bool {
-        self.flags.contains(Flags::BLOCKING) && self.waits.is_none_or(|waits| waits(args))
+    pub fn may_block(&self, args: &[&[u8]]) -> bool {
+        self.flags.contains(Flags::BLOCKING) && self.blocks.is_none_or(|waits| waits(args))
     }
 
     /// The name without the container's.
@@ -161,20 +173,20 @@ impl Command {
         self.name.split_once('|').map_or(self.name, |(_, name)| name)
     }
 
-    /// The subcommands that COMMAND tells of. Those of DEBUG are arguments, for Redis.
+    /// The subcommands that COMMAND lists. Redis treats those of DEBUG as plain arguments.
     #[must_use]
-    pub fn told_subcommands(&self) -> &'static [Command] {
+    pub fn listed_subcommands(&self) -> &'static [Command] {
         if self.name == "debug" { &[] } else { self.subcommands }
     }
 
-    /// Whether this many arguments (with the names) are right.
+    /// Whether this number of arguments, including the names, matches the arity.
     #[must_use]
-    pub fn takes(&self, args: usize) -> bool {
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
         let wanted = self.arity.unsigned_abs() as usize;
         if self.arity < 0 { args >= wanted } else { args == wanted }
     }
 
-    /// All access categories.
+    /// All ACL categories, including those implied by the flags.
     #[must_use]
     pub fn all_categories(&self) -> Categories {
         let mut all = self.categories;
@@ -195,16 +207,16 @@ impl Command {
         all
     }
 
-    /// Whether it changes the state, hence goes through the log.
+    /// Whether it changes the state, and therefore goes through the log.
     #[must_use]
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write(_))
     }
 
-    /// The positions of the keys in `args`, which hold the name and are of a right number.
+    /// The indexes of the keys in `args`, which includes the name and has the right arity.
     ///
     /// # Errors
-    /// If a number of keys in the arguments is not one or does not fit them.
+    /// If a `numkeys` argument is not a number or exceeds the remaining arguments.
     pub fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
         let mut positions = KeyPositions::new();
         for spec in self.keys {
@@ -221,64 +233,64 @@ impl Command {
     }
 }
 
-/// Positions of keys among arguments.
+/// The indexes of keys among the arguments.
 pub type KeyPositions = smallvec::SmallVec<[usize; 4]>;
 
-/// Where some keys of a command are, and what it does with them.
+/// A key specification: where some keys of a command are, and how it accesses them.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpec {
-    /// What happens to the keys.
+    /// How the keys are accessed.
     pub flags: KeyFlags,
-    /// Where they begin.
-    pub begin: Begin,
-    /// How far they go.
-    pub find: Find,
+    /// How to find the first key.
+    pub begin: BeginSearch,
+    /// How to find the remaining keys.
+    pub find: FindKeys,
 }
 
-/// Where keys begin.
+/// How to find the first key (`begin_search` in `COMMAND INFO`).
 #[derive(Clone, Copy, Debug)]
-pub enum Begin {
-    /// At this position.
+pub enum BeginSearch {
+    /// At this index.
     Index(usize),
-    /// Where a function finds them, if anywhere. Clients are told that it is unknown.
-    Found(Finder),
-    /// The same; the second function is the one of before ([`Behaviour::finds_keys_as_commands_do`]).
-    FoundAnew(Finder, Finder),
-    /// The same. Clients are told a position.
-    FoundAt(usize, Finder),
-    /// The same. Clients are told a word, and from where on to look for it; if negative, from the end and backwards. Not from the
-    /// end, that was all there was before ([`Behaviour::finds_keys_as_commands_do`]).
-    FoundBehind(&'static str, i64, Finder),
+    /// By a function, which may find none. Reported to clients as `unknown`.
+    Custom(Finder),
+    /// By a function. Cluster versions without [`Behaviour::finds_keys_as_commands_do`] use the second one.
+    CustomVersioned(Finder, Finder),
+    /// By a function. Reported to clients as this index.
+    CustomIndex(usize, Finder),
+    /// By a function. Reported to clients as a keyword and the index at which to start searching for it; a negative index searches
+    /// backwards from the end. Cluster versions without [`Behaviour::finds_keys_as_commands_do`] use the plain keyword search if the index
+    /// is not negative.
+    CustomKeyword(&'static str, i64, Finder),
 }
 
-/// Finds where keys begin among arguments.
+/// Finds the index of the first key among the arguments.
 pub type Finder = fn(&[&[u8]]) -> Option<usize>;
 
-/// How far keys go.
+/// How to find the remaining keys (`find_keys` in `COMMAND INFO`).
 #[derive(Clone, Copy, Debug)]
-pub enum Find {
-    /// Up to `last` places behind the beginning, or if negative counted from the end of the arguments (-1: the last one), every
-    /// `step` arguments.
+pub enum FindKeys {
+    /// A range of arguments.
     Range {
-        /// See above.
+        /// The offset of the last key from the first. If negative, it counts from the end of the arguments (-1: the last one).
         last: i32,
-        /// See above.
+        /// The distance from one key to the next.
         step: usize,
     },
-    /// A number says how many. All positions count from the beginning.
+    /// An argument gives the number of keys. Offsets count from the index that [`BeginSearch`] found.
     KeyNum {
-        /// Position of the number.
+        /// The offset of the number.
         number: usize,
-        /// Position of the first key.
+        /// The offset of the first key.
         first: usize,
-        /// From key to key.
+        /// The distance from one key to the next.
         step: usize,
     },
-    /// The first part of all that follows, every `step` arguments: one half if there are two parts.
+    /// The first of several equal parts of the remaining arguments, such as the first half in XREAD.
     Part {
-        /// How many parts there are.
+        /// The number of parts.
         parts: usize,
-        /// See above.
+        /// The distance from one key to the next.
         step: usize,
     },
 }
@@ -294,32 +306,32 @@ impl KeySpec {
         const INVALID: CommandError = CommandError::fixed("ERR Invalid arguments specified for command");
         let is_exact = level.finds_keys_as_commands_do;
         let begin = match self.begin {
-            Begin::Index(i) => Some(i),
-            Begin::FoundBehind(word, from @ 0.., _) if !is_exact => {
+            BeginSearch::Index(i) => Some(i),
+            BeginSearch::CustomKeyword(word, from @ 0.., _) if !is_exact => {
                 let is_word = |arg: &&[u8]| arg.eq_ignore_ascii_case(word.as_bytes());
                 let from = from as usize;
                 args.iter().skip(from).position(is_word).map(|i| from + i + 1)
             }
-            Begin::FoundAnew(_, before) if !is_exact => before(args),
-            Begin::Found(find)
-            | Begin::FoundAnew(find, _)
-            | Begin::FoundAt(_, find)
-            | Begin::FoundBehind(_, _, find) => find(args),
+            BeginSearch::CustomVersioned(_, before) if !is_exact => before(args),
+            BeginSearch::Custom(find)
+            | BeginSearch::CustomVersioned(find, _)
+            | BeginSearch::CustomIndex(_, find)
+            | BeginSearch::CustomKeyword(_, _, find) => find(args),
         };
         let Some(begin) = begin else { return Ok(()) };
         match self.find {
-            Find::Range { last, step } => {
+            FindKeys::Range { last, step } => {
                 let end = match usize::try_from(last) {
                     Ok(last) => begin + last,
                     Err(_) => args.len().saturating_sub(last.unsigned_abs() as usize),
                 };
                 out.extend((begin..=end.min(args.len() - 1)).step_by(step));
             }
-            Find::Part { parts, step } => {
+            FindKeys::Part { parts, step } => {
                 let end = begin + args.len().saturating_sub(begin) / parts;
                 out.extend((begin..end).step_by(step));
             }
-            Find::KeyNum { number, first, step } => {
+            FindKeys::KeyNum { number, first, step } => {
                 let count = args.get(begin + number).and_then(|arg| quorate_data::number::parse_i64(arg));
                 let count = count.and_then(|n| usize::try_from(n).ok()).ok_or(INVALID)?;
                 if count > args.len() || begin + first + count.saturating_sub(1) * step >= args.len() {
@@ -339,52 +351,52 @@ pub struct Argument {
     pub name: &'static str,
     /// Its type, as `COMMAND DOCS` calls it.
     pub kind: &'static str,
-    /// The word in front of it or in its place; empty if there is none.
+    /// The keyword that precedes it or stands for it; empty if there is none.
     pub token: &'static str,
     /// Which key specification finds it, if it is a key.
     pub key_spec: Option<u8>,
-    /// Whether it may be left out, and whether it may come several times.
+    /// Whether it is optional, and whether it may repeat.
     pub flags: ArgumentFlags,
-    /// What it consists of, if it is a `block` or a `oneof`.
+    /// The nested arguments of a `block` or a `oneof`.
     pub arguments: &'static [Argument],
 }
 
-/// A family of commands.
+/// A command group, as in `COMMAND DOCS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
-    /// Of bits of strings.
+    /// Bitmaps.
     Bitmap,
-    /// Of the cluster.
+    /// Cluster management.
     Cluster,
-    /// Of the connection.
+    /// Connection management.
     Connection,
-    /// Of keys, whatever they hold.
+    /// Keys of any type.
     Generic,
-    /// Of places.
+    /// Geospatial indexes.
     Geo,
-    /// Of hashes.
+    /// Hashes.
     Hash,
-    /// Of approximate counting.
+    /// HyperLogLog.
     Hyperloglog,
-    /// Of lists.
+    /// Lists.
     List,
-    /// Of channels.
+    /// Pub/Sub.
     Pubsub,
-    /// Of scripts and functions.
+    /// Scripts and functions.
     Scripting,
-    /// Of Redis Sentinel.
+    /// Redis Sentinel.
     Sentinel,
-    /// Of the server.
+    /// Server management.
     Server,
-    /// Of sets.
+    /// Sets.
     Set,
-    /// Of sorted sets.
+    /// Sorted sets.
     SortedSet,
-    /// Of streams.
+    /// Streams.
     Stream,
-    /// Of strings.
+    /// Strings.
     String,
-    /// Of transactions.
+    /// Transactions.
     Transactions,
 }
 
@@ -417,33 +429,33 @@ impl Group {
 /// Whether a script may call a command (R13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScriptPolicy {
-    /// Yes: it is a function of the state.
+    /// Yes: its result depends only on the replicated state.
     Allowed,
     /// No.
     Refused,
 }
 
 bitflags! {
-    /// How a command may be used. The names are those of `COMMAND INFO`.
+    /// Command flags, named as in `COMMAND INFO`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Flags: u32 {
         /// Changes data.
         const WRITE = 1;
         /// Reads data.
         const READONLY = 1 << 1;
-        /// Refused when memory is short.
+        /// Rejected when out of memory.
         const DENYOOM = 1 << 2;
         /// For administrators.
         const ADMIN = 1 << 3;
-        /// Of channels.
+        /// A Pub/Sub command.
         const PUBSUB = 1 << 4;
-        /// Not in scripts.
+        /// Not allowed in scripts.
         const NOSCRIPT = 1 << 5;
-        /// May wait.
+        /// May block.
         const BLOCKING = 1 << 6;
-        /// Also while loading.
+        /// Allowed while loading.
         const LOADING = 1 << 7;
-        /// Also on a replica that is behind.
+        /// Allowed on a stale replica.
         const STALE = 1 << 8;
         /// Not shown by MONITOR.
         const SKIP_MONITOR = 1 << 9;
@@ -453,17 +465,17 @@ bitflags! {
         const ASKING = 1 << 11;
         /// Constant or logarithmic time.
         const FAST = 1 << 12;
-        /// Before authentication too.
+        /// Allowed before authentication.
         const NO_AUTH = 1 << 13;
-        /// A write, although no key is written.
+        /// Counts as a write, although it may write no key.
         const MAY_REPLICATE = 1 << 14;
-        /// Not from within an asynchronous loading.
+        /// Not allowed during asynchronous loading.
         const NO_ASYNC_LOADING = 1 << 15;
-        /// Not within a transaction.
+        /// Not allowed in a transaction.
         const NO_MULTI = 1 << 16;
         /// The keys' positions depend on the arguments.
         const MOVABLEKEYS = 1 << 17;
-        /// Also while a script blocks the server.
+        /// Allowed while a script blocks the server.
         const ALLOW_BUSY = 1 << 18;
         /// It may have no keys at all.
         const NO_MANDATORY_KEYS = 1 << 19;
@@ -471,7 +483,7 @@ bitflags! {
         const INTERNAL = 1 << 31;
     }
 
-    /// Access categories, as in ACL.
+    /// ACL categories.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Categories: u32 {
         /// `@keyspace`
@@ -522,7 +534,7 @@ bitflags! {
         const QUEUE = 1 << 22;
     }
 
-    /// What a command does with a key. The names are those of `COMMAND INFO`.
+    /// How a command accesses a key, named as in `COMMAND INFO`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct KeyFlags: u32 {
         /// Reads it only.
@@ -539,9 +551,9 @@ bitflags! {
         const UPDATE = 1 << 5;
         /// Adds to it.
         const INSERT = 1 << 6;
-        /// Takes away from it.
+        /// Removes data from it.
         const DELETE = 1 << 7;
-        /// Not a key, but placed like one.
+        /// Not a key, but routed like one.
         const NOT_KEY = 1 << 8;
         /// Not all keys are found.
         const INCOMPLETE = 1 << 9;
@@ -549,14 +561,14 @@ bitflags! {
         const VARIABLE_FLAGS = 1 << 10;
     }
 
-    /// Whether an argument may be left out or repeated. The names are those of `COMMAND DOCS`.
+    /// Whether an argument is optional or may repeat, named as in `COMMAND DOCS`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct ArgumentFlags: u8 {
-        /// It may be left out.
+        /// It is optional.
         const OPTIONAL = 1;
-        /// It may come several times.
+        /// It may repeat.
         const MULTIPLE = 1 << 1;
-        /// With its token each time.
+        /// Its token repeats with it.
         const MULTIPLE_TOKEN = 1 << 2;
     }
 }

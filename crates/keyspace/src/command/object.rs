@@ -1,13 +1,13 @@
-//! How keys were used: `OBJECT IDLETIME`, `OBJECT FREQ`.
+//! Access statistics of keys: `OBJECT IDLETIME` and `OBJECT FREQ`.
 //!
-//! That belongs to the node that executes the command (R12). Within a transaction or a script, where every replica must
-//! answer alike, a key is as if it had just come (R13).
+//! They are local to the node that executes the command (R12). In a transaction or a script every replica must give the same reply, so
+//! every key looks newly created (R13).
 
 use quorate_data::error::CommandError;
 
 use crate::{
     command::{context::ReadCtx, reply::Reply},
-    state::access::FIRST_FREQUENCY,
+    state::access::LFU_INIT_VAL,
 };
 
 const NO_LFU: CommandError = CommandError::fixed(
@@ -25,10 +25,10 @@ pub(super) fn idletime(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), C
         reply.null();
         return Ok(());
     };
-    if ctx.keyspace.settings.policy.counts_uses() {
+    if ctx.keyspace.settings.policy.is_lfu() {
         return Err(LFU);
     }
-    let idle_s = if ctx.is_of_node() { ctx.keyspace.access.idle_s(record.stamp.last_use()) } else { 0 };
+    let idle_s = if ctx.is_node_local() { ctx.keyspace.access.idle_s(record.stamp.access_bits()) } else { 0 };
     reply.int(idle_s as i64);
     Ok(())
 }
@@ -39,12 +39,12 @@ pub(super) fn freq(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
         reply.null();
         return Ok(());
     };
-    if !ctx.keyspace.settings.policy.counts_uses() {
+    if !ctx.keyspace.settings.policy.is_lfu() {
         return Err(NO_LFU);
     }
-    let frequency = match ctx.is_of_node() {
-        true => ctx.keyspace.access.frequency(&ctx.keyspace.settings, record.stamp.last_use()),
-        false => FIRST_FREQUENCY,
+    let frequency = match ctx.is_node_local() {
+        true => ctx.keyspace.access.frequency(&ctx.keyspace.settings, record.stamp.access_bits()),
+        false => LFU_INIT_VAL,
     };
     reply.int(frequency.into());
     Ok(())

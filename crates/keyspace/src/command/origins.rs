@@ -1,24 +1,20 @@
-//! Protects the queue of an origin.
+//! Protects the write-behind queue of an origin, the HTTP source of a cache.
 //!
-//! The node sends each job of that queue to the origin as a PUT or a DELETE. Permission to change the queue is therefore permission
-//! to write every key of the origin.
+//! The node sends each job of that queue to the origin as a PUT or a DELETE. Permission to change the queue is therefore permission to
+//! write every key of the origin.
 
-use quorate_data::{error::CommandError, glob, value::Value};
+use quorate_data::error::CommandError;
+use quorate_data::glob;
+use quorate_data::value::Value;
 
-use crate::{
-    command::{
-        Command, Flags,
-        connection::parse_db,
-        context::WriteCtx,
-        leases::is_about_lease,
-        reach::{inner, is_script, named},
-    },
-    state::{
-        captures::{BEHIND, Capture, Into},
-        keyspace::Keyspace,
-        users::{Access, KeyPattern, NODE_USER, Selector},
-    },
-};
+use super::cache_leases::is_lease_command;
+use super::routing::{is_script, resolve_any, unwrap_once};
+use crate::command::connection::parse_db;
+use crate::command::context::WriteCtx;
+use crate::command::{Command, Flags};
+use crate::state::change_capture::{Capture, CaptureTarget, ORIGIN_BACKLOG_FULL};
+use crate::state::keyspace::Keyspace;
+use crate::state::users::{Access, KeyPattern, NODE_USER, Selector};
 
 type Outcome = Result<(), CommandError>;
 
@@ -37,7 +33,7 @@ const SWAP_REFUSED: CommandError =
     CommandError::fixed("ERR SWAPDB cannot exchange database 0 while its writes are sent to an origin");
 
 impl WriteCtx<'_> {
-    /// Checks a write command against the origins, from level 7 on. The handler of every write runs after it.
+    /// Checks a write command against the origins, from cluster version 7 on. It runs before the handler of every write.
     #[cold]
     pub(crate) fn check_origins(&mut self) -> Outcome {
         let db = self.db();
@@ -45,23 +41,25 @@ impl WriteCtx<'_> {
         if !keyspace.level().bounds_captures || keyspace.origin_captures().next().is_none() {
             return Ok(());
         }
-        // In a script, the previous command may have been a fill.
-        keyspace.gazette.notes.is_fill = false;
-        let Some(command) = named(self.args).filter(|_| keyspace.caller != NODE_USER) else { return Ok(()) };
+        // In a script, the previous command may have been a cache fill.
+        keyspace.events.cdc.is_fill = false;
+        let Some(command) = resolve_any(self.args).filter(|_| keyspace.caller != NODE_USER) else {
+            return Ok(());
+        };
         keyspace.check_origin_queues(keyspace.caller, command, self.args)?;
         // A script or a transaction may have stored another type where the job for this write belongs.
         let is_blocked = |capture: &Capture| {
             let queue = keyspace.live(capture.db, keyspace.settings.rules.hash(&capture.key), &capture.key);
             queue.is_some_and(|record| !matches!(record.value, Value::Queue(_)))
-                && !is_about_lease(command, self.args)
+                && !is_lease_command(command, self.args)
                 && written_keys(command, self.args).any(|key| capture.matches(db, key))
         };
-        if keyspace.origin_captures().any(is_blocked) { Err(BEHIND) } else { Ok(()) }
+        if keyspace.origin_captures().any(is_blocked) { Err(ORIGIN_BACKLOG_FULL) } else { Ok(()) }
     }
 }
 
 impl Keyspace {
-    /// Checks a client's command against the origins before it enters the log. Below level 7, apply does not check it.
+    /// Checks a client's command against the origins before it enters the log. Below cluster version 7, apply does not check it.
     ///
     /// # Errors
     /// If the command could make the node write keys at an origin that the user may not write.
@@ -69,8 +67,8 @@ impl Keyspace {
         if self.level().bounds_captures {
             return Ok(());
         }
-        let args = inner(args);
-        let Some(command) = named(args) else { return Ok(()) };
+        let args = unwrap_once(args);
+        let Some(command) = resolve_any(args) else { return Ok(()) };
         self.check_origin_queues(user, command, args)?;
         // The commands of scripts and jobs are not known before apply.
         let runs_commands = is_script(command) && !command.name.ends_with("_ro")
@@ -100,11 +98,11 @@ impl Keyspace {
     }
 
     fn origin_captures(&self) -> impl Iterator<Item = &Capture> {
-        self.gazette
-            .notes
+        self.events
+            .cdc
             .captures
             .iter()
-            .filter(|capture| capture.into == Into::Queue && capture.db == ORIGIN_DB)
+            .filter(|capture| capture.into == CaptureTarget::Queue && capture.db == ORIGIN_DB)
     }
 
     fn selectors(&self, user: u64) -> impl Iterator<Item = &Selector> {

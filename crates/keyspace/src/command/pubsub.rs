@@ -1,84 +1,87 @@
-//! Publishing from within the log (R18).
+//! Publishing from transactions and scripts, which run inside log entries (R18).
 
 use memchr::memchr2_iter;
-use quorate_data::{error::CommandError, number::parse_i64};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
 use quorate_script::Sha;
 
-use crate::{
-    command::{Command, context::WriteCtx, reply::Reply},
-    state::{
-        keyspace::Keyspace,
-        listeners::{Listeners, Named},
-    },
-};
+use crate::command::Command;
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::keyspace::Keyspace;
+use crate::state::subscribers::{SubscriberCount, SubscriberCounts};
 
 type Outcome = Result<(), CommandError>;
 
-/// `\0listeners kind name count [kind name count ...]`: how many listen to what, as the node knows that sends this before a command
-/// that may publish. Its kinds are `c` for channels, `p` for patterns and `s` for channels of shards.
+/// `\0listeners kind name count [kind name count ...]`: the subscriber counts that the gateway node knows. It sends this before a command
+/// that may publish. `kind` is `c` for a channel, `p` for a pattern and `s` for a shard channel.
 pub(super) fn listeners(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (all, rest) = ctx.args[1..].as_chunks::<3>();
     if !rest.is_empty() {
         return Err(CommandError::SYNTAX);
     }
-    let parse = |[kind, name, count]: &[&[u8]; 3]| -> Result<Named, CommandError> {
+    let parse = |[kind, name, count]: &[&[u8]; 3]| -> Result<SubscriberCount, CommandError> {
         let kind = *kind.first().ok_or(CommandError::SYNTAX)?;
-        Ok(Named { kind, name: (*name).into(), count: parse_i64(count).ok_or(CommandError::SYNTAX)? })
+        Ok(SubscriberCount {
+            kind,
+            name: (*name).into(),
+            count: parse_i64(count).ok_or(CommandError::SYNTAX)?,
+        })
     };
-    ctx.keyspace.listeners = Listeners::of_entry(all.iter().map(parse).collect::<Result<_, _>>()?);
+    ctx.keyspace.subscribers = SubscriberCounts::of_entry(all.iter().map(parse).collect::<Result<_, _>>()?);
     reply.ok();
     Ok(())
 }
 
-/// `PUBLISH channel message` within a transaction or a script. How many hear it differs from node to node, and the reply must
-/// be the same on all: it is what the entry says ([`listeners`]), or 0.
+/// `PUBLISH channel message` in a transaction or a script. Nodes know different subscriber counts, but all must give the same reply, so it
+/// is the count in the entry ([`listeners`]), or 0.
 pub(super) fn publish(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    say(ctx, false, reply)
+    publish_message(ctx, false, reply)
 }
 
-/// `SPUBLISH channel message`, likewise.
+/// `SPUBLISH channel message`, like [`publish`].
 pub(super) fn spublish(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    say(ctx, true, reply)
+    publish_message(ctx, true, reply)
 }
 
-fn say(ctx: &mut WriteCtx<'_>, sharded: bool, reply: &mut Reply<'_>) -> Outcome {
+fn publish_message(ctx: &mut WriteCtx<'_>, sharded: bool, reply: &mut Reply<'_>) -> Outcome {
     let (channel, message) = (ctx.arg(1), ctx.arg(2));
-    ctx.keyspace.gazette.message(channel, message, sharded);
-    reply.int(ctx.keyspace.listeners.of(channel, sharded));
+    ctx.keyspace.events.message(channel, message, sharded);
+    reply.int(ctx.keyspace.subscribers.receivers(channel, sharded));
     Ok(())
 }
 
 impl Keyspace {
-    /// Whether a command may ask, when it is carried out, how many listen to a channel: then `\0listeners` is to stand before
-    /// it. At a level that does not know that, no command does.
+    /// Whether a command may need subscriber counts when it runs, so that `\0listeners` must precede it. Always false at a cluster version
+    /// without `\0listeners`.
     #[must_use]
     pub fn may_publish(&self, command: &Command, args: &[&[u8]]) -> bool {
         if command.name == "once" {
-            let inner = crate::command::admission::behind_once(args)
+            let inner = crate::command::admission::once_inner(args)
                 .and_then(|line| Some((super::resolve(line).ok()?, line)));
             return inner
                 .is_some_and(|(command, line)| command.name != "once" && self.may_publish(command, line));
         }
-        let Some(what) = args.get(1).filter(|_| self.level().tells_listeners) else { return false };
+        let Some(what) = args.get(1).filter(|_| self.level().counts_subscribers) else { return false };
         match command.name {
             "publish" | "spublish" => true,
-            "eval" => names_publish(what),
+            "eval" => mentions_publish(what),
             "evalsha" => {
                 let source = Sha::parse(what).and_then(|sha| self.scripts.source(&sha));
-                source.is_some_and(|source| names_publish(&source))
+                source.is_some_and(|source| mentions_publish(&source))
             }
             "fcall" => {
                 let library = self.scripts.registered(&String::from_utf8_lossy(what));
-                library.is_some_and(|(library, ..)| names_publish(&library.code))
+                library.is_some_and(|(library, ..)| mentions_publish(&library.code))
             }
             _ => false,
         }
     }
 }
 
-/// Whether a script names the command.
-fn names_publish(source: &[u8]) -> bool {
-    // Its rarest letter.
+/// Whether a script's source contains "publish", in any case.
+fn mentions_publish(source: &[u8]) -> bool {
+    // Search for its rarest letter.
     let mut places = memchr2_iter(b'b', b'B', source).filter(|at| *at >= 2);
     places.any(|at| source.get(at - 2..at + 5).is_some_and(|word| word.eq_ignore_ascii_case(b"publish")))
 }

@@ -1,4 +1,4 @@
-//! Where a command writes its answer.
+//! [`Reply`]: the writer to which a command sends its reply.
 
 mod neutral;
 
@@ -10,32 +10,31 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::{
     Command,
-    meter::{Meter, Metered, Place},
+    meter::{CallContext, FinishedCommand, Meter},
 };
 
-/// What the elements of a reply may have, in bytes. What comes beyond it takes neither memory nor time.
+/// The maximum size of a reply's elements, in bytes. Anything beyond it is dropped, and costs neither memory nor time.
 const BYTES_MAX: usize = 1 << 30;
 
-/// What an element counts beside its bytes.
+/// The overhead counted for each element.
 const ELEMENT_BYTES: usize = 4;
 
-/// The reply of one command: bytes for the client that waits for it, and a hash for the running digest (R10).
+/// The reply of one command: bytes for the waiting client, and a hash for the running digest (R10).
 ///
-/// A replica that is not the origin of a command discards the bytes and keeps the hash. The hash covers the elements
-/// as the command meant them, so it is the same under RESP2 and RESP3, and whether the bytes are wanted or not.
-/// Commands therefore must not look at the protocol.
+/// Replicas other than the gateway node discard the bytes and keep the hash. The hash covers the logical elements, so it is the same under
+/// RESP2 and RESP3, and whether or not the bytes are kept. Commands therefore must not depend on the protocol.
 pub struct Reply<'a> {
     out: Option<Out<'a>>,
     hash: Option<u64>,
-    /// How much the elements may still have; `None`: as much as they like.
-    room: Option<usize>,
-    /// See [`Behaviour::hashes_kinds_of_errors`].
-    hashes_kinds_of_errors: bool,
+    /// The remaining size limit in bytes; `None` if unlimited.
+    bytes_left: Option<usize>,
+    /// See [`Behaviour::hashes_error_codes`].
+    hashes_error_codes: bool,
     meter: Option<&'a dyn Meter>,
     /// See [`Reply::refuse`].
     refused: Cell<bool>,
     /// See [`Reply::draft`].
-    is_cut: bool,
+    is_truncated: bool,
     /// See [`Reply::neutral`].
     is_neutral: bool,
 }
@@ -43,33 +42,33 @@ pub struct Reply<'a> {
 struct Out<'a> {
     buf: &'a mut Vec<u8>,
     protocol: Protocol,
-    /// Nothing is written behind this length of `buf`.
+    /// Writing stops once `buf` is longer than this.
     end: usize,
 }
 
-/// A place in a reply to which it can be rolled back.
+/// A position in a reply to which it can be rolled back.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark {
     len: usize,
     hash: Option<u64>,
-    room: Option<usize>,
+    bytes_left: Option<usize>,
 }
 
-/// Where the reply of a command begins that is noted.
+/// The start of a metered command: the meter's value, and the offset of the reply.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Begun {
+pub struct CommandStart {
     at: u64,
     from: usize,
 }
 
-/// Where an aggregate begins whose number of elements is told later.
+/// The start of an aggregate whose length is written later.
 #[derive(Debug)]
 #[must_use]
-pub struct Open {
+pub struct DeferredLength {
     at: usize,
 }
 
-/// What kind of element entered the hash, so that `:1` and `$1 1` differ.
+/// The element type that is mixed into the hash, so that `:1` and `$1 1` differ.
 #[derive(Clone, Copy)]
 #[repr(u64)]
 enum Element {
@@ -103,88 +102,89 @@ impl<'a> Reply<'a> {
         Self { out: Some(Out { buf, protocol, end: usize::MAX }), ..Reply::discard() }
     }
 
-    /// The same, where the commands that it replies to are noted.
+    /// Attaches a meter that observes the commands which write to this reply.
     #[must_use]
     pub fn metered(self, meter: Option<&'a dyn Meter>) -> Self {
         Self { meter, ..self }
     }
 
-    /// See [`Reply::metered`].
+    /// The meter that [`Reply::metered`] attached.
     #[must_use]
     pub fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
     }
 
-    /// A reply that nobody waits for.
+    /// A reply whose bytes are discarded.
     #[must_use]
     pub fn discard() -> Reply<'static> {
         Reply {
             out: None,
             hash: None,
-            room: Some(BYTES_MAX),
-            hashes_kinds_of_errors: false,
+            bytes_left: Some(BYTES_MAX),
+            hashes_error_codes: false,
             meter: None,
             refused: Cell::default(),
-            is_cut: false,
+            is_truncated: false,
             is_neutral: false,
         }
     }
 
-    /// Bounded or not, as the level says.
+    /// Removes the size limit at cluster versions that have none.
     pub(crate) fn bounded(self, level: &Behaviour) -> Self {
-        Self { room: self.room.filter(|_| level.bounds_replies), ..self }
+        Self { bytes_left: self.bytes_left.filter(|_| level.bounds_replies), ..self }
     }
 
-    /// Whether there was more than a reply may have: what is written is not whole.
+    /// Whether the reply exceeded the size limit. The written bytes are then incomplete.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.room == Some(0)
+    pub fn is_too_large(&self) -> bool {
+        self.bytes_left == Some(0)
     }
 
-    /// It stands for a reply that was written elsewhere, and [is over](Reply::is_over).
-    pub fn set_over(&mut self) {
-        self.room = Some(0);
+    /// Marks the reply as [too large](Reply::is_too_large), on behalf of one that was written elsewhere.
+    pub fn set_too_large(&mut self) {
+        self.bytes_left = Some(0);
     }
 
-    /// Only the beginning is written, about as many bytes as told. So it is known how large a reply will be before there is room for it.
+    /// Writes only about the first `bytes` bytes, and measures the rest. The caller learns the size of a reply before it reserves memory
+    /// for it.
     pub fn draft(&mut self, bytes: usize) {
         if let Some(out) = &mut self.out {
             out.end = out.buf.len().saturating_add(bytes);
         }
     }
 
-    /// Whether there was more than the draft has.
+    /// Whether the reply was longer than its [draft](Reply::draft).
     #[must_use]
-    pub fn is_cut(&self) -> bool {
-        self.is_cut
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
     }
 
-    /// About how many bytes the elements have that were not taken back.
+    /// The approximate size of the elements in bytes, excluding those that were rolled back.
     #[must_use]
     pub fn size(&self) -> usize {
-        BYTES_MAX - self.room.unwrap_or(BYTES_MAX)
+        BYTES_MAX - self.bytes_left.unwrap_or(BYTES_MAX)
     }
 
-    /// Whether anybody gets it.
-    pub(crate) fn is_wanted(&self) -> bool {
+    /// Whether the bytes are kept for a client.
+    pub(crate) fn has_client(&self) -> bool {
         self.out.is_some()
     }
 
-    /// Hashes what follows, beginning with `hash`.
+    /// Starts hashing the following elements, with `hash` as the seed.
     pub(crate) fn start_hash(&mut self, hash: u64, level: &Behaviour) {
-        self.hashes_kinds_of_errors = level.hashes_kinds_of_errors;
-        self.room = level.bounds_replies.then_some(BYTES_MAX);
+        self.hashes_error_codes = level.hashes_error_codes;
+        self.bytes_left = level.bounds_replies.then_some(BYTES_MAX);
         self.hash = Some(hash);
     }
 
-    /// What follows is written in another version of the protocol: HELLO answers in the new one.
+    /// Switches the protocol for the following elements. HELLO replies in the new protocol.
     pub fn set_protocol(&mut self, protocol: Protocol) {
         if let Some(out) = &mut self.out {
             out.protocol = protocol;
         }
     }
 
-    /// An answer that is encoded already. It does not enter the hash: only for what the session answers itself.
+    /// Writes encoded bytes. They are not hashed, so use this only for replies that the session generates itself.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.write(|w| w.raw(bytes));
     }
@@ -194,61 +194,77 @@ impl<'a> Reply<'a> {
         self.hash.unwrap_or_default()
     }
 
-    /// The present end of the reply.
+    /// The current end of the reply.
     #[must_use]
     pub fn mark(&self) -> Mark {
-        Mark { len: self.out.as_ref().map_or(0, |out| out.buf.len()), hash: self.hash, room: self.room }
+        Mark {
+            len: self.out.as_ref().map_or(0, |out| out.buf.len()),
+            hash: self.hash,
+            bytes_left: self.bytes_left,
+        }
     }
 
-    /// Notes that a command begins, whose reply follows.
+    /// Tells the meter that a command starts, whose reply follows.
     #[must_use]
-    pub fn begin(&self) -> Begun {
+    pub fn begin(&self) -> CommandStart {
         let at = self.meter.map_or(0, Meter::begin);
-        Begun { at, from: self.out.as_ref().map_or(0, |out| out.buf.len()) }
+        CommandStart { at, from: self.out.as_ref().map_or(0, |out| out.buf.len()) }
     }
 
-    /// Notes that it has ended.
-    pub fn end(&self, begun: Begun, command: &'static Command, args: &[&[u8]], place: Place, sleep_ms: u64) {
+    /// Tells the meter that the command has finished.
+    pub fn end(
+        &self,
+        begun: CommandStart,
+        command: &'static Command,
+        args: &[&[u8]],
+        context: CallContext,
+        sleep_ms: u64,
+    ) {
         let (Some(meter), Some(out)) = (self.meter, &self.out) else { return };
-        if self.is_cut && !self.is_over() {
-            // It will be carried out again.
+        if self.is_truncated && !self.is_too_large() {
+            // The draft was truncated, so the command will be executed again.
             return;
         }
         let error = out.buf.get(begun.from..).and_then(|written| written.strip_prefix(b"-"));
         let error = error.map(|text| text.trim_ascii_end());
         if let (true, Some(error)) = (self.refused.take(), error) {
-            return meter.rejected(Some(command), place, &String::from_utf8_lossy(error));
+            return meter.rejected(Some(command), context, &String::from_utf8_lossy(error));
         }
-        meter.end(&Metered { begun: begun.at, command, args, place, error, sleep_ms });
+        meter.end(&FinishedCommand { begun: begun.at, command, args, context, error, sleep_ms });
     }
 
-    /// The error for a command that is refused before it is carried out. A script may call one that does not exist.
-    pub(crate) fn reject(&mut self, command: Option<&'static Command>, place: Place, error: &CommandError) {
+    /// Writes the error of a command that is rejected before it runs. `command` is `None` if a script called an unknown one.
+    pub(crate) fn reject(
+        &mut self,
+        command: Option<&'static Command>,
+        context: CallContext,
+        error: &CommandError,
+    ) {
         self.error(error);
         if let Some(meter) = self.meter {
-            meter.rejected(command, place, error.text());
+            meter.rejected(command, context, error.text());
         }
     }
 
-    /// The error of a handler that finds out that its command is not to be carried out at all: as such it counts when it ends.
+    /// Writes the error of a handler that finds that its command must not run at all. The meter counts it as rejected, not failed.
     pub(crate) fn refuse(&mut self, error: &CommandError) {
         self.error(error);
         self.refused.set(true);
     }
 
-    /// Takes back everything written since `mark`.
+    /// Discards everything written since `mark`.
     pub fn rollback(&mut self, mark: Mark) {
         if let Some(out) = &mut self.out {
             out.buf.truncate(mark.len);
         }
         self.hash = mark.hash;
-        self.room = mark.room;
-        self.is_cut = false;
+        self.bytes_left = mark.bytes_left;
+        self.is_truncated = false;
     }
 
     /// A simple string: one line.
     pub fn simple(&mut self, line: &str) {
-        self.take_in(Element::Simple, line.as_bytes());
+        self.account(Element::Simple, line.as_bytes());
         self.write(|w| w.simple(line));
     }
 
@@ -259,14 +275,14 @@ impl<'a> Reply<'a> {
 
     /// An error.
     pub fn error(&mut self, error: &CommandError) {
-        let kind = error.text().split(' ').next().filter(|_| self.hashes_kinds_of_errors);
-        self.take_in(Element::Error, kind.unwrap_or(error.text()).as_bytes());
+        let kind = error.text().split(' ').next().filter(|_| self.hashes_error_codes);
+        self.account(Element::Error, kind.unwrap_or(error.text()).as_bytes());
         self.write(|w| w.error(error.text()));
     }
 
     /// An integer.
     pub fn int(&mut self, n: i64) {
-        self.take_in_number(Element::Int, n as u64);
+        self.account_number(Element::Int, n as u64);
         self.write(|w| w.int(n));
     }
 
@@ -277,55 +293,55 @@ impl<'a> Reply<'a> {
 
     /// A bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
-        self.take_in(Element::Bulk, bytes);
+        self.account(Element::Bulk, bytes);
         self.write(|w| w.bulk(bytes));
     }
 
-    /// Null where a string was asked for (`$-1` in RESP2).
+    /// A null in place of a string (`$-1` in RESP2).
     pub fn null(&mut self) {
-        self.take_in_number(Element::Null, 0);
+        self.account_number(Element::Null, 0);
         self.write(|w| w.null());
     }
 
-    /// Null where an array was asked for (`*-1` in RESP2).
+    /// A null in place of an array (`*-1` in RESP2).
     pub fn null_array(&mut self) {
-        self.take_in_number(Element::NullArray, 0);
+        self.account_number(Element::NullArray, 0);
         self.write_or(neutral::NULL_ARRAY, 0, |w| w.null_array());
     }
 
-    /// The head of an array of `n` elements, which follow.
+    /// The header of an array of `n` elements, which follow.
     pub fn array(&mut self, n: usize) {
-        self.take_in_number(Element::Array, n as u64);
-        self.expect(n);
+        self.account_number(Element::Array, n as u64);
+        self.expect_elements(n);
         self.write(|w| w.array(n));
     }
 
-    /// The head of a map of `n` pairs, which follow: 2`n` elements.
+    /// The header of a map of `n` pairs, which follow as 2`n` elements.
     pub fn map(&mut self, n: usize) {
-        self.take_in_number(Element::Map, n as u64);
-        self.expect(n);
+        self.account_number(Element::Map, n as u64);
+        self.expect_elements(n);
         self.write(|w| w.map(n));
     }
 
-    /// The head of a set of `n` elements, which follow.
+    /// The header of a set of `n` elements, which follow.
     pub fn set(&mut self, n: usize) {
-        self.take_in_number(Element::Set, n as u64);
+        self.account_number(Element::Set, n as u64);
         self.write(|w| w.set(n));
     }
 
-    /// The head of `n` pairs, each of which begins with [`Reply::pair`]: in RESP3 an array of arrays, in RESP2 an array of
-    /// 2`n` elements.
+    /// The header of `n` pairs, each of which starts with [`Reply::pair`]: an array of arrays in RESP3, a flat array of 2`n` elements in
+    /// RESP2.
     pub fn pairs(&mut self, n: usize) {
-        self.take_in_number(Element::Pairs, n as u64);
-        self.expect(n);
+        self.account_number(Element::Pairs, n as u64);
+        self.expect_elements(n);
         self.write_or(neutral::PAIRS, n, |w| {
             w.array(if w.protocol() == Protocol::Resp2 { 2 * n } else { n })
         });
     }
 
-    /// The beginning of one of [`Reply::pairs`]; its two elements follow.
+    /// Starts one of the [`Reply::pairs`]. Its two elements follow.
     pub fn pair(&mut self) {
-        self.take_in_number(Element::Pair, 0);
+        self.account_number(Element::Pair, 0);
         self.write_or(neutral::PAIR, 0, |w| {
             if w.protocol() == Protocol::Resp3 {
                 w.array(2);
@@ -333,32 +349,32 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// The beginning of an array, or of named things, whose number is told when all are there.
-    pub fn open(&mut self) -> Open {
-        Open { at: self.out.as_ref().map_or(0, |out| out.buf.len()) }
+    /// Starts an array or a map whose length is not known yet.
+    pub fn open(&mut self) -> DeferredLength {
+        DeferredLength { at: self.out.as_ref().map_or(0, |out| out.buf.len()) }
     }
 
     /// Makes an array of the `n` elements that were written since [`Reply::open`].
-    pub fn close_array(&mut self, open: Open, n: usize) {
-        self.take_in_number(Element::Closed, n as u64);
-        self.insert_head(open, |w| w.array(n));
+    pub fn close_array(&mut self, open: DeferredLength, n: usize) {
+        self.account_number(Element::Closed, n as u64);
+        self.insert_header(open, |w| w.array(n));
     }
 
-    /// Makes a map of the `n` things that were written since [`Reply::open`], each behind a [`Reply::name`]; in RESP2 an
-    /// array of arrays of two.
-    pub fn close_named(&mut self, open: Open, n: usize) {
-        self.take_in_number(Element::Closed, n as u64);
+    /// Makes a map of the `n` values that were written since [`Reply::open`], each after a [`Reply::name`]. In RESP2 it is an array of
+    /// two-element arrays.
+    pub fn close_named(&mut self, open: DeferredLength, n: usize) {
+        self.account_number(Element::Closed, n as u64);
         let is_neutral = self.is_neutral;
-        self.insert_head(open, |w| match w.protocol() {
+        self.insert_header(open, |w| match w.protocol() {
             _ if is_neutral => neutral::put(w, neutral::NAMED, n),
             Protocol::Resp2 => w.array(n),
             Protocol::Resp3 => w.map(n),
         });
     }
 
-    /// The name of a thing, which follows: see [`Reply::close_named`].
+    /// The map key of the value that follows: see [`Reply::close_named`].
     pub fn name(&mut self, name: &[u8]) {
-        self.take_in(Element::Named, name);
+        self.account(Element::Named, name);
         self.begin_name();
         self.write(|w| w.bulk(name));
     }
@@ -371,7 +387,7 @@ impl<'a> Reply<'a> {
         });
     }
 
-    fn insert_head(&mut self, open: Open, write: impl FnOnce(&mut Writer<'_>)) {
+    fn insert_header(&mut self, open: DeferredLength, write: impl FnOnce(&mut Writer<'_>)) {
         if let Some(out) = &mut self.out {
             let end = out.buf.len();
             write(&mut Writer::new(out.buf, out.protocol));
@@ -380,20 +396,20 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The head of an out-of-band message of `n` elements, which follow.
+    /// The header of a push message of `n` elements, which follow.
     pub fn push(&mut self, n: usize) {
-        self.take_in_number(Element::Push, n as u64);
+        self.account_number(Element::Push, n as u64);
         self.write(|w| w.push(n));
     }
 
-    /// What a script has written, as a hash: it belongs to the running digest, and nobody gets it.
-    pub(crate) fn written(&mut self, hash: u64) {
-        self.take_in_number(Element::Written, hash);
+    /// Mixes the hash of a script's writes into the running digest. The client does not see it.
+    pub(crate) fn hash_writes(&mut self, hash: u64) {
+        self.account_number(Element::Written, hash);
     }
 
-    /// Some text behind an attribute, which RESP2 does not have.
+    /// The reply of `DEBUG PROTOCOL attrib`: a string after an attribute, which RESP2 omits.
     pub(crate) fn example_attribute(&mut self) {
-        self.take_in(Element::Example, b"attribute");
+        self.account(Element::Example, b"attribute");
         self.write_or(neutral::ATTRIBUTE, 0, |w| {
             if w.protocol() == Protocol::Resp3 {
                 w.attribute(1);
@@ -406,9 +422,9 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// Some text behind an out-of-band message; an error in RESP2, which has none.
+    /// The reply of `DEBUG PROTOCOL push`: a string after a push message, or an error in RESP2.
     pub(crate) fn example_push(&mut self) {
-        self.take_in(Element::Example, b"push");
+        self.account(Element::Example, b"push");
         self.write_or(neutral::PUSH, 0, |w| match w.protocol() {
             Protocol::Resp2 => w.error("ERR RESP2 is not supported by this command"),
             Protocol::Resp3 => {
@@ -422,13 +438,13 @@ impl<'a> Reply<'a> {
 
     /// A floating point number.
     pub fn double(&mut self, x: f64) {
-        self.take_in_number(Element::Double, x.to_bits());
+        self.account_number(Element::Double, x.to_bits());
         self.write(|w| w.double(x));
     }
 
-    /// A floating point number with a text of its own, where Redis writes more digits than are needed.
+    /// A preformatted floating point number, for replies in which Redis writes more digits than needed.
     pub fn double_text(&mut self, text: &str) {
-        self.take_in(Element::DoubleText, text.as_bytes());
+        self.account(Element::DoubleText, text.as_bytes());
         self.write(|w| match w.protocol() {
             Protocol::Resp2 => w.bulk(text.as_bytes()),
             Protocol::Resp3 => w.raw(format!(",{text}\r\n").as_bytes()),
@@ -437,52 +453,54 @@ impl<'a> Reply<'a> {
 
     /// True or false (`:1`, `:0` in RESP2).
     pub fn boolean(&mut self, yes: bool) {
-        self.take_in_number(Element::Boolean, u64::from(yes));
+        self.account_number(Element::Boolean, u64::from(yes));
         self.write(|w| w.boolean(yes));
     }
 
     /// An integer of any size, in decimal (a string in RESP2).
     pub fn big_number(&mut self, decimal: &str) {
-        self.take_in(Element::BigNumber, decimal.as_bytes());
+        self.account(Element::BigNumber, decimal.as_bytes());
         self.write(|w| w.big_number(decimal));
     }
 
     /// Text with a format of three letters, such as `txt`.
     pub fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
-        self.take_in(Element::Verbatim, text);
+        self.account(Element::Verbatim, text);
         self.write(|w| w.verbatim(format, text));
     }
 
     fn write(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
-        if !self.is_over()
+        if !self.is_too_large()
             && let Some(out) = &mut self.out
         {
             if out.buf.len() > out.end {
-                self.is_cut = true;
+                self.is_truncated = true;
                 return;
             }
             write(&mut Writer::new(out.buf, out.protocol));
         }
     }
 
-    /// So many elements follow. If that is too much whatever they are, it is so from now on.
-    fn expect(&mut self, n: usize) {
-        self.room = self.room.map(|room| if n.saturating_mul(ELEMENT_BYTES) > room { 0 } else { room });
+    /// Announces `n` elements. If even empty ones would exceed the size limit, the reply is too large at once.
+    fn expect_elements(&mut self, n: usize) {
+        self.bytes_left = self
+            .bytes_left
+            .map(|bytes_left| if n.saturating_mul(ELEMENT_BYTES) > bytes_left { 0 } else { bytes_left });
     }
 
-    fn take_in(&mut self, element: Element, bytes: &[u8]) {
-        if let Some(room) = &mut self.room {
-            *room = room.saturating_sub(bytes.len() + ELEMENT_BYTES);
+    fn account(&mut self, element: Element, bytes: &[u8]) {
+        if let Some(bytes_left) = &mut self.bytes_left {
+            *bytes_left = bytes_left.saturating_sub(bytes.len() + ELEMENT_BYTES);
         }
-        if !self.is_over()
+        if !self.is_too_large()
             && let Some(hash) = &mut self.hash
         {
             *hash = xxh3_64_with_seed(bytes, hash.wrapping_add(element as u64));
         }
     }
 
-    fn take_in_number(&mut self, element: Element, n: u64) {
-        self.take_in(element, &n.to_le_bytes());
+    fn account_number(&mut self, element: Element, n: u64) {
+        self.account(element, &n.to_le_bytes());
     }
 }
 
@@ -491,37 +509,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_draft_tells_how_large_the_whole_is() {
+    fn a_draft_measures_the_whole_reply() {
         let mut out = b"before".to_vec();
         let mut reply = Reply::new(&mut out, Protocol::Resp3);
         let begin = reply.mark();
         reply.draft(100);
         reply.array(50);
         (0..50).for_each(|_| reply.bulk(&[b'x'; 60]));
-        assert!(reply.is_cut() && !reply.is_over());
+        assert!(reply.is_truncated() && !reply.is_too_large());
         assert!((3000..3500).contains(&reply.size()), "{}", reply.size());
         reply.rollback(begin);
-        assert!(!reply.is_cut());
+        assert!(!reply.is_truncated());
         assert_eq!(out, b"before");
 
-        // What fits is there already.
+        // An element that starts within the draft is written whole.
         let mut reply = Reply::new(&mut out, Protocol::Resp3);
         reply.draft(100);
         reply.bulk(&[b'x'; 200]);
-        assert!(!reply.is_cut());
+        assert!(!reply.is_truncated());
         assert_eq!(out.len(), 6 + 200 + 8);
     }
 
     #[test]
-    fn too_many_elements_are_too_much_before_the_first() {
+    fn an_oversized_array_is_rejected_at_its_header() {
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, Protocol::Resp2);
         reply.array(BYTES_MAX / ELEMENT_BYTES);
-        assert!(reply.is_over());
+        assert!(reply.is_too_large());
     }
 
     #[test]
-    fn texts_of_errors_may_be_bettered_from_level_6_on() {
+    fn only_the_error_code_is_hashed_from_level_6_on() {
         let hash = |level, text: &str| {
             let mut reply = Reply::discard();
             reply.start_hash(1, quorate_data::level::behaviour(level));

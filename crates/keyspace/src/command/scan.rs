@@ -1,36 +1,35 @@
-//! Cursors: what SCAN, HSCAN, SSCAN and ZSCAN have in common.
+//! Cursors and options for SCAN, HSCAN, SSCAN and ZSCAN.
 //!
-//! What is scanned stands in the order of hashes, and a cursor is a place in it. So a scan goes on where it was on any
-//! replica, after restarts and snapshots, and however much has come and gone meanwhile: whatever is there from the
-//! beginning to the end of a scan is found (R11).
+//! Elements are scanned in hash order, and a cursor is a position in that order. A scan therefore continues on any replica, after restarts
+//! and snapshots, and despite concurrent changes. It returns every element that exists from its start to its end (R11).
 
 use std::cell::Cell;
 
 use quorate_data::{
     error::CommandError,
-    glob::{Glob, TooHard},
+    glob::{Glob, TooComplex},
     level::Behaviour,
     number::parse_i64,
 };
 
 use crate::{command::reply::Reply, state::keyspace::Keyspace};
 
-/// Elements that a call looks at unless told otherwise.
+/// The default number of elements that one call examines.
 const COUNT_DEFAULT: usize = 10;
 
-/// A cursor is the hash's top 52 bits, plus one: clients that keep cursors as doubles lose nothing.
+/// A cursor is the top 52 bits of the hash, plus one, so that clients that store cursors as doubles lose nothing.
 const CURSOR_SHIFT: u32 = 12;
 
-/// Where a scan goes on. Judged before the key is looked up, as in Redis; the options are judged after it.
+/// The position at which a scan continues. As in Redis, it is validated before the key is looked up, and the options after.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor(
-    /// 0, or one more than the position to go on at.
+    /// 0, or the position plus one.
     u64,
 );
 
 impl Cursor {
-    /// A cursor as Redis reads it, by the rules of C's `strtoul`: nothing at all is 0, and a sign is allowed, so that -1
-    /// is the greatest number. Nothing has a position there: such a scan finds nothing and is at its end.
+    /// Parses a cursor as Redis does, with the rules of C's `strtoul`: an empty string is 0, and a sign is allowed, so -1 is the largest
+    /// number. No element has that position, so such a scan is empty and complete.
     pub(super) fn parse(text: &[u8]) -> Result<Self, CommandError> {
         const INVALID: CommandError = CommandError::fixed("ERR invalid cursor");
         let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -48,31 +47,30 @@ impl Cursor {
         Ok(Self(if negative { number.wrapping_neg() } else { number }))
     }
 
-    /// The hash to go on at; `None` if there is none so great.
+    /// The hash at which to continue; `None` if the cursor is beyond all hashes.
     fn first_hash(self) -> Option<u64> {
         self.0.saturating_sub(1).checked_mul(1 << CURSOR_SHIFT)
     }
 }
 
 impl Keyspace {
-    /// The cursor of SCAN at a key: all shards of a cluster have one order of keys.
+    /// The SCAN cursor at a key. All shards of a cluster order keys the same way.
     #[must_use]
     pub fn cursor_of(&self, key: &[u8]) -> u64 {
         (self.hash(key) >> CURSOR_SHIFT) + 1
     }
 }
 
-/// What a scan looks at and what it wants.
+/// The COUNT and MATCH options.
 pub(super) struct ScanOptions<'a> {
     count: usize,
     pattern: Option<Glob<'a>>,
-    /// The pattern was too hard for something.
+    /// Matching an element exceeded the glob work limit.
     is_too_hard: Cell<bool>,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads `[MATCH pattern] [COUNT count]`. `other` is asked about any other option and its value, and says whether it
-    /// is one.
+    /// Parses `[MATCH pattern] [COUNT count]`. `other` gets every other option with its value, and returns whether it is valid.
     pub(super) fn parse(
         args: &[&'a [u8]],
         mut other: impl FnMut(&'a [u8], &'a [u8]) -> bool,
@@ -93,12 +91,12 @@ impl<'a> ScanOptions<'a> {
         if rest.is_empty() { Ok(options) } else { Err(CommandError::SYNTAX) }
     }
 
-    /// The options of a scan of a value's members, which has no others.
+    /// Parses the options of a member scan, which has only MATCH and COUNT.
     pub(super) fn of_members(args: &[&'a [u8]]) -> Result<Self, CommandError> {
         Self::parse(args, |_, _| false)
     }
 
-    /// The same where `only_names` may stand among them, and whether it does not.
+    /// Like `of_members`, with the flag `only_names` (NOVALUES or NOSCORES). Also returns true if the flag is absent.
     pub(super) fn of_pairs(
         mut args: &[&'a [u8]],
         only_names: &[u8],
@@ -115,62 +113,62 @@ impl<'a> ScanOptions<'a> {
     }
 
     /// Whether the pattern matches.
-    pub(super) fn wants(&self, name: &[u8]) -> bool {
+    pub(super) fn matches(&self, name: &[u8]) -> bool {
         let Some(pattern) = &self.pattern else { return true };
         !self.is_too_hard.get()
-            && pattern.matches(name).unwrap_or_else(|TooHard| {
+            && pattern.matches(name).unwrap_or_else(|TooComplex| {
                 self.is_too_hard.set(true);
                 false
             })
     }
 
-    /// What was found, unless it could not be told what is wanted.
-    fn judged<T>(&self, portion: Portion<T>) -> Result<Portion<T>, CommandError> {
-        if self.is_too_hard.get() { Err(TooHard.into()) } else { Ok(portion) }
+    /// Returns the page, or an error if matching exceeded the work limit.
+    fn check_work_limit<T>(&self, page: Page<T>) -> Result<Page<T>, CommandError> {
+        if self.is_too_hard.get() { Err(TooComplex.into()) } else { Ok(page) }
     }
 
-    /// Those of `all` that are wanted: of a small value, which is scanned at once, whatever the cursor and the count.
-    pub(super) fn whole<T>(
+    /// Scans a small value in one call, regardless of the cursor and the count.
+    pub(super) fn single_page<T>(
         &self,
         all: impl Iterator<Item = T>,
         wanted: impl Fn(&T) -> bool,
-    ) -> Result<Portion<T>, CommandError> {
-        self.judged(Portion { found: all.filter(wanted).collect(), next: Cursor(0) })
+    ) -> Result<Page<T>, CommandError> {
+        self.check_work_limit(Page { found: all.filter(wanted).collect(), next: Cursor(0) })
     }
 
-    /// The next portion. `from` gives everything from a hash on, in the order of hashes.
-    pub(super) fn portion<T, I: Iterator<Item = (u64, T)>>(
+    /// The next page. `from` iterates from a given hash on, in hash order.
+    pub(super) fn page<T, I: Iterator<Item = (u64, T)>>(
         &self,
         cursor: Cursor,
         from: impl FnOnce(u64) -> I,
         wanted: impl Fn(&T) -> bool,
-    ) -> Result<Portion<T>, CommandError> {
-        let mut portion = Portion { found: Vec::new(), next: Cursor(0) };
+    ) -> Result<Page<T>, CommandError> {
+        let mut page = Page { found: Vec::new(), next: Cursor(0) };
         let mut position = None;
         for (looked_at, (hash, item)) in cursor.first_hash().map(from).into_iter().flatten().enumerate() {
-            // What shares a position stays together, lest a cursor between skip some of it.
+            // Elements that share a position stay in one page, because a cursor cannot point between them.
             if looked_at >= self.count && position != Some(hash >> CURSOR_SHIFT) {
-                portion.next = Cursor((hash >> CURSOR_SHIFT) + 1);
+                page.next = Cursor((hash >> CURSOR_SHIFT) + 1);
                 break;
             }
             position = Some(hash >> CURSOR_SHIFT);
             if wanted(&item) {
-                portion.found.push(item);
+                page.found.push(item);
             }
         }
-        self.judged(portion)
+        self.check_work_limit(page)
     }
 }
 
-/// What a call has found, and where the next one goes on.
+/// The result of one call: the elements, and the next cursor.
 #[derive(Debug)]
-pub(super) struct Portion<T> {
+pub(super) struct Page<T> {
     found: Vec<T>,
     next: Cursor,
 }
 
-impl<T> Portion<T> {
-    /// Writes the cursor and an array of `width` elements for each that was found; `put` writes them.
+impl<T> Page<T> {
+    /// Writes the cursor and an array with `width` entries per element, which `put` writes.
     pub(super) fn reply(self, reply: &mut Reply<'_>, width: usize, mut put: impl FnMut(&mut Reply<'_>, T)) {
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(self.next.0).as_bytes());
@@ -181,8 +179,8 @@ impl<T> Portion<T> {
     }
 }
 
-/// Answers a scan of a key that does not exist.
-pub(super) fn reply_nothing(reply: &mut Reply<'_>) {
+/// Replies to a scan of a missing key.
+pub(super) fn reply_empty(reply: &mut Reply<'_>) {
     reply.array(2);
     reply.bulk(b"0");
     reply.array(0);
@@ -192,17 +190,17 @@ pub(super) fn reply_nothing(reply: &mut Reply<'_>) {
 mod tests {
     use super::*;
 
-    /// All portions of `hashes`, with a name each; `between` may change them after each portion.
+    /// Scans `hashes` to the end and returns all pages. `between` may change them after each page.
     fn scan(hashes: &mut Vec<u64>, count: &[u8], mut between: impl FnMut(&mut Vec<u64>)) -> Vec<Vec<u64>> {
         let options = ScanOptions::of_members(&[b"COUNT", count]).unwrap();
-        let (mut cursor, mut portions) = (Cursor(0), Vec::new());
+        let (mut cursor, mut pages) = (Cursor(0), Vec::new());
         loop {
             let from = |hash| hashes.iter().map(|&h| (h, h)).skip_while(move |(h, _)| *h < hash);
-            let portion = options.portion(cursor, from, |_| true).unwrap();
-            portions.push(portion.found);
-            cursor = portion.next;
+            let page = options.page(cursor, from, |_| true).unwrap();
+            pages.push(page.found);
+            cursor = page.next;
             if cursor.0 == 0 {
-                return portions;
+                return pages;
             }
             between(hashes);
         }
@@ -211,9 +209,9 @@ mod tests {
     #[test]
     fn every_element_comes_once() {
         let mut hashes: Vec<u64> = (0..25).map(|n| n << 40).collect();
-        let portions = scan(&mut hashes, b"10", |_| ());
-        assert_eq!(portions.iter().map(Vec::len).collect::<Vec<_>>(), [10, 10, 5]);
-        assert_eq!(portions.concat(), hashes);
+        let pages = scan(&mut hashes, b"10", |_| ());
+        assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [10, 10, 5]);
+        assert_eq!(pages.concat(), hashes);
         assert_eq!(scan(&mut Vec::new(), b"10", |_| ()), [[0; 0]]);
     }
 
@@ -230,14 +228,14 @@ mod tests {
     fn what_is_there_throughout_is_found() {
         let mut hashes: Vec<u64> = (0..1000).map(|n| n << 30).collect();
         let mut n = 0;
-        let portions = scan(&mut hashes, b"7", |hashes| {
-            // Every odd one goes, some that are new come.
+        let pages = scan(&mut hashes, b"7", |hashes| {
+            // Remove some odd elements and add a new one.
             n += 1;
             hashes.retain(|hash| (hash >> 30) % 2 == 0 || (hash >> 30) % 100 != n % 100);
             hashes.push((n << 33) | (1 << 14));
             hashes.sort_unstable();
         });
-        let found = portions.concat();
+        let found = pages.concat();
         for hash in (0..1000).step_by(2).map(|n| n << 30) {
             assert_eq!(found.iter().filter(|found| **found == hash).count(), 1);
         }
@@ -255,7 +253,7 @@ mod tests {
             assert_eq!(cursor(text), None, "{text:?}");
         }
         let options = ScanOptions::of_members(&[]).unwrap();
-        let portion = options.portion(Cursor(u64::MAX), |_| [(0, 0)].into_iter(), |_| true).unwrap();
-        assert_eq!((portion.found.len(), portion.next.0), (0, 0));
+        let page = options.page(Cursor(u64::MAX), |_| [(0, 0)].into_iter(), |_| true).unwrap();
+        assert_eq!((page.found.len(), page.next.0), (0, 0));
     }
 }

@@ -1,25 +1,24 @@
-//! EVAL and its kin, SCRIPT.
+//! EVAL, its variants, and SCRIPT. Also executes the commands that scripts and functions call.
 
-use quorate_data::{error::CommandError, number::parse_i64, random::Random};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::random::Random;
+use quorate_inject::{Bug, is_injected};
 use quorate_resp::Protocol;
-use quorate_script::{Code, FLAGS, Failed, Job, Lines, Run, SOURCE_BYTES_MAX, Sha, Shared};
+use quorate_script::{
+    Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, Sha, SharedState,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{
-    command::{
-        self, Command, Flags, Handler,
-        admission::{NOT_FROM_SCRIPTS, Route},
-        asked,
-        containment::{INTERNAL_ERROR, contain, panic_if_injected},
-        context::{ReadCtx, WriteCtx},
-        execute::reject,
-        meter::{Meter, Place},
-        reply::Reply,
-        results, shebang,
-    },
-    state::keyspace::Keyspace,
-};
+use super::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected};
+use super::{node_queries, script_results};
+use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::execute::reject;
+use crate::command::meter::{CallContext, Meter};
+use crate::command::reply::Reply;
+use crate::command::{self, Command, Flags, Handler, shebang};
+use crate::state::keyspace::Keyspace;
 
 type Outcome = Result<(), CommandError>;
 
@@ -38,7 +37,7 @@ pub(super) fn eval(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `EVALSHA sha1 numkeys [key ...] [arg ...]`
 pub(super) fn evalsha(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    eval_known(ctx, false, reply)
+    eval_sha(ctx, false, reply)
 }
 
 /// `EVAL_RO script numkeys [key ...] [arg ...]`
@@ -48,7 +47,7 @@ pub(super) fn eval_ro(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
 
 /// `EVALSHA_RO sha1 numkeys [key ...] [arg ...]`
 pub(super) fn evalsha_ro(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    eval_known(ctx, true, reply)
+    eval_sha(ctx, true, reply)
 }
 
 fn eval_source(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> Outcome {
@@ -58,28 +57,26 @@ fn eval_source(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -
     let script = Script::new(source, sha)?;
     if !is_known {
         script.compile(ctx.keyspace)?;
-        ctx.keyspace.ask_first_shard();
-        if ctx.keyspace.has_strayed() {
+        ctx.keyspace.reroute_for_script();
+        if ctx.keyspace.has_rerouted() {
             return Err(NOSCRIPT);
         }
-        ctx.keyspace.remember_script(script.code.sha, source, false);
-    } else if ctx.keyspace.level().keeps_used_scripts {
-        ctx.keyspace.scripts.note_use(&script.code.sha);
+        ctx.keyspace.cache_script(script.code.sha, source, false);
+    } else {
+        ctx.keyspace.note_script_use(&script.code.sha);
     }
     script.run(ctx, keys, args, read_only, reply);
     Ok(())
 }
 
-fn eval_known(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> Outcome {
+fn eval_sha(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> Outcome {
     let sha = Sha::parse(ctx.arg(1)).ok_or(NOSCRIPT)?;
     let (keys, args) = keys_and_args(ctx.args, CommandError::NOT_AN_INTEGER)?;
     let Some(source) = ctx.keyspace.scripts.source(&sha) else {
-        ctx.keyspace.ask_first_shard();
+        ctx.keyspace.reroute_for_script();
         return Err(NOSCRIPT);
     };
-    if ctx.keyspace.level().keeps_used_scripts {
-        ctx.keyspace.scripts.note_use(&sha);
-    }
+    ctx.keyspace.note_script_use(&sha);
     Script::new(&source, sha)?.run(ctx, keys, args, read_only, reply);
     Ok(())
 }
@@ -101,33 +98,33 @@ pub(super) fn keys_and_args<'a>(
 /// A script about to run.
 struct Script<'a> {
     code: Code<'a>,
-    promises: Promises,
+    declared_flags: ScriptFlags,
 }
 
-/// What a script or a function promises, and hence may do.
+/// The flags that a script or a function declares.
 #[derive(Clone, Copy)]
-pub(super) struct Promises {
-    /// It writes nothing.
+pub(super) struct ScriptFlags {
+    /// `no-writes`: it writes nothing.
     pub(super) no_writes: bool,
-    /// It may run when memory is short.
+    /// `allow-oom`: it may run when out of memory.
     pub(super) allow_oom: bool,
-    /// It has said nothing: it runs, and its first command that needs memory is refused when there is none.
-    pub(super) is_silent: bool,
+    /// The script has no shebang. It may start when out of memory, but its first `denyoom` command is then rejected.
+    pub(super) lacks_shebang: bool,
 }
 
-impl Promises {
-    /// By the flags that it has given; `None`: it could not give any.
+impl ScriptFlags {
+    /// From the declared flags; `None` for a script without a shebang.
     pub(super) fn of(flags: Option<&[String]>) -> Self {
         let has = |wanted: &str| flags.is_some_and(|flags| flags.iter().any(|flag| flag == wanted));
-        Self { no_writes: has("no-writes"), allow_oom: has("allow-oom"), is_silent: flags.is_none() }
+        Self { no_writes: has("no-writes"), allow_oom: has("allow-oom"), lacks_shebang: flags.is_none() }
     }
 
-    /// Judges before anything has run.
+    /// Rejects the script before it runs if the leader is out of memory and the flags do not allow that.
     fn check_memory(self, keyspace: &Keyspace) -> Outcome {
         const OOM: CommandError = CommandError::fixed(
             "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
         );
-        let may_run = self.no_writes || self.allow_oom || self.is_silent;
+        let may_run = self.no_writes || self.allow_oom || self.lacks_shebang;
         if keyspace.memory_short && !may_run { Err(OOM) } else { Ok(()) }
     }
 }
@@ -137,20 +134,20 @@ impl<'a> Script<'a> {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(TOO_LARGE);
         }
-        let (text, promises) = if is_silent(source) {
-            (source, Promises::of(None))
+        let (text, declared_flags) = if lacks_shebang(source) {
+            (source, ScriptFlags::of(None))
         } else {
             let (text, flags) = shebang::of_script(source, &FLAGS)?;
-            (text, Promises::of(Some(&flags)))
+            (text, ScriptFlags::of(Some(&flags)))
         };
-        Ok(Self { code: Code { sha, text, is_library: false }, promises })
+        Ok(Self { code: Code { sha, text, is_library: false }, declared_flags })
     }
 
     fn compile(&self, keyspace: &Keyspace) -> Outcome {
         let mut interpreter = keyspace.scripts.take_interpreter(keyspace.level());
         let compiled = interpreter.compile(&self.code, keyspace.settings.script_memory_max);
-        keyspace.scripts.give_back(interpreter);
-        compiled.map_err(not_compiled)
+        keyspace.scripts.return_interpreter(interpreter);
+        compiled.map_err(compile_error)
     }
 
     fn run(
@@ -161,14 +158,15 @@ impl<'a> Script<'a> {
         read_only: bool,
         reply: &mut Reply<'_>,
     ) {
-        let name = |failed: &Failed| failure(failed, &self.code.sha.to_string());
-        let job = Job { function: None, keys, args };
-        let promises = Promises { no_writes: read_only || self.promises.no_writes, ..self.promises };
-        run(ctx, &self.code, &job, promises, reply, &name, &not_compiled);
+        let name = |failed: &ScriptError| failure(failed, &self.code.sha.to_string());
+        let job = Invocation { function: None, keys, args };
+        let declared_flags =
+            ScriptFlags { no_writes: read_only || self.declared_flags.no_writes, ..self.declared_flags };
+        run(ctx, &self.code, &job, declared_flags, reply, &name, &compile_error);
     }
 }
 
-fn not_compiled(message: String) -> CommandError {
+fn compile_error(message: String) -> CommandError {
     CommandError::new(format!("ERR Error compiling script (new function): {message}"))
 }
 
@@ -176,26 +174,26 @@ fn not_compiled(message: String) -> CommandError {
 pub(super) fn run(
     ctx: &mut WriteCtx<'_>,
     code: &Code<'_>,
-    job: &Job<'_>,
-    promises: Promises,
+    job: &Invocation<'_>,
+    declared_flags: ScriptFlags,
     reply: &mut Reply<'_>,
-    failed: &dyn Fn(&Failed) -> CommandError,
+    failed: &dyn Fn(&ScriptError) -> CommandError,
     not_compiled: &dyn Fn(String) -> CommandError,
 ) {
-    if let Err(error) = promises.check_memory(ctx.keyspace) {
+    if let Err(error) = declared_flags.check_memory(ctx.keyspace) {
         return reply.refuse(&error);
     }
     let mut interpreter = ctx.keyspace.scripts.take_interpreter(ctx.keyspace.level());
-    let mut lines = reply.is_wanted().then(Lines::default);
+    let mut lines = reply.has_client().then(LogBuffer::default);
     ctx.keyspace.scripts.running = true;
-    let mut calls = Calls::new(ctx, promises, reply.meter());
+    let mut calls = ScriptCalls::new(ctx, declared_flags, reply.meter());
     let run = calls.run();
-    let mut call = |args: &[&[u8]], shared: &Shared, out: &mut Vec<u8>| calls.call(args, shared, out);
+    let mut call = |args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>| calls.call(args, shared, out);
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
         match result {
             Ok((value, resp3)) => {
                 let mark = reply.mark();
-                let put = results::to_reply(value, resp3, reply);
+                let put = script_results::to_reply(value, resp3, reply);
                 return put.inspect_err(|_| reply.rollback(mark));
             }
             Err(error) => reply.error(&failed(&error)),
@@ -207,19 +205,19 @@ pub(super) fn run(
     }
     let (sleep_ms, written) = (calls.sleep_ms, calls.written);
     ctx.sleep(sleep_ms);
-    if ctx.keyspace.level().hashes_what_scripts_write {
-        reply.written(written);
+    if ctx.keyspace.level().hashes_script_writes {
+        reply.hash_writes(written);
     }
     ctx.keyspace.scripts.running = false;
-    ctx.keyspace.scripts.give_back(interpreter);
+    ctx.keyspace.scripts.return_interpreter(interpreter);
     if let Some(mut lines) = lines.filter(|lines| !lines.is_empty()) {
         ctx.keyspace.scripts.lines.append(&mut lines);
     }
 }
 
-/// The error of a script, which says where it was raised.
-pub(super) fn failure(failed: &Failed, name: &str) -> CommandError {
-    match &failed.place {
+/// The error of a failed script, with the source line that raised it.
+pub(super) fn failure(failed: &ScriptError, name: &str) -> CommandError {
+    match &failed.location {
         Some((source, line)) => {
             CommandError::new(format!("{} script: {name}, on {source}:{line}.", failed.text))
         }
@@ -227,18 +225,18 @@ pub(super) fn failure(failed: &Failed, name: &str) -> CommandError {
     }
 }
 
-/// Whether a script says nothing of itself.
-pub(super) fn is_silent(source: &[u8]) -> bool {
+/// Whether a script has no shebang, and therefore declares no flags.
+pub(super) fn lacks_shebang(source: &[u8]) -> bool {
     !source.starts_with(b"#!")
 }
 
-/// Whether the first line of a script says that it does not write.
-pub(super) fn promises_no_writes(source: &[u8]) -> bool {
+/// Whether a script's shebang declares `no-writes`.
+pub(super) fn declares_no_writes(source: &[u8]) -> bool {
     shebang::of_script(source, &FLAGS).is_ok_and(|(_, flags)| flags.iter().any(|flag| flag == "no-writes"))
 }
 
-/// What a script is told of a command line that names no command, or has the wrong arity.
-fn not_resolved(error: &CommandError) -> CommandError {
+/// The error that a script gets for an unknown command or a wrong arity.
+fn lookup_error(error: &CommandError) -> CommandError {
     if error.text().starts_with("ERR wrong number of arguments") {
         CommandError::fixed("ERR Wrong number of args calling Redis command from script")
     } else if error.text().starts_with("ERR unknown") {
@@ -248,34 +246,38 @@ fn not_resolved(error: &CommandError) -> CommandError {
     }
 }
 
-/// Carries out what a script calls.
-pub(super) struct Calls<'a> {
+/// Executes the commands that a script calls.
+pub(super) struct ScriptCalls<'a> {
     keyspace: &'a mut Keyspace,
     db: usize,
     seed: u64,
-    /// Calls so far: each has random numbers of its own.
+    /// The number of calls so far. Each call gets its own random seed.
     count: u64,
     read_only: bool,
-    /// Memory is short, and what needs more is refused, unless the script has written something already.
+    /// Out of memory: `denyoom` commands are rejected, unless the script has already written.
     denies_oom: bool,
-    /// What runs can be undone, and must not look up everything.
-    can_undo: bool,
-    /// There are too few replicas for writes; of scripts that have said what they do, the session knows before they run.
+    /// The script runs with rollback enabled, and is rerouted if it needs keys that are locked or in other shards.
+    can_roll_back: bool,
+    /// `min-replicas-to-write` is not met. The session rejects scripts with declared flags before they run.
     denies_writes: bool,
-    /// How long every replica is to stand still afterwards (DEBUG SLEEP).
+    /// How long every replica must sleep afterwards (DEBUG SLEEP).
     sleep_ms: u64,
-    /// A hash of all commands that write.
+    /// A hash of all write commands so far.
     written: u64,
-    /// Where the calls are noted.
+    /// Observes the calls.
     meter: Option<&'a dyn Meter>,
 }
 
-impl<'a> Calls<'a> {
-    pub(super) fn new(ctx: &'a mut WriteCtx<'_>, promises: Promises, meter: Option<&'a dyn Meter>) -> Self {
+impl<'a> ScriptCalls<'a> {
+    pub(super) fn new(
+        ctx: &'a mut WriteCtx<'_>,
+        declared_flags: ScriptFlags,
+        meter: Option<&'a dyn Meter>,
+    ) -> Self {
         let (db, seed) = (ctx.db(), ctx.random().next_u64());
-        let denies_oom = ctx.keyspace.memory_short && !promises.allow_oom;
-        let denies_writes = ctx.keyspace.few_replicas && promises.is_silent;
-        let read_only = promises.no_writes;
+        let denies_oom = ctx.keyspace.memory_short && !declared_flags.allow_oom;
+        let denies_writes = ctx.keyspace.few_replicas && declared_flags.lacks_shebang;
+        let read_only = declared_flags.no_writes;
         let can_undo = ctx.keyspace.can_undo();
         let keyspace = &mut *ctx.keyspace;
         Self {
@@ -285,7 +287,7 @@ impl<'a> Calls<'a> {
             count: 0,
             read_only,
             denies_oom,
-            can_undo,
+            can_roll_back: can_undo,
             denies_writes,
             sleep_ms: 0,
             written: 0,
@@ -293,55 +295,65 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// What a run gets.
-    pub(super) fn run(&self) -> Run {
+    /// The seed and the limits for the interpreter.
+    pub(super) fn run(&self) -> RunOptions {
         let rules = &self.keyspace.settings;
-        Run { seed: self.seed, steps: rules.script_steps_max, memory: rules.script_memory_max }
+        RunOptions { seed: self.seed, steps: rules.script_steps_max, memory: rules.script_memory_max }
     }
 
-    /// Appends the encoded reply to one command.
-    pub(super) fn call(&mut self, args: &[&[u8]], shared: &Shared, out: &mut Vec<u8>) {
+    /// Executes one command and appends its encoded reply.
+    pub(super) fn call(&mut self, args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>) {
         let protocol = if shared.resp.get() == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut reply = Reply::new(out, protocol).bounded(self.keyspace.level()).metered(self.meter);
-        if shared.asks.get() {
-            return self.answer_whether(args, &mut reply);
+        if shared.is_acl_check.get() {
+            return self.acl_check_cmd(args, &mut reply);
         }
         match self.keyspace.real_name(args) {
             Ok(None) => self.call_by_real_name(args, &mut reply),
             Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
-            Err(_) => reply.reject(None, Place::Script, &UNKNOWN_COMMAND),
+            Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
+        }
+        if self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted) {
+            shared.abandon();
         }
     }
 
     fn call_by_real_name(&mut self, args: &[&[u8]], reply: &mut Reply<'_>) {
         let command = match command::resolve_at(self.keyspace.level(), args) {
             Ok(command) => command,
-            Err(error) => return reply.reject(command::named(args), Place::Script, &not_resolved(&error)),
+            Err(error) => {
+                return reply.reject(command::named(args), CallContext::Script, &lookup_error(&error));
+            }
         };
         let admitted = self.keyspace.admit_command(self.keyspace.caller, Route::Script, command, args);
-        if let Err(refusal) = admitted.and_then(|()| Ok(self.check_promises(command, args)?)) {
-            return reject(&refusal, command, args, Place::Script, reply);
+        if let Err(refusal) = admitted.and_then(|()| Ok(self.check_flags(command, args)?)) {
+            return reject(&refusal, command, args, CallContext::Script, reply);
+        }
+        if self.keyspace.write_set.is_some() && !self.keyspace.admit_speculative_call(command, self.db, args)
+        {
+            // No client sees this error.
+            return reply.error(&INTERNAL_ERROR);
         }
         if let Some(meter) = self.meter {
             meter.called(self.db, command, args);
         }
-        if !is_planted(Bug::ScriptNotTracked) {
-            self.keyspace.note_read(self.db, command, args, reply);
+        if !is_injected(Bug::ScriptNotTracked) {
+            self.keyspace.track_read(self.db, command, args, reply);
         }
         let (begun, slept) = (reply.begin(), self.sleep_ms);
-        self.carry_out(command, args, reply);
-        reply.end(begun, command, args, Place::Script, self.sleep_ms - slept);
+        self.execute(command, args, reply);
+        reply.end(begun, command, args, CallContext::Script, self.sleep_ms - slept);
     }
 
-    /// Refuses what this run of the script may not do, although the command is admitted.
-    fn check_promises(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {
-        if !(self.can_undo || self.read_only || self.denies_writes || self.denies_oom) {
+    /// Rejects an admitted command that this run of the script may not execute.
+    fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {
+        if !(self.can_roll_back || self.read_only || self.denies_writes || self.denies_oom) {
             return Ok(());
         }
-        if self.can_undo && self.keyspace.goes_astray(command, args) {
+        if self.can_roll_back && self.keyspace.must_reroute(command, args) {
             return Err(CommandError::fixed("ERR a script has looked up a key that is not here, or not now"));
         }
-        // As in Redis: what is told to others counts as written.
+        // As in Redis, publishing counts as a write.
         if self.read_only && (command.is_write() || command.flags.contains(Flags::MAY_REPLICATE)) {
             return Err(CommandError::fixed("ERR Write commands are not allowed from read-only scripts."));
         }
@@ -354,21 +366,22 @@ impl<'a> Calls<'a> {
         Ok(())
     }
 
-    /// `redis.acl_check_cmd`: 1 or 0.
-    fn answer_whether(&self, args: &[&[u8]], reply: &mut Reply<'_>) {
+    /// Replies to `redis.acl_check_cmd` with 1 or 0.
+    fn acl_check_cmd(&self, args: &[&[u8]], reply: &mut Reply<'_>) {
         match command::named(args) {
             Some(command) => {
                 let caller = self.keyspace.caller;
-                let may = command.takes(args.len()) && self.keyspace.judge(caller, command, args).is_ok();
+                let may = command.accepts_arg_count(args.len())
+                    && self.keyspace.check_acl(caller, command, args).is_ok();
                 reply.int(may.into());
             }
             None => reply.error(&CommandError::fixed("ERR Invalid command passed to redis.acl_check_cmd()")),
         }
     }
 
-    fn carry_out(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>) {
+    fn execute(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>) {
         self.count += 1;
-        // It cannot be stopped in the middle of what it writes.
+        // Once a script has written, running out of memory must not stop it halfway.
         self.denies_oom &= !command.flags.contains(Flags::WRITE);
         if command.is_write() {
             self.written = args.iter().fold(self.written, |hash, arg| xxh3_64_with_seed(arg, hash));
@@ -378,7 +391,7 @@ impl<'a> Calls<'a> {
         self.keyspace.end_leases_for(command, self.db, args);
         let mark = reply.mark();
         let run = || match command.handler {
-            Handler::Write(handler) | Handler::Aside(handler) => {
+            Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
                 let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
                 let result = ctx.call(handler, reply);
                 panic_if_injected(ctx.arg(1));
@@ -387,13 +400,17 @@ impl<'a> Calls<'a> {
             }
             Handler::Read(handler)
             | Handler::Connection(handler)
-            | Handler::ReadOrWait { read: handler, .. } => {
+            | Handler::ReadOrBlock { read: handler, .. } => {
                 let now_ms = self.keyspace.time_ms();
                 handler(&ReadCtx::new(self.keyspace, self.db, args, now_ms, seed), reply)
             }
             Handler::Session | Handler::Container => {
                 let now_ms = self.keyspace.time_ms();
-                asked::answer(command, &ReadCtx::new(self.keyspace, self.db, args, now_ms, seed), reply);
+                node_queries::execute(
+                    command,
+                    &ReadCtx::new(self.keyspace, self.db, args, now_ms, seed),
+                    reply,
+                );
                 Ok(())
             }
         };
@@ -420,7 +437,7 @@ pub(super) fn script_load(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outc
     let code = ctx.arg(2);
     let script = Script::new(code, Sha::of(code))?;
     script.compile(ctx.keyspace)?;
-    ctx.keyspace.remember_script(script.code.sha, code, true);
+    ctx.keyspace.cache_script(script.code.sha, code, true);
     reply.bulk(script.code.sha.to_string().as_bytes());
     Ok(())
 }
@@ -441,7 +458,7 @@ pub(super) fn script_flush(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Out
     if ctx.args.len() > 3 || ctx.args.len() == 3 && !is_flush_mode(ctx.arg(2)) {
         return Err(CommandError::fixed("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
-    ctx.keyspace.forget_scripts();
+    ctx.keyspace.flush_scripts();
     reply.ok();
     Ok(())
 }
@@ -451,8 +468,8 @@ pub(super) fn is_flush_mode(word: &[u8]) -> bool {
     word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async")
 }
 
-/// `SCRIPT KILL`, `FUNCTION KILL`: whoever carries out a command finds no script running. One that takes too long ends by itself,
-/// at the same step on every node.
+/// `SCRIPT KILL`, `FUNCTION KILL`: no script can be running while this command executes. A long script stops by itself, at the same
+/// instruction on every node.
 pub(super) fn kill(_: &ReadCtx<'_>, _: &mut Reply<'_>) -> Outcome {
     Err(NOT_BUSY)
 }
@@ -477,7 +494,7 @@ pub(super) fn script_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     )
 }
 
-/// Lines of help.
+/// Writes the lines of a HELP reply.
 pub(super) fn help(reply: &mut Reply<'_>, lines: &[&str]) -> Outcome {
     reply.array(lines.len());
     lines.iter().for_each(|line| reply.simple(line));

@@ -1,29 +1,20 @@
 //! Commands on sets.
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    random::Random,
-    rules::Rules,
-    types::{
-        hashed::Entry,
-        sample::sample,
-        set::{Member, Set, difference, intersection, union},
-    },
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::random::Random;
+use quorate_data::types::hashed::Entry;
+use quorate_data::types::sample::sample;
+use quorate_data::types::set::{Member, Set, difference, intersection, union};
 
-use super::{
-    members::moving_deadline,
-    picks::{Count, Picks},
-    scan::{self, Cursor, ScanOptions},
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use super::member_ttl::expiry_after_move;
+use super::random_members::{Count, Picks};
+use super::scan::{self, Cursor, ScanOptions};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 type Outcome = Result<(), CommandError>;
 
@@ -46,7 +37,7 @@ pub(super) fn sadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }),
     };
     if added > 0 {
-        ctx.notify(Events::SET, "sadd", key);
+        ctx.notify(NotifyFlags::SET, "sadd", key);
     }
     reply.count(added);
     Ok(())
@@ -62,7 +53,7 @@ pub(super) fn srem(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         && let Some(set) = ctx.modify_set(key)?
     {
         removed = members.iter().filter(|member| set.remove(&rules, member)).count();
-        ctx.notify(Events::SET, "srem", key);
+        ctx.notify(NotifyFlags::SET, "srem", key);
         ctx.delete_if_empty(key);
     }
     reply.count(removed);
@@ -73,7 +64,7 @@ pub(super) fn srem(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 pub(super) fn smove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (source, destination, member, rules) = (ctx.arg(1), ctx.arg(2), ctx.arg(3), ctx.rules());
     let found = ctx.get_set(source)?.map(|set| set.contains(&rules, member));
-    // Without a source, the type of the destination does not matter.
+    // If the source is missing, the type of the destination is not checked.
     if found.is_some() {
         ctx.get_set(destination)?;
     }
@@ -85,17 +76,17 @@ pub(super) fn smove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Moves a member that is in the source; both are sets.
-fn move_member(ctx: &mut WriteCtx<'_>, rules: &Rules) -> Outcome {
+/// Moves a member that is in the source. The types of both keys are checked already.
+fn move_member(ctx: &mut WriteCtx<'_>, rules: &EncodingRules) -> Outcome {
     let (source, destination, member) = (ctx.arg(1), ctx.arg(2), ctx.arg(3));
-    if let Some(deadline) = moving_deadline(ctx, member) {
-        ctx.run(&[b"SREM", source, member]);
-        ctx.run(&[b"SADDEX", destination, b"PXAT", deadline.as_bytes(), b"MEMBERS", b"1", member]);
+    if let Some(deadline) = expiry_after_move(ctx, member) {
+        ctx.run_part(&[b"SREM", source, member]);
+        ctx.run_part(&[b"SADDEX", destination, b"PXAT", deadline.as_bytes(), b"MEMBERS", b"1", member]);
         return Ok(());
     }
     if let Some(set) = ctx.modify_set(source)? {
         set.remove(rules, member);
-        ctx.notify(Events::SET, "srem", source);
+        ctx.notify(NotifyFlags::SET, "srem", source);
         ctx.delete_if_empty(source);
     }
     match ctx.get_set(destination)? {
@@ -109,7 +100,7 @@ fn move_member(ctx: &mut WriteCtx<'_>, rules: &Rules) -> Outcome {
             ctx.modify_set(destination)?.map(|set| set.add(rules, member));
         }
     }
-    ctx.notify(Events::SET, "sadd", destination);
+    ctx.notify(NotifyFlags::SET, "sadd", destination);
     Ok(())
 }
 
@@ -175,7 +166,7 @@ pub(super) fn spop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     };
     if count.is_some_and(|count| count >= set.len()) {
         reply_set(set, reply);
-        ctx.notify(Events::SET, "spop", key);
+        ctx.notify(NotifyFlags::SET, "spop", key);
         ctx.delete(key);
         return Ok(());
     }
@@ -185,7 +176,7 @@ pub(super) fn spop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
     set.at(&positions).for_each(|member| reply_member(member, reply));
     if !positions.is_empty() {
-        ctx.notify(Events::SET, "spop", key);
+        ctx.notify(NotifyFlags::SET, "spop", key);
     }
     remove_at(ctx, key, &positions)
 }
@@ -225,17 +216,17 @@ pub(super) fn srandmember(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 fn reply_picks(set: &Set, picks: Picks, random: &mut Random, reply: &mut Reply<'_>) {
     match picks {
-        Picks::Different(count) => {
+        Picks::Distinct(count) => {
             let positions = sample(random, set.len(), count);
             reply.array(positions.len());
             set.at(&positions).for_each(|member| reply_member(member, reply));
         }
         Picks::Repeated(count) => {
             reply.array(count);
-            // Finding a place in a small set takes time in proportion to it.
+            // Indexing a small set takes linear time, so collect it once.
             let small: Option<Vec<_>> = set.as_hashed().is_none().then(|| set.iter().collect());
             for _ in 0..count {
-                if reply.is_over() {
+                if reply.is_too_large() {
                     return;
                 }
                 let position = random.below(set.len() as u64) as usize;
@@ -248,14 +239,14 @@ fn reply_picks(set: &Set, picks: Picks, random: &mut Random, reply: &mut Reply<'
     }
 }
 
-/// The sets that keys hold; `None` is a key that does not exist.
+/// The sets at these keys; `None` for a missing key.
 macro_rules! sets_of {
     ($ctx:expr, $keys:expr) => {
         $keys.iter().map(|key| $ctx.get_set(key)).collect::<Result<Vec<Option<&Set>>, _>>()
     };
 }
 
-/// All of them, if every one exists.
+/// The sets, or `None` if any key is missing.
 fn all_exist<'a>(sets: &[Option<&'a Set>]) -> Option<Vec<&'a Set>> {
     sets.iter().copied().collect()
 }
@@ -348,7 +339,7 @@ pub(super) fn sdiffstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
     Ok(())
 }
 
-/// Stores a set under the first argument, and nothing if it is empty. The other arguments were read.
+/// Stores a set at the first argument, or deletes that key if the set is empty. The other keys count as read.
 fn store(ctx: &mut WriteCtx<'_>, event: &'static str, set: Set, reply: &mut Reply<'_>) {
     for key in &ctx.args[2..] {
         ctx.count_as_read(key);
@@ -358,7 +349,7 @@ fn store(ctx: &mut WriteCtx<'_>, event: &'static str, set: Set, reply: &mut Repl
         ctx.delete(ctx.arg(1));
     } else {
         ctx.set(ctx.arg(1), set, Expiry::Clear);
-        ctx.notify(Events::SET, event, ctx.arg(1));
+        ctx.notify(NotifyFlags::SET, event, ctx.arg(1));
     }
 }
 
@@ -366,19 +357,20 @@ fn store(ctx: &mut WriteCtx<'_>, event: &'static str, set: Set, reply: &mut Repl
 pub(super) fn sscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let cursor = Cursor::parse(ctx.arg(2))?;
     let Some(set) = ctx.get_set(ctx.arg(1))? else {
-        scan::reply_nothing(reply);
+        scan::reply_empty(reply);
         return Ok(());
     };
     let options = ScanOptions::of_members(ctx.args.get(3..).unwrap_or_default())?;
     match set.as_hashed() {
         None => {
-            let portion = options.whole(set.iter(), |member| options.wants(member.bytes(&mut [0; _])))?;
-            portion.reply(reply, 1, |reply, member| reply_member(member, reply));
+            let page =
+                options.single_page(set.iter(), |member| options.matches(member.bytes(&mut [0; _])))?;
+            page.reply(reply, 1, |reply, member| reply_member(member, reply));
         }
         Some(hashed) => {
-            let wanted = |entry: &&Entry| options.wants(entry.key());
-            let portion = options.portion(cursor, |hash| hashed.iter_from_hash(hash), wanted)?;
-            portion.reply(reply, 1, |reply, entry| reply.bulk(entry.key()));
+            let wanted = |entry: &&Entry| options.matches(entry.key());
+            let page = options.page(cursor, |hash| hashed.iter_from_hash(hash), wanted)?;
+            page.reply(reply, 1, |reply, entry| reply.bulk(entry.key()));
         }
     }
     Ok(())

@@ -2,35 +2,35 @@
 
 use quorate_data::error::CommandError;
 
-/// A source and what its first line says.
+/// A source with its parsed shebang line.
 pub(super) struct Shebang<'a> {
-    /// What follows, with the line end of the first line, so that errors name the right lines.
+    /// The rest of the source. It starts with the newline of the shebang, so that errors have the right line numbers.
     pub(super) rest: &'a [u8],
-    /// The engine, and whatever else stands there.
+    /// The engine, followed by the options.
     words: Vec<String>,
 }
 
-/// Why there is none.
+/// Why a source has no valid shebang.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoShebang {
+pub(super) enum ShebangError {
     /// It does not begin with `#!`.
     Missing,
-    /// It has no end, or quotes that have none.
+    /// The line or a quotation is not terminated.
     Malformed,
 }
 
 impl<'a> Shebang<'a> {
-    /// Of a source.
-    pub(super) fn of(source: &'a [u8]) -> Result<Self, NoShebang> {
+    /// Parses the first line of a source.
+    pub(super) fn of(source: &'a [u8]) -> Result<Self, ShebangError> {
         if !source.starts_with(b"#!") {
-            return Err(NoShebang::Missing);
+            return Err(ShebangError::Missing);
         }
-        let end = source.iter().position(|byte| *byte == b'\n').ok_or(NoShebang::Malformed)?;
+        let end = source.iter().position(|byte| *byte == b'\n').ok_or(ShebangError::Malformed)?;
         let line = String::from_utf8_lossy(&source[..end]);
-        Ok(Self { rest: &source[end..], words: words(&line).ok_or(NoShebang::Malformed)? })
+        Ok(Self { rest: &source[end..], words: words(&line).ok_or(ShebangError::Malformed)? })
     }
 
-    /// With `#!`.
+    /// The first word, including `#!`.
     pub(super) fn engine_word(&self) -> &str {
         &self.words[0]
     }
@@ -40,13 +40,13 @@ impl<'a> Shebang<'a> {
         &self.words[0][2..]
     }
 
-    /// What follows it.
+    /// The words after the engine.
     pub(super) fn options(&self) -> &[String] {
         &self.words[1..]
     }
 }
 
-/// The words of a line. One may stand in quotes.
+/// Splits a line into words, which may be quoted.
 fn words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut chars = line.chars().peekable();
@@ -76,18 +76,18 @@ fn words(line: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// What the first line of a script promises; a script needs none.
+/// Returns the body of a script and the flags in its shebang, which is optional.
 ///
 /// # Errors
-/// If it makes no sense.
+/// If the shebang is invalid.
 pub(super) fn of_script<'a>(
     source: &'a [u8],
     known: &[&str],
 ) -> Result<(&'a [u8], Vec<String>), CommandError> {
     let shebang = match Shebang::of(source) {
         Ok(shebang) => shebang,
-        Err(NoShebang::Missing) => return Ok((source, Vec::new())),
-        Err(NoShebang::Malformed) => return Err(CommandError::fixed("ERR Invalid script shebang")),
+        Err(ShebangError::Missing) => return Ok((source, Vec::new())),
+        Err(ShebangError::Malformed) => return Err(CommandError::fixed("ERR Invalid script shebang")),
     };
     if shebang.engine() != "lua" {
         let engine = shebang.engine_word();

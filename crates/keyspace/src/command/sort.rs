@@ -2,25 +2,21 @@
 
 mod pattern;
 
-use std::{borrow::Cow, cmp::Ordering};
+use std::borrow::Cow;
+use std::cmp::Ordering;
 
-use quorate_data::{
-    error::CommandError,
-    number::{parse_f64, parse_i64},
-    rules::Rules,
-    types::list::List,
-    value::Value,
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::{parse_f64, parse_i64};
+use quorate_data::types::list::List;
+use quorate_data::value::Value;
 
 use self::pattern::Pattern;
 use super::sorted_sets::{number_as_c, text};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 type Outcome = Result<(), CommandError>;
 
@@ -31,10 +27,10 @@ const BY_DENIED: CommandError =
 const GET_DENIED: CommandError =
     CommandError::fixed("ERR GET option of SORT denied due to insufficient ACL permissions.");
 
-/// What the arguments behind the key say.
+/// The options of SORT.
 struct Options<'a> {
     by: Option<Pattern<'a>>,
-    /// `BY` a constant: the order stays as it is.
+    /// `BY` a constant pattern: skip sorting.
     unsorted: bool,
     get: Vec<Pattern<'a>>,
     descending: bool,
@@ -45,7 +41,7 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    /// `reads_all`: whoever sorts may read all keys, as the patterns of BY and GET ask for.
+    /// `reads_all`: the user may read all keys, which BY and GET patterns require.
     fn parse(args: &[&'a [u8]], may_store: bool, reads_all: bool) -> Result<Self, CommandError> {
         let mut options = Self {
             by: None,
@@ -86,7 +82,7 @@ impl<'a> Options<'a> {
                     if !reads_all && !pattern.is_constant() {
                         return Err(BY_DENIED);
                     }
-                    // Once said, it holds, whatever another BY says.
+                    // A constant BY disables sorting even if another BY follows.
                     options.unsorted |= pattern.is_constant();
                     options.by = Some(pattern);
                     after
@@ -103,23 +99,23 @@ impl<'a> Options<'a> {
     }
 }
 
-/// The state as one of the two contexts shows it.
+/// Read access to keys, from either a read or a write context.
 struct View<'v> {
     get: &'v dyn Fn(&[u8]) -> Option<&'v Value>,
-    rules: Rules,
+    rules: EncodingRules,
     in_script: bool,
 }
 
-/// What an element is ordered by.
+/// The sort key of an element.
 enum Weight {
     Number(f64),
-    /// Nothing if there is no such key.
+    /// `None` if the BY key is missing.
     Text(Option<Vec<u8>>),
     /// The element itself.
     Own,
 }
 
-/// The elements of a sort, sorted and cut.
+/// The elements at `key`, sorted and limited.
 fn sorted<'v>(
     view: &View<'v>,
     key: &[u8],
@@ -135,7 +131,7 @@ fn sorted<'v>(
     };
     let is_set = matches!(value, Some(Value::Set(_)));
     if options.unsorted && is_set && (options.store.is_some() || view.in_script) {
-        // What is stored or a script sees must follow from the members alone, in Redis too.
+        // As in Redis, a stored result or one that a script sees must depend only on the members.
         (options.unsorted, options.alpha, options.by) = (false, true, None);
     }
     if !options.unsorted {
@@ -175,7 +171,7 @@ fn sort<'v>(
     Ok(all.into_iter().map(|(_, element)| element).collect())
 }
 
-/// The order of ALPHA. For a client, Redis compares strings of C, which a NUL ends; for a list, all bytes.
+/// The ALPHA order. Redis compares C strings, which end at a NUL, for a reply, and all bytes for STORE.
 fn collate(a: &[u8], b: &[u8], to_store: bool) -> Ordering {
     if to_store {
         return a.cmp(b);
@@ -199,7 +195,7 @@ fn weigh(view: &View<'_>, element: &[u8], options: &Options<'_>) -> Result<Weigh
     }
 }
 
-/// What is answered for an element, or stored: itself, or what the GET patterns find.
+/// Calls `put` with the output for each element: the element itself, or the result of each GET pattern.
 fn each_output(
     view: &View<'_>,
     elements: &[Bytes<'_>],
@@ -241,7 +237,7 @@ pub(super) fn sort_any(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     } else {
         list.encode_for_growth(ctx.rules().list_limit, &[]);
         ctx.set(destination, list, Expiry::Clear);
-        ctx.notify(Events::LIST, "sortstore", destination);
+        ctx.notify(NotifyFlags::LIST, "sortstore", destination);
     }
     Ok(())
 }
@@ -255,17 +251,18 @@ pub(super) fn sort_ro(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Where the key behind STORE is: the last one.
+/// The index of the key after the last STORE.
 pub(super) fn store_position(args: &[&[u8]]) -> Option<usize> {
     find_store(args, 2)
 }
 
-/// The same, but for keys that are called as an option is: see [`Behaviour::finds_keys_as_commands_do`](quorate_data::level::Behaviour).
-pub(super) fn store_position_before(args: &[&[u8]]) -> Option<usize> {
+/// Like `store_position`, for cluster versions that can mistake the destination key for an option: see
+/// [`Behaviour::finds_keys_as_commands_do`](quorate_data::level::Behaviour).
+pub(super) fn legacy_store_position(args: &[&[u8]]) -> Option<usize> {
     find_store(args, 1)
 }
 
-/// `step`: how far it is from STORE to what is looked at next.
+/// `step` is the distance from STORE to the next argument that is examined.
 fn find_store(args: &[&[u8]], step: usize) -> Option<usize> {
     let (mut i, mut found) = (2, None);
     while let Some(arg) = args.get(i) {

@@ -3,24 +3,27 @@
 mod add;
 mod bounds;
 mod combine;
-mod moving;
-mod pick;
 mod pop;
+pub(crate) mod random;
 mod range;
 mod source;
+pub(crate) mod transfer;
 
-use quorate_data::{error::CommandError, types::sorted_set::SortedSet};
+use quorate_data::error::CommandError;
+use quorate_data::types::sorted_set::SortedSet;
 
-pub(super) use self::{
-    add::*, bounds::number_as_c, combine::*, moving::*, pick::*, pop::*, range::*, source::text,
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::news::Events,
-};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+
+pub(super) use self::add::*;
+pub(super) use self::bounds::number_as_c;
+pub(super) use self::combine::*;
+pub(super) use self::pop::*;
+pub(super) use self::range::*;
+pub(super) use self::source::text;
+pub(super) use random::*;
+pub(super) use transfer::*;
 
 type Outcome = Result<(), CommandError>;
 
@@ -32,7 +35,7 @@ pub(super) fn zrem(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let mut removed = 0;
     if has_one && let Some(set) = ctx.modify_sorted_set(key)? {
         removed = members.iter().filter(|member| set.remove(&rules, member)).count();
-        ctx.notify(Events::SORTED_SET, "zrem", key);
+        ctx.notify(NotifyFlags::SORTED_SET, "zrem", key);
         ctx.delete_if_empty(key);
     }
     reply.count(removed);
@@ -105,7 +108,7 @@ fn reply_score(reply: &mut Reply<'_>, score: Option<f64>) {
     }
 }
 
-/// An array of members, or of members with their scores.
+/// Writes an array of members, with or without scores.
 fn reply_pairs<'a>(
     reply: &mut Reply<'_>,
     pairs: impl ExactSizeIterator<Item = (&'a [u8], f64)>,
@@ -114,7 +117,7 @@ fn reply_pairs<'a>(
     if with_scores {
         reply.pairs(pairs.len());
         for (member, score) in pairs {
-            if reply.is_over() {
+            if reply.is_too_large() {
                 return;
             }
             reply.pair();
@@ -124,7 +127,7 @@ fn reply_pairs<'a>(
     } else {
         reply.array(pairs.len());
         for (member, _) in pairs {
-            if reply.is_over() {
+            if reply.is_too_large() {
                 return;
             }
             reply.bulk(member);

@@ -1,4 +1,6 @@
-//! Commands on streams: entries. Reading, groups, claiming and `XINFO` have files of their own.
+//! Stream commands that add, trim, delete and list entries. The submodules have blocking reads (`read`), consumer groups (`groups`,
+//! `claim`, `delete`), `XINFO` (`info`), idempotent producers (`producers`), durable subscribers (`subscribe`) and change data capture
+//! (`config`).
 
 pub(super) mod claim;
 pub(super) mod config;
@@ -11,50 +13,46 @@ pub(super) mod subscribe;
 
 use std::borrow::Cow;
 
-use quorate_data::{
-    error::CommandError,
-    level::Behaviour,
-    number::parse_i64,
-    rules::Rules,
-    types::stream::{ENTRY_BYTES_MAX, Entry, Removable, Stream, StreamId, Trim, TrimTo, WantedId},
-    value::Value,
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_data::number::parse_i64;
+use quorate_data::types::stream::{
+    ENTRY_BYTES_MAX, Entry, Removable, RequestedId, Stream, StreamId, Trim, TrimTo,
 };
+use quorate_data::value::Value;
 
-use self::{delete::Mode, producers::Producer};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use self::delete::Mode;
+use self::producers::Producer;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 type Outcome = Result<(), CommandError>;
 
 const INVALID_ID: CommandError =
     CommandError::fixed("ERR Invalid stream ID specified as stream command argument");
 
-/// A name in an error, up to a NUL, where it ends for Redis.
-fn shown(name: &[u8]) -> Cow<'_, str> {
+/// A name for an error message. As in Redis, it ends at a NUL.
+fn error_name(name: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(name.split(|&byte| byte == 0).next().unwrap_or_default())
 }
 
-/// An integer among the arguments.
 fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
-/// An id that says which entry.
+/// Parses an entry id. `-` and `+` are not accepted.
 fn exact_id(text: &[u8]) -> Result<StreamId, CommandError> {
     StreamId::parse(text, 0).ok_or(INVALID_ID)
 }
 
-/// Exact ids.
 fn exact_ids(texts: &[&[u8]]) -> Result<Vec<StreamId>, CommandError> {
     texts.iter().map(|text| exact_id(text)).collect()
 }
 
-/// An id, or `-` or `+`. Without a number among the entries of the millisecond it is `missing_seq`.
+/// Parses an id, `-` or `+`. An id without a sequence number gets `missing_seq`.
 fn any_id(text: &[u8], missing_seq: u64) -> Result<StreamId, CommandError> {
     match text {
         b"-" => Ok(StreamId::MIN),
@@ -63,7 +61,7 @@ fn any_id(text: &[u8], missing_seq: u64) -> Result<StreamId, CommandError> {
     }
 }
 
-/// Where an interval starts: behind the id, if a `(` stands before it.
+/// Parses the start of an interval. A leading `(` excludes the id.
 fn interval_start(text: &[u8]) -> Result<StreamId, CommandError> {
     const INVALID: CommandError = CommandError::fixed("ERR invalid start ID for the interval");
     match text {
@@ -72,7 +70,7 @@ fn interval_start(text: &[u8]) -> Result<StreamId, CommandError> {
     }
 }
 
-/// Where an interval ends: before the id, if a `(` stands before it.
+/// Parses the end of an interval. A leading `(` excludes the id.
 fn interval_end(text: &[u8]) -> Result<StreamId, CommandError> {
     const INVALID: CommandError = CommandError::fixed("ERR invalid end ID for the interval");
     match text {
@@ -83,12 +81,11 @@ fn interval_end(text: &[u8]) -> Result<StreamId, CommandError> {
     }
 }
 
-/// An id in a reply.
 fn reply_id(reply: &mut Reply<'_>, id: StreamId) {
     id.with_text(|text| reply.bulk(text));
 }
 
-/// An entry in a reply: its id and its fields and values.
+/// Writes an entry: its id, then its fields and values.
 fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     reply.array(2);
     reply_id(reply, entry.id);
@@ -103,7 +100,7 @@ fn reply_pairs(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     }
 }
 
-/// An array of up to `count` entries.
+/// Writes an array of up to `count` entries.
 fn reply_entries<'a>(reply: &mut Reply<'_>, entries: impl Iterator<Item = Entry<'a>>, count: usize) {
     let open = reply.open();
     let mut found = 0;
@@ -114,19 +111,24 @@ fn reply_entries<'a>(reply: &mut Reply<'_>, entries: impl Iterator<Item = Entry<
     reply.close_array(open, found);
 }
 
-/// What `XADD` and `XTRIM` have in common.
+/// The options of `XADD` and `XTRIM`.
 struct TrimArgs<'a> {
     trim: Option<Trim>,
     mode: Option<Mode>,
     producer: Option<Producer<'a>>,
     no_mkstream: bool,
-    id: WantedId,
-    /// The first argument behind.
+    id: RequestedId,
+    /// The index of the first argument after the options and the id.
     rest: usize,
 }
 
 impl<'a> TrimArgs<'a> {
-    fn parse(args: &[&'a [u8]], adds: bool, rules: &Rules, level: &Behaviour) -> Result<Self, CommandError> {
+    fn parse(
+        args: &[&'a [u8]],
+        adds: bool,
+        rules: &EncodingRules,
+        level: &Behaviour,
+    ) -> Result<Self, CommandError> {
         const TWO_STRATEGIES: CommandError = CommandError::fixed(
             "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
         );
@@ -136,7 +138,7 @@ impl<'a> TrimArgs<'a> {
             mode: None,
             producer: None,
             no_mkstream: false,
-            id: WantedId::Next,
+            id: RequestedId::Next,
             rest: args.len(),
         };
         let mut i = 2;
@@ -145,7 +147,7 @@ impl<'a> TrimArgs<'a> {
             let more = args.len() - 1 - i;
             let is = |word: &str| option.eq_ignore_ascii_case(word.as_bytes());
             let takes_producer =
-                adds && level.knows_once && (level.follows_redis_8_8 || parsed.producer.is_none());
+                adds && level.supports_once && (level.follows_redis_8_8 || parsed.producer.is_none());
             if adds && option == b"*" {
                 parsed.rest = i + 1;
                 break;
@@ -165,7 +167,7 @@ impl<'a> TrimArgs<'a> {
                 }
             } else if adds && is("nomkstream") {
                 parsed.no_mkstream = true;
-            } else if level.knows_once && parsed.mode.is_none() && Mode::parse(option).is_some() {
+            } else if level.supports_once && parsed.mode.is_none() && Mode::parse(option).is_some() {
                 parsed.mode = Mode::parse(option);
             } else if takes_producer && (is("idmpauto") && more > 0 || is("idmp") && more > 1) {
                 let producer = Producer { name: args[i + 1], number: is("idmp").then(|| args[i + 2]) };
@@ -175,7 +177,7 @@ impl<'a> TrimArgs<'a> {
                 i += 1 + usize::from(producer.number.is_some());
                 parsed.producer = Some(producer);
             } else if adds {
-                parsed.id = StreamId::parse_wanted(option).ok_or(INVALID_ID)?;
+                parsed.id = StreamId::parse_requested(option).ok_or(INVALID_ID)?;
                 if level.follows_redis_8_8 && parsed.producer.is_some() {
                     return Err(Producer::explicit_id());
                 }
@@ -196,13 +198,13 @@ fn max_len(text: &[u8]) -> Result<TrimTo, CommandError> {
     u64::try_from(integer(text)?).map(TrimTo::Len).map_err(|_| NEGATIVE)
 }
 
-/// The trimming that the options ask for, if they fit each other.
+/// Validates the trim options and combines them.
 fn trim(
     to: Option<TrimTo>,
     approximate: bool,
     limit: Option<i64>,
     adds: bool,
-    rules: &Rules,
+    rules: &EncodingRules,
 ) -> Result<Option<Trim>, CommandError> {
     const LIMIT_OF_NOTHING: CommandError =
         CommandError::fixed("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy");
@@ -240,7 +242,7 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
         return Err(CommandError::wrong_arity("xadd"));
     }
-    if args.id == WantedId::Exactly(StreamId::MIN) {
+    if args.id == RequestedId::Exactly(StreamId::MIN) {
         return Err(ZERO);
     }
     let old = ctx.get_stream(key)?;
@@ -260,10 +262,10 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             message.record(stream, id, now_ms);
         }
         let trimmed =
-            args.trim.is_some_and(|trim| trim_now(stream, &trim, args.mode, LOOKED_AT_MAX, level) > 0);
-        stream.keep_to_config(now_ms) || trimmed
+            args.trim.is_some_and(|trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level) > 0);
+        stream.apply_retention(now_ms) || trimmed
     };
-    // Its type is known: no need to look it up once more.
+    // The type is checked already, so skip the extra lookup of `modify_stream`.
     let is_trimmed = match ctx.modify(key).map(Value::as_stream_mut).transpose()? {
         Some(stream) => add(stream),
         None => {
@@ -273,19 +275,19 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             is_trimmed
         }
     };
-    ctx.notify(Events::STREAM, "xadd", key);
+    ctx.notify(NotifyFlags::STREAM, "xadd", key);
     if is_trimmed {
-        ctx.notify(Events::STREAM, "xtrim", key);
+        ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }
     reply_id(reply, id);
     Ok(())
 }
 
-/// The ACKED trim of an XADD skips at most this many pending entries (at level 6 it looks at this many entries), so that a stalled group
-/// does not slow down every XADD without bound. XTRIM has no such limit.
-const LOOKED_AT_MAX: u64 = 10_000;
+/// The ACKED trim of an XADD skips at most this many pending entries (at cluster version 6 it examines this many entries), so that a
+/// stalled group does not slow down every XADD without bound. XTRIM has no such limit.
+const EXAMINED_MAX: u64 = 10_000;
 
-/// Which entries a trim may remove, if it has to look at each of them.
+/// Which entries a trim may remove, if it must examine each of them.
 fn removable(mode: Option<Mode>, skipped_max: u64, level: &Behaviour) -> Option<Removable> {
     match mode.filter(|_| level.follows_redis_8_8)? {
         Mode::KeepRef => None,
@@ -294,7 +296,7 @@ fn removable(mode: Option<Mode>, skipped_max: u64, level: &Behaviour) -> Option<
     }
 }
 
-/// Trims, and returns the number of removed entries. From level 6 on, subscribers learn what they have missed.
+/// Trims, and returns the number of removed entries. From cluster version 6 on, subscribers learn what they have missed.
 fn trim_now(
     stream: &mut Stream,
     trim: &Trim,
@@ -316,20 +318,20 @@ fn trim_now(
             stream.delete(&ids) as u64
         }
         Some(Mode::DelRef) => {
-            let gone = stream.trim_and_note(trim);
+            let gone = stream.trim_and_record(trim);
             if gone > 0 {
                 stream.forget_trimmed();
             }
             gone
         }
-        _ if level.knows_once => stream.trim_and_note(trim),
+        _ if level.supports_once => stream.trim_and_record(trim),
         _ => stream.trim(trim),
     }
 }
 
 fn new_id(
     old: Option<&Stream>,
-    wanted: WantedId,
+    wanted: RequestedId,
     now_ms: u64,
     pairs: &[&[u8]],
 ) -> Result<StreamId, CommandError> {
@@ -366,7 +368,7 @@ pub(super) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         false => 0,
     };
     if gone > 0 {
-        ctx.notify(Events::STREAM, "xtrim", key);
+        ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }
     reply.count(gone as usize);
     Ok(())
@@ -386,7 +388,7 @@ pub(super) fn xdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         false => 0,
     };
     if deleted > 0 {
-        ctx.notify(Events::STREAM, "xdel", key);
+        ctx.notify(NotifyFlags::STREAM, "xdel", key);
     }
     reply.count(deleted);
     Ok(())
@@ -438,13 +440,14 @@ pub(super) fn xsetid(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let stream = ctx.get_stream(key)?.ok_or(CommandError::NO_SUCH_KEY)?;
     check_setid(stream, id, entries_added)?;
     let notes_gaps = ctx.keyspace.level().bounds_captures;
-    if let Some(stream) = if notes_gaps { ctx.modify_groups_and_tell(key) } else { ctx.modify_groups(key) } {
+    if let Some(stream) = if notes_gaps { ctx.modify_groups_and_signal(key) } else { ctx.modify_groups(key) }
+    {
         if notes_gaps {
             stream.note_last_id(id);
         }
         stream.set_id(id, entries_added, max_deleted_id.filter(|&id| id != StreamId::MIN));
     }
-    ctx.notify(Events::STREAM, "xsetid", key);
+    ctx.notify(NotifyFlags::STREAM, "xsetid", key);
     reply.ok();
     Ok(())
 }

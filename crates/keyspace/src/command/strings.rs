@@ -7,29 +7,22 @@ mod throttle;
 
 use std::ops::Range;
 
-use condition::Condition;
-pub(super) use increx::increx;
-use lcs::Matches;
-use quorate_data::{
-    error::CommandError,
-    level::Behaviour,
-    number::{I64_TEXT_BYTES_MAX, IncrementError, increment_by_float, parse_i64},
-    types::string::{STRING_BYTES_MAX, Str},
-};
-pub(super) use throttle::throttle;
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_data::number::{I64_TEXT_BYTES_MAX, IncrementError, increment_by_float, parse_i64};
+use quorate_data::types::string::{STRING_BYTES_MAX, Str};
 
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-        waiting::milliseconds,
-    },
-    state::{
-        keyspace::{Expiry, is_past},
-        news::Events,
-        table::GROUP,
-    },
-};
+use super::blocking::parse_timeout_ms;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::{Expiry, is_past};
+use crate::state::table::GROUP;
+use condition::Condition;
+use lcs::Matches;
+
+pub(super) use increx::increx;
+pub(super) use throttle::throttle;
 
 const DECREMENT_OVERFLOW: CommandError = CommandError::fixed("ERR decrement would overflow");
 const LCS_NOT_STRINGS: CommandError =
@@ -41,41 +34,41 @@ const LCS_TOO_LARGE: CommandError =
 
 type Outcome = Result<(), CommandError>;
 
-/// How a command gives a deadline.
+/// The option that gives an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Deadline {
+enum ExpiryOption {
     Ex,
     Px,
     ExAt,
     PxAt,
 }
 
-/// What becomes of the deadline, as given by the options of SET and GETEX.
+/// The TTL option of SET and GETEX.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lifetime<'a> {
-    /// No option about it.
-    Unsaid,
+enum TtlOption<'a> {
+    /// None was given.
+    Unset,
     /// KEEPTTL of SET.
     Keep,
     /// PERSIST of GETEX.
     Persist,
     /// EX, PX, EXAT, PXAT, with the number as it was sent.
-    Until(Deadline, &'a [u8]),
+    Until(ExpiryOption, &'a [u8]),
 }
 
-impl<'a> Lifetime<'a> {
-    /// Takes one option and the argument behind it; true if that argument is its number. An option may
-    /// repeat, the last one counts; two different ones exclude each other.
+impl<'a> TtlOption<'a> {
+    /// Parses one option. Returns true if it consumed `next`. An option may repeat, and the last one counts. Two different options are an
+    /// error.
     fn take(&mut self, option: &[u8], next: Option<&'a [u8]>) -> Result<bool, CommandError> {
         let deadline = match () {
-            () if option.eq_ignore_ascii_case(b"EX") => Deadline::Ex,
-            () if option.eq_ignore_ascii_case(b"PX") => Deadline::Px,
-            () if option.eq_ignore_ascii_case(b"EXAT") => Deadline::ExAt,
-            () if option.eq_ignore_ascii_case(b"PXAT") => Deadline::PxAt,
+            () if option.eq_ignore_ascii_case(b"EX") => ExpiryOption::Ex,
+            () if option.eq_ignore_ascii_case(b"PX") => ExpiryOption::Px,
+            () if option.eq_ignore_ascii_case(b"EXAT") => ExpiryOption::ExAt,
+            () if option.eq_ignore_ascii_case(b"PXAT") => ExpiryOption::PxAt,
             () => return Err(CommandError::SYNTAX),
         };
         match self {
-            Self::Unsaid => {}
+            Self::Unset => {}
             Self::Until(before, _) if *before == deadline => {}
             _ => return Err(CommandError::SYNTAX),
         }
@@ -83,27 +76,27 @@ impl<'a> Lifetime<'a> {
         Ok(true)
     }
 
-    /// Takes KEEPTTL or PERSIST.
+    /// Accepts KEEPTTL or PERSIST.
     fn take_plain(&mut self, plain: Self) -> Result<bool, CommandError> {
-        if !matches!(self, Self::Unsaid) && *self != plain {
+        if !matches!(self, Self::Unset) && *self != plain {
             return Err(CommandError::SYNTAX);
         }
         *self = plain;
         Ok(false)
     }
 
-    /// What it comes to at the log's time. `command` is the name for the error.
+    /// Resolves the option at the log time. `command` is the name for the error.
     fn expiry(self, command: &str, time_ms: u64) -> Result<Expiry, CommandError> {
         match self {
-            Self::Unsaid | Self::Persist => Ok(Expiry::Clear),
+            Self::Unset | Self::Persist => Ok(Expiry::Clear),
             Self::Keep => Ok(Expiry::Keep),
             Self::Until(deadline, number) => deadline.resolve(number, command, time_ms).map(Expiry::At),
         }
     }
 }
 
-impl Deadline {
-    /// Milliseconds since 1970, positive and within 63 bits.
+impl ExpiryOption {
+    /// The expiry time in Unix milliseconds, positive and within 63 bits.
     fn resolve(self, number: &[u8], command: &str, time_ms: u64) -> Result<u64, CommandError> {
         let number = parse_i64(number).ok_or(CommandError::NOT_AN_INTEGER)?;
         let scale = if matches!(self, Self::Ex | Self::ExAt) { 1000 } else { 1 };
@@ -119,18 +112,18 @@ struct SetOptions<'a> {
     if_absent: bool,
     if_present: bool,
     condition: Option<Condition<'a>>,
-    /// Of whoever fills the key of a cache.
+    /// IFTOKEN: the token of a cache lease.
     token: Option<&'a [u8]>,
-    /// Up to so much is taken off its life, in milliseconds: not all keys are to expire at once.
+    /// JITTER: shortens the TTL by a random amount of up to this many milliseconds, so that keys do not all expire at once.
     jitter_ms: u64,
     get: bool,
-    lifetime: Lifetime<'a>,
+    lifetime: TtlOption<'a>,
 }
 
 impl<'a> SetOptions<'a> {
-    /// `compares`: whether the command takes conditions on the value.
+    /// `compares`: whether the command accepts conditions on the value.
     fn parse(args: &'a [&'a [u8]], compares: bool, level: &Behaviour) -> Result<Self, CommandError> {
-        let (get, lifetime) = (false, Lifetime::Unsaid);
+        let (get, lifetime) = (false, TtlOption::Unset);
         let mut options = Self {
             if_absent: false,
             if_present: false,
@@ -161,7 +154,7 @@ impl<'a> SetOptions<'a> {
                     true
                 }
                 None if compares && option.eq_ignore_ascii_case(b"JITTER") => {
-                    options.jitter_ms = milliseconds(next.ok_or(CommandError::SYNTAX)?)?;
+                    options.jitter_ms = parse_timeout_ms(next.ok_or(CommandError::SYNTAX)?)?;
                     true
                 }
                 None => options.take(option, next)?,
@@ -181,7 +174,7 @@ impl<'a> SetOptions<'a> {
         } else if option.eq_ignore_ascii_case(b"GET") {
             self.get = true;
         } else if option.eq_ignore_ascii_case(b"KEEPTTL") {
-            return self.lifetime.take_plain(Lifetime::Keep);
+            return self.lifetime.take_plain(TtlOption::Keep);
         } else {
             return self.lifetime.take(option, next);
         }
@@ -193,7 +186,8 @@ impl<'a> SetOptions<'a> {
 pub(super) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let level = ctx.keyspace.level();
-    let options = SetOptions::parse(ctx.args.get(3..).unwrap_or_default(), level.compares_strings, level)?;
+    let options =
+        SetOptions::parse(ctx.args.get(3..).unwrap_or_default(), level.supports_set_conditions, level)?;
     let expiry = match options.lifetime.expiry("set", ctx.time_ms())? {
         Expiry::At(deadline) if options.jitter_ms > 0 => {
             let less = ctx.random().below(options.jitter_ms + 1);
@@ -218,7 +212,7 @@ pub(super) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if !refused {
         if options.token.is_some() {
             ctx.keyspace.end_lease(db, key);
-            ctx.keyspace.gazette.notes.is_fill = true;
+            ctx.keyspace.events.cdc.is_fill = true;
         }
         store(ctx, key, ctx.arg(2), expiry);
     }
@@ -246,10 +240,10 @@ pub(super) fn msetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         pairs.iter().any(|[key, _]| if ctx.exists(key) { options.if_absent } else { options.if_present });
     for [key, value] in pairs.iter().filter(|_| !refused) {
         match expiry {
-            Expiry::Clear => ctx.run(&[b"SET", key, value]),
-            Expiry::Keep => ctx.run(&[b"SET", key, value, b"KEEPTTL"]),
+            Expiry::Clear => ctx.run_part(&[b"SET", key, value]),
+            Expiry::Keep => ctx.run_part(&[b"SET", key, value, b"KEEPTTL"]),
             Expiry::At(ms) => {
-                ctx.run(&[b"SET", key, value, b"PXAT", itoa::Buffer::new().format(ms).as_bytes()])
+                ctx.run_part(&[b"SET", key, value, b"PXAT", itoa::Buffer::new().format(ms).as_bytes()])
             }
         }
     }
@@ -270,39 +264,45 @@ pub(super) fn setnx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `SETEX key seconds value`
 pub(super) fn setex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    set_until(ctx, reply, Deadline::Ex, "setex")
+    set_until(ctx, reply, ExpiryOption::Ex, "setex")
 }
 
 /// `PSETEX key milliseconds value`
 pub(super) fn psetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    set_until(ctx, reply, Deadline::Px, "psetex")
+    set_until(ctx, reply, ExpiryOption::Px, "psetex")
 }
 
-fn set_until(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, deadline: Deadline, command: &str) -> Outcome {
+fn set_until(
+    ctx: &mut WriteCtx<'_>,
+    reply: &mut Reply<'_>,
+    deadline: ExpiryOption,
+    command: &str,
+) -> Outcome {
     let at = deadline.resolve(ctx.arg(2), command, ctx.time_ms())?;
     store(ctx, ctx.arg(1), ctx.arg(3), Expiry::At(at));
     reply.ok();
     Ok(())
 }
 
-/// Stores a string; one that is past its deadline from the start leaves no key, and is told as if it had been there.
+/// Stores a string. If its expiry time has already passed, no key remains, but notifications are published as if it had been stored and
+/// expired.
 fn store(ctx: &mut WriteCtx<'_>, key: &[u8], value: &[u8], expiry: Expiry) {
-    let is_over = is_over(expiry, ctx.time_ms());
+    let is_over = is_expired(expiry, ctx.time_ms());
     if !is_over {
         ctx.set_bytes(key, value, expiry);
     } else if !ctx.remove(key) {
-        ctx.notify(Events::NEW, "new", key);
+        ctx.notify(NotifyFlags::NEW, "new", key);
     }
-    ctx.notify(Events::STRING, "set", key);
+    ctx.notify(NotifyFlags::STRING, "set", key);
     if matches!(expiry, Expiry::At(_)) {
-        ctx.notify(Events::GENERIC, "expire", key);
+        ctx.notify(NotifyFlags::GENERIC, "expire", key);
     }
     if is_over {
-        ctx.notify(Events::EXPIRED, "expired", key);
+        ctx.notify(NotifyFlags::EXPIRED, "expired", key);
     }
 }
 
-fn is_over(expiry: Expiry, time_ms: u64) -> bool {
+fn is_expired(expiry: Expiry, time_ms: u64) -> bool {
     matches!(expiry, Expiry::At(deadline_ms) if is_past(deadline_ms, time_ms))
 }
 
@@ -322,11 +322,11 @@ fn reply_string(string: Option<&Str>, reply: &mut Reply<'_>) {
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
 pub(super) fn getex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, args) = (ctx.arg(1), ctx.args);
-    let mut lifetime = Lifetime::Unsaid;
+    let mut lifetime = TtlOption::Unset;
     let mut i = 2;
     while let Some(option) = args.get(i) {
         let takes_next = if option.eq_ignore_ascii_case(b"PERSIST") {
-            lifetime.take_plain(Lifetime::Persist)?
+            lifetime.take_plain(TtlOption::Persist)?
         } else {
             lifetime.take(option, args.get(i + 1).copied())?
         };
@@ -340,17 +340,17 @@ pub(super) fn getex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let expiry = lifetime.expiry("getex", ctx.time_ms())?;
     reply_string(Some(string), reply);
     match expiry {
-        _ if is_over(expiry, ctx.time_ms()) => {
+        _ if is_expired(expiry, ctx.time_ms()) => {
             ctx.delete(key);
         }
         Expiry::At(deadline_ms) => {
             ctx.set_expiry(key, Some(deadline_ms));
-            ctx.notify(Events::GENERIC, "expire", key);
+            ctx.notify(NotifyFlags::GENERIC, "expire", key);
         }
-        // Without a deadline to lose, nothing has changed.
-        _ if lifetime == Lifetime::Persist && ctx.expire_at(key).flatten().is_some() => {
+        // PERSIST changes nothing if the key has no TTL.
+        _ if lifetime == TtlOption::Persist && ctx.expire_at(key).flatten().is_some() => {
             ctx.set_expiry(key, None);
-            ctx.notify(Events::GENERIC, "persist", key);
+            ctx.notify(NotifyFlags::GENERIC, "persist", key);
         }
         _ => {}
     }
@@ -422,7 +422,7 @@ pub(super) fn mget(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let keys = ctx.args.get(1..).unwrap_or_default();
     reply.array(keys.len());
     for key in keys {
-        if reply.is_over() {
+        if reply.is_too_large() {
             break;
         }
         // A key of another type is null, not an error.
@@ -459,7 +459,7 @@ fn key_value_pairs<'a>(args: &'a [&'a [u8]], command: &str) -> Result<&'a [[&'a 
 fn store_pairs(ctx: &mut WriteCtx<'_>, pairs: &[[&[u8]; 2]]) {
     for group in pairs.chunks(GROUP) {
         if group.len() == GROUP {
-            ctx.keyspace.warm_for_new(group.iter().map(|[key, _]| (ctx.db(), *key)));
+            ctx.keyspace.prefetch_for_insert(group.iter().map(|[key, _]| (ctx.db(), *key)));
         }
         for [key, value] in group {
             store(ctx, key, value, Expiry::Clear);
@@ -478,7 +478,7 @@ pub(super) fn append(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, suffix) = (ctx.arg(1), ctx.arg(2));
     let Some(len) = ctx.get_string(key)?.map(Str::len) else {
         ctx.set(key, Str::new(suffix), Expiry::Clear);
-        ctx.notify(Events::STRING, "append", key);
+        ctx.notify(NotifyFlags::STRING, "append", key);
         reply.count(suffix.len());
         return Ok(());
     };
@@ -486,7 +486,7 @@ pub(super) fn append(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if let Some(string) = ctx.modify_string(key)? {
         string.append(suffix);
     }
-    ctx.notify(Events::STRING, "append", key);
+    ctx.notify(NotifyFlags::STRING, "append", key);
     reply.count(len + suffix.len());
     Ok(())
 }
@@ -509,7 +509,7 @@ pub(super) fn setrange(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         string.set_range(offset, part);
         ctx.set(key, string, Expiry::Clear);
     }
-    ctx.notify(Events::STRING, "setrange", key);
+    ctx.notify(NotifyFlags::STRING, "setrange", key);
     reply.count(len.unwrap_or(0).max(offset + part.len()));
     Ok(())
 }
@@ -535,12 +535,12 @@ pub(super) fn getrange(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The bytes from `start` to `end` inclusive, of which negative ones count from the end.
+/// The bytes from `start` to `end` inclusive. Negative indexes count from the end.
 fn byte_range(start: i64, end: i64, len: usize) -> Range<usize> {
     if len == 0 || (start < 0 && end < 0 && start > end) {
         return 0..0;
     }
-    // An end before the string is its first byte, as in Redis.
+    // As in Redis, an index before the string is clamped to its first byte.
     let absolute =
         |index: i64| if index < 0 { index.saturating_add_unsigned(len as u64).max(0) } else { index };
     let start = absolute(start) as usize;
@@ -578,7 +578,7 @@ fn increment(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, by: i64) -> Outcome 
     };
     let sum = value.checked_add(by).ok_or(CommandError::OVERFLOW)?;
     ctx.set(key, Str::from_i64(sum), Expiry::Keep);
-    ctx.notify(Events::STRING, "incrby", key);
+    ctx.notify(NotifyFlags::STRING, "incrby", key);
     reply.int(sum);
     Ok(())
 }
@@ -594,7 +594,7 @@ pub(super) fn incrbyfloat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outc
     })?;
     // Redis leaves the sum as text even when it is an integer, and OBJECT ENCODING shows it.
     ctx.set(key, Str::text(sum.as_bytes()), Expiry::Keep);
-    ctx.notify(Events::STRING, "incrbyfloat", key);
+    ctx.notify(NotifyFlags::STRING, "incrbyfloat", key);
     reply.bulk(sum.as_bytes());
     Ok(())
 }
@@ -640,7 +640,7 @@ pub(super) fn lcs(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (mut scratch_a, mut scratch_b) = ([0; I64_TEXT_BYTES_MAX], [0; I64_TEXT_BYTES_MAX]);
     let a = a.map_or(b"".as_slice(), |string| string.bytes(&mut scratch_a));
     let b = b.map_or(b"".as_slice(), |string| string.bytes(&mut scratch_b));
-    // What Redis's table of lengths would take. Quorate's is smaller; the limit bounds the time as well.
+    // The size of Redis's table of lengths. Quorate's is smaller, but the limit also bounds the running time.
     let redis_table_bytes = (a.len() as u64 + 1) * (b.len() as u64 + 1) * 4;
     if redis_table_bytes > STRING_BYTES_MAX as u64 {
         return Err(LCS_TOO_LARGE);

@@ -1,7 +1,7 @@
-//! The table of all commands.
+//! The command table, with one submodule per command group.
 //!
-//! Names, arities, flags, key positions and access categories are those of Redis 7.2, which clients rely on. Key flags are those of
-//! Redis 8.8; `introspect/key_flags.rs` lists where earlier levels differ.
+//! Names, arities, flags, key positions and ACL categories are those of Redis 7.2, which clients rely on. Key flags are those of Redis 8.8;
+//! `introspect/key_flags.rs` lists where earlier cluster versions differ.
 
 mod acl;
 mod bitmaps;
@@ -12,12 +12,12 @@ mod geo;
 mod hashes;
 mod hyperloglog;
 mod internal;
+pub(crate) mod job_queues;
 mod keys;
 mod lists;
-mod members;
-mod observing;
+pub(crate) mod member_ttl;
+pub(crate) mod monitoring;
 mod pubsub;
-mod queues;
 mod replication;
 mod scripting;
 mod sentinel;
@@ -32,27 +32,27 @@ mod transactions;
 use quorate_data::level::OLDEST;
 
 use super::{
-    Argument, ArgumentFlags, Begin, Categories, Command, Find, Flags, Group, Handler, KeyFlags, KeySpec,
-    ScriptPolicy,
+    Argument, ArgumentFlags, BeginSearch, Categories, Command, FindKeys, Flags, Group, Handler, KeyFlags,
+    KeySpec, ScriptPolicy,
 };
 
-/// All commands that clients may call, family by family.
+/// All commands that clients may call, by group.
 pub fn all() -> impl Iterator<Item = &'static Command> {
-    FAMILIES.iter().flat_map(|family| family.iter())
+    GROUPS.iter().flat_map(|family| family.iter())
 }
 
-/// The commands that only Quorate itself writes into the log, or asks for. Their names begin with a NUL, so that no client's
-/// command can be taken for one.
+/// The commands that only Quorate itself writes to the log or reads with. Their names start with a NUL, so that they cannot collide with a
+/// client command.
 pub fn internal() -> impl Iterator<Item = &'static Command> {
     internal::INTERNAL.iter()
 }
 
-/// The commands that sessions answer and nobody else knows: they are not in the table that COMMAND, scripts and the log see.
-pub fn of_sessions() -> impl Iterator<Item = &'static Command> {
+/// The commands that only sessions know. They are not in the table that COMMAND, scripts and the log see.
+pub fn session_only() -> impl Iterator<Item = &'static Command> {
     sentinel::SENTINEL.iter().chain(replication::REPLICATION)
 }
 
-static FAMILIES: &[&[Command]] = &[
+static GROUPS: &[&[Command]] = &[
     strings::STRINGS,
     bitmaps::BITMAPS,
     hyperloglog::HYPERLOGLOG,
@@ -63,30 +63,30 @@ static FAMILIES: &[&[Command]] = &[
     geo::GEO,
     streams::STREAMS,
     keys::KEYS,
-    queues::QUEUES,
+    job_queues::QUEUES,
     sort::SORT,
     scripting::SCRIPTING,
     transactions::TRANSACTIONS,
     pubsub::PUBSUB,
     connection::CONNECTION,
     server::SERVER,
-    observing::OBSERVING,
+    monitoring::MONITORING,
     acl::ACL,
     debug::DEBUG,
     cluster::CLUSTER,
-    members::OF_HASHES,
-    members::OF_SETS,
-    members::OF_SORTED_SETS,
-    members::WITH_VALUES,
+    member_ttl::OF_HASHES,
+    member_ttl::OF_SETS,
+    member_ttl::OF_SORTED_SETS,
+    member_ttl::WITH_VALUES,
 ];
 
-/// What most commands have in common.
+/// The default values of a command record.
 const BASE: Command = Command {
     name: "",
     level: OLDEST,
     arity: 0,
     flags: Flags::empty(),
-    waits: None,
+    blocks: None,
     keys: &[],
     categories: Categories::empty(),
     since: "1.0.0",
@@ -115,9 +115,9 @@ macro_rules! key_flags {
 }
 use key_flags;
 
-/// Keys from position `first` on, see [`Find::Range`].
+/// Keys from position `first` on, see [`FindKeys::Range`].
 const fn range(first: usize, last: i32, step: usize, flags: KeyFlags) -> KeySpec {
-    KeySpec { flags, begin: Begin::Index(first), find: Find::Range { last, step } }
+    KeySpec { flags, begin: BeginSearch::Index(first), find: FindKeys::Range { last, step } }
 }
 
 /// An argument of a simple type.
@@ -125,28 +125,28 @@ const fn arg(name: &'static str, kind: &'static str) -> Argument {
     Argument { name, kind, token: "", key_spec: None, flags: ArgumentFlags::empty(), arguments: &[] }
 }
 
-/// A key, and which key specification finds it.
+/// A key argument, and the index of the key specification that finds it.
 const fn key(name: &'static str, key_spec: u8) -> Argument {
     Argument { key_spec: Some(key_spec), ..arg(name, "key") }
 }
 
-/// A word that stands for itself.
+/// A keyword without a value.
 const fn token(name: &'static str, token: &'static str) -> Argument {
     Argument { token, ..arg(name, "pure-token") }
 }
 
-/// One of several.
+/// A choice among arguments.
 const fn one_of(name: &'static str, arguments: &'static [Argument]) -> Argument {
     Argument { arguments, ..arg(name, "oneof") }
 }
 
-/// Several together.
+/// A sequence of arguments.
 const fn block(name: &'static str, arguments: &'static [Argument]) -> Argument {
     Argument { arguments, ..arg(name, "block") }
 }
 
 impl Argument {
-    const fn behind(self, token: &'static str) -> Self {
+    const fn after(self, token: &'static str) -> Self {
         Self { token, ..self }
     }
 

@@ -1,126 +1,136 @@
-//! Applying an entry of the log.
+//! Applying a Raft log entry to the keyspace.
 
-use quorate_data::{error::CommandError, level::Behaviour, random::Random};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_data::random::Random;
+use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{
-    command::{
-        self,
-        execute::Executed,
-        meter::Place,
-        once::{Number, hash_of},
-        reply::{Begun, Reply},
-    },
-    entry::{
-        batch::{Args, BatchError, BatchReader, DIVIDED_EPOCH, Element, Header, Step, Watch},
-        serve,
-        stop::{self, Way},
-    },
-    state::{
-        captures::BEHIND,
-        keyspace::{Keyspace, Origin},
-        table::GROUP,
-        waiters::WaiterId,
-    },
-};
+use super::lock_conflict::{self, Disposition};
+use super::parallel::Workers;
+use super::unblock;
+use crate::command;
+use crate::command::execute::Executed;
+use crate::command::idempotent_retries::{RequestId, request_hash};
+use crate::command::meter::CallContext;
+use crate::command::recorded_reply::ReplyFormat;
+use crate::command::reply::{CommandStart, Reply};
+use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
+use crate::state::blocked_clients::BlockedId;
+use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
+use crate::state::key::KnownHash;
+use crate::state::keyspace::{GatewayCursor, Keyspace};
+use crate::state::table::GROUP;
 
-/// After a change of the leader, jobs stay with their holders for as long as the log had stood still, up to this.
+/// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;
 
-/// The whole transaction is refused, although only some of it may need memory.
+/// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its commands.
 const EXEC_NO_CLAIM: CommandError = CommandError::fixed(
     "EXECABORT Transaction discarded because of: NOCLAIM a token in it is not valid, or not any more",
 );
-const EXEC_BEHIND: CommandError = CommandError::fixed(
+const EXEC_ORIGIN_BACKLOG_FULL: CommandError = CommandError::fixed(
     "EXECABORT Transaction discarded because of: OVERLOADED too many writes wait for the source of a key",
 );
 const EXEC_OOM: CommandError = CommandError::fixed(
     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'.",
 );
 
-/// The node on which an entry is applied: where replies go, and what happens between commands.
+/// The callbacks of the node that applies an entry: they receive replies, and run between commands.
 ///
-/// Everything has a default that does nothing, for replicas that are not the origin of the entry.
-/// `n` is the number of the command in the batch, from 0.
+/// Every method has a default that does nothing, for replicas that are not the gateway node of the entry. `n` is the position of the
+/// command in the batch, from 0.
 pub trait Host {
-    /// Calls `run` with the reply to command `n`, once or, for a transaction with local steps, several times: what is
-    /// written then belongs together, in that order.
+    /// Calls `run` with the reply buffer of command `n`. For a transaction this happens several times, and the outputs are concatenated in
+    /// order.
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         let _ = n;
         run(&mut Reply::discard());
     }
 
-    /// Called before command `n`, and at the end with the number of commands: reads that belong between two commands
-    /// take place here (R1), judged by the entry's time.
+    /// Called before command `n`, and at the end with the number of commands. Reads that are ordered between two commands run here, at the
+    /// entry's time (R1).
     fn before(&mut self, n: usize, keyspace: &Keyspace) {
         let _ = (n, keyspace);
     }
 
-    /// Carries out step `number` of transaction `n`, which belongs to the origin's session alone, and appends exactly
-    /// one reply to that of command `n`.
+    /// Executes step `number` of transaction `n`, which only the session on the gateway node can execute. Appends exactly one reply to that
+    /// of command `n`.
     fn local(&mut self, n: usize, number: u64) {
         let _ = (n, number);
     }
 
-    /// Command `n`, which has written nothing, waits for a key: for `timeout_ms`, or if that is 0 for ever (R17).
-    fn waits(&mut self, n: usize, waiter: WaiterId, timeout_ms: u64) {
-        let _ = (n, waiter, timeout_ms);
+    /// Command `n` has blocked on a key without writing a reply (R17). A `timeout_ms` of 0 means no timeout.
+    fn blocked(&mut self, n: usize, client: BlockedId, timeout_ms: u64) {
+        let _ = (n, client, timeout_ms);
     }
 
-    /// Calls `run` exactly once with the reply to a command that waited. If it returns false it has written nothing,
-    /// and the command goes on waiting.
-    fn answer_waiter(&mut self, waiter: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
-        let _ = waiter;
+    /// Calls `run` exactly once with the reply buffer of a blocked command. If `run` returns false, it has written nothing and the command
+    /// stays blocked.
+    fn reply_to_blocked(&mut self, client: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+        let _ = client;
         run(&mut Reply::discard());
     }
 
-    /// There is something for a command that waits: if it is of a client of this node, the node has to fetch it, by `\0fetch`
-    /// (R57).
-    fn called(&mut self, waiter: WaiterId) {
-        let _ = waiter;
+    /// Data is ready for a blocked client. If the client is connected to this node, the node must propose `\0fetch` (R57).
+    fn fetch_needed(&mut self, client: BlockedId) {
+        let _ = client;
     }
 
-    /// In place of `reply`: nothing of element `n` has happened, because it, or one that it [follows](crate::batch::BatchBuilder::follow), needs
-    /// what a transaction over several shards holds. It is to be sent again, in its order.
-    fn stopped(&mut self, n: usize, element: &Element<'_>) {
+    /// Called instead of `reply`: element `n` was not executed, because it or an element that it
+    /// [follows](crate::batch::BatchBuilder::follow) needs a locked key. The gateway node must resend it, in order.
+    fn lock_conflict(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
     }
 
-    /// The same, because it has looked up what it may not, or may not now, beyond the keys that it names: it is to run where all
-    /// keys are. `reply` may have been called for it, with nothing written in the end.
-    fn strayed(&mut self, n: usize, element: &Element<'_>) {
+    /// Element `n` was not executed, because it needs another shard, or an undeclared key that is locked. It must run as a cross-shard
+    /// transaction. `reply` may have been called for it, but its output was rolled back.
+    fn rerouted(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
     }
 
-    /// Stands still for that long (`DEBUG SLEEP`).
+    /// Worker threads are about to execute `count` commands, starting with command `n`. Returns the reply format of each, or `None` for a
+    /// command whose reply is discarded. If the formats are unknown, the commands are executed serially.
+    fn begin_parallel(&mut self, n: usize, count: usize) -> Option<Vec<Option<ReplyFormat>>> {
+        let _ = (n, count);
+        None
+    }
+
+    /// The worker threads have finished. The usual calls for their commands follow.
+    fn end_parallel(&mut self) {}
+
+    /// Sleeps for `ms` milliseconds (`DEBUG SLEEP`).
     fn debug_sleep(&mut self, ms: u64) {
         let _ = ms;
     }
 }
 
-/// A replica that is not the origin.
+/// The host of a replica that is not the gateway node of the entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoHost;
 
-impl Host for NoHost {}
+impl Host for NoHost {
+    fn begin_parallel(&mut self, _: usize, count: usize) -> Option<Vec<Option<ReplyFormat>>> {
+        Some(vec![None; count])
+    }
+}
 
-/// What became of an entry.
+/// The result of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// Whether its commands took effect.
     pub outcome: Outcome,
-    /// Whose batch it was; zeros if its header cannot be read.
+    /// The header of the batch. All zeros if it cannot be parsed.
     pub header: Header,
-    /// Number of commands and transactions carried out.
+    /// The number of commands and transactions executed.
     pub commands: usize,
-    /// Whether any of them has changed something.
+    /// Whether any of them changed something.
     pub changed: bool,
 }
 
 impl Applied {
-    /// Whether the batch was passed over: none of its commands took effect.
+    /// Whether the batch was skipped, so that none of its commands took effect.
     #[must_use]
     pub fn skipped(&self) -> bool {
         self.outcome != Outcome::Applied
@@ -134,9 +144,9 @@ pub enum Outcome {
     Applied,
     /// They did not: the batch was meant for a leader of another term (R15).
     WrongTerm,
-    /// They did not: the batch was applied before, or one before it is missing.
+    /// They did not: the batch is a duplicate, or an earlier batch is missing.
     OutOfSequence,
-    /// The entry is damaged. Elements before the damage took effect, alike on every replica.
+    /// The entry is damaged. Elements before the damage took effect, identically on every replica.
     Damaged,
     /// The entry comes from newer software. **Not applied, and the index has not advanced**: this node must stop until
     /// it is upgraded.
@@ -146,55 +156,80 @@ pub enum Outcome {
 impl Keyspace {
     /// Applies the entry at `index`, which a leader of `entry_term` appended.
     ///
-    /// The entry's time becomes the log's time unless that is later already; keys whose deadline has come are
-    /// reclaimed, then the commands are carried out in order. A batch that is skipped still brings index and time.
+    /// The log time advances to the entry's time, unless it is already later. Expired keys are reclaimed, and then the commands run in
+    /// order. A skipped batch still advances the index and the time.
     ///
     /// # Panics
-    /// If `index` is not the one after the last.
+    /// If `index` is not greater than the last applied index.
     pub fn apply(&mut self, index: u64, entry_term: u64, payload: &[u8], host: &mut dyn Host) -> Applied {
+        self.apply_with(index, entry_term, payload, host, None)
+    }
+
+    /// Like [`Self::apply`], with the same result. With `workers`, commands on different keys are executed in parallel.
+    ///
+    /// # Panics
+    /// If `index` is not greater than the last applied index.
+    pub fn apply_with(
+        &mut self,
+        index: u64,
+        entry_term: u64,
+        payload: &[u8],
+        host: &mut dyn Host,
+        workers: Option<&dyn Workers>,
+    ) -> Applied {
         assert!(index > self.meta.index, "entry {index} after {}", self.meta.index);
         let (header, mut reader) = match BatchReader::new(payload) {
             Ok(batch) => batch,
-            Err(error) => return self.refuse(index, entry_term, payload, error),
+            Err(error) => return self.reject_entry(index, entry_term, payload, error),
         };
-        self.gazette.begin(None);
-        // Also in a batch that is passed over: nothing is sent again that raises it.
+        self.events.begin(None);
+        // A skipped batch raises the cluster version too, because the batch that raises it is not resent.
         self.meta.level = self.meta.level.max(header.semantics);
         self.memory_short = header.memory_short;
         self.few_replicas = header.few_replicas;
-        self.listeners.clear();
+        self.subscribers.clear();
         let (before, version) = (self.queue_time(), self.version());
         self.advance(index, entry_term, header.time_ms);
-        if is_planted(Bug::HoldTimesOut) {
-            for (tid, _) in self.overdue_holds(self.time_ms().saturating_sub(5)) {
-                self.release_hold(tid);
+        if is_injected(Bug::LockTimesOut) {
+            for (tid, _) in self.stale_locks(self.time_ms().saturating_sub(5)) {
+                self.release_locks(tid);
             }
         }
         self.contain_housekeeping(|keyspace| keyspace.reclaim_some(payload.len()));
         self.contain_housekeeping(Self::expire_members);
-        self.contain_housekeeping(|keyspace| keyspace.tend_queues(before, header.seed));
-        self.write_notes();
+        self.contain_housekeeping(|keyspace| keyspace.fire_timers(before, header.seed));
+        self.flush_captures();
         let mut applied =
             Applied { outcome: self.admit(&header, entry_term), header, commands: 0, changed: false };
         let mut replies = 0;
-        // Of the node's earlier starts, or for keys that have just expired.
-        let origin = (!applied.skipped()).then_some((header.origin_node, header.origin_start));
-        self.serve_waiters(&serve::Element { n: 0, seed: header.seed, origin }, &mut replies, host);
-        let mut run = Run { header: &header, origin, replies, commands: 0, is_stopping: false };
+        // Unblock the clients of the gateway node's earlier starts, and serve those whose keys have just expired.
+        let gateway = (!applied.skipped()).then_some((header.gateway_node, header.gateway_start));
+        self.serve_blocked(&unblock::ElementContext { n: 0, seed: header.seed, gateway }, &mut replies, host);
+        let mut run = Progress { header: &header, gateway, replies, commands: 0, is_rejecting: false };
         let mut group: SmallVec<[Element<'_>; GROUP]> = SmallVec::new();
+        let mut serial = if workers.is_some() { 0 } else { usize::MAX };
         while applied.outcome == Outcome::Applied {
-            let read = reader.next_elements(GROUP, &mut group);
-            self.warm_elements(&group);
+            if let (0, Some(workers)) = (serial, workers) {
+                serial = self.apply_parallel(&mut reader, &mut run, host, workers);
+                continue;
+            }
+            let read = reader.next_elements(serial.min(GROUP), &mut group);
+            serial -= group.len();
+            let (mut hashes, hash_key) = (self.prefetch_elements(&group), self.meta.hash_key);
             let mut rest = &group[..];
             while !rest.is_empty() {
-                let done = match self.holds.weight()
-                    | usize::from(self.division.is_some())
-                    | usize::from(run.is_stopping)
+                let done = match self.txn_locks.weight()
+                    | usize::from(self.slot_map.is_some())
+                    | usize::from(run.is_rejecting)
                 {
-                    0 => self.apply_freely(rest, &mut run, host),
-                    _ => self.apply_carefully(rest, &mut run, host),
+                    0 => self.apply_fast(rest, &hashes[group.len() - rest.len()..], &mut run, host),
+                    _ => self.apply_checked(rest, &mut run, host),
                 };
                 rest = &rest[done..];
+                if self.meta.hash_key != hash_key {
+                    // The bootstrap has changed the hash function.
+                    hashes = Default::default();
+                }
             }
             group.clear();
             match read {
@@ -207,87 +242,103 @@ impl Keyspace {
         if !applied.skipped() || applied.outcome == Outcome::Damaged {
             host.before(applied.commands, self);
         }
-        self.set_alarms();
+        self.update_timers();
         applied.changed = self.version() != version;
         self.extend_digest(payload, replies);
         applied
     }
 
-    /// Carries out elements while no transaction over several shards holds anything, and this is the only shard. Returns how many: all,
-    /// unless that has changed.
-    fn apply_freely(&mut self, elements: &[Element<'_>], run: &mut Run<'_>, host: &mut dyn Host) -> usize {
+    /// The fast path, for a single shard without locks. Returns the number of elements executed. It stops early if that condition may have
+    /// changed.
+    fn apply_fast(
+        &mut self,
+        elements: &[Element<'_>],
+        hashes: &[KnownHash],
+        run: &mut Progress<'_>,
+        host: &mut dyn Host,
+    ) -> usize {
+        let hash_key = self.meta.hash_key;
         for (i, element) in elements.iter().enumerate() {
             host.before(run.commands, self);
-            self.gazette.begin(Some(run.commands));
+            self.events.begin(Some(run.commands));
+            self.known_hash = hashes[i];
             run.replies = self.apply_element(run.commands, element, run.header, run.replies, host);
-            let may_have_changed = self.waiters.has_work();
+            self.known_hash = KnownHash::default();
+            let may_have_changed = self.blocked.has_work();
             if may_have_changed {
-                self.serve_waiters(&run.served(), &mut run.replies, host);
+                self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
             }
             run.commands += 1;
-            if may_have_changed {
+            if may_have_changed || self.meta.hash_key != hash_key {
                 return i + 1;
             }
         }
         elements.len()
     }
 
-    /// The same otherwise.
-    fn apply_carefully(&mut self, elements: &[Element<'_>], run: &mut Run<'_>, host: &mut dyn Host) -> usize {
-        if self.holds.is_empty() {
-            self.holds.forget_wishes(self.meta.time_ms);
+    /// The general path, which checks each element for lock conflicts and for keys of other shards.
+    fn apply_checked(
+        &mut self,
+        elements: &[Element<'_>],
+        run: &mut Progress<'_>,
+        host: &mut dyn Host,
+    ) -> usize {
+        if self.txn_locks.is_empty() {
+            self.txn_locks.expire_reservations(self.meta.time_ms);
         }
         for element in elements {
             let n = run.commands;
             host.before(n, self);
-            self.gazette.begin(Some(n));
-            let way = match stop::is_internal(element) {
-                true if run.is_stopping && is_planted(Bug::ReleaseBehindWaiting) => Way::Stopped,
-                true => Way::Free,
-                false if run.is_stopping && element.follows() && !is_planted(Bug::RunsBehindStopped) => {
-                    Way::Stopped
+            self.events.begin(Some(n));
+            let disposition = match lock_conflict::is_internal(element) {
+                true if run.is_rejecting && is_injected(Bug::ReleaseBehindWaiting) => Disposition::Conflict,
+                true => Disposition::Run,
+                false
+                    if run.is_rejecting && element.follows() && !is_injected(Bug::OvertakesParkedCommand) =>
+                {
+                    Disposition::Conflict
                 }
-                false => self.way_of(element),
+                false => self.disposition_of(element),
             };
-            let hash = match way {
-                Way::Free => Some(self.apply_one(n, element, run.header, run.replies, host)),
-                Way::MayStray => self.apply_or_undo(n, element, run.header, run.replies, host),
-                Way::Strays | Way::Stopped => None,
+            let hash = match disposition {
+                Disposition::Run => Some(self.apply_one(n, element, run.header, run.replies, host)),
+                Disposition::MayReroute => self.apply_or_rollback(n, element, run.header, run.replies, host),
+                Disposition::Reroute | Disposition::Conflict => None,
             };
             match hash {
                 Some(hash) => {
                     run.replies = hash;
-                    self.note_served(element);
+                    self.end_reservations(element);
                 }
-                None if way == Way::Stopped => {
-                    self.note_stopped(element);
-                    host.stopped(n, element);
+                None if disposition == Disposition::Conflict => {
+                    self.reserve_keys(element);
+                    host.lock_conflict(n, element);
                 }
                 None => {
-                    self.note_served(element);
-                    host.strayed(n, element);
+                    self.end_reservations(element);
+                    host.rerouted(n, element);
                 }
             }
-            // What Quorate itself writes is of no connection.
-            run.is_stopping = hash.is_none() || run.is_stopping && stop::is_internal(element);
-            self.serve_waiters(&run.served(), &mut run.replies, host);
+            // Internal commands belong to no connection, so they do not end a run of rejected elements.
+            run.is_rejecting = hash.is_none() || run.is_rejecting && lock_conflict::is_internal(element);
+            self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
             run.commands += 1;
         }
         elements.len()
     }
 
-    /// What an entry does that holds nothing for the keyspace (a membership change, a leader's first entry).
+    /// Applies an entry without a batch, such as a membership change or a leader's first entry.
     ///
     /// # Panics
-    /// If `index` is not after the last.
+    /// If `index` is not greater than the last applied index.
     pub fn apply_blank(&mut self, index: u64, entry_term: u64) {
         assert!(index > self.meta.index, "entry {index} after {}", self.meta.index);
-        // It brings no time, and nothing expires: nobody who waits could be told.
+        // Time does not advance and nothing expires, because there is no host to notify blocked clients.
         (self.meta.index, self.meta.term) = (index, entry_term);
         self.extend_digest(&[], 0);
     }
 
-    fn refuse(&mut self, index: u64, entry_term: u64, payload: &[u8], error: BatchError) -> Applied {
+    fn reject_entry(&mut self, index: u64, entry_term: u64, payload: &[u8], error: BatchError) -> Applied {
         let outcome = match error {
             BatchError::Unsupported { .. } => Outcome::Unsupported,
             BatchError::Damaged => {
@@ -299,55 +350,56 @@ impl Keyspace {
         Applied { outcome, header: Header::default(), commands: 0, changed: false }
     }
 
-    /// Brings index and time, and what follows from time.
+    /// Advances the index, the term and the log time, and starts the grace period of a new leader.
     fn advance(&mut self, index: u64, entry_term: u64, time_ms: u64) {
         self.meta.index = index;
         self.meta.term = entry_term;
         let before_ms = self.meta.time_ms;
         self.meta.time_ms = self.meta.time_ms.max(time_ms);
-        if self.level().knows_once && self.meta.timed_term != entry_term {
-            // Whoever did a job while nobody led could not say so (R67). A new cluster has no jobs.
+        if self.level().supports_once && self.meta.timed_term != entry_term {
+            // Workers could not acknowledge jobs while there was no leader (R67). A new cluster has no jobs.
             let stood_still_ms = self.meta.time_ms - before_ms;
             self.meta.timed_term = entry_term;
-            if is_planted(Bug::LeasesOfLeader) {
+            if is_injected(Bug::FailoverLosesCacheLeases) {
                 self.meta.leases = Default::default();
             }
             let grace_ms = self.meta.time_ms
-                + if before_ms == 0 || is_planted(Bug::OutageTakesJobs) {
+                + if before_ms == 0 || is_injected(Bug::OutageRedeliversJobs) {
                     0
                 } else {
                     stood_still_ms.min(LONGEST_GRACE_MS)
                 };
-            // A further leader takes none of it away. Alarms count on that: one that was set by a longer grace would be late, but not
-            // on a replica that sets it anew from a snapshot (R11).
+            // A later leader never shortens the grace period. Timers rely on that: one set under a longer period would fire late, except on
+            // a replica that recomputes it from a snapshot (R11).
             self.meta.grace_ms = self.meta.grace_ms.max(grace_ms);
         }
     }
 
-    /// Whether this is the next batch of its origin, sent for the term it got into (R15). Notes it if so.
+    /// Checks that this is the next batch of its gateway node, and that it was appended in the term it was sent for (R15). If so, records
+    /// it.
     fn admit(&mut self, header: &Header, entry_term: u64) -> Outcome {
-        if header.term != entry_term && !is_planted(Bug::OldTermAccepted) {
+        if header.term != entry_term && !is_injected(Bug::OldTermAccepted) {
             return Outcome::WrongTerm;
         }
-        let last = self.origin(header.origin_node).unwrap_or_default();
-        let (old, new) = ((last.start, last.epoch), (header.origin_start, header.origin_epoch));
-        let follows = new == old && last.seq.checked_add(1) == Some(header.origin_seq);
-        let is_unknown = old == (0, 0) && is_planted(Bug::ApplyTwiceAfterSnapshot);
-        let begins = new > old && (header.origin_seq == 1 || is_unknown);
-        if !follows && !begins || self.division.is_some() && header.origin_epoch < DIVIDED_EPOCH {
+        let last = self.gateway_cursor(header.gateway_node).unwrap_or_default();
+        let (old, new) = ((last.start, last.epoch), (header.gateway_start, header.gateway_epoch));
+        let follows = new == old && last.seq.checked_add(1) == Some(header.gateway_seq);
+        let is_unknown = old == (0, 0) && is_injected(Bug::ApplyTwiceAfterSnapshot);
+        let begins = new > old && (header.gateway_seq == 1 || is_unknown);
+        if !follows && !begins || self.slot_map.is_some() && header.gateway_epoch < SHARDED_EPOCH {
             return Outcome::OutOfSequence;
         }
         if new.0 > old.0 {
-            // The clients of its earlier starts are gone.
-            self.release_all(header.origin_node, old.0);
-            self.holds.started(header.origin_node, new.0);
+            // The clients of the node's earlier starts are disconnected.
+            self.unblock_all(header.gateway_node, old.0);
+            self.txn_locks.gateway_restarted(header.gateway_node, new.0);
         }
-        let origin = Origin { start: new.0, epoch: new.1, seq: header.origin_seq };
-        self.meta.origins.insert(header.origin_node, origin);
+        let gateway = GatewayCursor { start: new.0, epoch: new.1, seq: header.gateway_seq };
+        self.meta.gateways.insert(header.gateway_node, gateway);
         Outcome::Applied
     }
 
-    /// Carries out one element, for whoever does so seldom.
+    /// A non-inlined copy of `apply_element`, for cold callers.
     #[inline(never)]
     pub(super) fn apply_one(
         &mut self,
@@ -360,7 +412,7 @@ impl Keyspace {
         self.apply_element(n, element, header, hash, host)
     }
 
-    /// Carries out one element. Takes in and returns the hash of the replies.
+    /// Executes one element. Takes and returns the running hash of the replies.
     #[inline(always)]
     fn apply_element(
         &mut self,
@@ -370,46 +422,48 @@ impl Keyspace {
         hash: u64,
         host: &mut dyn Host,
     ) -> u64 {
-        let mut replies = Replies { n, hash, level: self.level() };
+        let level = self.level();
+        let mut replies = Replies { n, hash: if level.hashes_elements_apart { 0 } else { hash }, level };
         match element {
             Element::Command { user, db, args, .. } => {
                 self.caller = *user;
-                let id = header.waiter(n);
-                self.apply_command_or_wait(*db, args, header.seed, id, &mut replies, host);
+                let id = header.blocked_id(n);
+                self.apply_command_or_block(*db, args, header.seed, id, &mut replies, host);
             }
             Element::Transaction { user, watches, steps, .. } => {
                 self.caller = *user;
                 self.apply_transaction(watches, steps, header.seed, &mut replies, host);
             }
         }
-        replies.hash
+        if level.hashes_elements_apart { chain_replies(hash, replies.hash) } else { replies.hash }
     }
 
-    /// A command outside of a transaction: it may wait.
-    fn apply_command_or_wait(
+    /// Executes a command outside of a transaction. It may block.
+    fn apply_command_or_block(
         &mut self,
         db: usize,
         args: &Args<'_>,
         seed: u64,
-        id: WaiterId,
+        id: BlockedId,
         replies: &mut Replies,
         host: &mut dyn Host,
     ) {
         if let Some(command) = self.lacks_memory_for(args) {
             return replies
-                .write(host, |reply| reply.reject(Some(command), Place::Client, &CommandError::OOM));
+                .write(host, |reply| reply.reject(Some(command), CallContext::Client, &CommandError::OOM));
         }
-        if self.lacks_room_behind(db, args) {
+        if self.is_write_behind_full(db, args) {
             let command = command::resolve_logged(args, self.level()).ok();
-            return replies.write(host, |reply| reply.reject(command, Place::Client, &BEHIND));
+            return replies
+                .write(host, |reply| reply.reject(command, CallContext::Client, &ORIGIN_BACKLOG_FULL));
         }
         let seed = Random::for_command(seed, replies.n as u64, 0);
         let mut executed = Executed::default();
-        replies.write(host, |reply| executed = self.execute_or_wait(db, args, seed, reply));
+        replies.write(host, |reply| executed = self.execute_or_block(db, args, seed, reply));
         if let Some(wait) = executed.wait {
             let timeout_ms = wait.timeout_ms;
-            self.wait(id, db, args, wait);
-            host.waits(replies.n, id, timeout_ms);
+            self.block(id, db, args, wait);
+            host.blocked(replies.n, id, timeout_ms);
         }
         if executed.sleep_ms > 0 {
             host.debug_sleep(executed.sleep_ms);
@@ -440,19 +494,19 @@ impl Keyspace {
         host: &mut dyn Host,
     ) {
         let mut numbers = steps.iter().filter_map(|step| match step {
-            Step::Command { args, .. } => Number::of_step(args),
+            Step::Command { args, .. } => RequestId::of_step(args),
             Step::Local(_) => None,
         });
-        match numbers.next().filter(|_| self.level().knows_once) {
+        match numbers.next().filter(|_| self.level().supports_once) {
             Some(number) => self.apply_transaction_once(number, watches, steps, seed, replies, host),
             None => self.apply_transaction_now(watches, steps, seed, replies, host),
         }
     }
 
-    /// A transaction with `ONCE session n` in it.
+    /// Executes a transaction that contains `ONCE session n`.
     fn apply_transaction_once(
         &mut self,
-        number: Result<Number, CommandError>,
+        number: Result<RequestId, CommandError>,
         watches: &[Watch<'_>],
         steps: &[Step<'_>],
         seed: u64,
@@ -462,10 +516,10 @@ impl Keyspace {
         const NOT_ON_DATA: CommandError = CommandError::fixed(
             "EXECABORT Transaction discarded because of: ONCE covers only commands on data",
         );
-        let exec = command::lookup(b"exec").expect("it is in the table");
+        let exec = command::lookup(b"exec").expect("EXEC is in the command table");
         let (n, level) = (replies.n, replies.level);
         let hash = steps.iter().fold(0, |hash, step| match step {
-            Step::Command { args, .. } => hash_of(hash, args),
+            Step::Command { args, .. } => request_hash(hash, args),
             Step::Local(_) => hash,
         });
         replies.write(host, |reply| {
@@ -475,7 +529,7 @@ impl Keyspace {
                 if !is_on_data {
                     return Err(NOT_ON_DATA);
                 }
-                self.once(number, hash, reply, |keyspace, reply| {
+                self.execute_once(number, hash, reply, |keyspace, reply| {
                     let mut inner = Replies { n, hash: 0, level };
                     keyspace.apply_transaction_now(watches, steps, seed, &mut inner, &mut Captured(reply));
                     true
@@ -484,7 +538,7 @@ impl Keyspace {
             if let Err(error) = outcome {
                 reply.error(&error);
             }
-            reply.end(begun, exec, &[b"exec"], Place::Client, 0);
+            reply.end(begun, exec, &[b"exec"], CallContext::Client, 0);
         });
     }
 
@@ -496,21 +550,24 @@ impl Keyspace {
         replies: &mut Replies,
         host: &mut dyn Host,
     ) {
-        let exec = command::lookup(b"exec").expect("it is in the table");
-        let lacks_memory = |step: &Step<'_>| matches!(step, Step::Command { args, .. } if self.lacks_memory_for(self.effective(args)).is_some());
+        let exec = command::lookup(b"exec").expect("EXEC is in the command table");
+        let lacks_memory = |step: &Step<'_>| matches!(step, Step::Command { args, .. } if self.lacks_memory_for(self.effective_line(args)).is_some());
         if steps.iter().any(lacks_memory) {
-            return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_OOM));
+            return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &EXEC_OOM));
         }
-        let lacks_room = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_room_behind(*db, self.effective(args)));
+        let lacks_room = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.is_write_behind_full(*db, self.effective_line(args)));
         if steps.iter().any(lacks_room) {
-            return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_BEHIND));
+            return replies.write(host, |reply| {
+                reply.reject(Some(exec), CallContext::Client, &EXEC_ORIGIN_BACKLOG_FULL)
+            });
         }
-        // Before the first step: an effect without its claim is none (R63).
-        let lacks_claim = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, self.effective(args)));
-        if steps.iter().any(lacks_claim) && !is_planted(Bug::EffectWithoutClaim) {
-            return replies.write(host, |reply| reply.reject(Some(exec), Place::Client, &EXEC_NO_CLAIM));
+        // Fencing tokens are checked before the first step, so that no effect happens without a valid claim (R63).
+        let lacks_claim = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, self.effective_line(args)));
+        if steps.iter().any(lacks_claim) && !is_injected(Bug::FencingTokenUnchecked) {
+            return replies
+                .write(host, |reply| reply.reject(Some(exec), CallContext::Client, &EXEC_NO_CLAIM));
         }
-        let mut begun = Begun::default();
+        let mut begun = CommandStart::default();
         if watches
             .iter()
             .any(|watch| self.watch_broken(watch.db, watch.key, watch.as_of_version, watch.existed))
@@ -518,7 +575,7 @@ impl Keyspace {
             replies.write(host, |reply| {
                 begun = reply.begin();
                 reply.null_array();
-                reply.end(begun, exec, &[b"exec"], Place::Client, 0);
+                reply.end(begun, exec, &[b"exec"], CallContext::Client, 0);
             });
             return;
         }
@@ -530,7 +587,7 @@ impl Keyspace {
             if i.is_multiple_of(GROUP)
                 && let Some(group) = steps.get(i..i + GROUP)
             {
-                self.warm_steps(group);
+                self.prefetch_steps(group);
             }
             match step {
                 Step::Command { db, args } => {
@@ -540,21 +597,21 @@ impl Keyspace {
                 Step::Local(number) => host.local(replies.n, *number),
             }
         }
-        replies.write(host, |reply| reply.end(begun, exec, &[b"exec"], Place::Client, 0));
+        replies.write(host, |reply| reply.end(begun, exec, &[b"exec"], CallContext::Client, 0));
     }
 
-    /// Whether a command names a token that is not valid.
+    /// Whether a command names an invalid fencing token.
     fn lacks_claim_for(&self, db: usize, args: &[&[u8]]) -> bool {
         let [name, key, token, ..] = args else { return false };
         if name.eq_ignore_ascii_case(b"XGROUP") && key.eq_ignore_ascii_case(b"ACK") {
-            return self.level().knows_once && !self.holds_place(db, args);
+            return self.level().supports_once && !self.is_subscriber_position(db, args);
         }
         let may_be =
             ["extend", "release", "qack"].iter().any(|guard| name.eq_ignore_ascii_case(guard.as_bytes()));
-        may_be && command::resolve_logged(args, self.level()).is_ok() && !self.holds_claim(db, key, token)
+        may_be && command::resolve_logged(args, self.level()).is_ok() && !self.is_token_valid(db, key, token)
     }
 
-    /// Takes an entry into the running digest: what it says, what it did, what it answered, and what came out (R10).
+    /// Adds an entry to the running digest: its payload, its effects, its replies and the resulting counters (R10).
     fn extend_digest(&mut self, payload: &[u8], replies: u64) {
         let keys: usize = self.databases.iter().map(|database| database.table.len()).sum();
         let effects = self.take_effects();
@@ -568,27 +625,32 @@ impl Keyspace {
     }
 }
 
-/// How far an entry has come.
-struct Run<'a> {
-    header: &'a Header,
-    /// See [`serve::Element`].
-    origin: Option<(u64, u64)>,
-    /// The hash of all replies.
-    replies: u64,
-    /// How many elements are done.
-    commands: usize,
-    /// The last element was stopped: so are those that follow it.
-    is_stopping: bool,
+/// Appends the hash of an element's reply to that of the replies before it. If those have the hash 0, the result is `reply`.
+pub(super) fn chain_replies(before: u64, reply: u64) -> u64 {
+    before.rotate_left(23).wrapping_mul(0x9fb2_1c65_1e98_df25) ^ reply
 }
 
-impl Run<'_> {
-    /// What commands that wait may hear of the element at hand.
-    fn served(&self) -> serve::Element {
-        serve::Element { n: self.commands, seed: self.header.seed, origin: self.origin }
+/// The progress through the current entry.
+pub(super) struct Progress<'a> {
+    pub(super) header: &'a Header,
+    /// The gateway node and its start counter; `None` if the batch is skipped.
+    gateway: Option<(u64, u64)>,
+    /// The hash of all replies.
+    pub(super) replies: u64,
+    /// The number of elements processed.
+    pub(super) commands: usize,
+    /// The last element was rejected, so the elements that follow it on its connection are rejected too.
+    pub(super) is_rejecting: bool,
+}
+
+impl Progress<'_> {
+    /// The context for serving blocked clients after the current element.
+    pub(super) fn unblock_context(&self) -> unblock::ElementContext {
+        unblock::ElementContext { n: self.commands, seed: self.header.seed, gateway: self.gateway }
     }
 }
 
-/// Has replies written to one that is at hand.
+/// A host that writes all replies into an existing reply.
 struct Captured<'a, 'b>(&'a mut Reply<'b>);
 
 impl Host for Captured<'_, '_> {
@@ -616,16 +678,16 @@ impl Replies {
         assert_eq!(calls, 1, "a host calls `run` exactly once");
     }
 
-    /// Writes the reply to a command that waited, unless it waits on.
-    pub(crate) fn answer_waiter(
+    /// Writes the reply to a blocked command, unless it stays blocked.
+    pub(crate) fn reply_to_blocked(
         hash: &mut u64,
         level: &'static Behaviour,
         host: &mut dyn Host,
-        waiter: WaiterId,
+        client: BlockedId,
         run: &mut dyn FnMut(&mut Reply<'_>) -> bool,
     ) {
         let mut calls = 0;
-        host.answer_waiter(waiter, &mut |reply| {
+        host.reply_to_blocked(client, &mut |reply| {
             calls += 1;
             reply.start_hash(*hash, level);
             let is_answered = run(reply);

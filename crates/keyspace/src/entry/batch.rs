@@ -1,100 +1,100 @@
-//! What an entry of the log carries: commands, and the time and the seed by which they are carried out.
+//! The payload of a log entry: a batch of commands, with the time and the random seed for their execution.
 //!
-//! A fixed header, which the leader completes in place, then elements one after the other until the end:
+//! A fixed-size header, which the leader completes in place, is followed by elements up to the end of the payload:
 //!
 //! ```text
 //! header       format u8, semantics u16, time_ms u64, seed u64, term u64,
-//!              origin_node u64, origin_start u64, origin_epoch u32, origin_seq u64
+//!              gateway_node u64, gateway_start u64, gateway_epoch u32, gateway_seq u64
 //! element      0 command | 1 transaction | 2 user, command | 3 user, transaction
-//!              + 4 if it follows the one before: it comes from the same connection, and must not run if that did not. Only from
-//!              level 6 on
-//! user         the number of who has sent it; without one, the default user
+//!              + 4 if it follows the previous element: it comes from the same connection, and must not run if that one did not.
+//!              Only from cluster version 6 on
+//! user         the number of the sender; the default user if absent
 //! command      db, args, (len, bytes) × args
 //! transaction  watches, (db, len, bytes, as_of_version, existed) × watches,
 //!              steps, (0 command | 1 number of a session's command) × steps
 //! ```
 //!
-//! The highest bit of `semantics` says that the leader was short of memory when it proposed the batch, the next one that the
-//! cluster had too few voters for writes, the third that the batch is on the disks before it counts.
-//! Integers of the header are little-endian; all others are variable (LEB128).
+//! `semantics` is the cluster version, with three flags in its top bits. Bit 15: the leader was short of memory when it proposed the batch.
+//! Bit 14: the cluster had too few voters for writes. Bit 13: the batch must be fsynced before it commits. Integers in the header are
+//! little-endian; all others are LEB128.
 
-use quorate_data::{
-    level,
-    varint::{Damaged, put_bytes, put_varint, take_array, take_varint},
-};
+use quorate_data::level;
+use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_varint};
 use smallvec::SmallVec;
 
-use crate::state::{table::GROUP, users::DEFAULT_USER, waiters::WaiterId};
+use crate::state::blocked_clients::BlockedId;
+use crate::state::table::GROUP;
+use crate::state::users::DEFAULT_USER;
 
-/// Version of this layout.
+/// The version of this format.
 pub const FORMAT: u8 = 1;
 
-/// From this epoch on an origin knows that there are several shards, and says which commands follow each other. Where slots are divided,
-/// batches of earlier epochs are passed over: a hold could stop one command of a connection and not the next (R40).
-pub const DIVIDED_EPOCH: u32 = 1 << 31;
+/// From this epoch on, a gateway node knows that there are several shards, and marks the commands that follow each other. A shard with a
+/// slot map skips batches of earlier epochs, because a lock could reject one command of a connection but not the next (R40).
+pub const SHARDED_EPOCH: u32 = 1 << 31;
 
-/// The newest [level] that this software knows. Members agree on one before it is used (R12).
+/// The newest [cluster version](level) that this binary supports. Members agree on a version before it is used (R12).
 pub const SEMANTICS: u16 = level::NEWEST;
 
-/// Bytes of the header.
+/// The size of the header in bytes.
 pub const HEADER_LEN: usize = 55;
 
 /// The arguments of a command, borrowed from the entry.
 pub type Args<'a> = SmallVec<[&'a [u8]; 8]>;
 
-/// The head of a batch.
+/// The header of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// The [level] of whoever made it. One that is newer than that of the state raises it.
+    /// The [cluster version](level) of the sender. A value above that of the state raises the state's version.
     pub semantics: u16,
     /// The leader's clock, in milliseconds since 1970.
     pub time_ms: u64,
-    /// From which all random numbers follow.
+    /// The seed of all random numbers in the batch.
     pub seed: u64,
-    /// The term for which the batch was sent: a leader of another one must not append it (R15).
+    /// The term that the batch was sent for. A leader of another term must not append it (R15).
     pub term: u64,
-    /// The node whose clients' commands these are.
-    pub origin_node: u64,
+    /// The gateway node, whose clients sent these commands.
+    pub gateway_node: u64,
     /// That node's start counter.
-    pub origin_start: u64,
-    /// Raised by that node whenever it begins to number anew.
-    pub origin_epoch: u32,
-    /// Number of the batch, from 1.
-    pub origin_seq: u64,
+    pub gateway_start: u64,
+    /// Incremented whenever that node restarts its batch numbering.
+    pub gateway_epoch: u32,
+    /// The sequence number of the batch, from 1.
+    pub gateway_seq: u64,
     /// The leader is above `maxmemory` and has nothing to evict: commands that may need memory are refused (R12).
     pub memory_short: bool,
-    /// There are fewer voters beside the leader than `min-replicas-to-write` asks for: scripts that say nothing of
-    /// themselves run, but may not write.
+    /// There are fewer voters besides the leader than `min-replicas-to-write` requires. Scripts without declared flags run, but may not
+    /// write.
     pub few_replicas: bool,
-    /// It is on the disks before it counts, in every durability mode: it drives transactions over several shards (R35).
+    /// The batch is fsynced before it commits, in every durability mode, because it is part of a two-phase commit (R35).
     pub synced: bool,
 }
 
 impl Header {
-    /// What names command `number` of the batch, if it waits.
+    /// The id that command `number` of the batch has if it blocks.
     #[must_use]
-    pub fn waiter(&self, number: usize) -> WaiterId {
-        WaiterId {
-            node: self.origin_node,
-            start: self.origin_start,
-            epoch: self.origin_epoch,
-            seq: self.origin_seq,
+    pub fn blocked_id(&self, number: usize) -> BlockedId {
+        BlockedId {
+            node: self.gateway_node,
+            start: self.gateway_start,
+            epoch: self.gateway_epoch,
+            seq: self.gateway_seq,
             number: number as u64,
         }
     }
 }
 
-/// See [`Header::memory_short`]: beside the version, whose highest bits nobody needs.
+/// The flag for [`Header::memory_short`], in an unused high bit of the version.
 const MEMORY_SHORT: u16 = 1 << 15;
 /// See [`Header::few_replicas`].
 const FEW_REPLICAS: u16 = 1 << 14;
 /// See [`Header::synced`].
 const SYNCED: u16 = 1 << 13;
 
-/// A batch that cannot be read.
+/// Why a batch cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// It ends too early, or a number in it cannot be.
+    /// It is truncated, or contains an invalid number.
     #[error("the batch is damaged")]
     Damaged,
     /// It comes from newer software.
@@ -102,7 +102,7 @@ pub enum BatchError {
     Unsupported {
         /// Its format.
         format: u8,
-        /// Its semantics.
+        /// Its cluster version.
         semantics: u16,
     },
 }
@@ -127,17 +127,17 @@ pub fn patch_header(payload: &mut [u8], header: &Header) {
     put(&header.time_ms.to_le_bytes());
     put(&header.seed.to_le_bytes());
     put(&header.term.to_le_bytes());
-    put(&header.origin_node.to_le_bytes());
-    put(&header.origin_start.to_le_bytes());
-    put(&header.origin_epoch.to_le_bytes());
-    put(&header.origin_seq.to_le_bytes());
+    put(&header.gateway_node.to_le_bytes());
+    put(&header.gateway_start.to_le_bytes());
+    put(&header.gateway_epoch.to_le_bytes());
+    put(&header.gateway_seq.to_le_bytes());
     payload[..HEADER_LEN].copy_from_slice(&bytes);
 }
 
-/// Reads the header.
+/// Parses the header.
 ///
 /// # Errors
-/// If the payload is too short or of a format or semantics that this software does not know.
+/// If the payload is too short, or has a format or cluster version that this binary does not know.
 pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
     let mut bytes = payload;
     let [format] = take_array(&mut bytes)?;
@@ -149,58 +149,58 @@ pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
         return Err(BatchError::Unsupported { format, semantics });
     }
     let mut word = || take_array(&mut bytes).map(u64::from_le_bytes);
-    let (time_ms, seed, term, origin_node, origin_start) = (word()?, word()?, word()?, word()?, word()?);
-    let origin_epoch = u32::from_le_bytes(take_array(&mut bytes)?);
-    let origin_seq = u64::from_le_bytes(take_array(&mut bytes)?);
+    let (time_ms, seed, term, gateway_node, gateway_start) = (word()?, word()?, word()?, word()?, word()?);
+    let gateway_epoch = u32::from_le_bytes(take_array(&mut bytes)?);
+    let gateway_seq = u64::from_le_bytes(take_array(&mut bytes)?);
     Ok(Header {
         semantics,
         time_ms,
         seed,
         term,
-        origin_node,
-        origin_start,
-        origin_epoch,
-        origin_seq,
+        gateway_node,
+        gateway_start,
+        gateway_epoch,
+        gateway_seq,
         memory_short,
         few_replicas,
         synced,
     })
 }
 
-/// Whether a payload asks to be on the disks before it counts: see [`Header::synced`].
+/// Whether a payload must be fsynced before it commits; see [`Header::synced`].
 #[must_use]
 pub fn is_synced(payload: &[u8]) -> bool {
     payload.get(1..3).is_some_and(|word| u16::from_le_bytes([word[0], word[1]]) & SYNCED != 0)
 }
 
-/// A key that a transaction depends on, and what [`Keyspace::watch_token`](crate::Keyspace::watch_token) said of it.
+/// A watched key, with its [`Keyspace::watch_token`](crate::Keyspace::watch_token).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watch<'a> {
     /// Number of the database.
     pub db: usize,
     /// The key.
     pub key: &'a [u8],
-    /// The keyspace's version when WATCH was carried out.
+    /// The keyspace version at the time of WATCH.
     pub as_of_version: u64,
     /// Whether the key existed then.
     pub existed: bool,
 }
 
-/// One part of a transaction.
+/// One command of a MULTI transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// A command for every replica.
+    /// A command that every replica executes.
     Command {
         /// Number of the database.
         db: usize,
         /// Name and arguments.
         args: Args<'a>,
     },
-    /// A command that only the origin's session carries out, by the number the session gave it.
+    /// A command that only the session on the gateway node executes, identified by the number that the session gave it.
     Local(u64),
 }
 
-/// Gathers commands into a payload.
+/// Encodes commands into a payload.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     payload: Vec<u8>,
@@ -214,13 +214,13 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// A batch without commands: it carries time alone.
+    /// An empty batch. As it is, it only advances the time.
     #[must_use]
     pub fn new() -> Self {
         Self::with_buffer(Vec::new())
     }
 
-    /// The same in a buffer that is used again; what it holds is lost.
+    /// An empty batch that reuses a buffer. The contents of the buffer are discarded.
     #[must_use]
     pub fn with_buffer(mut payload: Vec<u8>) -> Self {
         payload.clear();
@@ -240,8 +240,8 @@ impl BatchBuilder {
         self.next_number()
     }
 
-    /// Begins a command that is put in piece by piece: `count` times [`BatchBuilder::open_arg`] with its
-    /// [parts](BatchBuilder::arg_part). Nothing else may be added before it is whole.
+    /// Starts a command that is added incrementally: call [`BatchBuilder::open_arg`] `count` times, each followed by the
+    /// [bytes](BatchBuilder::arg_part) of the argument. Nothing else may be added until it is complete.
     pub fn open_command(&mut self, user: u64, db: usize, count: usize) {
         self.put_kind(ELEMENT_COMMAND, user);
         put_varint(&mut self.payload, db as u64);
@@ -249,24 +249,24 @@ impl BatchBuilder {
         self.commands += 1;
     }
 
-    /// Begins the next argument, which has `len` bytes.
+    /// Starts the next argument, which has `len` bytes.
     pub fn open_arg(&mut self, len: usize) {
         put_varint(&mut self.payload, len as u64);
     }
 
-    /// The next bytes of that argument.
+    /// Appends bytes to that argument.
     pub fn arg_part(&mut self, part: &[u8]) {
         self.payload.extend_from_slice(part);
     }
 
-    /// The same for arguments that are not in a slice.
+    /// Adds a command of the default user from an iterator. Returns its number in the batch.
     pub fn command_iter<'a>(&mut self, db: usize, args: impl ExactSizeIterator<Item = &'a [u8]>) -> usize {
         self.payload.push(ELEMENT_COMMAND);
         self.put_command(db, args);
         self.next_number()
     }
 
-    /// Begins a transaction of exactly `steps` steps. Returns its number in the batch.
+    /// Starts a transaction of exactly `steps` steps. Returns its number in the batch.
     pub fn begin_transaction(&mut self, watches: &[Watch<'_>], steps: usize) -> usize {
         self.open_transaction(DEFAULT_USER, watches.len());
         watches.iter().for_each(|watch| self.watch(watch));
@@ -274,15 +274,15 @@ impl BatchBuilder {
         self.commands - 1
     }
 
-    /// Begins a transaction of the user with this number, which is put in piece by piece: so many [watches](BatchBuilder::watch), then
-    /// [`BatchBuilder::open_steps`]. Nothing else may be added before it is whole.
+    /// Starts a transaction of this user that is added incrementally: first the given number of [watches](BatchBuilder::watch), then
+    /// [`BatchBuilder::open_steps`]. Nothing else may be added until it is complete.
     pub fn open_transaction(&mut self, user: u64, watches: usize) {
         self.put_kind(ELEMENT_TRANSACTION, user);
         put_varint(&mut self.payload, watches as u64);
         self.commands += 1;
     }
 
-    /// The next watch of the transaction begun last.
+    /// Adds a watch to the open transaction.
     pub fn watch(&mut self, watch: &Watch<'_>) {
         put_varint(&mut self.payload, watch.db as u64);
         put_bytes(&mut self.payload, watch.key);
@@ -290,25 +290,25 @@ impl BatchBuilder {
         self.payload.push(u8::from(watch.existed));
     }
 
-    /// Behind the watches: exactly so many steps follow.
+    /// Declares, after the watches, that exactly `steps` steps follow.
     pub fn open_steps(&mut self, steps: usize) {
         put_varint(&mut self.payload, steps as u64);
     }
 
-    /// A step of the transaction begun last.
+    /// Adds a command to the open transaction.
     pub fn step_command(&mut self, db: usize, args: &[&[u8]]) {
         self.payload.push(STEP_COMMAND);
         self.put_command(db, args.iter().copied());
     }
 
-    /// The same, put in as [`BatchBuilder::open_command`] is.
+    /// Starts a step that is added incrementally, as with [`BatchBuilder::open_command`].
     pub fn open_step(&mut self, db: usize, count: usize) {
         self.payload.push(STEP_COMMAND);
         put_varint(&mut self.payload, db as u64);
         put_varint(&mut self.payload, count as u64);
     }
 
-    /// A step of the transaction begun last that only the origin's session carries out.
+    /// Adds a step to the open transaction that only the session on the gateway node executes.
     pub fn step_local(&mut self, number: u64) {
         self.payload.push(STEP_LOCAL);
         put_varint(&mut self.payload, number);
@@ -337,8 +337,8 @@ impl BatchBuilder {
         self.commands - 1
     }
 
-    /// Has the element that begins at `at`, which was the [length](Self::len) before it was added, follow the one before it: they come from
-    /// one connection, and if the first is stopped, so is the second.
+    /// Marks the element at offset `at` as following the previous one: both come from one connection, and if the first is rejected, so is
+    /// the second. `at` is the [length](Self::len) before the element was added.
     pub fn follow(&mut self, at: usize) {
         self.payload[at] |= ELEMENT_FOLLOWS;
     }
@@ -349,7 +349,7 @@ impl BatchBuilder {
         self.commands
     }
 
-    /// Bytes so far, with the header.
+    /// The size so far in bytes, including the header.
     #[must_use]
     pub fn len(&self) -> usize {
         self.payload.len()
@@ -361,13 +361,13 @@ impl BatchBuilder {
         self.commands == 0
     }
 
-    /// The payload for [`only_element`], which is no entry of a log.
+    /// Returns a payload for [`only_element`]. It is not meant for the log.
     #[must_use]
     pub fn finish_alone(self) -> Vec<u8> {
         self.finish(&Header { semantics: SEMANTICS, ..Header::default() })
     }
 
-    /// The payload. Time and seed may be patched in again later.
+    /// Returns the payload. The time and the seed can be patched again later.
     #[must_use]
     pub fn finish(mut self, header: &Header) -> Vec<u8> {
         patch_header(&mut self.payload, header);
@@ -382,7 +382,7 @@ impl BatchBuilder {
         }
     }
 
-    /// What most commands have, the default user, takes no room.
+    /// The default user, which sends most commands, takes no bytes.
     fn put_kind(&mut self, kind: u8, user: u64) {
         if user == DEFAULT_USER {
             self.payload.push(kind);
@@ -398,17 +398,17 @@ impl BatchBuilder {
     }
 }
 
-/// The element that this software has put into a payload alone.
+/// The single element of a payload that this process built.
 ///
 /// # Panics
 /// If there is none.
 #[must_use]
 pub fn only_element(payload: &[u8]) -> Element<'_> {
     let (_, mut reader) = BatchReader::new(payload).expect("written by this node");
-    reader.next_element().ok().flatten().expect("it has one")
+    reader.next_element().ok().flatten().expect("the payload has an element")
 }
 
-/// The elements of a payload that this node has made.
+/// The elements of a payload that this node built.
 ///
 /// # Panics
 /// If it is damaged.
@@ -419,14 +419,14 @@ pub fn elements(payload: &[u8]) -> impl Iterator<Item = Element<'_>> {
 
 const ELEMENT_COMMAND: u8 = 0;
 const ELEMENT_TRANSACTION: u8 = 1;
-/// Beside one of the above: the number of the user follows.
+/// A flag on the element kind: the number of the user follows.
 const ELEMENT_BY_USER: u8 = 2;
-/// Beside these: see [`BatchBuilder::follow`].
+/// A flag on the element kind; see [`BatchBuilder::follow`].
 const ELEMENT_FOLLOWS: u8 = 4;
 const STEP_COMMAND: u8 = 0;
 const STEP_LOCAL: u8 = 1;
 
-/// Reads the elements of a payload one by one. Never trusts a length further than the bytes reach.
+/// Parses the elements of a payload one by one. Every length is checked against the remaining bytes.
 #[derive(Clone, Debug)]
 pub struct BatchReader<'a> {
     rest: &'a [u8],
@@ -437,7 +437,7 @@ pub struct BatchReader<'a> {
 pub enum Element<'a> {
     /// A single command.
     Command {
-        /// The number of the user who has sent it.
+        /// The number of the user that sent it.
         user: u64,
         /// See [`BatchBuilder::follow`].
         follows: bool,
@@ -448,13 +448,13 @@ pub enum Element<'a> {
     },
     /// A transaction.
     Transaction {
-        /// The number of the user who has sent it.
+        /// The number of the user that sent it.
         user: u64,
         /// See [`BatchBuilder::follow`].
         follows: bool,
-        /// What it depends on.
+        /// Its watched keys.
         watches: Vec<Watch<'a>>,
-        /// What it does.
+        /// Its commands.
         steps: Vec<Step<'a>>,
     },
 }
@@ -469,7 +469,7 @@ impl Element<'_> {
 }
 
 impl<'a> BatchReader<'a> {
-    /// A reader of what follows the header.
+    /// Parses the header, and returns it with a reader for the elements.
     ///
     /// # Errors
     /// See [`parse_header`].
@@ -478,10 +478,10 @@ impl<'a> BatchReader<'a> {
         Ok((header, Self { rest: &payload[HEADER_LEN..] }))
     }
 
-    /// Puts up to `most` elements behind those in `out`. False: there are no more.
+    /// Appends up to `most` elements to `out`. Returns false at the end of the payload.
     ///
     /// # Errors
-    /// If the bytes behind those put out are no element.
+    /// If the bytes after the appended elements are not a valid element.
     pub(crate) fn next_elements(
         &mut self,
         most: usize,
@@ -502,10 +502,10 @@ impl<'a> BatchReader<'a> {
         self.rest.len()
     }
 
-    /// The next element; `None` at the end.
+    /// The next element, or `None` at the end.
     ///
     /// # Errors
-    /// If the bytes are no element.
+    /// If the bytes are not a valid element.
     pub fn next_element(&mut self) -> Result<Option<Element<'a>>, BatchError> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -565,7 +565,7 @@ impl<'a> BatchReader<'a> {
         Ok((db, args))
     }
 
-    /// A number of things that take at least `bytes_min` bytes each.
+    /// Reads a count of items that take at least `bytes_min` bytes each.
     fn take_count(&mut self, bytes_min: usize) -> Result<usize, BatchError> {
         let count = self.take_usize()?;
         if count > self.rest.len() / bytes_min { Err(BatchError::Damaged) } else { Ok(count) }
@@ -583,8 +583,8 @@ impl<'a> BatchReader<'a> {
     }
 }
 
-impl From<Damaged> for BatchError {
-    fn from(_: Damaged) -> Self {
+impl From<DecodeError> for BatchError {
+    fn from(_: DecodeError) -> Self {
         Self::Damaged
     }
 }
@@ -600,10 +600,10 @@ mod tests {
         time_ms: 1_700_000_000_123,
         seed: 42,
         term: 7,
-        origin_node: 3,
-        origin_start: 11,
-        origin_epoch: 2,
-        origin_seq: 99,
+        gateway_node: 3,
+        gateway_start: 11,
+        gateway_epoch: 2,
+        gateway_seq: 99,
         memory_short: true,
         few_replicas: true,
         synced: true,
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_batch_is_told_from_a_damaged_one() {
+    fn a_newer_batch_is_distinguished_from_a_damaged_one() {
         let mut payload = sample();
         payload[1] = 9;
         assert_eq!(parse_header(&payload), Err(BatchError::Unsupported { format: FORMAT, semantics: 9 }));
@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_is_not_believed() {
+    fn lengths_are_not_trusted() {
         for huge in [1 << 20, u64::from(u32::MAX), u64::MAX] {
             for kind in [ELEMENT_COMMAND, ELEMENT_TRANSACTION] {
                 let mut payload = BatchBuilder::new().finish(&HEADER);

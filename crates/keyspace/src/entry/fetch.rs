@@ -1,147 +1,153 @@
-//! Leaving what is there for a command that waits to its own node (R57).
+//! Serving blocked clients only through their own gateway node (R57).
 //!
-//! What is given to a client that cannot take it is lost, and an entry cannot know which nodes are alive: it may be applied long
-//! after it was written. So the entries of a node serve its own clients only. What is there for a client of another node stays where it is
-//! until that node has applied the entry, too, and fetches it by an entry of its own. A node that is dead fetches nothing; after a while the
-//! others fetch what it has left (see [`Keyspace::passed_over`]).
+//! An element that is popped for a dead client is lost. An entry cannot know which nodes are alive, since it may be applied long after it
+//! was written. The entries of a gateway node therefore serve only its own clients. Data for a client of another node stays in the key
+//! until that node has applied the entry and proposed `\0fetch`. A dead node fetches nothing, so after a delay the other nodes fetch the
+//! data for their own clients ([`Keyspace::overdue_fetches`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_data::{
-    types::queue::{Now, Queue},
-    value::Value,
-};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::types::queue::{Queue, QueueTime};
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
 
-use crate::{
-    command::{group_of, group_of_worker},
-    state::{
-        keyspace::Keyspace,
-        waiters::{Waiter, WaiterId, WaitsFor},
-    },
-};
+use crate::command::{group_of, qpop_group};
+use crate::state::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
+use crate::state::keyspace::Keyspace;
 
-/// So many clients are told at a time that something is there for them. When they have fetched it, others are.
-const CALLED_MAX: usize = 128;
+/// The most clients of a key that are notified at a time. The next ones are notified after these have fetched.
+const NOTIFIED_MAX: usize = 128;
 
-/// What an entry does about a command that waits for a key with something in it.
+/// What an entry does with a client that is blocked on a key with data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
-    /// It is tried.
-    Now,
-    /// Its node is told to fetch.
-    Later,
-    /// There is nothing for it; there may be for the next one.
-    Never,
-    /// All that is there belongs to those before it.
-    Over,
+pub(crate) enum ServeDecision {
+    /// Its command is retried now.
+    Serve,
+    /// Its gateway node is notified to fetch.
+    Notify,
+    /// There is no data for this client, but there may be for the next one.
+    Skip,
+    /// All data is set aside for earlier clients.
+    Stop,
 }
 
-/// What of one key is left for whom, so far.
+/// The data of one key that is set aside so far for clients of other gateway nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Left {
+pub(crate) struct SetAside {
     elements: usize,
-    /// Of each group, one client is told at a time: it may take everything.
+    /// One client of each consumer group is notified at a time, because it may read everything.
     groups: BTreeSet<Box<[u8]>>,
-    /// Jobs, by what workers ask for.
+    /// The number of jobs, by the group that workers ask for.
     jobs: BTreeMap<Box<[u8]>, usize>,
 }
 
-impl Left {
-    /// Whose turn it is: `waiter` is the next one in the order in which they came.
-    pub(crate) fn turn(&mut self, value: Option<&Value>, now: Now, waiter: &Waiter, is_own: bool) -> Turn {
-        let is_own = is_own || is_planted(Bug::ServedWithoutItsNode);
-        if waiter.kind == WaitsFor::Fill {
-            return Turn::Now;
+impl SetAside {
+    /// Decides what to do with the next blocked client in arrival order.
+    pub(crate) fn decide(
+        &mut self,
+        value: Option<&Value>,
+        now: QueueTime,
+        client: &BlockedClient,
+        is_own: bool,
+    ) -> ServeDecision {
+        let is_own = is_own || is_injected(Bug::ServedWithoutItsNode);
+        if client.kind == BlockedOn::Fill {
+            return ServeDecision::Serve;
         }
-        if waiter.kind == WaitsFor::Lock {
-            // One of them can have it.
+        if client.kind == BlockedOn::Lock {
+            // Only one client can acquire the lock.
             if self.elements > 0 {
-                return Turn::Over;
+                return ServeDecision::Stop;
             }
             self.elements = usize::from(!is_own);
-            return if is_own { Turn::Now } else { Turn::Later };
+            return if is_own { ServeDecision::Serve } else { ServeDecision::Notify };
         }
         let elements = match value {
             Some(Value::List(list)) => list.len(),
             Some(Value::SortedSet(set)) => set.len(),
-            Some(Value::Queue(queue)) if waiter.kind == WaitsFor::Job => {
-                return self.turn_at_queue(queue, now, waiter, is_own);
+            Some(Value::Queue(queue)) if client.kind == BlockedOn::Job => {
+                return self.decide_for_queue(queue, now, client, is_own);
             }
-            Some(Value::Stream(stream)) if waiter.kind == WaitsFor::Group && !is_own => {
-                // Without its group, it gets an error: that takes nothing.
-                let Some(group) = group_of(&waiter.args).and_then(|name| stream.group(name)) else {
-                    return Turn::Now;
+            Some(Value::Stream(stream)) if client.kind == BlockedOn::Group && !is_own => {
+                // If its group is gone, the client gets an error, which consumes nothing.
+                let Some(group) = group_of(&client.args).and_then(|name| stream.group(name)) else {
+                    return ServeDecision::Serve;
                 };
                 let is_late = |(_, ms): (&[u8], u64)| stream.idle_entries(group, ms, now.ms).next().is_some();
-                let has_some = group.last_id() < stream.last_id() || waiter.claims().is_some_and(is_late);
+                let has_some = group.last_id() < stream.last_id() || client.claims().is_some_and(is_late);
                 let is_next = has_some && self.groups.insert(group.name().into());
-                return if is_next { Turn::Later } else { Turn::Never };
+                return if is_next { ServeDecision::Notify } else { ServeDecision::Skip };
             }
-            // XREAD takes nothing away.
-            _ => return Turn::Now,
+            // XREAD consumes nothing.
+            _ => return ServeDecision::Serve,
         };
-        if self.elements >= elements.min(CALLED_MAX) {
-            return Turn::Over;
+        if self.elements >= elements.min(NOTIFIED_MAX) {
+            return ServeDecision::Stop;
         }
         self.elements += usize::from(!is_own);
-        if is_own { Turn::Now } else { Turn::Later }
+        if is_own { ServeDecision::Serve } else { ServeDecision::Notify }
     }
 
-    fn turn_at_queue(&mut self, queue: &Queue, now: Now, waiter: &Waiter, is_own: bool) -> Turn {
-        if self.elements >= queue.available(None, now).min(CALLED_MAX) {
-            return Turn::Over;
+    fn decide_for_queue(
+        &mut self,
+        queue: &Queue,
+        now: QueueTime,
+        client: &BlockedClient,
+        is_own: bool,
+    ) -> ServeDecision {
+        if self.elements >= queue.available(None, now).min(NOTIFIED_MAX) {
+            return ServeDecision::Stop;
         }
-        if let Some(group) = group_of_worker(&waiter.args) {
+        if let Some(group) = qpop_group(&client.args) {
             let given = self.jobs.entry(group.into()).or_default();
             if *given >= queue.available(Some(group), now) {
-                return Turn::Never;
+                return ServeDecision::Skip;
             }
             *given += usize::from(!is_own);
         }
         self.elements += usize::from(!is_own);
-        if is_own { Turn::Now } else { Turn::Later }
+        if is_own { ServeDecision::Serve } else { ServeDecision::Notify }
     }
 
-    /// Whether anything is left for anybody.
-    pub(crate) fn is_something(&self) -> bool {
+    /// Whether any data is set aside.
+    pub(crate) fn has_any(&self) -> bool {
         self.elements > 0 || !self.groups.is_empty()
     }
 }
 
 impl Keyspace {
-    /// Commands that wait for clients of this start of a node beside something that was left for others before the last call, and
-    /// that nobody has fetched. The node fetches it for them: who was before them is dead, or too slow.
-    pub fn passed_over(&mut self, origins: &[(u64, u64)]) -> Vec<WaiterId> {
+    /// The blocked clients of these (node, start) pairs whose keys still have data that was set aside before the previous call. The node
+    /// fetches it for them, because the gateway nodes of earlier clients are dead or too slow.
+    pub fn overdue_fetches(&mut self, gateways: &[(u64, u64)]) -> Vec<BlockedId> {
         let mut found = Vec::new();
-        let left = self.waiters.take_left();
-        if !self.level().waiters_fetch {
+        let left = self.blocked.take_unfetched();
+        if !self.level().blocked_clients_fetch {
             return found;
         }
         let now = self.queue_time();
         for (db, key) in left {
             let value = self.live(db, self.hash(&key), &key).map(|record| &record.value);
-            let (mut left, mut from) = (Left::default(), 0);
-            while let Some(number) = self.waiters.next_for((db, &key), value, now, from) {
+            let (mut left, mut from) = (SetAside::default(), 0);
+            while let Some(number) = self.blocked.next_for((db, &key), value, now, from) {
                 from = number + 1;
-                let waiter = self.waiters.by_number(number).expect("it is in the queue");
-                if !origins.contains(&(waiter.id.node, waiter.id.start)) {
+                let client = self.blocked.by_number(number).expect("a queued client is blocked");
+                if !gateways.contains(&(client.id.node, client.id.start)) {
                     continue;
                 }
-                match left.turn(value, now, waiter, false) {
-                    Turn::Later => found.push(waiter.id),
-                    Turn::Now | Turn::Never => {}
-                    Turn::Over => break,
+                match left.decide(value, now, client, false) {
+                    ServeDecision::Notify => found.push(client.id),
+                    ServeDecision::Serve | ServeDecision::Skip => {}
+                    ServeDecision::Stop => break,
                 }
             }
         }
         found
     }
 
-    /// Who waits behind this one is looked at anew: what was there for it may be there for them.
-    pub(crate) fn pass_on(&mut self, waiter: &Waiter) {
-        for key in &waiter.args[waiter.keys.clone()] {
-            self.waiters.signal(waiter.db, key, false);
+    /// Marks the keys of a client as ready again, because the data set aside for it may now serve later clients.
+    pub(crate) fn wake_next(&mut self, client: &BlockedClient) {
+        for key in &client.args[client.keys.clone()] {
+            self.blocked.signal(client.db, key, false);
         }
     }
 }

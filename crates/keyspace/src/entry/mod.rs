@@ -1,25 +1,27 @@
-//! What an entry of the log carries, and how it is carried out.
+//! The format of a log entry, and how an entry is applied.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`batch`] | the bytes of an entry: commands, their time and seed |
-//! | `apply` | carrying them out, in order |
-//! | `stop` | or not: what meets a hold of a transaction over several shards, or strays to other shards |
-//! | `serve`, `fetch` | then those that wait for what they have changed; leaving what is there to their own nodes |
-//! | `tend` | what happens in work queues because its time has come |
+//! | [`batch`] | the encoding of an entry: commands, time and seed |
+//! | `apply` | executing the commands in order |
+//! | `parallel` | executing expensive commands on several threads |
+//! | `lock_conflict` | rejecting or rerouting commands that need locked keys or other shards |
+//! | `unblock`, `fetch` | serving blocked clients; leaving data for the clients of other gateway nodes |
+//! | `timers` | the timers of queues and streams |
 //! | `jobs` | executing the commands of due jobs with CALL |
-//! | `bench` | commands that need keys of several shards |
-//! | `warm` | bringing what commands will need closer to the processor |
-//! | `words` | what an entry says of transactions over shards, for who restores them |
+//! | `workspace` | executing cross-shard commands |
+//! | `prefetch` | loading the records of upcoming commands into the CPU cache |
+//! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
 
 pub mod batch;
 
 pub(crate) mod apply;
-pub(crate) mod bench;
 pub(crate) mod fetch;
 pub(crate) mod jobs;
-pub(crate) mod serve;
-pub(crate) mod stop;
-pub(crate) mod tend;
-pub(crate) mod warm;
-pub(crate) mod words;
+pub(crate) mod lock_conflict;
+pub(crate) mod parallel;
+pub(crate) mod prefetch;
+pub(crate) mod timers;
+pub(crate) mod txn_records;
+pub(crate) mod unblock;
+pub(crate) mod workspace;

@@ -1,95 +1,97 @@
-//! One keyspace of those of all shards, for another cluster to begin with. Never on states that follow a log.
+//! Merges the keyspaces of all shards into one, to seed a new cluster. Never use it on states that follow a log.
 
 use quorate_data::value::Value;
 
-use crate::state::{
-    holds::{Holds, Tid},
-    keyspace::Keyspace,
-    sessions::Handed,
-};
+use crate::state::keyspace::Keyspace;
+use crate::state::once_sessions::SessionUpdate;
+use crate::state::slot_map::table::SHARD_TABLE_SETTING;
+use crate::state::txn_locks::{TxnId, TxnLocks};
 
-/// The settings that tell a shard its number and its slots begin with this.
+/// The prefix of the settings that hold a shard's number and slot map.
 const SHARDS_PREFIX: &str = "shards";
-/// So many keys move at a time: no second copy of a shard is made.
+/// The number of keys moved at a time, so that no shard is in memory twice.
 const RECORDS: usize = 4096;
 
-/// Why states of shards make no database.
+/// Why the states of shards cannot be merged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeError {
-    /// A slot is in no shard, or in several.
-    #[error("slot {slot} belongs to {owners} of the shards that are there")]
+    /// A slot belongs to no shard, or to several.
+    #[error("slot {slot} is owned by {owners} of the available shards")]
     Slot {
-        /// The first such one.
+        /// The first such slot.
         slot: u16,
-        /// How many have it.
+        /// The number of shards that own it.
         owners: usize,
     },
-    /// A shard lacks its part in a move.
-    #[error("shard {0} has not got or given all keys that others have moved")]
+    /// A shard has not applied its side of a slot migration.
+    #[error("shard {0} has not applied all slot migrations that other shards have applied")]
     Behind(usize),
-    /// A key is in two shards, or in a database that the first one lacks.
-    #[error("the key {0} has no place of its own")]
+    /// A key is in two shards, or in a database that shard 0 lacks.
+    #[error("the key {0} is in two shards, or in a database that shard 0 does not have")]
     Key(String),
 }
 
 impl Keyspace {
-    /// Ends what a transaction holds here; if it has happened, with its time and its steps.
-    pub fn conclude(&mut self, tid: Tid, part: Option<(u64, &[u8])>) {
+    /// Resolves a transaction and releases its locks. If it has committed, pass its commit time and its writes for this shard.
+    pub fn resolve_txn(&mut self, tid: TxnId, part: Option<(u64, &[u8])>) {
         self.begin_command();
         if let Some((time_ms, steps)) = part {
-            self.carry_out(tid, time_ms, steps);
+            self.execute_steps(tid, time_ms, steps);
         }
-        self.release_hold(tid);
+        self.release_locks(tid);
         self.end_command();
     }
 
-    /// Whether each key is in exactly one of these shards, the first one in front.
+    /// Checks that each key belongs to exactly one of these shards. Shard 0 comes first.
     ///
     /// # Errors
-    /// If a shard is missing, or they are not of one moment.
+    /// If a shard is missing, or the states are from inconsistent points in time.
     pub fn check_slots(shards: &[&Self]) -> Result<(), MergeError> {
         for slot in 0..crate::SLOTS {
-            // One that is not born yet takes itself for the only one.
-            let born = (0..).zip(shards).filter(|(number, shard)| shard.settings.shard == *number);
-            let owners = born
+            // A shard that is not bootstrapped yet believes that it is the only one.
+            let bootstrapped = (0..).zip(shards).filter(|(number, shard)| shard.settings.shard == *number);
+            let owners = bootstrapped
                 .filter(|(_, shard)| {
-                    shard.division().is_none_or(|division| division.owner(slot) == shard.shard())
+                    shard.slot_map().is_none_or(|slot_map| slot_map.owner(slot) == shard.shard())
                 })
                 .count();
             if owners != 1 {
                 return Err(MergeError::Slot { slot, owners });
             }
         }
-        let divided = || shards.iter().filter_map(|shard| Some((shard.shard(), shard.division()?)));
-        let Some((_, newest)) = divided().max_by_key(|(_, division)| division.epoch()) else { return Ok(()) };
-        let own = |number| divided().find(|(shard, _)| *shard == number).map(|(_, division)| division);
+        let sharded = || shards.iter().filter_map(|shard| Some((shard.shard(), shard.slot_map()?)));
+        let Some((_, newest)) = sharded().max_by_key(|(_, slot_map)| slot_map.epoch()) else { return Ok(()) };
+        let own = |number| sharded().find(|(shard, _)| *shard == number).map(|(_, slot_map)| slot_map);
         let is_behind = |shard: &usize| {
             own(*shard).map_or_else(|| newest.uses(*shard), |own| !own.agrees_on(newest, *shard))
         };
         (0..newest.count()).find(is_behind).map_or(Ok(()), |shard| Err(MergeError::Behind(shard)))
     }
 
-    /// This first shard with everything that the others have, as the only one. All transactions are [concluded](Self::conclude). Its index
-    /// and its digest are what QUORATE DIGEST tells of all together.
+    /// Merges the other shards into shard 0, which becomes the only shard. All transactions must be [resolved](Self::resolve_txn) first. The
+    /// resulting index and digest equal what QUORATE DIGEST reports for all shards together.
     ///
     /// # Errors
-    /// If a shard is missing, or they are not of one moment.
+    /// If a shard is missing, or the states are from inconsistent points in time.
     pub fn merge(mut self, others: Vec<Self>) -> Result<Self, MergeError> {
         Self::check_slots(&std::iter::once(&self).chain(&others).collect::<Vec<_>>())?;
         for mut other in others {
             self.take_keys_of(&mut other)?;
             self.take_rest_of(&other);
             if other.settings.arrived_version > 0
-                && other.division().is_some_and(|division| division.uses(other.shard()))
+                && other.slot_map().is_some_and(|slot_map| slot_map.uses(other.shard()))
             {
-                self.learn_from_owner(&other);
+                self.merge_owned_state(&other);
             }
         }
-        self.holds = Holds::default();
-        self.forget_settings(SHARDS_PREFIX);
-        self.follow_settings();
+        self.txn_locks = TxnLocks::default();
+        // The table describes no log, so it holds for the new cluster too.
+        let table = self.metadata().get(SHARD_TABLE_SETTING).cloned();
+        self.remove_settings(SHARDS_PREFIX);
+        self.meta.metadata.extend(table.map(|table| (SHARD_TABLE_SETTING.to_owned(), table)));
+        self.reload_settings();
         self.expire_members();
-        self.set_alarms();
+        self.update_timers();
         Ok(self)
     }
 
@@ -102,7 +104,7 @@ impl Keyspace {
                     let ours = self.databases.get_mut(db).filter(|ours| ours.table.find(hash, key).is_none());
                     let ours = ours.ok_or_else(|| MergeError::Key(key.escape_ascii().to_string()))?;
                     if matches!(record.value, Value::Queue(_)) {
-                        self.alarms.changed(db, key);
+                        self.timers.changed(db, key);
                     }
                     ours.insert(hash, record);
                 }
@@ -111,22 +113,23 @@ impl Keyspace {
         Ok(())
     }
 
-    /// What only a shard with slots knows: that capturing into one of its keys has ended, and what was carried out once. A session that it has
-    /// forgotten is forgotten.
-    fn learn_from_owner(&mut self, other: &Self) {
-        for capture in self.gazette.notes.captures.clone().iter() {
+    /// Takes over what only a shard with slots knows: which captures into its keys have ended, and its ONCE results. A session that it has
+    /// dropped is dropped here too.
+    fn merge_owned_state(&mut self, other: &Self) {
+        for capture in self.events.cdc.captures.clone().iter() {
             if other.owns(&capture.key) && other.capture_at(capture.db, &capture.key).is_none() {
                 self.end_capture(capture.db, &capture.key);
             }
         }
         let ours = &mut self.meta.sessions;
-        other.meta.sessions.hand_over(&ours.clone(), false, |session, handed| match handed {
-            Handed::Done(n, done) => ours.note(session, n, done.clone()),
-            Handed::Begin(_) | Handed::End => ours.end(session),
+        other.meta.sessions.updates_for(&ours.clone(), false, |session, update| match update {
+            SessionUpdate::Done(n, done) => ours.record(session, n, done.clone()),
+            SessionUpdate::Begin(_) | SessionUpdate::End => ours.end(session),
         });
     }
 
-    /// Users, functions and parameters are the same in all shards; whoever waited there is no client of the new cluster.
+    /// Merges the state other than keys. Users, functions and parameters are the same in all shards. Blocked clients are dropped, because
+    /// they are not clients of the new cluster.
     fn take_rest_of(&mut self, other: &Self) {
         let (ours, theirs) = (&mut self.meta, &other.meta);
         ours.index += theirs.index;
@@ -136,8 +139,8 @@ impl Keyspace {
         ours.time_ms = ours.time_ms.max(theirs.time_ms);
         ours.last_token = ours.last_token.max(theirs.last_token);
         ours.grace_ms = ours.grace_ms.max(theirs.grace_ms);
-        for (node, origin) in &theirs.origins {
-            ours.origins.entry(*node).or_insert(*origin);
+        for (node, gateway) in &theirs.gateways {
+            ours.gateways.entry(*node).or_insert(*gateway);
         }
         theirs.leases.iter().for_each(|((db, key), lease)| ours.leases.put(*db, key, *lease));
         for (loaded, code) in other.scripts.all_sources() {

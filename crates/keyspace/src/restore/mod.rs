@@ -1,82 +1,82 @@
-//! A keyspace from the bytes of a snapshot, which may arrive in any pieces and may be hostile.
+//! Rebuilds a keyspace from a snapshot. The bytes are untrusted, and may arrive in chunks of any size.
+//!
+//! `txn_locks` parses the two-phase commit state, `merge` combines the states of several shards, and `reload` implements DEBUG RELOAD.
 
-mod holds;
 pub(crate) mod merge;
 pub(crate) mod reload;
+pub(crate) mod txn_locks;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use quorate_data::{
-    collection::{self, Builder, kind},
-    level,
-    rules::Rules,
-    types::{lock::Lock, string::Str},
-    value::Value,
-    varint::{Damaged, take_array, take_varint},
-};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::collection::{self, Builder, kind};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::level;
+use quorate_data::types::lock::Lock;
+use quorate_data::types::string::Str;
+use quorate_data::value::Value;
+use quorate_data::varint::{DecodeError, take_array, take_varint};
+use quorate_inject::{Bug, is_injected};
 use quorate_script::{FunctionInfo, Library, Sha};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::command::claim_of;
-use crate::command::rights::stored::take_users;
-use crate::state::{
-    key::Key,
-    keyspace::{Keyspace, Meta, Origin},
-    leases::Lease,
-    sessions::Done,
-    snapshot::{SNAPSHOT_FORMAT, frame},
-    table::{Record, VERSION_MAX},
-    waiters::{Waiter, WaiterId, WaitsFor},
-};
+use crate::command::permissions::stored::take_users;
+use crate::state::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
+use crate::state::cache_leases::CacheLease;
+use crate::state::key::Key;
+use crate::state::keyspace::{GatewayCursor, Keyspace, Meta};
+use crate::state::once_sessions::OnceResult;
+use crate::state::snapshot::{SNAPSHOT_FORMAT, frame};
+use crate::state::table::{Record, VERSION_MAX};
 
-/// Longest body of a frame; far longer than any that is written, apart from huge settings.
+/// The longest accepted frame body. Only huge settings come near it.
 const FRAME_LEN_MAX: usize = 64 << 20;
 
-/// Kind and length.
+/// The size of a frame's kind and length.
 const FRAME_HEAD_LEN: usize = 5;
 
-/// Bytes that are no snapshot.
+/// Why a snapshot cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// They are no snapshot, or a damaged one.
+    /// The bytes are not a snapshot, or a damaged one.
     #[error("the snapshot is damaged")]
     Damaged,
-    /// There should be more of them.
+    /// The snapshot is truncated.
     #[error("the snapshot is incomplete")]
     Incomplete,
-    /// They come from newer software.
+    /// The snapshot comes from newer software.
     #[error("the snapshot has format {format} and semantics {semantics}, which this version does not know")]
     Unsupported {
         /// Its format.
         format: u8,
-        /// Its semantics.
+        /// Its cluster version.
         semantics: u16,
     },
 }
 
-impl From<Damaged> for RestoreError {
-    fn from(_: Damaged) -> Self {
+impl From<DecodeError> for RestoreError {
+    fn from(_: DecodeError) -> Self {
         Self::Damaged
     }
 }
 
 type Result<T> = std::result::Result<T, RestoreError>;
 
-/// A keyspace being restored. After an error it is of no use any more.
+/// A keyspace that is being restored. It is unusable after an error.
 pub struct Restore {
-    /// Bytes that are no whole frame yet.
+    /// The bytes of an incomplete frame.
     pending: Vec<u8>,
-    /// From the first frame on.
+    /// Set by the first frame.
     keyspace: Option<Keyspace>,
     /// The record whose value is arriving.
-    large: Option<Large>,
+    large: Option<LargeValue>,
     checksum: Xxh3,
     records: u64,
     ended: bool,
 }
 
-/// A record before its value: see `contents`.
+/// The header of a record; see `state::contents`.
 struct Head {
     db: usize,
     key: Key,
@@ -88,20 +88,20 @@ struct Head {
     len: u64,
 }
 
-struct Large {
+struct LargeValue {
     head: Head,
-    /// Of a string: all bytes so far. Of another value: the beginning of a part.
+    /// For a string, all bytes so far. For other types, the bytes of an incomplete field.
     bytes: Vec<u8>,
-    /// Of another value: what has arrived of it, and how many parts.
+    /// For types other than string, the value so far. `fields` counts its fields.
     builder: Option<Box<dyn Builder>>,
     fields: u64,
 }
 
 impl Keyspace {
-    /// The state in a whole snapshot.
+    /// Restores a keyspace from a complete snapshot.
     ///
     /// # Errors
-    /// If it is none.
+    /// If the bytes are not a valid snapshot.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self> {
         let mut restore = Restore::new();
         restore.push(bytes)?;
@@ -116,7 +116,7 @@ impl Default for Restore {
 }
 
 impl Restore {
-    /// Nothing has arrived yet.
+    /// Starts a restore.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -129,10 +129,10 @@ impl Restore {
         }
     }
 
-    /// Takes in the next bytes: any number of them.
+    /// Consumes the next chunk, of any size.
     ///
     /// # Errors
-    /// If they cannot belong to a snapshot.
+    /// If the bytes are not valid in a snapshot.
     pub fn push(&mut self, bytes: &[u8]) -> Result<()> {
         if self.pending.is_empty() {
             let rest = self.take_frames(bytes)?;
@@ -150,10 +150,10 @@ impl Restore {
         Ok(())
     }
 
-    /// The keyspace, once everything has arrived.
+    /// Returns the restored keyspace.
     ///
     /// # Errors
-    /// If something is missing.
+    /// If the snapshot is incomplete.
     pub fn finish(self) -> Result<Keyspace> {
         match self.keyspace {
             Some(keyspace) if self.ended && self.pending.is_empty() => Ok(keyspace),
@@ -161,17 +161,17 @@ impl Restore {
         }
     }
 
-    /// The directory alone, from the first bytes of a snapshot. `None`: more are needed.
+    /// Parses only the replicated settings from the start of a snapshot. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// If they cannot belong to a snapshot.
-    pub fn directory(mut head: &[u8]) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
-        let mut directory = BTreeMap::new();
+    /// If the bytes are not valid in a snapshot.
+    pub fn metadata(mut head: &[u8]) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
+        let mut metadata = BTreeMap::new();
         while let Some((kind, body, rest)) = frame_at(head)? {
             match kind {
                 frame::BEGIN => {}
-                frame::SETTING => take_setting(&mut directory, body)?,
-                _ => return Ok(Some(directory)),
+                frame::SETTING => take_setting(&mut metadata, body)?,
+                _ => return Ok(Some(metadata)),
             }
             head = rest;
         }
@@ -182,7 +182,7 @@ impl Restore {
         Ok(frame_at(&self.pending)?.is_some())
     }
 
-    /// Takes in all whole frames; returns the rest.
+    /// Consumes all complete frames, and returns the remaining bytes.
     fn take_frames<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8]> {
         while let Some((kind, body, rest)) = frame_at(bytes)? {
             if self.ended {
@@ -207,18 +207,18 @@ impl Restore {
         }
         let keyspace = self.keyspace.as_mut().ok_or(RestoreError::Damaged)?;
         match (kind, &mut self.large) {
-            (frame::PIECE, Some(large)) => large.take_piece(body)?,
+            (frame::CHUNK, Some(large)) => large.take_chunk(body)?,
             (frame::LARGE_END, large @ Some(_)) => {
                 let large = large.take().ok_or(RestoreError::Damaged)?;
                 large.end(keyspace)?;
             }
             (_, Some(_)) => return Err(RestoreError::Damaged),
             (frame::SETTING, None) => {
-                take_setting(&mut keyspace.meta.directory, body)?;
-                keyspace.follow_settings();
+                take_setting(&mut keyspace.meta.metadata, body)?;
+                keyspace.reload_settings();
             }
-            (frame::ORIGINS, None) if is_planted(Bug::ApplyTwiceAfterSnapshot) => {}
-            (frame::ORIGINS, None) => take_origins(&mut keyspace.meta, body)?,
+            (frame::GATEWAYS, None) if is_injected(Bug::ApplyTwiceAfterSnapshot) => {}
+            (frame::GATEWAYS, None) => take_gateways(&mut keyspace.meta, body)?,
             (frame::TOKEN, None) => {
                 let [last_token, grace_ms, timed_term] = [(); 3].map(|()| take_varint(&mut body));
                 let meta = &mut keyspace.meta;
@@ -228,17 +228,18 @@ impl Restore {
                 let [db, token, until_ms] = [(); 3].map(|()| take_varint(&mut body));
                 let db = usize::try_from(db?).map_err(|_| RestoreError::Damaged)?;
                 let key = take_bytes(&mut body)?;
-                let lease = Lease { token: token?, until_ms: until_ms?, owner: take_optional(&mut body)? };
+                let lease =
+                    CacheLease { token: token?, until_ms: until_ms?, owner: take_optional(&mut body)? };
                 keyspace.meta.leases.put(db, key, lease);
             }
-            (frame::HOLDS, None) if is_planted(Bug::HoldsNotInSnapshot) => {}
-            (frame::HOLDS, None) => holds::take_hold(&mut keyspace.holds, body)?,
+            (frame::TXN_LOCKS, None) if is_injected(Bug::LocksNotInSnapshot) => {}
+            (frame::TXN_LOCKS, None) => txn_locks::take_txn_record(&mut keyspace.txn_locks, body)?,
             (frame::ONCE, None) => take_once(&mut keyspace.meta, body)?,
             (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
-            (frame::TRACES, None) => take_traces(keyspace, body)?,
+            (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
             (frame::LIBRARY, None) => take_library(keyspace, body)?,
-            (frame::WAITERS, None) => take_waiters(keyspace, body)?,
+            (frame::BLOCKED, None) => take_blocked_clients(keyspace, body)?,
             (frame::RECORDS, None) => {
                 while !body.is_empty() {
                     take_record(keyspace, &mut body)?;
@@ -247,7 +248,7 @@ impl Restore {
             }
             (frame::LARGE, None) => {
                 let head = take_head(&mut body)?;
-                self.large = Some(Large::new(head, &keyspace.settings.rules)?);
+                self.large = Some(LargeValue::new(head, &keyspace.settings.rules)?);
                 self.records += 1;
             }
             (frame::END, None) => {
@@ -256,8 +257,8 @@ impl Restore {
                 if records != self.records || checksum != self.checksum.digest() || !body.is_empty() {
                     return Err(RestoreError::Damaged);
                 }
-                keyspace.hide_deadlines();
-                keyspace.set_alarms();
+                keyspace.suspend_locked_expiries();
+                keyspace.update_timers();
                 self.ended = true;
             }
             (_, None) => return Err(RestoreError::Damaged),
@@ -266,10 +267,10 @@ impl Restore {
     }
 }
 
-/// Kind and body of a frame, and what follows it.
+/// The kind and body of a frame, and the bytes after it.
 type Frame<'a> = (u8, &'a [u8], &'a [u8]);
 
-/// The frame at the beginning, if it is there as a whole.
+/// The first frame, if it is complete.
 fn frame_at(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
     let Some((head, rest)) = bytes.split_first_chunk::<FRAME_HEAD_LEN>() else { return Ok(None) };
     let [kind, len @ ..] = *head;
@@ -291,7 +292,7 @@ fn take_begin(body: &mut &[u8]) -> Result<Keyspace> {
     let digest = u64::from_le_bytes(take_array(body)?);
     let (hash_key, cluster_id) = (take_array(body)?, take_array(body)?);
     let databases = usize::try_from(take_varint(body)?).map_err(|_| RestoreError::Damaged)?;
-    // Each database has at least a byte here.
+    // Each database takes at least one byte.
     if databases == 0 || databases > usize::from(u16::MAX) || databases > body.len() || version > VERSION_MAX
     {
         return Err(RestoreError::Damaged);
@@ -305,38 +306,38 @@ fn take_begin(body: &mut &[u8]) -> Result<Keyspace> {
     (meta.version, meta.index, meta.term, meta.time_ms, meta.digest) =
         (version, index, term, time_ms, digest);
     (meta.hash_key, meta.cluster_id) = (hash_key, cluster_id);
-    keyspace.follow_settings();
+    keyspace.reload_settings();
     if body.is_empty() { Ok(keyspace) } else { Err(RestoreError::Damaged) }
 }
 
-fn take_setting(directory: &mut BTreeMap<String, Vec<u8>>, mut body: &[u8]) -> Result<()> {
+fn take_setting(metadata: &mut BTreeMap<String, Vec<u8>>, mut body: &[u8]) -> Result<()> {
     let name = String::from_utf8(take_bytes(&mut body)?.to_vec()).map_err(|_| RestoreError::Damaged)?;
     let value = take_bytes(&mut body)?.to_vec();
-    if !body.is_empty() || directory.insert(name, value).is_some() {
+    if !body.is_empty() || metadata.insert(name, value).is_some() {
         return Err(RestoreError::Damaged);
     }
     Ok(())
 }
 
-fn take_origins(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
+fn take_gateways(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
     while !body.is_empty() {
         let (node, start) = (take_varint(&mut body)?, take_varint(&mut body)?);
         let epoch = u32::try_from(take_varint(&mut body)?).map_err(|_| RestoreError::Damaged)?;
         let seq = take_varint(&mut body)?;
-        if meta.origins.insert(node, Origin { start, epoch, seq }).is_some() {
+        if meta.gateways.insert(node, GatewayCursor { start, epoch, seq }).is_some() {
             return Err(RestoreError::Damaged);
         }
     }
     Ok(())
 }
 
-fn take_traces(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
+fn take_watch_versions(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
     let db = usize::try_from(take_varint(&mut body)?).map_err(|_| RestoreError::Damaged)?;
     let database = keyspace.databases.get_mut(db).ok_or(RestoreError::Damaged)?;
     let mut place = take_varint(&mut body)?;
     while !body.is_empty() {
         let version = take_varint(&mut body)?;
-        if !database.traces.restore(place, version) {
+        if !database.watch_versions.restore(place, version) {
             return Err(RestoreError::Damaged);
         }
         place = place.saturating_add(1);
@@ -379,51 +380,51 @@ fn take_text(body: &mut &[u8]) -> Result<String> {
     String::from_utf8(take_bytes(body)?.to_vec()).map_err(|_| RestoreError::Damaged)
 }
 
-fn take_waiters(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
+fn take_blocked_clients(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
     let next = take_varint(&mut body)?;
-    keyspace.waiters.restore_next(next);
+    keyspace.blocked.restore_next(next);
     while !body.is_empty() {
-        let (number, waiter) = take_waiter(keyspace.databases(), &mut body)?;
-        if waiter.claims().is_some() {
-            waiter.keys().iter().for_each(|key| keyspace.alarms.changed(waiter.db, key));
+        let (number, client) = take_blocked_client(keyspace.databases(), &mut body)?;
+        if client.claims().is_some() {
+            client.keys().iter().for_each(|key| keyspace.timers.changed(client.db, key));
         }
-        if number >= next || !keyspace.waiters.restore(number, waiter) {
+        if number >= next || !keyspace.blocked.restore(number, client) {
             return Err(RestoreError::Damaged);
         }
     }
     Ok(())
 }
 
-fn take_waiter(databases: usize, body: &mut &[u8]) -> Result<(u64, Waiter)> {
+fn take_blocked_client(databases: usize, body: &mut &[u8]) -> Result<(u64, BlockedClient)> {
     let mut number = || take_varint(body);
     let (place, node, start, epoch, seq) = (number()?, number()?, number()?, number()?, number()?);
     let (in_batch, user, db) = (number()?, number()?, number()?);
     let epoch = u32::try_from(epoch).map_err(|_| RestoreError::Damaged)?;
-    let id = WaiterId { node, start, epoch, seq, number: in_batch };
+    let id = BlockedId { node, start, epoch, seq, number: in_batch };
     let [kind] = take_array(body)?;
     let mut size = || usize::try_from(take_varint(body)?).map_err(|_| RestoreError::Damaged);
     let (first, end, args) = (size()?, size()?, size()?);
-    // Each argument has at least a byte here.
+    // Each argument takes at least one byte.
     if args > body.len() || db >= databases as u64 {
         return Err(RestoreError::Damaged);
     }
     let args: Vec<Box<[u8]>> = (0..args).map(|_| take_bytes(body).map(Box::from)).collect::<Result<_>>()?;
     let claim = claim_of(&args);
-    let mut waiter =
-        Waiter::restore(id, (user, db as usize), kind, first..end, args).ok_or(RestoreError::Damaged)?;
-    waiter.claim = claim.filter(|_| waiter.kind == WaitsFor::Group);
-    Ok((place, waiter))
+    let mut client = BlockedClient::restore(id, (user, db as usize), kind, first..end, args)
+        .ok_or(RestoreError::Damaged)?;
+    client.claim = claim.filter(|_| client.kind == BlockedOn::Group);
+    Ok((place, client))
 }
 
-/// A number that may be missing at the end of a frame.
+/// Reads an optional number at the end of a frame.
 fn take_optional(body: &mut &[u8]) -> Result<Option<u64>> {
     Ok((!body.is_empty()).then(|| take_varint(body)).transpose()?)
 }
 
-/// A session, and behind it each number.
+/// Reads a ONCE session, or one of the results that follow it.
 fn take_once(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
     let (session, last_ms) = (take_varint(&mut body)?, take_varint(&mut body)?);
-    // The frame of a session ends here, or behind its owner.
+    // The frame of a session ends here, or after its owner.
     let owner_or_n = take_optional(&mut body)?;
     let Some(n) = owner_or_n.filter(|_| !body.is_empty()) else {
         meta.sessions.restore(session, owner_or_n, last_ms);
@@ -431,7 +432,7 @@ fn take_once(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
     };
     let [user, hash, has_reply] = [(); 3].map(|()| take_varint(&mut body));
     let reply = Some(take_bytes(&mut body)?.into()).filter(|_| matches!(has_reply, Ok(1)));
-    meta.sessions.note(session, n, Done { user: user?, hash: hash?, reply });
+    meta.sessions.record(session, n, OnceResult { user: user?, hash: hash?, reply });
     if body.is_empty() { Ok(()) } else { Err(RestoreError::Damaged) }
 }
 
@@ -472,14 +473,14 @@ fn insert(keyspace: &mut Keyspace, head: Head, value: Value) -> Result<()> {
     }
     let Head { key, expire_at_ms, version, .. } = head;
     if matches!(value, Value::Queue(_)) {
-        keyspace.alarms.changed(head.db, key.as_bytes());
+        keyspace.timers.changed(head.db, key.as_bytes());
     }
     database.insert(hash, Record::new(key, value, expire_at_ms, version));
     Ok(())
 }
 
-impl Large {
-    fn new(head: Head, rules: &Rules) -> Result<Self> {
+impl LargeValue {
+    fn new(head: Head, rules: &EncodingRules) -> Result<Self> {
         let builder = collection::builder(head.kind, rules);
         if builder.is_none() && head.kind != kind::STRING {
             return Err(RestoreError::Damaged);
@@ -487,7 +488,7 @@ impl Large {
         Ok(Self { head, bytes: Vec::new(), builder, fields: 0 })
     }
 
-    fn take_piece(&mut self, body: &[u8]) -> Result<()> {
+    fn take_chunk(&mut self, body: &[u8]) -> Result<()> {
         self.bytes.extend_from_slice(body);
         if let Some(builder) = &mut self.builder {
             let mut rest = &self.bytes[..];
@@ -521,7 +522,7 @@ fn push(builder: &mut dyn Builder, field: &[u8]) -> Result<()> {
     if builder.push(field) { Ok(()) } else { Err(RestoreError::Damaged) }
 }
 
-/// A part of a value, if all of it is there.
+/// Reads one field of a value, if it is complete.
 fn take_whole_field<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>> {
     const VARINT_LEN_MAX: usize = 10;
     let mut rest = *bytes;

@@ -1,33 +1,33 @@
-//! What DEBUG RELOAD does: proving that a snapshot of the state makes the same state again.
+//! DEBUG RELOAD: verifies that a snapshot of the state restores to the same state.
 
 use super::{Restore, RestoreError};
 use crate::state::{keyspace::Keyspace, snapshot::Snapshot};
 
-/// Bytes of the snapshot that are made and taken in at a time.
+/// The bytes of the snapshot that are written and restored at a time.
 const SLICE_BYTES: usize = 256 << 10;
 
-/// Why a state cannot be made again.
+/// Why a state does not survive a snapshot and restore.
 #[derive(Debug, thiserror::Error)]
 pub enum ReloadError {
-    /// Its snapshot is refused.
+    /// Its snapshot cannot be restored.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// What its snapshot makes is another state.
+    /// The restored state differs from the original.
     #[error("the state that the snapshot makes is another one")]
     Differs,
 }
 
 impl Keyspace {
-    /// Makes a second keyspace of a snapshot of this one and compares the two. Takes time in proportion to the contents, and
-    /// as much memory again.
+    /// Restores a second keyspace from a snapshot of this one and compares the two. The time is linear in the contents, and memory use
+    /// doubles.
     ///
     /// # Errors
-    /// If the snapshot is refused or the two differ: a fault of the software.
+    /// If the snapshot cannot be restored or the two differ. Either is a bug.
     pub fn check_reload(&self) -> Result<(), ReloadError> {
         self.reloaded().map(|_| ())
     }
 
-    /// The state that a snapshot of this one makes.
+    /// The state that a snapshot of this one restores to.
     ///
     /// # Errors
     /// As [`Self::check_reload`].

@@ -1,70 +1,70 @@
-//! All records in slices, as bytes: what a snapshot consists of and a full digest covers.
+//! Incremental serialization of all records. Snapshots and the content digest share this encoding.
 
 use std::collections::VecDeque;
 
-use quorate_data::{
-    collection::Collection,
-    types::string::Str,
-    value::{Parts, Value},
-    varint::{put_bytes, put_varint},
-};
+use quorate_data::collection::Collection;
+use quorate_data::types::string::Str;
+use quorate_data::value::{Parts, Value};
+use quorate_data::varint::{put_bytes, put_varint};
 
-use crate::state::{database::Database, table::Record, walk::Walk};
+use super::snapshot_scan::SnapshotScan;
+use crate::state::database::Database;
+use crate::state::table::Record;
 
-/// A value that takes more bytes than this goes in pieces.
+/// A value with more bytes than this is written in chunks.
 const WHOLE_BYTES_MAX: usize = 16 << 10;
 
-/// A value of more parts than this goes in pieces, so that nobody needs to add up their lengths first.
+/// A value with more fields than this is written in chunks, without adding up their lengths first.
 const WHOLE_FIELDS_MAX: usize = 256;
 
-/// Longest piece of a large value.
-const PIECE_BYTES_MAX: usize = 64 << 10;
+/// The largest chunk of a large value.
+const CHUNK_BYTES_MAX: usize = 64 << 10;
 
-/// Records looked at before the budget is judged anew.
+/// The number of records visited between two checks of the budget.
 const STEPS: usize = 256;
 
-/// What looking at a record costs of the budget, even if it turns out to be no part of the walk.
+/// The budget that a visited record costs, even if the scan skips it.
 const STEP_BYTES: usize = 16;
 
-/// Takes the bytes of all records.
+/// Receives the serialized records.
 pub(crate) trait Sink {
     /// A record with its whole value.
     fn record(&mut self, bytes: &[u8]);
-    /// A record whose value follows in pieces.
+    /// The header of a record whose value follows in chunks.
     fn begin_large(&mut self, head: &[u8]);
-    /// Some bytes of that value.
-    fn piece(&mut self, bytes: &[u8]);
+    /// One chunk of that value.
+    fn chunk(&mut self, bytes: &[u8]);
     /// The value is complete.
     fn end_large(&mut self);
 }
 
-/// Goes through all contents in slices.
+/// Serializes all records in slices.
 #[derive(Debug)]
 pub(crate) struct Contents {
-    pub(crate) walk: Walk,
-    /// Large values that the walk has come to.
-    large: VecDeque<Large>,
+    pub(crate) scan: SnapshotScan,
+    /// Large values that the scan has reached and that are not fully written yet.
+    large: VecDeque<LargeValue>,
     buffer: Vec<u8>,
 }
 
-/// A large value, its head, and how far it has gone.
+/// A large value, its header, and the progress of writing it.
 #[derive(Debug)]
-struct Large {
+struct LargeValue {
     head: Vec<u8>,
     value: Value,
     begun: bool,
-    /// The part to go on with.
+    /// The next field to write.
     index: usize,
-    /// Bytes of the string, or of that part with its length in front, that have gone.
+    /// The bytes already written of the string, or of that field including its length prefix.
     offset: usize,
 }
 
 impl Contents {
-    pub(crate) fn new(walk: Walk) -> Self {
-        Self { walk, large: VecDeque::new(), buffer: Vec::new() }
+    pub(crate) fn new(scan: SnapshotScan) -> Self {
+        Self { scan, large: VecDeque::new(), buffer: Vec::new() }
     }
 
-    /// Gives the sink about `budget_bytes` more. True at the end.
+    /// Writes about `budget_bytes` more to the sink. Returns true at the end.
     pub(crate) fn slice(
         &mut self,
         databases: &[Database],
@@ -83,7 +83,7 @@ impl Contents {
             }
             let (large, buffer) = (&mut self.large, &mut self.buffer);
             let done =
-                self.walk.advance(databases, STEPS.min(left / STEP_BYTES + 1), &mut |section, record| {
+                self.scan.advance(databases, STEPS.min(left / STEP_BYTES + 1), &mut |section, record| {
                     left = left.saturating_sub(STEP_BYTES);
                     buffer.clear();
                     put_head(buffer, section, record);
@@ -92,7 +92,7 @@ impl Contents {
                         sink.record(buffer);
                         left = left.saturating_sub(buffer.len());
                     } else {
-                        large.push_back(Large::new(buffer.clone(), record.value.clone()));
+                        large.push_back(LargeValue::new(buffer.clone(), record.value.clone()));
                     }
                     left > 0 && large.is_empty()
                 });
@@ -105,24 +105,24 @@ impl Contents {
     }
 }
 
-impl Large {
+impl LargeValue {
     fn new(head: Vec<u8>, value: Value) -> Self {
         Self { head, value, begun: false, index: 0, offset: 0 }
     }
 
-    /// Gives the sink one piece of at most about `bytes_max`. Returns its length and whether it was the last.
+    /// Writes one chunk of at most about `bytes_max`. Returns its length and whether it was the last.
     fn slice(&mut self, bytes_max: usize, buffer: &mut Vec<u8>, sink: &mut impl Sink) -> (usize, bool) {
         if !self.begun {
             self.begun = true;
             sink.begin_large(&self.head);
         }
-        let bytes_max = bytes_max.clamp(1 << 10, PIECE_BYTES_MAX);
+        let bytes_max = bytes_max.clamp(1 << 10, CHUNK_BYTES_MAX);
         let (len, done) = match self.value.parts() {
             Parts::String(string) => {
                 let mut scratch = [0; _];
                 let rest = &string.bytes(&mut scratch)[self.offset..];
                 let piece = &rest[..rest.len().min(bytes_max)];
-                sink.piece(piece);
+                sink.chunk(piece);
                 self.offset += piece.len();
                 (piece.len(), piece.len() == rest.len())
             }
@@ -130,7 +130,7 @@ impl Large {
                 buffer.clear();
                 (self.index, self.offset) =
                     put_fields(buffer, collection, self.index, self.offset, bytes_max);
-                sink.piece(buffer);
+                sink.chunk(buffer);
                 (buffer.len(), self.index == collection.field_count())
             }
         };
@@ -141,8 +141,8 @@ impl Large {
     }
 }
 
-/// Appends bytes of a value's parts until `buffer` has `bytes_max`. Takes and returns the part, and the bytes of it (with its
-/// length in front), that have gone.
+/// Appends the fields of a value until `buffer` has `bytes_max`. Takes and returns the position: a field, and an offset in it that includes
+/// its length prefix.
 fn put_fields(
     buffer: &mut Vec<u8>,
     collection: &dyn Collection,
@@ -169,17 +169,17 @@ fn put_fields(
     (index, offset)
 }
 
-/// What stands before a value: database, key, deadline, version, type, layout, and length in bytes or elements.
+/// Writes a record header: database, key, expiry time, version, type, layout, and length in bytes or elements.
 fn put_head(out: &mut Vec<u8>, db: usize, record: &Record) {
     put_varint(out, db as u64);
     put_bytes(out, record.key.as_bytes());
     put_varint(out, record.expire_at_ms());
     put_varint(out, record.version());
-    put_form(out, &record.value);
+    put_type(out, &record.value);
 }
 
-/// Type, layout, and length in bytes or elements.
-fn put_form(out: &mut Vec<u8>, value: &Value) {
+/// Writes type, layout, and length in bytes or elements.
+fn put_type(out: &mut Vec<u8>, value: &Value) {
     let (layout, len) = match value.parts() {
         Parts::String(string) => (string.layout(), string.len()),
         Parts::Collection(collection) => (collection.layout(), collection.field_count()),
@@ -188,9 +188,9 @@ fn put_form(out: &mut Vec<u8>, value: &Value) {
     put_varint(out, len as u64);
 }
 
-/// A value of any size, with all that a snapshot keeps of it.
+/// Writes a value of any size in the snapshot encoding.
 pub(crate) fn put_whole(out: &mut Vec<u8>, value: &Value) {
-    put_form(out, value);
+    put_type(out, value);
     put_value(out, value);
 }
 

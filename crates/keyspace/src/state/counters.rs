@@ -1,32 +1,32 @@
-//! What a node counts of its own work on the data. Not part of the state: no entry and no reply can see it (R11).
+//! Keyspace statistics of one node. They are not replicated state: no entry and no reply of apply depends on them (R11).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Counters since the keyspace was made, or since those that it took over were.
+/// Counters since the keyspace was created, including those inherited from a keyspace that it replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Keys that commands of this node's clients looked up to read them, and found.
+    /// Read lookups by this node's clients that found the key.
     pub hits: u64,
-    /// Those that were not there.
+    /// Read lookups that did not.
     pub misses: u64,
-    /// Keys that went because their deadline had come.
+    /// Keys that expired.
     pub expired: u64,
     /// Hash fields and members of sets and sorted sets that expired.
     pub expired_members: u64,
-    /// Keys that went because memory was short.
+    /// Keys that were evicted.
     pub evicted: u64,
-    /// Keys and large values that were freed bit by bit, after they were dropped.
+    /// Keys and large values that were freed lazily.
     pub freed: u64,
-    /// Commands under ONCE that came again, and were answered as the first time.
+    /// Retries under ONCE that got the stored reply.
     pub repeated: u64,
-    /// Those of which it was not known any more whether they were carried out.
+    /// Retries under ONCE whose outcome was no longer known.
     pub forgotten: u64,
 }
 
 impl std::ops::Add for Usage {
     type Output = Self;
 
-    /// Of two shards.
+    /// Sums the counters of two shards.
     fn add(self, other: Self) -> Self {
         Self {
             hits: self.hits + other.hits,
@@ -41,7 +41,7 @@ impl std::ops::Add for Usage {
     }
 }
 
-/// The same while it counts. Reads count too, and only share the keyspace; one thread has it at a time.
+/// The live counters. They are atomic because reads update them through a shared reference.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     hits: AtomicU64,
@@ -52,13 +52,12 @@ pub(crate) struct Counters {
     freed: AtomicU64,
     repeated: AtomicU64,
     forgotten: AtomicU64,
-    met_expired: AtomicBool,
+    expired_seen: AtomicBool,
 }
 
 fn add(counter: &AtomicU64, n: u64) {
     if n > 0 {
-        // No other thread counts at the same time, so that no locked instruction is needed.
-        counter.store(counter.load(Ordering::Relaxed) + n, Ordering::Relaxed);
+        counter.fetch_add(n, Ordering::Relaxed);
     }
 }
 
@@ -76,12 +75,12 @@ impl Counters {
         add(&self.expired_members, n as u64);
     }
 
-    pub(crate) fn met_expired(&self) {
-        self.met_expired.store(true, Ordering::Relaxed);
+    pub(crate) fn expired_seen(&self) {
+        self.expired_seen.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn take_met_expired(&self) -> bool {
-        self.met_expired.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_expired_seen(&self) -> bool {
+        self.expired_seen.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn evicted(&self) {
@@ -114,7 +113,7 @@ impl Counters {
         }
     }
 
-    pub(crate) fn go_on_from(&self, usage: Usage) {
+    pub(crate) fn inherit(&self, usage: Usage) {
         self.looked_up(usage.hits, usage.misses);
         add(&self.expired, usage.expired);
         add(&self.expired_members, usage.expired_members);

@@ -1,131 +1,136 @@
-//! One numbered database: its table, its deadlines, and what WATCH must know of keys that are missing.
+//! One numbered database: its hash table, its expiry index, and the versions that WATCH needs for missing keys.
 
-use std::{collections::BTreeSet, ops::Bound, sync::Arc};
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use quorate_data::value::Value;
 
-use crate::state::{
-    keyspace::is_past,
-    members::Visits,
-    table::{Place, Record, Table},
-};
+use super::member_ttl::MemberExpiries;
+use super::shard_counts::ShardCounts;
+use crate::state::keyspace::is_past;
+use crate::state::table::{Location, Record, Table};
 
-/// No key has a deadline.
+/// The first expiry time if no key has a TTL.
 pub(crate) const NEVER_MS: u64 = u64::MAX;
 
 /// One numbered database.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) table: Table,
-    /// (deadline, hash) of every key that has one.
-    deadlines: BTreeSet<(u64, u64)>,
-    /// The first of them, or [`NEVER_MS`]: looked at for each entry.
-    first_deadline_ms: u64,
-    /// For the deadlines of members.
-    pub(crate) visits: Visits,
-    pub(crate) traces: Traces,
-    /// The keyspace's version when SWAPDB last gave these contents the number that they have.
+    /// The expiry index: (expiry time, hash) of every key with a TTL.
+    expiry_index: BTreeSet<(u64, u64)>,
+    /// The earliest expiry time, or [`NEVER_MS`]. It is cached because every entry checks it.
+    first_expiry_ms: u64,
+    /// The expiry index for member TTLs.
+    pub(crate) member_expiries: MemberExpiries,
+    pub(crate) watch_versions: WatchVersions,
+    /// The keyspace version at which SWAPDB last gave these contents their database number.
     pub(crate) swapped_version: u64,
-    /// How many locks there are.
+    /// The number of keys of type lock.
     pub(crate) locks: usize,
+    pub(super) shard_counts: ShardCounts,
 }
 
 impl Database {
     pub(crate) fn new() -> Self {
         Self {
             table: Table::new(),
-            deadlines: BTreeSet::new(),
-            first_deadline_ms: NEVER_MS,
-            visits: Visits::default(),
-            traces: Traces::default(),
+            expiry_index: BTreeSet::new(),
+            first_expiry_ms: NEVER_MS,
+            member_expiries: MemberExpiries::default(),
+            watch_versions: WatchVersions::default(),
             swapped_version: 0,
             locks: 0,
+            shard_counts: ShardCounts::default(),
         }
     }
 
-    /// The earliest deadline, or [`NEVER_MS`].
-    pub(crate) fn first_deadline_ms(&self) -> u64 {
-        self.first_deadline_ms
+    /// The earliest expiry time, or [`NEVER_MS`].
+    pub(crate) fn first_expiry_ms(&self) -> u64 {
+        self.first_expiry_ms
     }
 
-    /// The earliest time after `time_ms` at which a key may go: by its own deadline, or with its last member.
-    pub(crate) fn first_deadline_after(&self, time_ms: u64) -> Option<u64> {
-        self.first_of_keys_after(time_ms).into_iter().chain(self.visits.first_after(time_ms)).min()
+    /// The earliest time after `time_ms` at which a key may disappear, by its own TTL or by that of its last member.
+    pub(crate) fn first_expiry_after(&self, time_ms: u64) -> Option<u64> {
+        self.first_of_keys_after(time_ms).into_iter().chain(self.member_expiries.first_after(time_ms)).min()
     }
 
-    /// Plans anew when the keys with this hash are looked at, unless they have ceased to exist by `time_ms`.
+    /// Reschedules the member expiry check for the keys with this hash, except those that have expired by `time_ms`.
     #[cold]
-    pub(crate) fn plan_visit(&mut self, hash: u64, time_ms: u64) {
-        let mut visits = std::mem::take(&mut self.visits);
-        if visits.cancel(hash).is_some() {
+    pub(crate) fn reschedule_member_expiry(&mut self, hash: u64, time_ms: u64) {
+        let mut member_expiries = std::mem::take(&mut self.member_expiries);
+        if member_expiries.cancel(hash).is_some() {
             let live = self.same_hash(hash).filter(|record| !is_past(record.expire_at_ms(), time_ms));
-            live.for_each(|record| visits.note(hash, &record.value));
+            live.for_each(|record| member_expiries.track(hash, &record.value));
         }
-        self.visits = visits;
+        self.member_expiries = member_expiries;
     }
 
     fn first_of_keys_after(&self, time_ms: u64) -> Option<u64> {
-        if self.first_deadline_ms > time_ms {
-            return (self.first_deadline_ms != NEVER_MS).then_some(self.first_deadline_ms);
+        if self.first_expiry_ms > time_ms {
+            return (self.first_expiry_ms != NEVER_MS).then_some(self.first_expiry_ms);
         }
-        self.deadlines.range((time_ms.saturating_add(1), 0)..).next().map(|&(deadline_ms, _)| deadline_ms)
+        self.expiry_index.range((time_ms.saturating_add(1), 0)..).next().map(|&(expiry_ms, _)| expiry_ms)
     }
 
-    /// Number of keys with a deadline.
-    pub(crate) fn deadline_count(&self) -> usize {
-        self.deadlines.len()
+    /// The number of keys with a TTL.
+    pub(crate) fn expiry_count(&self) -> usize {
+        self.expiry_index.len()
     }
 
-    /// Number of deadlines up to `time_ms`, which are not reclaimed yet. Takes time in proportion to it.
-    pub(crate) fn overdue(&self, time_ms: u64) -> usize {
-        if self.first_deadline_ms > time_ms {
+    /// The number of keys that have expired by `time_ms` and are not reclaimed yet. The cost is linear in the result.
+    pub(crate) fn expired_count(&self, time_ms: u64) -> usize {
+        if self.first_expiry_ms > time_ms {
             return 0;
         }
-        self.deadlines.range(..=(time_ms, u64::MAX)).count()
+        self.expiry_index.range(..=(time_ms, u64::MAX)).count()
     }
 
-    /// The first (deadline, hash).
-    pub(crate) fn first_deadline(&self) -> Option<(u64, u64)> {
-        self.deadlines.first().copied()
+    /// The first (expiry time, hash).
+    pub(crate) fn first_expiry(&self) -> Option<(u64, u64)> {
+        self.expiry_index.first().copied()
     }
 
-    /// The last (deadline, hash).
-    pub(crate) fn last_deadline(&self) -> Option<(u64, u64)> {
-        self.deadlines.last().copied()
+    /// The last (expiry time, hash).
+    pub(crate) fn last_expiry(&self) -> Option<(u64, u64)> {
+        self.expiry_index.last().copied()
     }
 
-    /// The first (deadline, hash) behind another one, or of all.
-    pub(crate) fn deadline_behind(&self, other: Option<(u64, u64)>) -> Option<(u64, u64)> {
+    /// The first (expiry time, hash) after `other`, or the first of all.
+    pub(crate) fn expiry_after(&self, other: Option<(u64, u64)>) -> Option<(u64, u64)> {
         let from = other.map_or(Bound::Unbounded, Bound::Excluded);
-        self.deadlines.range((from, Bound::Unbounded)).next().copied()
+        self.expiry_index.range((from, Bound::Unbounded)).next().copied()
     }
 
-    /// Each (deadline, hash) from one on.
-    pub(crate) fn deadlines_from(&self, from: (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
-        self.deadlines.range(from..).copied()
+    /// Every (expiry time, hash) starting at `from`.
+    pub(crate) fn expiries_from(&self, from: (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
+        self.expiry_index.range(from..).copied()
     }
 
     /// Adds a record whose key is absent.
     pub(crate) fn insert(&mut self, hash: u64, record: Record) {
         self.index(record.expire_at_ms(), hash);
         self.locks += usize::from(matches!(record.value, Value::Lock(_)));
-        self.visits.note(hash, &record.value);
+        self.member_expiries.track(hash, &record.value);
+        self.shard_counts.add(hash, record.key.as_bytes(), 1);
         self.table.insert(hash, record);
     }
 
-    /// Takes a record out.
+    /// Removes a record and returns it.
     pub(crate) fn remove(&mut self, hash: u64, key: &[u8]) -> Option<Record> {
         let record = self.table.remove(hash, key)?;
+        self.shard_counts.add(hash, key, -1);
         self.unindex(record.expire_at_ms(), hash);
-        if !self.visits.is_empty() {
-            self.plan_visit(hash, 0);
+        if !self.member_expiries.is_empty() {
+            self.reschedule_member_expiry(hash, 0);
         }
         self.locks -= usize::from(matches!(record.value, Value::Lock(_)));
         Some(record)
     }
 
-    /// Gives the record at `place` another deadline; 0 is none.
-    pub(crate) fn set_deadline(&mut self, hash: u64, place: Place, expire_at_ms: u64) {
+    /// Sets the expiry time of the record at `place`; 0 means no TTL.
+    pub(crate) fn set_expiry(&mut self, hash: u64, place: Location, expire_at_ms: u64) {
         let record = self.table.at_mut(place);
         let old_ms = record.stamp.set_expire_at_ms(expire_at_ms);
         if old_ms != expire_at_ms {
@@ -134,66 +139,67 @@ impl Database {
         }
     }
 
-    /// Has the deadline of a key that is held looked at by nobody. The key keeps it.
-    pub(crate) fn hide_deadline(&mut self, hash: u64, key: &[u8]) {
+    /// Removes a locked key from the expiry index, so that it is not reclaimed. The record keeps its expiry time.
+    pub(crate) fn suspend_expiry(&mut self, hash: u64, key: &[u8]) {
         if let Some(record) = self.table.get(hash, key) {
-            self.deadlines.remove(&(record.expire_at_ms(), hash));
-            self.first_deadline_ms = self.deadlines.first().map_or(NEVER_MS, |&(deadline_ms, _)| deadline_ms);
+            self.expiry_index.remove(&(record.expire_at_ms(), hash));
+            self.first_expiry_ms = self.expiry_index.first().map_or(NEVER_MS, |&(expiry_ms, _)| expiry_ms);
         }
     }
 
-    /// The inverse of [`Self::hide_deadline`].
-    pub(crate) fn show_deadline(&mut self, hash: u64, key: &[u8]) {
+    /// The inverse of [`Self::suspend_expiry`].
+    pub(crate) fn resume_expiry(&mut self, hash: u64, key: &[u8]) {
         if let Some(record) = self.table.get(hash, key) {
             self.index(record.expire_at_ms(), hash);
         }
     }
 
-    /// The version at which a key that is there came to be what it is under this number (R16).
+    /// The version at which an existing key last changed under this database number, for WATCH (R16).
     pub(crate) fn version_of(&self, record: &Record) -> u64 {
         record.watched_version().max(self.swapped_version)
     }
 
-    /// Each of the keys that go together may be one that came with an exchange, and has left no trace then.
-    fn all_may_go(&mut self) {
+    /// Called before all keys leave at once. Any of them may have arrived by SWAPDB, which records no version for single keys.
+    fn invalidate_swapped(&mut self) {
         if self.swapped_version > 0 {
-            self.traces.note_all(self.swapped_version);
+            self.watch_versions.record_all(self.swapped_version);
         }
     }
 
-    /// The contents, leaving none. Traces stay.
+    /// Takes all keys and the expiry index. The WATCH versions stay.
     pub(crate) fn take_contents(&mut self) -> (Table, BTreeSet<(u64, u64)>) {
-        self.all_may_go();
-        (self.first_deadline_ms, self.locks) = (NEVER_MS, 0);
-        self.visits = Visits::default();
-        (std::mem::take(&mut self.table), std::mem::take(&mut self.deadlines))
+        self.invalidate_swapped();
+        (self.first_expiry_ms, self.locks) = (NEVER_MS, 0);
+        self.shard_counts.clear();
+        self.member_expiries = MemberExpiries::default();
+        (std::mem::take(&mut self.table), std::mem::take(&mut self.expiry_index))
     }
 
-    /// Takes note that it has just exchanged its number with another one, at `version`.
+    /// Records that this database was swapped with `other` at `version`.
     pub(crate) fn swapped(&mut self, other: &mut Self, version: u64) {
         for database in [&mut *self, &mut *other] {
-            database.all_may_go();
+            database.invalidate_swapped();
             database.swapped_version = version;
         }
-        // Under each number both histories count.
-        self.traces.unite(&mut other.traces);
+        // Both histories now apply to each database number.
+        self.watch_versions.merge(&mut other.watch_versions);
     }
 
     fn index(&mut self, expire_at_ms: u64, hash: u64) {
         if expire_at_ms != 0 {
-            self.deadlines.insert((expire_at_ms, hash));
-            self.first_deadline_ms = self.first_deadline_ms.min(expire_at_ms);
+            self.expiry_index.insert((expire_at_ms, hash));
+            self.first_expiry_ms = self.first_expiry_ms.min(expire_at_ms);
         }
     }
 
-    /// Removes a deadline, unless another key with the same hash has the very same one.
+    /// Removes an entry of the expiry index, unless another key has the same hash and expiry time.
     fn unindex(&mut self, expire_at_ms: u64, hash: u64) {
         if expire_at_ms == 0 || self.same_hash(hash).any(|record| record.expire_at_ms() == expire_at_ms) {
             return;
         }
-        self.deadlines.remove(&(expire_at_ms, hash));
-        if expire_at_ms == self.first_deadline_ms {
-            self.first_deadline_ms = self.deadlines.first().map_or(NEVER_MS, |&(deadline_ms, _)| deadline_ms);
+        self.expiry_index.remove(&(expire_at_ms, hash));
+        if expire_at_ms == self.first_expiry_ms {
+            self.first_expiry_ms = self.expiry_index.first().map_or(NEVER_MS, |&(expiry_ms, _)| expiry_ms);
         }
     }
 
@@ -203,52 +209,53 @@ impl Database {
     }
 }
 
-/// When keys came and went, as far as WATCH of a missing key needs it (R16): one that came and went since leaves no
-/// other sign if it went with its whole database.
+/// The versions at which keys were created or deleted, for WATCH on a missing key (R16). A key that was created and then flushed with its
+/// database leaves no other evidence.
 ///
-/// A fixed number of places, chosen by hash; each holds the highest version at which a key of that place came or went. Two
-/// keys that share a place may abort a transaction needlessly, one time in 65,536 for each key that came or went since;
-/// none is ever forgotten.
+/// There is a fixed number of buckets, chosen by hash. Each holds the highest version at which one of its keys was created or deleted. Keys
+/// that share a bucket can abort a transaction needlessly, with a probability of 1 in 65,536 for each key created or deleted since the
+/// WATCH. A real conflict is never missed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Traces {
-    /// Empty, or [`TRACES`] versions.
+pub(crate) struct WatchVersions {
+    /// Empty, or [`WATCH_BUCKETS`] versions.
     own: Vec<u64>,
-    /// In their place while others may have them, too. Asking an `Arc` whether it is shared would make each new key wait for its memory.
+    /// Replaces `own` while clones share the versions. With a single `Arc`, each new key would pay a cache miss to check the reference
+    /// count.
     shared: Option<Arc<Vec<u64>>>,
 }
 
-/// The place of a hash: by its high bits, for the low ones are always the same.
-fn place(hash: u64) -> usize {
-    (hash >> 48) as usize % TRACES
+/// The bucket of a hash. It uses the high bits, because the low bits are always zero.
+fn bucket(hash: u64) -> usize {
+    (hash >> 48) as usize % WATCH_BUCKETS
 }
 
-/// Number of places.
-pub(crate) const TRACES: usize = 1 << 16;
+/// The number of buckets.
+pub(crate) const WATCH_BUCKETS: usize = 1 << 16;
 
-impl Traces {
-    /// Notes that a key with this hash came or went at `version`.
-    pub(crate) fn note(&mut self, hash: u64, version: u64) {
-        let last = &mut self.versions_mut()[place(hash)];
+impl WatchVersions {
+    /// Records that a key with this hash was created or deleted at `version`.
+    pub(crate) fn record(&mut self, hash: u64, version: u64) {
+        let last = &mut self.versions_mut()[bucket(hash)];
         *last = version.max(*last);
     }
 
-    /// Puts back what [`Self::last`] said.
-    pub(crate) fn put_back(&mut self, hash: u64, version: u64) {
-        self.versions_mut()[place(hash)] = version;
+    /// Restores a value of [`Self::last`], for rollback.
+    pub(crate) fn reset(&mut self, hash: u64, version: u64) {
+        self.versions_mut()[bucket(hash)] = version;
     }
 
-    /// A version not lower than that at which any key with this hash last came or went.
+    /// An upper bound on the version at which a key with this hash was last created or deleted.
     pub(crate) fn last(&self, hash: u64) -> u64 {
-        self.versions().get(place(hash)).copied().unwrap_or(0)
+        self.versions().get(bucket(hash)).copied().unwrap_or(0)
     }
 
-    /// Notes that any key may have come or gone at `version`.
-    fn note_all(&mut self, version: u64) {
+    /// Records that any key may have been created or deleted at `version`.
+    fn record_all(&mut self, version: u64) {
         self.versions_mut().iter_mut().for_each(|last| *last = version.max(*last));
     }
 
-    /// Gives both what either knows.
-    fn unite(&mut self, other: &mut Self) {
+    /// Sets each bucket of both to the higher of the two versions.
+    fn merge(&mut self, other: &mut Self) {
         if self.versions().is_empty() && other.versions().is_empty() {
             return;
         }
@@ -259,14 +266,14 @@ impl Traces {
         other.clone_from(self);
     }
 
-    /// Until the next change, a clone costs a pointer.
+    /// Makes clones cost only a pointer, until the next change.
     pub(crate) fn share(&mut self) {
         if !self.own.is_empty() {
             self.shared = Some(Arc::new(std::mem::take(&mut self.own)));
         }
     }
 
-    /// Sets a place. False if there is no such place.
+    /// Sets a bucket from a snapshot. Returns false if there is no such bucket.
     pub(crate) fn restore(&mut self, place: u64, version: u64) -> bool {
         let versions = self.versions_mut();
         let place = usize::try_from(place).ok().and_then(|place| versions.get_mut(place));
@@ -275,12 +282,12 @@ impl Traces {
 
     fn versions_mut(&mut self) -> &mut Vec<u64> {
         if self.own.is_empty() {
-            self.own = self.shared.take().map_or_else(|| vec![0; TRACES], Arc::unwrap_or_clone);
+            self.own = self.shared.take().map_or_else(|| vec![0; WATCH_BUCKETS], Arc::unwrap_or_clone);
         }
         &mut self.own
     }
 
-    /// All places; empty if there never was a key.
+    /// All buckets. Empty if the database never had a key.
     pub(crate) fn versions(&self) -> &[u64] {
         self.shared.as_deref().unwrap_or(&self.own)
     }

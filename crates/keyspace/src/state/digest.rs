@@ -1,26 +1,24 @@
-//! The full digest of the contents, in slices (R10).
+//! The content digest: a hash of the whole state, computed in slices (R10).
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use crate::state::{
-    contents::{Contents, Sink},
-    keyspace::{Keyspace, Meta},
-    snapshot,
-    walk::Walk,
-};
+use super::snapshot_scan::SnapshotScan;
+use crate::state::contents::{Contents, Sink};
+use crate::state::keyspace::{Keyspace, Meta};
+use crate::state::snapshot;
 
-/// A digest of the contents under way.
+/// A content digest in progress.
 #[derive(Debug)]
 pub(crate) struct ContentDigest {
     pub(crate) contents: Contents,
     sum: Sum,
 }
 
-/// The sum of the hashes of all records: their order does not matter.
+/// The sum of the hashes of all records, which is independent of their order.
 #[derive(Clone)]
 struct Sum {
     total: u128,
-    /// The record that comes in pieces.
+    /// The hasher for the record that is arriving in chunks.
     large: Xxh3,
 }
 
@@ -40,7 +38,7 @@ impl Sink for Sum {
         self.large.update(head);
     }
 
-    fn piece(&mut self, bytes: &[u8]) {
+    fn chunk(&mut self, bytes: &[u8]) {
         self.large.update(bytes);
     }
 
@@ -51,64 +49,64 @@ impl Sink for Sum {
 
 impl ContentDigest {
     fn new(keyspace: &Keyspace) -> Self {
-        // All that is no record is hashed at once: it is small. The running digest stays out, so that the two digests
-        // tell apart what has diverged.
+        // Everything but the records is small, and is hashed at once. The running digest is left out, so that the two digests show
+        // independently what has diverged.
         let mut rest = Xxh3::new();
         let meta = Meta { digest: 0, ..keyspace.meta.clone() };
         snapshot::put_rest(keyspace, &meta, &mut |frame| rest.update(frame));
         for (db, database) in keyspace.databases.iter().enumerate() {
             let mut number = 0;
             let mut frame = Vec::new();
-            while snapshot::put_traces(db, &database.traces, number, &mut frame) {
+            while snapshot::put_watch_versions(db, &database.watch_versions, number, &mut frame) {
                 rest.update(&frame);
                 frame.clear();
                 number += 1;
             }
         }
-        let (mut waiters, next) = (snapshot::waiters(keyspace), keyspace.waiters.next_number());
+        let (mut blocked, next) = (snapshot::blocked(keyspace), keyspace.blocked.next_number());
         loop {
             let mut frame = Vec::new();
-            snapshot::put_waiters(next, &mut waiters, &mut frame);
+            snapshot::put_blocked_clients(next, &mut blocked, &mut frame);
             rest.update(&frame);
-            if waiters.is_empty() {
+            if blocked.is_empty() {
                 break;
             }
         }
-        let walk = Walk::new(keyspace.databases(), keyspace.version());
+        let scan = SnapshotScan::new(keyspace.databases(), keyspace.version());
         let sum = Sum { total: rest.digest128(), large: Xxh3::new() };
-        Self { contents: Contents::new(walk), sum }
+        Self { contents: Contents::new(scan), sum }
     }
 }
 
 impl Keyspace {
-    /// Begins a digest of all that a later entry can see, as it is now. One that is under way is abandoned.
+    /// Starts a digest of the current state, covering everything that a later entry can observe. Aborts a digest in progress.
     pub fn content_digest_begin(&mut self) {
         self.content_digest_abort();
-        self.walks.digest = Some(Box::new(ContentDigest::new(self)));
+        self.scans.digest = Some(Box::new(ContentDigest::new(self)));
     }
 
-    /// Goes on for about `budget_bytes`. The digest, at the end; `None` before, or if none was begun. It is the same on
-    /// every replica at the same index.
+    /// Hashes about `budget_bytes` more. Returns the digest when it is complete, and `None` before that or if none was started. All
+    /// replicas get the same digest at the same index.
     pub fn content_digest_slice(&mut self, budget_bytes: usize) -> Option<u128> {
-        let digest = self.walks.digest.as_mut()?;
+        let digest = self.scans.digest.as_mut()?;
         let done = digest.contents.slice(&self.databases, budget_bytes, &mut digest.sum);
         let total = digest.sum.total;
-        let tables = digest.contents.walk.take_done_with();
-        self.throw_away_tables(tables);
+        let tables = digest.contents.scan.take_finished();
+        self.free_tables_lazily(tables);
         if done {
-            self.walks.digest = None;
+            self.scans.digest = None;
         }
         done.then_some(total)
     }
 
-    /// Abandons the digest under way, if any.
+    /// Aborts the digest in progress, if any.
     pub fn content_digest_abort(&mut self) {
-        if let Some(digest) = self.walks.digest.take() {
-            self.throw_away_tables(digest.contents.walk.abort());
+        if let Some(digest) = self.scans.digest.take() {
+            self.free_tables_lazily(digest.contents.scan.abort());
         }
     }
 
-    /// The same digest in one go. Takes time in proportion to the contents: for tests and small states.
+    /// Computes the same digest in one call. The cost is linear in the contents, so this is for tests and small states.
     #[must_use]
     pub fn content_digest(&self) -> u128 {
         let mut digest = ContentDigest::new(self);

@@ -1,45 +1,47 @@
-//! Eviction: which keys go when memory is short, and how they go.
+//! Eviction: choosing and removing keys when memory is short.
 //!
-//! Who judges memory and chooses is the leader, outside of apply: it looks at uses of keys, which belong to it alone
-//! ([`crate::state::access`]). What it has chosen is an entry of the log that names the keys, and every replica drops them
-//! ([`Keyspace::evict`]).
+//! The leader checks memory and chooses the keys outside of apply, from its own LRU or LFU data (`state::access`). It proposes an entry
+//! that names the keys, and every replica removes them when it applies that entry.
 
 use std::collections::BTreeSet;
 
-use quorate_data::{random::Random, value::Value};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::random::Random;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
 
-use crate::state::{keyspace::Keyspace, news::Events, table::Record};
+use super::events::NotifyFlags;
+use crate::state::keyspace::Keyspace;
+use crate::state::table::Record;
 
-/// By what keys are chosen.
+/// The order in which keys are evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Those that were not used for longest.
+pub enum EvictionOrder {
+    /// Least recently used first.
     Lru,
-    /// Those that are used least often.
+    /// Least frequently used first.
     Lfu,
-    /// Any.
+    /// At random.
     Random,
-    /// Those that expire first.
+    /// Earliest expiry time first.
     Ttl,
 }
 
-/// What happens when memory is short: `maxmemory-policy`.
+/// The value of `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
+pub enum EvictionPolicy {
     /// Commands that need memory are refused.
-    Refuse,
-    /// Keys go.
+    NoEviction,
+    /// Keys are evicted.
     Evict {
-        /// Which of them.
-        order: Order,
-        /// Only of those that have a deadline.
+        /// Which keys are evicted first.
+        order: EvictionOrder,
+        /// Whether only keys with a TTL are evicted.
         volatile: bool,
     },
 }
 
-impl Policy {
-    /// The words of the parameter.
+impl EvictionPolicy {
+    /// The valid values of the parameter.
     pub const NAMES: [&'static str; 8] = [
         "volatile-lru",
         "volatile-lfu",
@@ -51,114 +53,114 @@ impl Policy {
         "noeviction",
     ];
 
-    /// What a word of [`Self::NAMES`] means; another one is `noeviction`.
+    /// Parses one of [`Self::NAMES`]. A name without a hyphen means `noeviction`.
     #[must_use]
     pub fn of(name: &str) -> Self {
-        let Some((which, order)) = name.split_once('-') else { return Self::Refuse };
+        let Some((which, order)) = name.split_once('-') else { return Self::NoEviction };
         let order = match order {
-            "lru" => Order::Lru,
-            "lfu" => Order::Lfu,
-            "ttl" => Order::Ttl,
-            _ => Order::Random,
+            "lru" => EvictionOrder::Lru,
+            "lfu" => EvictionOrder::Lfu,
+            "ttl" => EvictionOrder::Ttl,
+            _ => EvictionOrder::Random,
         };
         Self::Evict { order, volatile: which == "volatile" }
     }
 
-    /// Whether it is one of LFU, so that a key notes how often it is used, not when.
+    /// Whether this is an LFU policy, under which a key stores its access frequency instead of its access time.
     #[must_use]
-    pub fn counts_uses(self) -> bool {
-        matches!(self, Self::Evict { order: Order::Lfu, .. })
+    pub fn is_lfu(self) -> bool {
+        matches!(self, Self::Evict { order: EvictionOrder::Lfu, .. })
     }
 
-    /// Whether it depends on uses at all.
-    pub(crate) fn looks_at_uses(self) -> bool {
-        matches!(self, Self::Evict { order: Order::Lru | Order::Lfu, .. })
+    /// Whether this is an LRU or LFU policy.
+    pub(crate) fn tracks_access(self) -> bool {
+        matches!(self, Self::Evict { order: EvictionOrder::Lru | EvictionOrder::Lfu, .. })
     }
 }
 
-/// A key that may go.
+/// A key that was chosen for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Victim {
-    /// Number of its database.
+    /// The number of its database.
     pub db: usize,
     /// Its name.
     pub key: Vec<u8>,
-    /// What it takes, about, in bytes.
+    /// Its approximate size in bytes.
     pub bytes: usize,
 }
 
-/// Chooses keys. The best of what was looked at stays in mind, so that few looks each time come close to looking at all
-/// (as Redis does it).
+/// Chooses the keys to evict. As in Redis, a pool keeps the best candidates of earlier samples, so that small samples approximate a full
+/// scan.
 #[derive(Debug)]
-pub struct Chooser {
+pub struct VictimSelector {
     random: Random,
-    /// Ascending: the last one goes first.
+    /// Sorted by ascending score. The last key is evicted first.
     pool: Vec<(u64, Victim)>,
-    /// What the pool was filled for.
-    policy: Policy,
+    /// The policy that the pool was filled under.
+    policy: EvictionPolicy,
     next_db: usize,
-    /// Chosen, and still there as far as is known.
+    /// Keys that were chosen and are not known to be evicted yet.
     chosen: BTreeSet<(usize, Vec<u8>)>,
-    /// With an order by deadlines: the last one chosen.
-    last_deadline: Option<(u64, u64)>,
+    /// For `volatile-ttl`: the last (expiry time, hash) chosen.
+    last_expiry: Option<(u64, u64)>,
 }
 
-/// Keys in the pool.
+/// The capacity of the pool.
 const POOL_LEN: usize = 16;
-/// Databases that are looked at for one key.
+/// The most databases sampled for one key.
 const DATABASES_MAX: usize = 16;
-/// So many keys are passed over for each one that is wanted, if only those with a deadline may go.
-const PASSED_OVER_MAX: usize = 64;
-/// If any key will do, some are looked at all the same: the first may be on its way already.
-const FOR_ANY: usize = 4;
-/// How often is looked before giving up, if all that is found was chosen before.
+/// The most records scanned for each wanted sample, when some keys cannot be evicted.
+const SCANNED_PER_SAMPLE: usize = 64;
+/// The sample size of the random policies. It is above 1 because the first key may be chosen already.
+const RANDOM_SAMPLES: usize = 4;
+/// The sampling rounds before giving up, if every sampled key is chosen already.
 const ROUNDS: usize = 8;
 
-impl Chooser {
-    /// One whose picks follow from `seed`.
+impl VictimSelector {
+    /// Creates a selector whose samples are determined by `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
             random: Random::new(seed),
             pool: Vec::new(),
-            policy: Policy::Refuse,
+            policy: EvictionPolicy::NoEviction,
             next_db: 0,
             chosen: BTreeSet::new(),
-            last_deadline: None,
+            last_expiry: None,
         }
     }
 
-    /// The next key to go; `None` if none is found that may.
+    /// The next key to evict, or `None` if no evictable key was found.
     pub fn choose(&mut self, keyspace: &Keyspace, samples: usize) -> Option<Victim> {
         let policy = keyspace.policy();
         if policy != self.policy {
-            (self.policy, self.last_deadline) = (policy, None);
+            (self.policy, self.last_expiry) = (policy, None);
             self.pool.clear();
         }
-        let Policy::Evict { order, volatile } = policy else { return None };
-        if keyspace.holds.is_whole() {
+        let EvictionPolicy::Evict { order, volatile } = policy else { return None };
+        if keyspace.txn_locks.is_shard_locked() {
             return None;
         }
         let victim = match order {
-            Order::Ttl => self.first_to_expire(keyspace),
-            Order::Random => self.any(keyspace, volatile),
-            Order::Lru | Order::Lfu => self.least_used(keyspace, volatile, samples.max(1)),
+            EvictionOrder::Ttl => self.first_to_expire(keyspace),
+            EvictionOrder::Random => self.random_victim(keyspace, volatile),
+            EvictionOrder::Lru | EvictionOrder::Lfu => self.least_used(keyspace, volatile, samples.max(1)),
         }?;
         self.chosen.insert((victim.db, victim.key.clone()));
         Some(victim)
     }
 
-    /// What was chosen is gone, or will not go.
+    /// Forgets a chosen key that was evicted, or that will not be.
     pub fn forget(&mut self, db: usize, key: &[u8]) {
         self.chosen.remove(&(db, key.to_vec()));
         if self.chosen.is_empty() {
-            self.last_deadline = None;
+            self.last_expiry = None;
         }
     }
 
-    /// Whether anything that was chosen is not gone yet.
+    /// Whether the eviction of a chosen key is still pending.
     #[must_use]
-    pub fn is_waiting(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         !self.chosen.is_empty()
     }
 
@@ -168,24 +170,24 @@ impl Chooser {
 
     fn first_to_expire(&mut self, keyspace: &Keyspace) -> Option<Victim> {
         loop {
-            let first = |db: usize| keyspace.databases[db].deadline_behind(self.last_deadline);
-            let (deadline, db) = (0..keyspace.databases()).filter_map(|db| Some((first(db)?, db))).min()?;
+            let first = |db: usize| keyspace.databases[db].expiry_after(self.last_expiry);
+            let (expiry, db) = (0..keyspace.databases()).filter_map(|db| Some((first(db)?, db))).min()?;
             let database = &keyspace.databases[db];
-            let has_it = |record: &&Record| record.expire_at_ms() == deadline.0 && may_go(record);
-            let of_it = database.same_hash(deadline.1).filter(has_it);
+            let has_it = |record: &&Record| record.expire_at_ms() == expiry.0 && is_evictable(record);
+            let of_it = database.same_hash(expiry.1).filter(has_it);
             let record = of_it.into_iter().find(|record| !self.is_chosen(db, record.key.as_bytes()));
             let victim = record.map(|record| victim(db, record));
-            self.last_deadline = Some(deadline);
+            self.last_expiry = Some(expiry);
             if victim.is_some() {
                 return victim;
             }
         }
     }
 
-    fn any(&mut self, keyspace: &Keyspace, volatile: bool) -> Option<Victim> {
+    fn random_victim(&mut self, keyspace: &Keyspace, volatile: bool) -> Option<Victim> {
         for _ in 0..ROUNDS {
             for db in self.databases(keyspace, volatile) {
-                let found = sample(keyspace, db, volatile, FOR_ANY, &mut self.random);
+                let found = sample(keyspace, db, volatile, RANDOM_SAMPLES, &mut self.random);
                 let free = found.iter().find(|record| !self.is_chosen(db, record.key.as_bytes()));
                 if let Some(record) = free {
                     self.next_db = db + 1;
@@ -200,14 +202,14 @@ impl Chooser {
         for _ in 0..ROUNDS {
             for db in self.databases(keyspace, volatile) {
                 for record in sample(keyspace, db, volatile, samples, &mut self.random) {
-                    self.put(db, record, keyspace.lack_of_use(record));
+                    self.offer(db, record, keyspace.eviction_score(record));
                 }
             }
             while let Some((_, victim)) = self.pool.pop() {
                 let record = keyspace.record(victim.db, &victim.key);
-                let is_meant =
-                    record.is_some_and(|record| may_go(&record) && (!volatile || record.expire_at_ms() != 0));
-                let is_meant = is_meant && !keyspace.holds.has(&victim.key);
+                let is_meant = record
+                    .is_some_and(|record| is_evictable(&record) && (!volatile || record.expire_at_ms() != 0));
+                let is_meant = is_meant && !keyspace.txn_locks.is_locked(&victim.key);
                 if is_meant && !self.is_chosen(victim.db, &victim.key) {
                     return Some(victim);
                 }
@@ -216,8 +218,8 @@ impl Chooser {
         None
     }
 
-    /// Keeps a key in mind if it is among the best.
-    fn put(&mut self, db: usize, record: &Record, score: u64) {
+    /// Adds a key to the pool if it is among the best candidates.
+    fn offer(&mut self, db: usize, record: &Record, score: u64) {
         let at = self.pool.partition_point(|(other, _)| *other < score);
         let key = record.key.as_bytes();
         let is_worst = at == 0 && self.pool.len() >= POOL_LEN;
@@ -230,13 +232,13 @@ impl Chooser {
         }
     }
 
-    /// Databases that have keys which may go, each time from the next one on.
+    /// The databases with evictable keys, in round-robin order.
     fn databases(&self, keyspace: &Keyspace, volatile: bool) -> Vec<usize> {
         let count = keyspace.databases();
         let all = (0..count).map(|i| (self.next_db + i) % count);
         let has_any = |db: &usize| {
             let database = &keyspace.databases[*db];
-            if volatile { database.deadline_count() > 0 } else { !database.table.is_empty() }
+            if volatile { database.expiry_count() > 0 } else { !database.table.is_empty() }
         };
         all.filter(has_any).take(DATABASES_MAX).collect()
     }
@@ -247,7 +249,7 @@ fn victim(db: usize, record: &Record) -> Victim {
     Victim { db, key, bytes: record.memory_bytes() }
 }
 
-/// Up to `most` keys from a random place on. A hash is as good as a draw: the keys behind a place have nothing in common.
+/// Samples up to `most` keys from a random position. Keys that are adjacent in hash order are unrelated, so this is a random sample.
 fn sample<'a>(
     keyspace: &'a Keyspace,
     db: usize,
@@ -255,56 +257,58 @@ fn sample<'a>(
     most: usize,
     random: &mut Random,
 ) -> Vec<&'a Record> {
-    let may_go = |record: &&Record| may_go(record) && !keyspace.holds.has(record.key.as_bytes());
+    let is_evictable =
+        |record: &&Record| is_evictable(record) && !keyspace.txn_locks.is_locked(record.key.as_bytes());
     let database = &keyspace.databases[db];
     let place = random.next_u64();
     let behind = database.table.iter_from(place).chain(database.table.iter_from(0));
     let records = behind.map(|(_, record)| record).take(database.table.len());
     if !volatile {
-        return records.take(most * PASSED_OVER_MAX).filter(may_go).take(most).collect();
+        return records.take(most * SCANNED_PER_SAMPLE).filter(is_evictable).take(most).collect();
     }
-    let has_deadline = |record: &&Record| record.expire_at_ms() != 0 && may_go(record);
-    let found: Vec<_> = records.take(most * PASSED_OVER_MAX).filter(has_deadline).take(most).collect();
+    let has_ttl = |record: &&Record| record.expire_at_ms() != 0 && is_evictable(record);
+    let found: Vec<_> = records.take(most * SCANNED_PER_SAMPLE).filter(has_ttl).take(most).collect();
     if !found.is_empty() {
         return found;
     }
-    // They are few: as good as anywhere among the deadlines.
-    let (Some(first), Some(last)) = (database.first_deadline(), database.last_deadline()) else {
+    // Few keys have a TTL. Sample from a random position in the expiry index instead.
+    let (Some(first), Some(last)) = (database.first_expiry(), database.last_expiry()) else {
         return found;
     };
     let from_ms = first.0 + random.below((last.0 - first.0).saturating_add(1).max(1));
-    let deadlines = database.deadlines_from((from_ms, random.next_u64()));
-    let deadlines = deadlines.chain(database.deadlines_from(first)).take(most);
-    deadlines
+    let expiries = database.expiries_from((from_ms, random.next_u64()));
+    let expiries = expiries.chain(database.expiries_from(first)).take(most);
+    expiries
         .flat_map(|(ms, hash)| database.same_hash(hash).filter(move |r| r.expire_at_ms() == ms))
-        .filter(may_go)
+        .filter(is_evictable)
         .collect()
 }
 
-/// Whether memory may be made by it. Two would hold a lock that was evicted, and nobody would do the jobs (R68).
-fn may_go(record: &&Record) -> bool {
+/// Whether a key may be evicted. Evicting a lock would allow two holders, and evicting a queue or a stream with groups would lose work
+/// (R68).
+fn is_evictable(record: &&Record) -> bool {
     match &record.value {
-        Value::Lock(_) | Value::Queue(_) => is_planted(Bug::LocksAreEvicted),
+        Value::Lock(_) | Value::Queue(_) => is_injected(Bug::LocksAreEvicted),
         Value::Stream(stream) => stream.group_count() == 0,
         _ => true,
     }
 }
 
 impl Keyspace {
-    /// How many keys may be evicted, about.
+    /// The approximate number of evictable keys.
     #[must_use]
     pub fn evictable(&self) -> u64 {
-        let Policy::Evict { volatile, .. } = self.policy() else { return 0 };
+        let EvictionPolicy::Evict { volatile, .. } = self.policy() else { return 0 };
         let each = self
             .databases
             .iter()
-            .map(|d| if volatile { d.deadline_count() } else { d.table.len() }.saturating_sub(d.locks));
-        each.sum::<usize>().saturating_sub(if volatile { 0 } else { self.alarms.len() }) as u64
+            .map(|d| if volatile { d.expiry_count() } else { d.table.len() }.saturating_sub(d.locks));
+        each.sum::<usize>().saturating_sub(if volatile { 0 } else { self.timers.len() }) as u64
     }
 
-    /// `maxmemory-policy`, as the log says.
+    /// The replicated value of `maxmemory-policy`.
     #[must_use]
-    pub fn policy(&self) -> Policy {
+    pub fn policy(&self) -> EvictionPolicy {
         self.settings.policy
     }
 
@@ -314,46 +318,46 @@ impl Keyspace {
         self.memory_short
     }
 
-    /// `min-replicas-to-write`, as the log says.
+    /// The replicated value of `min-replicas-to-write`.
     #[must_use]
     pub fn replicas_to_write(&self) -> usize {
         self.settings.replicas_to_write
     }
 
-    /// What has gone takes so many bytes all the same, about, until a snapshot or a digest has got to it: no eviction
-    /// brings them back.
+    /// The approximate bytes of deleted data that a snapshot or a digest in progress still retains. Eviction cannot free them.
     #[must_use]
-    pub fn held_back_bytes(&self) -> usize {
-        self.walks.held_bytes()
+    pub fn retained_bytes(&self) -> usize {
+        self.scans.retained_bytes()
     }
 
-    /// Drops a key because memory is short: what every replica does at the same place. False if it does not exist.
+    /// Evicts a key. Every replica does this at the same log position. Returns false if the key does not exist or must stay.
     pub(crate) fn evict(&mut self, db: usize, key: &[u8]) -> bool {
-        if is_planted(Bug::EvictionJudgedHere)
-            && self.record(db, key).is_some_and(|record| self.access.idle_s(record.stamp.last_use()) == 0)
+        if is_injected(Bug::EvictionDecidedLocally)
+            && self.record(db, key).is_some_and(|record| self.access.idle_s(record.stamp.access_bits()) == 0)
         {
             return false;
         }
-        if self.holds.has(key) {
+        if self.txn_locks.is_locked(key) {
             return false;
         }
-        // It may have been locked since it was chosen. Before there were locks, streams with groups went, too.
-        let may_go = self.record(db, key).is_some_and(|record| !self.level().knows_once || may_go(&record));
-        let is_gone = may_go && self.remove(db, self.hash(key), key);
+        // The key may have become a lock since it was chosen. Cluster versions without locks also evict streams with groups.
+        let is_evictable =
+            self.record(db, key).is_some_and(|record| !self.level().supports_once || is_evictable(&record));
+        let is_gone = is_evictable && self.remove(db, self.hash(key), key);
         if is_gone {
             self.end_lease(db, key);
             self.counters.evicted();
-            self.gazette.event(Events::EVICTED, "evicted", db, key);
+            self.events.event(NotifyFlags::EVICTED, "evicted", db, key);
         }
         is_gone
     }
 
-    /// The higher, the sooner it goes.
-    fn lack_of_use(&self, record: &Record) -> u64 {
-        let last_use = record.stamp.last_use();
-        match self.settings.policy.counts_uses() {
-            true => u64::from(u8::MAX - self.access.frequency(&self.settings, last_use)),
-            false => self.access.idle_s(last_use),
+    /// The key with the highest score is evicted first.
+    fn eviction_score(&self, record: &Record) -> u64 {
+        let access_bits = record.stamp.access_bits();
+        match self.settings.policy.is_lfu() {
+            true => u64::from(u8::MAX - self.access.frequency(&self.settings, access_bits)),
+            false => self.access.idle_s(access_bits),
         }
     }
 

@@ -1,20 +1,21 @@
-//! How many jobs with CALL each user has in this shard.
+//! The number of jobs with CALL that each user has in this shard.
 //!
-//! The counts follow from the queues and are no part of the state. They are exact at the end of each entry. Within an entry, added jobs count
-//! at once and removed jobs still count, so that every replica has the same number at every command.
+//! The counts are derived from the queues and are not replicated state. They are exact at the end of each entry. Within an entry, added
+//! jobs count at once and removed jobs still count, so that every replica has the same number at every command.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use crate::state::alarms::Place;
+use super::timers::DbKey;
 
 /// Numbers of jobs by user.
 pub(crate) type Counts = BTreeMap<u64, usize>;
 
-/// See the module.
+/// Job counts by user, for each queue and in total.
 #[derive(Debug, Default)]
 pub(crate) struct JobCounts {
     /// Only queues that have such jobs.
-    by_queue: BTreeMap<Place, Vec<(u64, usize)>>,
+    by_queue: BTreeMap<DbKey, Vec<(u64, usize)>>,
     totals: Arc<Counts>,
     /// Added by the entry in progress.
     pub(crate) added: Counts,
@@ -34,12 +35,12 @@ impl JobCounts {
     }
 
     /// The queues that had such jobs at the end of the last entry.
-    pub(crate) fn places(&self) -> impl Iterator<Item = &Place> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = &DbKey> {
         self.by_queue.keys()
     }
 
     /// Replaces the counts of one queue.
-    pub(crate) fn set(&mut self, place: &Place, owners: Vec<(u64, usize)>) {
+    pub(crate) fn set(&mut self, place: &DbKey, owners: Vec<(u64, usize)>) {
         if self.by_queue.get(place).map_or(owners.is_empty(), |known| *known == owners) {
             return;
         }

@@ -1,4 +1,4 @@
-//! The name of a key, as the table keeps it.
+//! A key name as the hash table stores it.
 
 use std::fmt;
 
@@ -36,7 +36,7 @@ impl Key {
         }
     }
 
-    /// Bytes allocated beyond the 24, about.
+    /// The approximate heap bytes in addition to the 24 inline bytes.
     #[must_use]
     pub(crate) fn heap_bytes(&self) -> usize {
         match &self.0 {
@@ -49,5 +49,25 @@ impl Key {
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.as_bytes().escape_ascii())
+    }
+}
+
+/// The hash of a key in the entry that is being applied, which prefetching has computed. The key is identified by its address, so the value
+/// must not outlive the entry. It only saves work: the result of a command is the same without it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KnownHash {
+    address: usize,
+    len: usize,
+    hash: u64,
+}
+
+impl KnownHash {
+    pub(crate) fn new(key: &[u8], hash: u64) -> Self {
+        Self { address: key.as_ptr().addr(), len: key.len(), hash }
+    }
+
+    /// The hash, if this is the same key.
+    pub(crate) fn of(&self, key: &[u8]) -> Option<u64> {
+        ((key.as_ptr().addr(), key.len()) == (self.address, self.len)).then_some(self.hash)
     }
 }

@@ -1,141 +1,146 @@
-//! The state of a replica as a whole.
+//! The whole state of one replica of a shard.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_data::level::{self, Behaviour};
 use quorate_script::{Library, LogLine, Scripts, Sha};
 
-use crate::entry::jobs::DueCalls;
-use crate::state::{
-    access::Access,
-    alarms::Alarms,
-    captures::Capture,
-    changes::Effect,
-    counters::{Counters, Usage},
-    database::{Database, NEVER_MS},
-    digest::ContentDigest,
-    division::Division,
-    estimates::Estimates,
-    garbage::Garbage,
-    holds::Holds,
-    inventory::Inventory,
-    journal::Journal,
-    leases::Leases,
-    listeners::Listeners,
-    news::{Events, Gazette, Interest, News},
-    notebook::Notebook,
-    renames::Renames,
-    reports::Reports,
-    sessions::Sessions,
-    settings::Settings,
-    sizes::Sizes,
-    snapshot::Snapshot,
-    table::Record,
-    undo::Undo,
-    users::{ALL_CHANNELS, Acl, CHANNELS_SETTING, DEFAULT_USER},
-    waiters::{WaiterId, Waiters},
-    walk::Walk,
-};
+use super::access_set::AccessSet;
+use super::blocked_clients::{BlockedClients, BlockedId};
+use super::cache_leases::CacheLeases;
+use super::change_capture::Capture;
+use super::due_calls::DueCalls;
+use super::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
+use super::hll_cache::HllCache;
+use super::key::KnownHash;
+use super::lazy_free::Garbage;
+use super::migration_inventory::Inventory;
+use super::once_sessions::OnceSessions;
+use super::psync_journal::Journal;
+use super::rollback::UndoLog;
+use super::slot_map::SlotMap;
+use super::snapshot_scan::SnapshotScan;
+use super::subscribers::SubscriberCounts;
+use super::timers::Timers;
+use super::txn_locks::TxnLocks;
+use super::write_set::WriteSet;
+use crate::state::access::AccessTracker;
+use crate::state::changes::Effect;
+use crate::state::counters::{Counters, Usage};
+use crate::state::database::{Database, NEVER_MS};
+use crate::state::digest::ContentDigest;
+use crate::state::renames::Renames;
+use crate::state::reports::Reports;
+use crate::state::settings::Settings;
+use crate::state::sizes::Sizes;
+use crate::state::snapshot::Snapshot;
+use crate::state::table::Record;
+use crate::state::users::{ALL_CHANNELS, Acl, CHANNELS_SETTING, DEFAULT_USER};
 
-/// Databases of a keyspace unless configured otherwise.
+/// The default number of databases.
 pub const DATABASES_DEFAULT: usize = 16;
 
-/// The replicated setting that says how many databases there are. The founder of a cluster writes it before the first
-/// client, so that the log alone decides, on whatever node.
+/// The replicated setting for the number of databases. The node that bootstraps the cluster writes it before the first client command, so
+/// the log alone decides the number on every node.
 pub const DATABASES_SETTING: &str = "config.databases";
 
-/// The replicated setting that says which keyspace notifications are published.
+/// The replicated setting that selects the keyspace notifications.
 const EVENTS_SETTING: &str = "config.notify-keyspace-events";
 
-/// All the data of one replica: a pure function of the log (R11).
+/// All data of one replica of a shard. It is a pure function of the Raft log (R11).
 #[derive(Debug)]
 pub struct Keyspace {
     pub(crate) databases: Vec<Database>,
     pub(crate) meta: Meta,
-    /// What follows from the settings in `meta`.
+    /// The parsed form of the replicated settings in `meta`.
     pub(crate) settings: Settings,
-    /// The renamed commands that the nodes have published. They follow from the settings, too.
+    /// The renamed commands that the nodes have published, also derived from the settings.
     pub(crate) renames: Renames,
-    /// Of this node; not part of the state.
+    /// Local to this node; not replicated.
     pub(crate) reports: Reports,
     /// Sources of scripts and functions, and this node's interpreter.
     pub(crate) scripts: Scripts,
-    /// The commands that wait for keys.
-    pub(crate) waiters: Waiters,
-    /// When queues want to be looked at.
-    pub(crate) alarms: Alarms,
-    /// What transactions over several shards hold.
-    pub(crate) holds: Holds,
-    /// Which shard has which slots, if there are several, or will be. It follows from the settings.
-    pub(crate) division: Option<Arc<Division>>,
-    /// Of this node; not part of the state.
+    /// The clients that are blocked on keys.
+    pub(crate) blocked: BlockedClients,
+    /// The timers of queues and streams.
+    pub(crate) timers: Timers,
+    /// The locks and commit records of cross-shard transactions.
+    pub(crate) txn_locks: TxnLocks,
+    /// The slot map, derived from the settings. `None` until the cluster starts to have several shards.
+    pub(crate) slot_map: Option<Arc<SlotMap>>,
+    /// Local to this node; not replicated.
     pub(crate) inventory: Inventory,
     pub(crate) sizes: Sizes,
-    /// Commands that waited for keys which have moved, each alone in a payload; not part of the state.
-    pub(crate) displaced: Vec<(WaiterId, Vec<u8>)>,
-    /// Jobs whose commands this shard cannot carry out alone; not part of the state.
+    /// Blocked commands whose keys have migrated, each as a payload of its own; not replicated.
+    pub(crate) displaced: Vec<(BlockedId, Vec<u8>)>,
+    /// Due jobs that this shard cannot execute alone; not replicated.
     pub(crate) due_calls: DueCalls,
-    /// The snapshot and the digest under way.
-    pub(crate) walks: Walks,
-    /// What has gone from it and is freed in slices.
+    /// The hash of the first key of the command that is being applied.
+    pub(crate) known_hash: KnownHash,
+    /// The snapshot, the digest, the undo log and the PSYNC journal, where active.
+    pub(crate) scans: Scans,
+    /// Deleted data that is being freed in slices.
     pub(super) garbage: Vec<Garbage>,
-    /// Whether the command under execution has changed something.
+    /// Whether the running command has changed anything.
     pub(super) changed: bool,
-    /// How often the directory has changed since this keyspace was made; not part of the state.
-    directory_changes: u64,
-    /// Of this node; not part of the state.
+    /// The number of changes to the replicated settings since this keyspace was created; not replicated.
+    metadata_changes: u64,
+    /// Local to this node; not replicated.
     pub(crate) counters: Counters,
-    /// Of this node; not part of the state.
-    pub(crate) estimates: Estimates,
-    /// Of this node; not part of the state.
-    pub(crate) access: Access,
-    /// Whether the leader was short of memory when it proposed the entry at hand.
+    /// Local to this node; not replicated.
+    pub(crate) hll_cache: HllCache,
+    /// Local to this node; not replicated.
+    pub(crate) access: AccessTracker,
+    /// Whether the leader was short of memory when it proposed the current entry.
     pub(crate) memory_short: bool,
-    /// Whether the cluster had too few voters for writes then.
+    /// Whether the cluster had too few voters for writes at that time.
     pub(crate) few_replicas: bool,
-    /// How many listen to what, as far as the entry at hand says.
-    pub(crate) listeners: Listeners,
-    /// Of this node; not part of the state.
-    pub(crate) gazette: Gazette,
-    /// The number of the user whose command is carried out; not part of the state.
+    /// The pub/sub subscriber counts that the current entry carries.
+    pub(crate) subscribers: SubscriberCounts,
+    /// Local to this node; not replicated.
+    pub(crate) events: EventBuffer,
+    /// The number of the user whose command is running; not replicated.
     pub(crate) caller: u64,
-    /// The command that waited and is tried again; not part of the state.
-    pub(crate) tried: Option<WaiterId>,
-    /// How often users have changed since this keyspace was made; not part of the state.
+    /// The blocked command that is being retried; not replicated.
+    pub(crate) retried: Option<BlockedId>,
+    /// The number of changes to users since this keyspace was created; not replicated.
     users_changes: u64,
-    /// Hash of what the commands of this entry did to which keys, for the running digest.
+    /// A hash of the effects of the current entry on keys, for the running digest.
     pub(crate) effects: u64,
-    /// Only a [`Bench`](crate::Bench) has one.
-    pub(crate) notebook: Option<Box<Notebook>>,
+    /// Set only in a [`Workspace`](crate::Workspace).
+    pub(crate) access_set: Option<Box<AccessSet>>,
+    /// Set only in the scratch keyspace of a worker thread.
+    pub(crate) write_set: Option<Box<WriteSet>>,
 }
 
-/// The part of the state that is not keys.
+/// The replicated state other than the keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Meta {
-    /// Which [behaviour](level::behaviour) is in force.
+    /// The cluster version, which selects the [behaviour](level::behaviour) of commands.
     pub(crate) level: u16,
-    /// Number of write commands so far that changed something.
+    /// The number of write commands that have changed something.
     pub(crate) version: u64,
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) time_ms: u64,
     /// The running digest.
     pub(crate) digest: u64,
-    /// The secret of the cluster from which all hashes follow; zeros until the bootstrap entry.
+    /// The cluster's secret hash key. All zeros until the bootstrap entry.
     pub(crate) hash_key: [u8; 16],
-    /// Zeros until the bootstrap entry.
+    /// All zeros until the bootstrap entry.
     pub(crate) cluster_id: [u8; 16],
-    /// The last token that was given to anybody.
+    /// The last fencing token issued.
     pub(crate) last_token: u64,
-    /// Until then jobs stay with their holders, however late.
+    /// Until this time, claimed jobs stay with their workers even if the visibility timeout has passed.
     pub(crate) grace_ms: u64,
-    /// Term of the last entry that brought a time.
+    /// The term of the last entry that carried a timestamp.
     pub(crate) timed_term: u64,
-    pub(crate) sessions: Sessions,
-    pub(crate) leases: Leases,
-    pub(crate) directory: BTreeMap<String, Vec<u8>>,
-    /// By node: which batches of it were applied.
-    pub(crate) origins: BTreeMap<u64, Origin>,
+    pub(crate) sessions: OnceSessions,
+    pub(crate) leases: CacheLeases,
+    pub(crate) metadata: BTreeMap<String, Vec<u8>>,
+    /// The last applied batch of each gateway node.
+    pub(crate) gateways: BTreeMap<u64, GatewayCursor>,
     pub(crate) users: Arc<Acl>,
 }
 
@@ -153,108 +158,109 @@ impl Default for Meta {
             last_token: 0,
             grace_ms: 0,
             timed_term: 0,
-            sessions: Sessions::default(),
-            leases: Leases::default(),
-            directory: BTreeMap::new(),
-            origins: BTreeMap::new(),
+            sessions: OnceSessions::default(),
+            leases: CacheLeases::default(),
+            metadata: BTreeMap::new(),
+            gateways: BTreeMap::new(),
             users: Arc::default(),
         }
     }
 }
 
-/// The last batch applied of one node.
+/// The position of the last applied batch of one gateway node, used to reject duplicates and gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Origin {
+pub struct GatewayCursor {
     /// The node's start counter.
     pub start: u64,
-    /// Raised by the node whenever it begins to number anew within one start.
+    /// Incremented whenever the node restarts its batch numbering within one start.
     pub epoch: u32,
-    /// Number of its last batch applied, from 1.
+    /// The sequence number of the batch, from 1.
     pub seq: u64,
 }
 
-/// What becomes of the deadline when a value is set.
+/// What happens to the TTL when a value is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// It stays as it is.
+    /// The TTL is kept.
     Keep,
-    /// It goes.
+    /// The TTL is removed.
     Clear,
-    /// In milliseconds of the log's time.
+    /// The key expires at this log time, in milliseconds.
     At(u64),
 }
 
-/// Counts of one database.
+/// The key counts of one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DatabaseStats {
-    /// Keys, without those past their deadline.
+    /// Keys, not counting expired ones.
     pub keys: usize,
-    /// Keys that have a deadline, with those past it and not yet reclaimed.
+    /// Keys with a TTL, including expired keys that are not reclaimed yet.
     pub expires: usize,
 }
 
-/// The walks over the contents: each keeps what changes before it gets there. So does whoever may put things back.
+/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log and the PSYNC journal.
 #[derive(Debug, Default)]
-pub(crate) struct Walks {
+pub(crate) struct Scans {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
-    pub(crate) undo: Option<Box<Undo>>,
+    pub(crate) undo: Option<Box<UndoLog>>,
     pub(crate) journal: Option<Box<Journal>>,
 }
 
-impl Walks {
-    pub(super) fn all(&mut self) -> impl Iterator<Item = &mut Walk> {
-        let snapshot = self.snapshot.as_mut().map(|snapshot| &mut snapshot.contents.walk);
-        let digest = self.digest.as_mut().map(|digest| &mut digest.contents.walk);
-        let copies = self.journal.iter_mut().flat_map(|journal| journal.walks.values_mut());
+impl Scans {
+    pub(super) fn all(&mut self) -> impl Iterator<Item = &mut SnapshotScan> {
+        let snapshot = self.snapshot.as_mut().map(|snapshot| &mut snapshot.contents.scan);
+        let digest = self.digest.as_mut().map(|digest| &mut digest.contents.scan);
+        let copies = self.journal.iter_mut().flat_map(|journal| journal.scans.values_mut());
         snapshot.into_iter().chain(digest).chain(copies)
     }
 
-    /// What only they still hold, about, in bytes.
-    pub(crate) fn held_bytes(&self) -> usize {
-        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.walk.held_bytes());
-        let digest = self.digest.as_ref().map(|digest| digest.contents.walk.held_bytes());
-        let copies = self.journal.iter().flat_map(|journal| journal.walks.values().map(Walk::held_bytes));
+    /// The approximate bytes that only the scans still retain.
+    pub(crate) fn retained_bytes(&self) -> usize {
+        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.scan.retained_bytes());
+        let digest = self.digest.as_ref().map(|digest| digest.contents.scan.retained_bytes());
+        let copies =
+            self.journal.iter().flat_map(|journal| journal.scans.values().map(SnapshotScan::retained_bytes));
         snapshot.max(digest).max(copies.max()).unwrap_or(0)
     }
 
-    /// Whether nobody needs old values.
+    /// Whether nothing needs old values.
     pub(super) fn is_idle(&self) -> bool {
         self.snapshot.is_none() && self.digest.is_none() && self.undo.is_none() && self.journal.is_none()
     }
 
     #[inline]
-    pub(super) fn keep(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
         if !self.is_idle() {
-            self.keep_for_all(db, hash, record, goes);
+            self.save_old_for_all(db, hash, record, goes);
         }
     }
 
-    fn keep_for_all(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
-        for walk in self.all() {
-            walk.keep(db, hash, record, goes);
+    fn save_old_for_all(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+        for scan in self.all() {
+            scan.save_old(db, hash, record, goes);
         }
         if let Some(undo) = &mut self.undo {
-            undo.keep(db, hash, record);
+            undo.save_old(db, hash, record);
         }
         if let Some(journal) = &mut self.journal {
-            journal.keep(db, record, goes);
+            journal.save_old(db, record, goes);
         }
     }
 
-    /// What each of them has kept.
+    /// The rollback marks of the snapshot scan and the digest scan.
     pub(super) fn marks(&self) -> [Option<(usize, usize)>; 2] {
-        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.walk.mark());
-        [snapshot, self.digest.as_ref().map(|digest| digest.contents.walk.mark())]
+        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.scan.mark());
+        [snapshot, self.digest.as_ref().map(|digest| digest.contents.scan.mark())]
     }
 
-    /// See [`Walk::back_to`].
-    pub(super) fn back_to(&mut self, [snapshot, digest]: [Option<(usize, usize)>; 2]) {
+    /// Rolls both scans back to their marks.
+    pub(super) fn rollback_to(&mut self, [snapshot, digest]: [Option<(usize, usize)>; 2]) {
         if let (Some(of), Some(mark)) = (&mut self.snapshot, snapshot) {
-            of.contents.walk.back_to(mark);
+            of.contents.scan.rollback_to(mark);
         }
         if let (Some(of), Some(mark)) = (&mut self.digest, digest) {
-            of.contents.walk.back_to(mark);
+            of.contents.scan.rollback_to(mark);
         }
     }
 }
@@ -272,72 +278,74 @@ impl Keyspace {
             meta: Meta::default(),
             settings: Settings::of(&Meta::default()),
             scripts: Scripts::default(),
-            waiters: Waiters::default(),
-            alarms: Alarms::default(),
-            holds: Holds::default(),
-            division: None,
+            blocked: BlockedClients::default(),
+            timers: Timers::default(),
+            txn_locks: TxnLocks::default(),
+            slot_map: None,
             inventory: Inventory::default(),
             sizes: Sizes::default(),
             displaced: Vec::new(),
             due_calls: DueCalls::default(),
-            walks: Walks::default(),
+            known_hash: KnownHash::default(),
+            scans: Scans::default(),
             garbage: Vec::new(),
             changed: false,
-            directory_changes: 0,
+            metadata_changes: 0,
             counters: Counters::default(),
-            estimates: Estimates::default(),
-            access: Access::default(),
+            hll_cache: HllCache::default(),
+            access: AccessTracker::default(),
             memory_short: false,
             few_replicas: false,
-            listeners: Listeners::default(),
-            gazette: Gazette::default(),
+            subscribers: SubscriberCounts::default(),
+            events: EventBuffer::default(),
             caller: DEFAULT_USER,
-            tried: None,
+            retried: None,
             renames: Renames::default(),
             reports: Reports::default(),
             users_changes: 0,
             effects: 0,
-            notebook: None,
+            access_set: None,
+            write_set: None,
         }
     }
 
-    /// Number of databases.
+    /// The number of databases.
     #[must_use]
     pub fn databases(&self) -> usize {
         self.databases.len()
     }
 
-    /// Index of the last entry applied; 0 if none.
+    /// The index of the last applied entry, or 0.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.meta.index
     }
 
-    /// What commands mean now (R12).
+    /// The behaviour of commands at the current cluster version (R12).
     #[must_use]
     pub fn level(&self) -> &'static Behaviour {
         level::behaviour(self.meta.level)
     }
 
-    /// Term of the last entry applied.
+    /// The term of the last applied entry.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.meta.term
     }
 
-    /// Time of the last entry applied, in milliseconds since 1970: keys expire by it (R2).
+    /// The log time: the timestamp of the last applied entry, in milliseconds since 1970. Keys expire by it (R2).
     #[must_use]
     pub fn time_ms(&self) -> u64 {
         self.meta.time_ms
     }
 
-    /// Number of write commands so far that changed something.
+    /// The number of write commands that have changed something.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.meta.version
     }
 
-    /// The running digest: a hash over all entries, what they did and what they answered (R10).
+    /// The running digest: a hash over all entries, their effects and their replies (R10).
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.meta.digest
@@ -349,10 +357,10 @@ impl Keyspace {
         (self.meta.cluster_id != [0; 16]).then_some(self.meta.cluster_id)
     }
 
-    /// Which shard has which slots, as far as this one knows. `None`: it is the only one.
+    /// This shard's copy of the slot map. `None` if it is the only shard.
     #[must_use]
-    pub fn division(&self) -> Option<&Division> {
-        self.division.as_deref()
+    pub fn slot_map(&self) -> Option<&SlotMap> {
+        self.slot_map.as_deref()
     }
 
     /// The number of this shard.
@@ -361,68 +369,68 @@ impl Keyspace {
         self.settings.shard as usize
     }
 
-    /// How many shards this one knows of: the first one knows of all.
+    /// The number of shards that this shard knows of. Shard 0 knows of all.
     #[must_use]
     pub fn shard_count(&self) -> usize {
-        self.division().map_or(1, Division::count)
+        self.slot_map().map_or(1, SlotMap::count)
     }
 
     /// Whether a key belongs to this shard.
     #[must_use]
     pub fn owns(&self, key: &[u8]) -> bool {
-        self.division().is_none_or(|division| division.shard_of(key) == self.shard())
+        self.slot_map().is_none_or(|slot_map| slot_map.shard_of(key) == self.shard())
     }
 
     /// The replicated settings, by name.
     #[must_use]
-    pub fn directory(&self) -> &BTreeMap<String, Vec<u8>> {
-        &self.meta.directory
+    pub fn metadata(&self) -> &BTreeMap<String, Vec<u8>> {
+        &self.meta.metadata
     }
 
-    /// Takes a setting out of a state that another cluster begins with. Never on a state that follows a log.
-    pub fn forget_setting(&mut self, name: &str) {
-        self.set_directory(name, None);
+    /// Removes a setting from a state that will seed a new cluster. Never call it on a state that follows a log.
+    pub fn remove_setting(&mut self, name: &str) {
+        self.set_metadata(name, None);
     }
 
-    /// The same for all that begin so.
-    pub fn forget_settings(&mut self, prefix: &str) {
-        let names = self.meta.directory.range(prefix.to_owned()..).map(|(name, _)| name.clone());
+    /// The same for all settings with this prefix.
+    pub fn remove_settings(&mut self, prefix: &str) {
+        let names = self.meta.metadata.range(prefix.to_owned()..).map(|(name, _)| name.clone());
         for name in names.take_while(|name| name.starts_with(prefix)).collect::<Vec<_>>() {
-            self.set_directory(&name, None);
+            self.set_metadata(&name, None);
         }
     }
 
-    /// Goes up with every change of the directory: whoever follows it looks again only then. It begins anew with
-    /// each keyspace.
+    /// A counter that increases with every change of the replicated settings, so that callers can poll cheaply. It restarts with each
+    /// keyspace.
     #[must_use]
-    pub fn directory_changes(&self) -> u64 {
-        self.directory_changes
+    pub fn metadata_changes(&self) -> u64 {
+        self.metadata_changes
     }
 
-    /// The users there are.
+    /// The ACL users.
     #[must_use]
     pub fn users(&self) -> &Arc<Acl> {
         &self.meta.users
     }
 
-    /// Goes up with every change of users, as [`Keyspace::directory_changes`] does with those of the directory.
+    /// A counter that increases with every change of users. It restarts with each keyspace.
     #[must_use]
     pub fn users_changes(&self) -> u64 {
         self.users_changes
     }
 
-    /// What this node has counted of its own work here.
+    /// This node's statistics for the shard.
     #[must_use]
     pub fn usage(&self) -> Usage {
         self.counters.usage()
     }
 
-    /// Goes on counting where another keyspace of this node ended, whose place this one takes.
-    pub fn go_on_from(&self, usage: Usage) {
-        self.counters.go_on_from(usage);
+    /// Adds the statistics of the keyspace that this one replaces.
+    pub fn inherit_usage(&self, usage: Usage) {
+        self.counters.inherit(usage);
     }
 
-    /// Calls `f` with each key of a database that exists, in the order of their hashes.
+    /// Calls `f` with each live key of a database, in hash order.
     pub fn for_each_key(&self, db: usize, f: &mut dyn FnMut(&[u8])) {
         let Some(database) = self.databases.get(db) else { return };
         for (_, record) in database.table.iter_from(0) {
@@ -432,101 +440,103 @@ impl Keyspace {
         }
     }
 
-    /// The last batch applied of `node`.
+    /// The last applied batch of gateway node `node`.
     #[must_use]
-    pub fn origin(&self, node: u64) -> Option<Origin> {
-        self.meta.origins.get(&node).copied()
+    pub fn gateway_cursor(&self, node: u64) -> Option<GatewayCursor> {
+        self.meta.gateways.get(&node).copied()
     }
 
-    /// The nodes whose batches were applied.
+    /// The gateway nodes whose batches were applied.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
-        self.meta.origins.keys().copied()
+        self.meta.gateways.keys().copied()
     }
 
-    /// Counts of one database; zeros if there is no such database.
+    /// The key counts of one database. All zeros if there is no such database.
     #[must_use]
     pub fn stats(&self, db: usize) -> DatabaseStats {
         let Some(database) = self.databases.get(db) else { return DatabaseStats::default() };
-        DatabaseStats { keys: self.live_keys(db), expires: database.deadline_count() }
+        DatabaseStats { keys: self.live_keys(db), expires: database.expiry_count() }
     }
 
-    /// The earliest deadline of all keys, in milliseconds of the log's time. Until an entry with that time or a later
-    /// one, the key exists; if it is not later than [`Keyspace::time_ms`], keys wait for being reclaimed. `None` if there is
-    /// no deadline, or if keys are not reclaimed before somebody looks for them (DEBUG SET-ACTIVE-EXPIRE 0).
+    /// The earliest log time, in milliseconds, at which a key or member expires or a timer fires. A key exists until an entry with that
+    /// time or a later one is applied. A result up to [`Keyspace::time_ms`] means that keys await reclaiming. `None` if nothing is due, if
+    /// a lock suspends expiry, or if active expiry is off (DEBUG SET-ACTIVE-EXPIRE 0).
     #[must_use]
-    pub fn next_deadline(&self) -> Option<u64> {
-        if self.settings.reclaims_lazily || self.stands_still() {
+    pub fn next_expiry(&self) -> Option<u64> {
+        if self.settings.reclaims_lazily || self.timers_suspended() {
             return None;
         }
-        let first_ms = self.databases.iter().map(Database::first_deadline_ms).min()?;
-        // Somebody waits for the end of a lease.
+        let first_ms = self.databases.iter().map(Database::first_expiry_ms).min()?;
+        // A blocked client waits for a cache lease to expire.
         let lease_ms = self
-            .waiters
-            .want_fills()
-            .then(|| self.meta.leases.first_end(|key| self.holds.has(key)))
+            .blocked
+            .any_on_fills()
+            .then(|| self.meta.leases.first_expiry(|key| self.txn_locks.is_locked(key)))
             .flatten();
-        let first_ms = first_ms.min(self.alarms.first().unwrap_or(NEVER_MS));
-        let visits =
-            self.databases.iter().filter_map(|database| database.visits.first_after(self.meta.time_ms));
-        let first_ms = visits.fold(first_ms, u64::min);
+        let first_ms = first_ms.min(self.timers.first().unwrap_or(NEVER_MS));
+        let member_expiries = self
+            .databases
+            .iter()
+            .filter_map(|database| database.member_expiries.first_after(self.meta.time_ms));
+        let first_ms = member_expiries.fold(first_ms, u64::min);
         Some(first_ms.min(lease_ms.unwrap_or(NEVER_MS))).filter(|first_ms| *first_ms != NEVER_MS)
     }
 
-    /// Whether keys past their deadline wait for being reclaimed.
+    /// Whether expired keys await reclaiming.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         !self.settings.reclaims_lazily
-            && !self.stands_still()
-            && self.databases.iter().any(|database| database.first_deadline_ms() <= self.meta.time_ms)
+            && !self.timers_suspended()
+            && self.databases.iter().any(|database| database.first_expiry_ms() <= self.meta.time_ms)
     }
 
-    /// Number of keys past their deadline that are not reclaimed yet. Takes time in proportion to it.
+    /// The number of expired keys that are not reclaimed yet. The cost is linear in the result.
     #[must_use]
     pub fn expired_backlog(&self) -> usize {
         self.expired_by(self.meta.time_ms)
     }
 
-    /// Number of keys whose deadline is not later than `time_ms`. Takes time in proportion to it.
+    /// The number of keys that expire by `time_ms`. The cost is linear in the result.
     #[must_use]
     pub fn expired_by(&self, time_ms: u64) -> usize {
-        self.databases.iter().map(|database| database.overdue(time_ms)).sum()
+        self.databases.iter().map(|database| database.expired_count(time_ms)).sum()
     }
 
-    /// Whether a client of this node has looked for a key past its deadline since this was asked last, while such keys are
-    /// freed only then (DEBUG SET-ACTIVE-EXPIRE 0): a `\0reclaim` is due.
+    /// With active expiry off (DEBUG SET-ACTIVE-EXPIRE 0): whether a client of this node has looked up an expired key since the last call.
+    /// If so, the node must propose `\0reclaim`.
     #[must_use]
-    pub fn take_met_expired(&self) -> bool {
-        self.counters.take_met_expired()
+    pub fn take_expired_seen(&self) -> bool {
+        self.counters.take_expired_seen()
     }
 
-    /// Notes that a key was looked for and not found.
-    pub(crate) fn missed(&self, db: usize, hash: u64, key: &[u8]) {
+    /// Records a lookup that missed.
+    pub(crate) fn record_miss(&self, db: usize, hash: u64, key: &[u8]) {
         if self.settings.reclaims_lazily && self.databases[db].table.get(hash, key).is_some() {
-            self.counters.met_expired();
+            self.counters.expired_seen();
         }
     }
 
-    /// What WATCH remembers of a key: the present version, and whether the key exists at `now_ms`.
+    /// What WATCH stores for a key: the current version, and whether the key exists at `now_ms`.
     #[must_use]
     pub fn watch_token(&self, db: usize, key: &[u8], now_ms: u64) -> (u64, bool) {
-        // Of a key that has moved, or may be moving, nothing is known here.
-        let is_known = self.owns(key) && !self.holds.is_whole();
+        // This shard knows nothing about a key that has migrated or may be migrating.
+        let is_known = self.owns(key) && !self.txn_locks.is_shard_locked();
         (if is_known { self.meta.version } else { 0 }, self.exists_at(db, key, now_ms))
     }
 
-    /// Whether a key exists at `now_ms`, or at the log's time if that is later.
+    /// Whether a key exists at `now_ms`, or at the log time if that is later.
     #[must_use]
     pub fn exists_at(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
         record.is_some_and(|record| !is_past(record.expire_at_ms(), now_ms.max(self.meta.time_ms)))
     }
 
-    /// Whether a key, or a member of it, is past its deadline at `now_ms` and still stored.
+    /// Whether a key or one of its members has expired by `now_ms` and is still stored.
     #[must_use]
-    pub fn is_overdue(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
+    pub fn has_expired_data(&self, db: usize, key: &[u8], now_ms: u64) -> bool {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
         record.is_some_and(|record| {
-            is_past(record.expire_at_ms(), now_ms) || self.loses_members_by(db, key, now_ms)
+            is_past(record.expire_at_ms(), now_ms) || self.has_members_expiring_by(db, key, now_ms)
         })
     }
 
@@ -536,7 +546,7 @@ impl Keyspace {
         self.few_replicas
     }
 
-    /// Whether a key may have changed since its watch token was taken (R16). Never false when it has.
+    /// Whether a key may have changed since its watch token was taken (R16). There are no false negatives.
     #[must_use]
     pub fn watch_broken(&self, db: usize, key: &[u8], as_of_version: u64, existed: bool) -> bool {
         let Some(database) = self.databases.get(db) else { return true };
@@ -546,107 +556,110 @@ impl Keyspace {
                 let exists = !is_past(record.expire_at_ms(), self.meta.time_ms);
                 exists != existed || database.version_of(record) > as_of_version
             }
-            None => existed || database.traces.last(hash).max(self.settings.arrived_version) > as_of_version,
+            None => {
+                existed
+                    || database.watch_versions.last(hash).max(self.settings.arrived_version) > as_of_version
+            }
         }
     }
 
-    /// The hash that decides where a key stands.
+    /// The hash of a key in the table. In a workspace, this also records the lookup in the access set.
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
-        if let Some(notebook) = &self.notebook {
-            notebook.look_up(key);
+        if let Some(access_set) = &self.access_set {
+            access_set.record_lookup(key);
         }
         self.settings.rules.hash(key)
     }
 
-    /// The record of a key that exists at the log's time.
+    /// The record of a key that exists at the log time.
     pub(crate) fn live(&self, db: usize, hash: u64, key: &[u8]) -> Option<&Record> {
         self.databases[db].table.get(hash, key).filter(|record| !self.is_expired(record))
     }
 
-    /// Whether the key of `record` has ceased to exist.
+    /// Whether a record has expired at the log time.
     pub(crate) fn is_expired(&self, record: &Record) -> bool {
         is_past(record.expire_at_ms(), self.meta.time_ms)
     }
 
-    /// Number of keys in all databases that exist at the log's time.
+    /// The number of live keys in all databases.
     #[must_use]
     pub fn keys(&self) -> usize {
         (0..self.databases()).map(|db| self.live_keys(db)).sum()
     }
 
-    /// Number of keys that exist at the log's time.
+    /// The number of live keys in one database.
     pub(crate) fn live_keys(&self, db: usize) -> usize {
         let database = &self.databases[db];
-        database.table.len().saturating_sub(database.overdue(self.meta.time_ms))
+        database.table.len().saturating_sub(database.expired_count(self.meta.time_ms))
     }
 
-    /// Changes users; `change` says whether it has changed anything.
+    /// Modifies the users. `change` returns whether it changed anything.
     pub(crate) fn change_users<E>(
         &mut self,
         change: impl FnOnce(&mut Acl) -> Result<bool, E>,
     ) -> Result<(), E> {
-        // After an error, or if nothing has changed, the old ones stay.
+        // Work on a clone, so that the old users stay after an error or a no-op.
         let mut users = Acl::clone(&self.meta.users);
         if change(&mut users)? {
             self.meta.users = Arc::new(users);
             self.users_changes += 1;
-            self.change(Effect::Users, 0, self.meta.users.len() as u64);
-            self.gazette.notes.users_changed();
+            self.record_change(Effect::Users, 0, self.meta.users.len() as u64);
+            self.events.cdc.users_changed();
         }
         Ok(())
     }
 
-    /// Takes back a change of users.
-    pub(super) fn put_back_users(&mut self, users: Arc<Acl>) {
+    /// Replaces the users, for rollback.
+    pub(super) fn replace_users(&mut self, users: Arc<Acl>) {
         self.meta.users = users;
         self.users_changes += 1;
     }
 
-    /// Takes back changes of settings.
-    pub(super) fn put_back_directory(&mut self, directory: BTreeMap<String, Vec<u8>>) {
-        self.meta.directory = directory;
-        self.follow_settings();
-        self.directory_changes += 1;
+    /// Replaces the replicated settings, for rollback.
+    pub(super) fn replace_metadata(&mut self, metadata: BTreeMap<String, Vec<u8>>) {
+        self.meta.metadata = metadata;
+        self.reload_settings();
+        self.metadata_changes += 1;
     }
 
     /// Whether new users may use all channels.
     pub(crate) fn all_channels(&self) -> bool {
-        self.meta.directory.get(CHANNELS_SETTING).is_some_and(|value| value == ALL_CHANNELS)
+        self.meta.metadata.get(CHANNELS_SETTING).is_some_and(|value| value == ALL_CHANNELS)
     }
 
-    /// Sets (or with `None` removes) a replicated setting. False if there was nothing to remove.
-    pub(crate) fn set_directory(&mut self, name: &str, value: Option<&[u8]>) -> bool {
-        self.keep_directory();
+    /// Sets a replicated setting, or removes it with `None`. Returns false if there was nothing to remove.
+    pub(crate) fn set_metadata(&mut self, name: &str, value: Option<&[u8]>) -> bool {
+        self.save_metadata();
         match value {
             Some(value) => {
-                self.meta.directory.insert(name.to_owned(), value.to_vec());
+                self.meta.metadata.insert(name.to_owned(), value.to_vec());
             }
-            None if self.meta.directory.remove(name).is_none() => return false,
+            None if self.meta.metadata.remove(name).is_none() => return false,
             None => {}
         }
         if name == DATABASES_SETTING {
             self.set_databases(value);
         }
-        self.follow_settings();
-        self.change(Effect::Directory, 0, 0);
-        self.directory_changes += 1;
+        self.reload_settings();
+        self.record_change(Effect::Metadata, 0, 0);
+        self.metadata_changes += 1;
         true
     }
 
-    /// Follows [`DATABASES_SETTING`]. A number that is none, or that would drop keys, changes nothing.
+    /// Applies [`DATABASES_SETTING`]. An invalid number, or one that would drop keys, is ignored.
     fn set_databases(&mut self, value: Option<&[u8]>) {
         let text = value.and_then(|value| std::str::from_utf8(value).ok());
         let Some(wanted) = text.and_then(|text| text.parse::<u16>().ok()).filter(|n| *n > 0) else { return };
         let wanted = usize::from(wanted);
         if self.databases.iter().skip(wanted).all(|database| database.table.is_empty()) {
             self.databases.resize_with(wanted, Database::new);
-            for walk in self.walks.all() {
-                walk.resized(wanted);
+            for scan in self.scans.all() {
+                scan.resized(wanted);
             }
         }
     }
 
-    /// Sets the secret and the id of the cluster. False if they are set already or there are keys.
+    /// Sets the hash key and the cluster id. Returns false if they are already set or if keys exist.
     pub(crate) fn bootstrap(&mut self, hash_key: [u8; 16], cluster_id: [u8; 16]) -> bool {
         let empty = self.databases.iter().all(|database| database.table.is_empty());
         if self.cluster_id().is_some() || !empty || cluster_id == [0; 16] {
@@ -655,18 +668,18 @@ impl Keyspace {
         self.meta.hash_key = hash_key;
         self.meta.cluster_id = cluster_id;
         self.settings = Settings::of(&self.meta);
-        self.change(Effect::Directory, 0, 1);
+        self.record_change(Effect::Metadata, 0, 1);
         true
     }
 
-    /// Keeps the source of a script.
-    pub(crate) fn remember_script(&mut self, sha: Sha, code: &[u8], loaded: bool) {
+    /// Adds a script to the script cache.
+    pub(crate) fn cache_script(&mut self, sha: Sha, code: &[u8], loaded: bool) {
         if self.scripts.remember(sha, code, loaded) {
-            self.change(Effect::Script, 0, u64::from(loaded));
+            self.record_change(Effect::Script, 0, u64::from(loaded));
         }
     }
 
-    /// How many scripts, libraries and functions are known.
+    /// The numbers of scripts, libraries and functions.
     #[must_use]
     pub fn script_counts(&self) -> (usize, usize, usize) {
         let libraries = &self.scripts.libraries;
@@ -674,23 +687,23 @@ impl Keyspace {
         (self.scripts.sources_len(), libraries.len(), functions)
     }
 
-    /// What scripts have said to the log of this node since the last call: only those whose clients wait here.
+    /// The lines that scripts have logged since the last call. Only the gateway node of a script collects them.
     pub fn take_script_lines(&mut self) -> Vec<LogLine> {
         self.scripts.lines.take()
     }
 
-    /// Forgets the sources of all scripts.
-    pub(crate) fn forget_scripts(&mut self) {
-        if self.scripts.forget_all() {
-            self.change(Effect::Script, 0, 2);
+    /// Flushes the script cache.
+    pub(crate) fn flush_scripts(&mut self) {
+        if self.scripts.flush() {
+            self.record_change(Effect::Script, 0, 2);
         }
     }
 
     /// Adds, replaces or (with `None`) removes a library of functions.
     pub(crate) fn set_library(&mut self, name: &str, library: Option<Library>) {
         let what = if library.is_some() { 3 } else { 4 };
-        self.keep_library(name);
-        // All shards have the same.
+        self.save_library(name);
+        // All shards have the same libraries, so only shard 0 writes them to the PSYNC journal.
         let is_told = self.shard() == 0 && (library.is_some() || self.scripts.libraries.contains_key(name));
         match (self.journal().filter(|_| is_told), &library) {
             (Some(journal), Some(new)) => journal.line(0, &[b"FUNCTION", b"LOAD", b"REPLACE", &new.code]),
@@ -705,49 +718,49 @@ impl Keyspace {
                 self.scripts.libraries.remove(name);
             }
         }
-        self.change(Effect::Script, 0, what);
+        self.record_change(Effect::Script, 0, what);
     }
 
-    /// What this node wants to hear of what entries do, from the next one on.
+    /// Selects the events to collect, starting with the next entry.
     pub fn set_interest(&mut self, interest: Interest) {
-        self.gazette.set_interest(interest);
+        self.events.set_interest(interest);
     }
 
-    /// What this node wants to hear of.
+    /// The events that this node collects.
     #[must_use]
     pub fn interest(&self) -> Interest {
-        self.gazette.interest()
+        self.events.interest()
     }
 
-    /// What entries have done since the last call, in order.
-    pub fn take_news(&mut self) -> Vec<News> {
-        self.gazette.take()
+    /// Takes the events since the last call, in order.
+    pub fn take_events(&mut self) -> Vec<KeyspaceEvent> {
+        self.events.take()
     }
 
-    /// Messages and notifications that went because one entry had too many of them, ever.
+    /// The total number of messages and notifications dropped because one entry produced too many.
     #[must_use]
-    pub fn news_dropped(&self) -> u64 {
-        self.gazette.dropped()
+    pub fn events_dropped(&self) -> u64 {
+        self.events.dropped()
     }
 
-    /// Takes from the settings what follows from them.
-    pub(crate) fn follow_settings(&mut self) {
+    /// Recomputes everything that is derived from the replicated settings.
+    pub(crate) fn reload_settings(&mut self) {
         self.settings = Settings::of(&self.meta);
-        self.renames = Renames::published(&self.meta.directory);
-        self.division = Division::of(&self.meta.directory).map(Arc::new);
-        let events = self.meta.directory.get(EVENTS_SETTING);
-        let events = events.and_then(|text| Events::parse(std::str::from_utf8(text).ok()?));
-        self.gazette.events = events.unwrap_or_default();
-        self.gazette.notes.captures = Capture::all(&self.meta);
+        self.renames = Renames::published(&self.meta.metadata);
+        self.slot_map = SlotMap::of(&self.meta.metadata).map(Arc::new);
+        let events = self.meta.metadata.get(EVENTS_SETTING);
+        let events = events.and_then(|text| NotifyFlags::parse(std::str::from_utf8(text).ok()?));
+        self.events.notify_flags = events.unwrap_or_default();
+        self.events.cdc.captures = Capture::all(&self.meta);
     }
 }
 
-/// Whether a deadline has passed; 0 is none.
-pub(crate) fn is_past(deadline_ms: u64, time_ms: u64) -> bool {
-    deadline_ms != 0 && deadline_ms <= time_ms
+/// Whether an expiry time has passed; 0 means no TTL.
+pub(crate) fn is_past(expiry_ms: u64, time_ms: u64) -> bool {
+    expiry_ms != 0 && expiry_ms <= time_ms
 }
 
-/// A keyspace may move between threads, although it knows of none.
+/// Worker threads share a keyspace.
 const _: () = {
     const fn is_send<T: Send + Sync>() {}
     is_send::<Keyspace>();

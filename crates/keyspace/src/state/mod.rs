@@ -1,68 +1,68 @@
-//! The state of a replica, and the few ways in which it changes.
+//! The state of a replica, and the primitives that change it.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | `keyspace` | the state as a whole |
-//! | `changes`, `garbage` | how keys change; freeing what has gone, in slices |
-//! | `database`, `table`, `key` | a database with its deadlines, and when keys came and went; the hash table; the name of a key |
-//! | `members` | fields and members that expire |
-//! | `settings` | what the replicated settings say |
-//! | `renames` | the commands that nodes have renamed |
-//! | `users` | who may do what |
-//! | `captures` | changes of keys that are written into streams and queues |
-//! | `leases` | who is filling which key of a cache |
-//! | `alarms`, `job_counts` | when queues want to be looked at; how many jobs with CALL each user has |
-//! | `sessions` | what was carried out once, for who sends it again |
-//! | `holds`, `holding` | what transactions over several shards hold, and what that means for the rest |
-//! | `undo` | putting back what an element of an entry has changed |
-//! | `waiters`, `listeners` | commands that wait for a key; who hears messages |
-//! | `news` | what a node hears of changes |
-//! | `reports` | what jobs have executed, for the statistics and the audit log of a node |
-//! | `journal` | what it notes for replicas of Redis |
-//! | `notebook` | what a bench notes: which keys commands look up, and what they do in which shard |
-//! | `access`, `evict` | when and how often keys were used; which go when memory is short |
-//! | `counters`, `estimates` | what a node counts of its own work, and has counted already; not part of the state |
-//! | `walk`, `contents` | going through the state while it changes |
-//! | `snapshot` | the whole state in slices |
-//! | `digest` | a hash over the whole state in slices |
-//! | `hollow` | the state of a witness |
-//! | `slot`, `division`, `inventory` | hash slots of keys; which shard has which; the keys of those that are about to move |
-//! | `sizes` | what keys take of memory |
+//! | `keyspace` | the whole state |
+//! | `changes`, `lazy_free` | the primitives that change keys; freeing deleted data in slices |
+//! | `database`, `table`, `key` | a database with its expiry index and WATCH versions; the hash table; key names |
+//! | `member_ttl` | TTLs of fields and members |
+//! | `settings`, `renames` | the parsed replicated settings; the tables of `rename-command` |
+//! | `users` | ACL users |
+//! | `change_capture` | change data capture into streams and queues |
+//! | `cache_leases` | the leases of GETLEASE |
+//! | `timers`, `job_counts`, `due_calls` | timers of queues and streams; jobs with CALL for each user; due jobs that need other shards |
+//! | `once_sessions` | stored replies for idempotent retries (ONCE) |
+//! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
+//! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
+//! | `rollback` | the undo log of one element of an entry |
+//! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
+//! | `events` | messages, keyspace notifications and invalidations for the node's clients |
+//! | `reports` | the commands that jobs have executed, for statistics and the audit log |
+//! | `psync_journal` | the changes recorded for Redis replicas |
+//! | `access`, `evict` | LRU and LFU tracking; eviction |
+//! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
+//! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
+//! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
+//! | `metadata_only` | the state of a witness or a non-hosting node |
+//! | `slot`, `slot_map`, `migration_inventory` | hash slots; their assignment to shards; the keys of a slot migration |
 
 pub(crate) mod access;
-pub(crate) mod alarms;
-pub(crate) mod captures;
+pub(crate) mod access_set;
+pub(crate) mod blocked_clients;
+pub(crate) mod cache_leases;
+pub(crate) mod change_capture;
 pub(crate) mod changes;
 pub(crate) mod contents;
 pub(crate) mod counters;
 pub(crate) mod database;
 pub(crate) mod digest;
-pub(crate) mod division;
-pub(crate) mod estimates;
+pub(crate) mod due_calls;
+pub(crate) mod events;
 pub(crate) mod evict;
-pub(crate) mod garbage;
-pub(crate) mod holding;
-pub(crate) mod holds;
-pub(crate) mod hollow;
-pub(crate) mod inventory;
+pub(crate) mod hll_cache;
 pub(crate) mod job_counts;
-pub(crate) mod journal;
 pub(crate) mod key;
 pub(crate) mod keyspace;
-pub(crate) mod leases;
-pub(crate) mod listeners;
-pub(crate) mod members;
-pub(crate) mod news;
-pub(crate) mod notebook;
-pub(crate) mod renames;
+pub(crate) mod lazy_free;
+pub(crate) mod locked_keys;
+pub(crate) mod member_ttl;
+pub(crate) mod metadata_only;
+pub(crate) mod migration_inventory;
+pub(crate) mod once_sessions;
+pub(crate) mod psync_journal;
+pub mod renames;
 pub(crate) mod reports;
-pub(crate) mod sessions;
+pub(crate) mod rollback;
 pub(crate) mod settings;
+mod shard_counts;
 pub(crate) mod sizes;
 pub(crate) mod slot;
+pub(crate) mod slot_map;
 pub(crate) mod snapshot;
+pub(crate) mod snapshot_scan;
+pub(crate) mod subscribers;
 pub(crate) mod table;
-pub(crate) mod undo;
+pub(crate) mod timers;
+pub(crate) mod txn_locks;
 pub(crate) mod users;
-pub(crate) mod waiters;
-pub(crate) mod walk;
+pub(crate) mod write_set;

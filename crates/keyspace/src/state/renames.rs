@@ -19,8 +19,8 @@ impl Renames {
     }
 
     /// The tables that nodes have published, together.
-    pub(crate) fn published(directory: &BTreeMap<String, Vec<u8>>) -> Self {
-        let settings = directory.range(RENAMES_PREFIX.to_owned()..);
+    pub(crate) fn published(metadata: &BTreeMap<String, Vec<u8>>) -> Self {
+        let settings = metadata.range(RENAMES_PREFIX.to_owned()..);
         let mut names = Vec::new();
         for (_, value) in settings.take_while(|(name, _)| name.starts_with(RENAMES_PREFIX)) {
             let mut rest = &value[..];

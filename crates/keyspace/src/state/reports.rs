@@ -1,5 +1,5 @@
-//! What happened during apply that no client is there to hear of: the commands of jobs, and repairs. The node collects it for its
-//! statistics, its audit log and its ACL log. Not part of the state.
+//! What apply does without a client: the commands of jobs, and repairs. The node collects these reports for its statistics, its audit log
+//! and its ACL log. Not replicated state.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 
 use crate::state::{keyspace::Keyspace, users::Name};
 
-/// So many events wait for the node at most. Further ones are counted.
+/// The most reports that are buffered. Further ones are only counted.
 const EVENTS_MAX: usize = 1000;
 
 /// One event.
@@ -50,12 +50,12 @@ pub struct Calls {
     pub failed: u64,
 }
 
-/// Everything since the node last asked.
+/// Everything reported since the node last collected it.
 #[derive(Debug, Default)]
 pub struct Reported {
     /// By the name of the command.
     pub calls: BTreeMap<&'static str, Calls>,
-    /// In their order.
+    /// The reports, oldest first.
     pub events: Vec<Report>,
     /// Events that did not fit.
     pub dropped: u64,
@@ -72,7 +72,7 @@ impl Reported {
     }
 }
 
-/// See the module. The node takes them through a shared reference.
+/// The buffered reports. They are in a mutex because the node takes them through a shared reference.
 #[derive(Debug, Default)]
 pub(crate) struct Reports(Mutex<Reported>);
 
@@ -89,7 +89,7 @@ impl Reports {
         self.lock().count(command, calls);
     }
 
-    /// Takes over all of `others`.
+    /// Moves all reports of `others` here.
     pub(crate) fn append(&self, others: &Self) {
         let (new, mut all) = (others.take(), self.lock());
         new.calls.into_iter().for_each(|(command, calls)| all.count(command, calls));
@@ -103,7 +103,7 @@ impl Reports {
 }
 
 impl Keyspace {
-    /// What has happened since the last call.
+    /// Takes the reports since the last call.
     #[must_use]
     pub fn take_reports(&self) -> Reported {
         self.reports.take()

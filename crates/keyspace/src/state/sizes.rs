@@ -1,48 +1,45 @@
-//! What the keys take of memory. Samples alone miss a few large values among many small ones, so a node with several shards goes
-//! through all keys now and then, in slices. No part of the state.
+//! Memory estimates for rebalancing. Sampling alone misses a few large values among many small ones, so a node with several shards
+//! periodically scans all keys, in slices. Not replicated state.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::state::{
-    database::Database,
-    division::{Division, plan::Weights},
-    keyspace::Keyspace,
-    slot::slot,
-    table::Record,
-};
+use super::slot_map::SlotMap;
+use super::slot_map::plan::Weights;
+use crate::state::database::Database;
+use crate::state::keyspace::Keyspace;
+use crate::state::slot::slot;
+use crate::state::table::Record;
 
-/// A key is heavy with one part in so many of all bytes, so there are no more such keys.
+/// A key is heavy if it has at least 1/4096 of all bytes, so there are at most this many heavy keys.
 const HEAVY_PARTS: u64 = 4096;
 const HEAVY_BYTES_MIN: u64 = 16 << 10;
-/// A count holds until the number of keys has changed by one part in so many.
+/// A measurement is valid until the number of keys has changed by 1/8.
 const CHANGE_PARTS: u64 = 8;
 
-/// See the module.
+/// The last complete measurement, and the one in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Sizes(Mutex<Counts>);
+pub(crate) struct Sizes(Mutex<Measurements>);
 
 #[derive(Debug, Default)]
-struct Counts {
-    last: Option<Count>,
-    /// With the hash from which on nothing was looked at yet.
-    under_way: Option<(u64, Count)>,
+struct Measurements {
+    last: Option<Measurement>,
+    /// With the hash at which the scan continues.
+    in_progress: Option<(u64, Measurement)>,
 }
 
 #[derive(Debug, Default)]
-struct Count {
-    /// Of the keyspace, when it began.
+struct Measurement {
+    /// The keyspace version when the scan started.
     version: u64,
     keys: u64,
     bytes: u64,
-    /// Bytes and hashes of the largest keys, in whatever database.
+    /// The bytes and hashes of the heavy keys in any database.
     heavy: BTreeSet<(u64, u64)>,
 }
 
-impl Count {
-    fn note(&mut self, hash: u64, bytes: u64) {
+impl Measurement {
+    fn add(&mut self, hash: u64, bytes: u64) {
         self.keys += 1;
         self.bytes += bytes;
         if bytes >= HEAVY_BYTES_MIN {
@@ -55,7 +52,7 @@ impl Count {
 }
 
 impl Keyspace {
-    fn counts(&self) -> MutexGuard<'_, Counts> {
+    fn measurements(&self) -> MutexGuard<'_, Measurements> {
         self.sizes.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -67,7 +64,7 @@ impl Keyspace {
         self.databases.iter().map(|database| database.table.len()).sum()
     }
 
-    /// The records of about so many keys from a hash on, and the hash at which the next ones begin.
+    /// About `keys` records starting at a hash, and the hash at which the next slice starts.
     pub(super) fn slice_from(
         &self,
         from: u64,
@@ -80,31 +77,31 @@ impl Keyspace {
         (records, last.checked_add(1))
     }
 
-    /// Counts the bytes of about so many more keys, unless nothing has changed since the last count. Whether there are further ones.
+    /// Measures about `keys` more keys, unless nothing has changed since the last measurement. Returns whether more remain.
     #[must_use]
     pub fn count_bytes_slice(&self, keys: usize) -> bool {
-        let (mut counts, version) = (self.counts(), self.version());
-        let is_known = |last: &Count| last.version == version && last.keys == self.records() as u64;
-        let (from, mut count) = match counts.under_way.take() {
-            Some(under_way) => under_way,
+        let (mut counts, version) = (self.measurements(), self.version());
+        let is_known = |last: &Measurement| last.version == version && last.keys == self.records() as u64;
+        let (from, mut count) = match counts.in_progress.take() {
+            Some(in_progress) => in_progress,
             None if counts.last.as_ref().is_some_and(is_known) => return false,
-            None => (0, Count { version, ..Count::default() }),
+            None => (0, Measurement { version, ..Measurement::default() }),
         };
         let (records, next) = self.slice_from(from, keys);
-        records.for_each(|(hash, record)| count.note(hash, record.memory_bytes() as u64));
+        records.for_each(|(hash, record)| count.add(hash, record.memory_bytes() as u64));
         match next {
-            Some(next) => counts.under_way = Some((next, count)),
+            Some(next) => counts.in_progress = Some((next, count)),
             None => counts.last = Some(count),
         }
         next.is_some()
     }
 
-    /// What all keys take with their values, about, in bytes: by the last count, or else from some of them.
+    /// The approximate bytes of all keys and values, from the last measurement or else from a sample.
     #[must_use]
-    pub fn about_bytes(&self) -> u64 {
+    pub fn approximate_bytes(&self) -> u64 {
         const SAMPLES: u64 = 128;
         let keys = self.records() as u64;
-        if let Some(last) = &self.counts().last
+        if let Some(last) = &self.measurements().last
             && last.keys > 0
             && keys.abs_diff(last.keys) <= last.keys / CHANGE_PARTS
         {
@@ -121,13 +118,13 @@ impl Keyspace {
         self.used_databases().map(of_database).sum()
     }
 
-    /// Adds what the keys take with their values, in bytes: each of the largest ones, and the others by about so many of them.
-    pub fn weigh(&self, division: &Division, samples: usize, weights: &mut Weights) {
+    /// Adds the bytes of keys and values to `weights`: heavy keys exactly, and the others from about `samples` samples.
+    pub fn weigh(&self, slot_map: &SlotMap, samples: usize, weights: &mut Weights) {
         let heavy: BTreeSet<u64> =
-            self.counts().last.iter().flat_map(|last| &last.heavy).map(|(_, hash)| *hash).collect();
+            self.measurements().last.iter().flat_map(|last| &last.heavy).map(|(_, hash)| *hash).collect();
         let mut add = |record: &Record, times: usize| {
             let key = record.key.as_bytes();
-            weights.add(slot(key), division.ruled(key), (record.memory_bytes() * times) as u64);
+            weights.add(slot(key), slot_map.rule_shard(key), (record.memory_bytes() * times) as u64);
         };
         for database in self.used_databases() {
             heavy.iter().flat_map(|hash| database.same_hash(*hash)).for_each(|record| add(record, 1));

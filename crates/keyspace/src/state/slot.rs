@@ -1,21 +1,22 @@
 //! Hash slots, as in Redis Cluster.
 
-/// Number of slots.
+/// The number of hash slots.
 pub const SLOTS: u16 = 16_384;
 
-/// The slot of a key: CRC16/XMODEM of the key, or of what stands between its first `{` and the next `}` if that is not empty.
+/// The slot of a key: CRC16/XMODEM of its hash tag. That is the text between the first `{` and the next `}` if it is not empty, or else the
+/// whole key.
 #[must_use]
 pub fn slot(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS
 }
 
-/// The shard of a key, if so many have [one range each](crate::Division::even).
+/// The shard of a key if the slots are [split evenly](crate::SlotMap::even) among `shards`.
 #[must_use]
 pub fn shard(key: &[u8], shards: usize) -> usize {
     usize::from(slot(key)) * shards / usize::from(SLOTS)
 }
 
-/// What decides where a key is.
+/// The part of a key that determines its slot.
 pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
     let rest = &key[open + 1..];
@@ -26,25 +27,8 @@ pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
 }
 
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, &b| (crc << 8) ^ CRC_TABLE[usize::from((crc >> 8) ^ u16::from(b))])
-}
-
-static CRC_TABLE: [u16; 256] = crc_table();
-
-const fn crc_table() -> [u16; 256] {
-    let mut table = [0; 256];
-    let mut i = 0;
-    while i < 256 {
-        let mut crc = (i as u16) << 8;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-            bit += 1;
-        }
-        table[i] = crc;
-        i += 1;
-    }
-    table
+    static XMODEM: crc::Crc<u16> = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM);
+    XMODEM.checksum(bytes)
 }
 
 #[cfg(test)]
@@ -62,7 +46,7 @@ mod tests {
         assert_eq!(slot(b"{user1000}.following"), slot(b"{user1000}.followers"));
         assert_eq!(slot(b"foo{bar}{zap}"), slot(b"bar"));
         assert_eq!(slot(b"foo{{bar}}zap"), slot(b"{bar"));
-        assert_ne!(slot(b"foo{}{bar}"), slot(b"bar"), "an empty tag counts for nothing");
+        assert_ne!(slot(b"foo{}{bar}"), slot(b"bar"), "an empty hash tag is ignored");
         assert_eq!(slot(b""), 0);
     }
 }

@@ -1,51 +1,53 @@
-//! The complete state at one index, written in slices between applies (R9).
+//! Snapshots: the complete state at one index, written in slices between applies (R9).
 //!
-//! A snapshot is a sequence of frames: kind (1 byte), length of the body (4 bytes, little-endian), body. Numbers within
-//! are variable (LEB128), byte strings have their length in front.
+//! A snapshot is a sequence of frames: kind (1 byte), body length (4 bytes, little-endian), body. Integers in a body are LEB128, and byte
+//! strings have a length prefix.
 //!
 //! | kind | body |
 //! |---|---|
-//! | [`frame::BEGIN`] | format, level, counters, secrets, and for each database when it was last exchanged |
-//! | [`frame::SETTING`] | name and value of one replicated setting; all follow the first frame at once |
-//! | [`frame::ORIGINS`] | (node, start, epoch, sequence) of each origin |
-//! | [`frame::TRACES`] | database, first place, versions |
-//! | [`frame::WAITERS`] | number of the next one; (number, node, start, epoch, sequence, number in the batch, user, database, kind, keys, arguments) of some |
+//! | [`frame::BEGIN`] | format, cluster version, counters, secrets, and the version of each database's last SWAPDB |
+//! | [`frame::SETTING`] | name and value of one replicated setting; all settings directly follow the first frame |
+//! | [`frame::GATEWAYS`] | (node, start, epoch, sequence) of each gateway node |
+//! | [`frame::WATCH_VERSIONS`] | database, first bucket, WATCH versions |
+//! | [`frame::BLOCKED`] | next number; then blocked clients as (number, node, start, epoch, sequence, position in the batch, user, database, kind, keys, arguments) |
 //! | [`frame::SCRIPT`] | whether it was loaded, source |
-//! | [`frame::LIBRARY`] | name, source; of each function its name, whether it has a description, that, flags |
-//! | [`frame::USERS`] | number of the next one; (number, name, rules) of some |
-//! | [`frame::HOLDS`] | what a transaction over several shards holds, or what became of it: see `holds` |
-//! | [`frame::RECORDS`] | records with their whole values, see `contents` |
-//! | [`frame::LARGE`], [`frame::PIECE`], [`frame::LARGE_END`] | a record; some of its value; end of the value |
-//! | [`frame::END`] | number of records, XXH3 of all frames before this one |
+//! | [`frame::LIBRARY`] | name, source; for each function its name, whether it has a description, the description, flags |
+//! | [`frame::USERS`] | next number; then users as (number, name, rules) |
+//! | [`frame::TOKEN`] | last fencing token, end of the grace period, term of the last timestamp |
+//! | [`frame::ONCE`] | a ONCE session, or one of its stored results |
+//! | [`frame::LEASE`] | database, token, expiry time, key and optional owner of a cache lease |
+//! | [`frame::TXN_LOCKS`] | a lock, commit record, abort record or reservation of a cross-shard transaction; see `txn_locks` |
+//! | [`frame::RECORDS`] | records with their whole values; see `contents` |
+//! | [`frame::LARGE`], [`frame::CHUNK`], [`frame::LARGE_END`] | a record header; a chunk of its value; the end of the value |
+//! | [`frame::END`] | number of records, XXH3 of all preceding frames |
 //!
-//! Records come in no particular order. Whoever stores or sends a snapshot adds checksums of their own; the one at the
-//! end finds what was lost or changed between.
+//! Records are in no particular order. Storage and transport add their own checksums. The final checksum detects data that was lost or
+//! changed between those layers.
 
-pub(crate) mod holds;
+pub(crate) mod txn_locks;
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
+use std::sync::Arc;
 
 use quorate_data::varint::{put_bytes, put_varint};
 use quorate_script::Library;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::state::{
-    contents::{Contents, Sink},
-    database::{Database, TRACES, Traces},
-    keyspace::{Keyspace, Meta},
-    users::put_users,
-    waiters::Waiter,
-    walk::Walk,
-};
+use super::blocked_clients::BlockedClient;
+use super::snapshot_scan::SnapshotScan;
+use crate::state::contents::{Contents, Sink};
+use crate::state::database::{Database, WATCH_BUCKETS, WatchVersions};
+use crate::state::keyspace::{Keyspace, Meta};
+use crate::state::users::put_users;
 
-/// Version of this layout.
+/// The version of this format.
 pub(crate) const SNAPSHOT_FORMAT: u8 = 3;
 
-/// Places of traces in one frame.
-const TRACES_IN_FRAME: usize = 4096;
+/// The number of WATCH version buckets in one frame.
+const BUCKETS_IN_FRAME: usize = 4096;
 
-/// Bytes of commands that wait in one frame, about.
-const WAITERS_FRAME_BYTES: usize = 64 << 10;
+/// The approximate size of a frame of blocked clients.
+const BLOCKED_FRAME_BYTES: usize = 64 << 10;
 
 /// Kinds of frames.
 pub(crate) mod frame {
@@ -53,50 +55,50 @@ pub(crate) mod frame {
     pub(crate) const BEGIN: u8 = 1;
     /// One replicated setting.
     pub(crate) const SETTING: u8 = 2;
-    /// The batches applied of each node.
-    pub(crate) const ORIGINS: u8 = 3;
-    /// When keys came and went.
-    pub(crate) const TRACES: u8 = 4;
+    /// The last applied batch of each gateway node.
+    pub(crate) const GATEWAYS: u8 = 3;
+    /// The versions at which keys were created or deleted, for WATCH.
+    pub(crate) const WATCH_VERSIONS: u8 = 4;
     /// Whole records.
     pub(crate) const RECORDS: u8 = 5;
     /// A record whose value follows.
     pub(crate) const LARGE: u8 = 6;
-    /// Some of that value.
-    pub(crate) const PIECE: u8 = 7;
+    /// A chunk of that value.
+    pub(crate) const CHUNK: u8 = 7;
     /// The end of that value.
     pub(crate) const LARGE_END: u8 = 8;
     /// Always last.
     pub(crate) const END: u8 = 9;
-    /// Commands that wait.
-    pub(crate) const WAITERS: u8 = 10;
+    /// Blocked clients.
+    pub(crate) const BLOCKED: u8 = 10;
     /// The source of a script.
     pub(crate) const SCRIPT: u8 = 11;
     /// A library of functions.
     pub(crate) const LIBRARY: u8 = 12;
     /// Users.
     pub(crate) const USERS: u8 = 13;
-    /// The last token, if there was any. Only from level 6 on.
+    /// The last fencing token, if any was issued. Only from cluster version 6 on.
     pub(crate) const TOKEN: u8 = 14;
-    /// Something that was carried out once, or a session in which nothing was yet.
+    /// A ONCE session, or one of its stored results.
     pub(crate) const ONCE: u8 = 15;
-    /// Who fills a key.
+    /// A cache lease.
     pub(crate) const LEASE: u8 = 16;
-    /// What is held for transactions over several shards.
-    pub(crate) const HOLDS: u8 = 17;
-    /// The last kind there is.
-    pub(crate) const LAST: u8 = HOLDS;
+    /// Locks and outcomes of cross-shard transactions.
+    pub(crate) const TXN_LOCKS: u8 = 17;
+    /// The highest kind.
+    pub(crate) const LAST: u8 = TXN_LOCKS;
 }
 
 /// A snapshot being written.
 pub(crate) struct Snapshot {
     pub(crate) contents: Contents,
-    /// Frames made when the snapshot began and not yet written.
+    /// Frames that were encoded at the start of the snapshot and are not written yet.
     rest: VecDeque<Vec<u8>>,
-    /// Of each database, as they were then, with how many frames of them are written.
-    traces: VecDeque<(usize, Traces, usize)>,
-    /// Those that waited then and are not written yet, and the number of the next one.
-    waiters: VecDeque<(u64, Arc<Waiter>)>,
-    next_waiter: u64,
+    /// The WATCH versions of each database at the start, with the number of frames already written.
+    watch_versions: VecDeque<(usize, WatchVersions, usize)>,
+    /// The clients that were blocked at the start and are not written yet.
+    blocked: VecDeque<(u64, Arc<BlockedClient>)>,
+    next_blocked: u64,
     checksum: Xxh3,
     records: u64,
 }
@@ -108,25 +110,34 @@ impl std::fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
-    /// Of the state as it is now.
+    /// Starts a snapshot of the current state.
     pub(crate) fn new(keyspace: &Keyspace) -> Self {
         let mut rest = VecDeque::new();
         put_rest(keyspace, &keyspace.meta, &mut |frame| rest.push_back(frame.to_vec()));
         let databases = keyspace.databases.iter().enumerate();
-        let traces = databases.map(|(db, database)| (db, database.traces.clone(), 0)).collect();
-        let contents = Contents::new(Walk::new(keyspace.databases(), keyspace.version()));
-        let waiters = waiters(keyspace);
-        // Even when nobody waits, the next one's number is a part of the state.
-        let next_waiter = keyspace.waiters.next_number();
-        if next_waiter > 0 && waiters.is_empty() {
+        let watch_versions =
+            databases.map(|(db, database)| (db, database.watch_versions.clone(), 0)).collect();
+        let contents = Contents::new(SnapshotScan::new(keyspace.databases(), keyspace.version()));
+        let blocked = blocked(keyspace);
+        // The next number is part of the state even if no client is blocked.
+        let next_waiter = keyspace.blocked.next_number();
+        if next_waiter > 0 && blocked.is_empty() {
             let mut frame = Vec::new();
-            put_waiters(next_waiter, &mut VecDeque::new(), &mut frame);
+            put_blocked_clients(next_waiter, &mut VecDeque::new(), &mut frame);
             rest.push_back(frame);
         }
-        Self { contents, rest, traces, waiters, next_waiter, checksum: Xxh3::new(), records: 0 }
+        Self {
+            contents,
+            rest,
+            watch_versions,
+            blocked,
+            next_blocked: next_waiter,
+            checksum: Xxh3::new(),
+            records: 0,
+        }
     }
 
-    /// Appends about `budget_bytes` more to `out`. True when it is complete.
+    /// Appends about `budget_bytes` more to `out`. Returns true when the snapshot is complete.
     pub(crate) fn slice(&mut self, databases: &[Database], out: &mut Vec<u8>, budget_bytes: usize) -> bool {
         let begin = out.len();
         while self.put_rest(out) {
@@ -150,42 +161,42 @@ impl Snapshot {
         done
     }
 
-    /// Appends some of what is no record. False if nothing is left of it.
+    /// Appends the next frame that is not a record. Returns false if none is left.
     fn put_rest(&mut self, out: &mut Vec<u8>) -> bool {
         if let Some(frame) = self.rest.pop_front() {
             out.extend_from_slice(&frame);
             return true;
         }
-        if !self.waiters.is_empty() {
-            put_waiters(self.next_waiter, &mut self.waiters, out);
+        if !self.blocked.is_empty() {
+            put_blocked_clients(self.next_blocked, &mut self.blocked, out);
             return true;
         }
-        let Some((db, traces, frames)) = self.traces.front_mut() else { return false };
-        if put_traces(*db, traces, *frames, out) {
+        let Some((db, watch_versions, frames)) = self.watch_versions.front_mut() else { return false };
+        if put_watch_versions(*db, watch_versions, *frames, out) {
             *frames += 1;
         } else {
-            self.traces.pop_front();
+            self.watch_versions.pop_front();
         }
         true
     }
 }
 
 impl Keyspace {
-    /// Begins a snapshot of the state as it is now. One that is under way is abandoned.
+    /// Starts a snapshot of the current state. Aborts a snapshot in progress.
     pub fn snapshot_begin(&mut self) {
         self.snapshot_abort();
-        self.databases.iter_mut().for_each(|database| database.traces.share());
-        self.walks.snapshot = Some(Box::new(Snapshot::new(self)));
+        self.databases.iter_mut().for_each(|database| database.watch_versions.share());
+        self.scans.snapshot = Some(Box::new(Snapshot::new(self)));
     }
 
-    /// Appends about `budget_bytes` more of the snapshot to `out`. True when it is complete, or if none was begun.
+    /// Appends about `budget_bytes` more of the snapshot to `out`. Returns true when it is complete, or if none was started.
     pub fn snapshot_slice(&mut self, out: &mut Vec<u8>, budget_bytes: usize) -> bool {
-        let Some(snapshot) = &mut self.walks.snapshot else { return true };
+        let Some(snapshot) = &mut self.scans.snapshot else { return true };
         let done = snapshot.slice(&self.databases, out, budget_bytes);
-        let tables = snapshot.contents.walk.take_done_with();
-        self.throw_away_tables(tables);
+        let tables = snapshot.contents.scan.take_finished();
+        self.free_tables_lazily(tables);
         if done {
-            self.walks.snapshot = None;
+            self.scans.snapshot = None;
         }
         done
     }
@@ -198,21 +209,21 @@ impl Keyspace {
         bytes
     }
 
-    /// Abandons the snapshot under way, if any.
+    /// Aborts the snapshot in progress, if any.
     pub fn snapshot_abort(&mut self) {
-        if let Some(snapshot) = self.walks.snapshot.take() {
-            self.throw_away_tables(snapshot.contents.walk.abort());
+        if let Some(snapshot) = self.scans.snapshot.take() {
+            self.free_tables_lazily(snapshot.contents.scan.abort());
         }
     }
 
-    /// Whether a snapshot is under way.
+    /// Whether a snapshot is in progress.
     #[must_use]
-    pub fn snapshot_under_way(&self) -> bool {
-        self.walks.snapshot.is_some()
+    pub fn snapshot_in_progress(&self) -> bool {
+        self.scans.snapshot.is_some()
     }
 }
 
-/// Gives `emit` a frame for everything in the state that is neither record nor trace.
+/// Emits the frames for all state except records, WATCH versions and blocked clients.
 pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&[u8])) {
     let mut body = Vec::new();
     let mut frame = Vec::new();
@@ -224,17 +235,17 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
     };
     put_begin(&mut body, keyspace, meta);
     put(frame::BEGIN, &mut body);
-    for (name, value) in &meta.directory {
+    for (name, value) in &meta.metadata {
         put_bytes(&mut body, name.as_bytes());
         put_bytes(&mut body, value);
         put(frame::SETTING, &mut body);
     }
-    for (&node, origin) in &meta.origins {
-        for n in [node, origin.start, origin.epoch.into(), origin.seq] {
+    for (&node, gateway) in &meta.gateways {
+        for n in [node, gateway.start, gateway.epoch.into(), gateway.seq] {
             put_varint(&mut body, n);
         }
     }
-    put(frame::ORIGINS, &mut body);
+    put(frame::GATEWAYS, &mut body);
     if meta.timed_term > 0 {
         for number in [meta.last_token, meta.grace_ms, meta.timed_term] {
             put_varint(&mut body, number);
@@ -262,7 +273,7 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
             put(frame::ONCE, &mut body);
         }
     }
-    holds::put_holds(&keyspace.holds, &mut |body| put(frame::HOLDS, body));
+    txn_locks::put_txn_locks(&keyspace.txn_locks, &mut |body| put(frame::TXN_LOCKS, body));
     put_users(&meta.users, &mut |body| put(frame::USERS, body));
     for (loaded, code) in keyspace.scripts.all_sources() {
         body.push(u8::from(loaded));
@@ -275,46 +286,55 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
     }
 }
 
-/// Appends the frame with this number of a database's traces, if there is anything in it. False behind the last one.
-pub(crate) fn put_traces(db: usize, traces: &Traces, number: usize, out: &mut Vec<u8>) -> bool {
-    let Some(versions) = traces.versions().chunks(TRACES_IN_FRAME).nth(number) else { return false };
+/// Appends frame `number` of a database's WATCH versions, unless it is all zeros. Returns false past the last frame.
+pub(crate) fn put_watch_versions(
+    db: usize,
+    watch_versions: &WatchVersions,
+    number: usize,
+    out: &mut Vec<u8>,
+) -> bool {
+    let Some(versions) = watch_versions.versions().chunks(BUCKETS_IN_FRAME).nth(number) else { return false };
     if versions.iter().any(|&version| version != 0) {
         let mut body = Vec::new();
         put_varint(&mut body, db as u64);
-        put_varint(&mut body, (number * TRACES_IN_FRAME) as u64);
+        put_varint(&mut body, (number * BUCKETS_IN_FRAME) as u64);
         versions.iter().for_each(|&version| put_varint(&mut body, version));
-        put_frame(out, frame::TRACES, &body);
+        put_frame(out, frame::WATCH_VERSIONS, &body);
     }
     true
 }
 
-/// All commands that wait, oldest first.
-pub(crate) fn waiters(keyspace: &Keyspace) -> VecDeque<(u64, Arc<Waiter>)> {
-    keyspace.waiters.iter().map(|(number, waiter)| (number, Arc::clone(waiter))).collect()
+/// All blocked clients, oldest first.
+pub(crate) fn blocked(keyspace: &Keyspace) -> VecDeque<(u64, Arc<BlockedClient>)> {
+    keyspace.blocked.iter().map(|(number, client)| (number, Arc::clone(client))).collect()
 }
 
-/// Appends a frame with the first of these.
-pub(crate) fn put_waiters(next: u64, waiters: &mut VecDeque<(u64, Arc<Waiter>)>, out: &mut Vec<u8>) {
+/// Appends one frame of blocked clients, taken from the front of the list.
+pub(crate) fn put_blocked_clients(
+    next: u64,
+    blocked: &mut VecDeque<(u64, Arc<BlockedClient>)>,
+    out: &mut Vec<u8>,
+) {
     let mut body = Vec::new();
     put_varint(&mut body, next);
-    while body.len() < WAITERS_FRAME_BYTES
-        && let Some((number, waiter)) = waiters.pop_front()
+    while body.len() < BLOCKED_FRAME_BYTES
+        && let Some((number, client)) = blocked.pop_front()
     {
-        put_waiter(&mut body, number, &waiter);
+        put_blocked_client(&mut body, number, &client);
     }
-    put_frame(out, frame::WAITERS, &body);
+    put_frame(out, frame::BLOCKED, &body);
 }
 
-fn put_waiter(body: &mut Vec<u8>, number: u64, waiter: &Waiter) {
-    let id = waiter.id;
-    for n in [number, id.node, id.start, id.epoch.into(), id.seq, id.number, waiter.user, waiter.db as u64] {
+fn put_blocked_client(body: &mut Vec<u8>, number: u64, client: &BlockedClient) {
+    let id = client.id;
+    for n in [number, id.node, id.start, id.epoch.into(), id.seq, id.number, client.user, client.db as u64] {
         put_varint(body, n);
     }
-    body.push(waiter.kind_byte());
-    for n in [waiter.keys.start, waiter.keys.end, waiter.args.len()] {
+    body.push(client.kind_byte());
+    for n in [client.keys.start, client.keys.end, client.args.len()] {
         put_varint(body, n as u64);
     }
-    waiter.args.iter().for_each(|arg| put_bytes(body, arg));
+    client.args.iter().for_each(|arg| put_bytes(body, arg));
 }
 
 fn put_library(body: &mut Vec<u8>, name: &str, library: &Library) {
@@ -357,7 +377,7 @@ fn frame_len(len: usize) -> [u8; 4] {
 /// Writes records as frames.
 struct Frames<'a> {
     out: &'a mut Vec<u8>,
-    /// Where the frame of whole records begins that is still open.
+    /// The offset of the records frame that is still open.
     open: Option<usize>,
     records: u64,
 }
@@ -387,8 +407,8 @@ impl Sink for Frames<'_> {
         self.records += 1;
     }
 
-    fn piece(&mut self, bytes: &[u8]) {
-        put_frame(self.out, frame::PIECE, bytes);
+    fn chunk(&mut self, bytes: &[u8]) {
+        put_frame(self.out, frame::CHUNK, bytes);
     }
 
     fn end_large(&mut self) {
@@ -396,4 +416,4 @@ impl Sink for Frames<'_> {
     }
 }
 
-const _: () = assert!(TRACES.is_multiple_of(TRACES_IN_FRAME));
+const _: () = assert!(WATCH_BUCKETS.is_multiple_of(BUCKETS_IN_FRAME));

@@ -1,10 +1,9 @@
 //! The hash table of one database.
 //!
-//! Extendible hashing (Fagin, Nievergelt, Pippenger, Strong, TODS 1979): a directory indexed by the top bits of the
-//! hash points to segments of at most [`SEGMENT_LEN_MAX`] records. A full segment splits in two, so growing never
-//! moves more than one segment's records at once. A segment keeps its hashes sorted. The whole table is therefore
-//! walked in the order of (hash, key), whatever its size and history, which makes scan cursors, random picks and
-//! snapshots functions of the contents alone (R11).
+//! It uses extendible hashing (Fagin, Nievergelt, Pippenger, Strong, TODS 1979). A directory indexed by the top bits of the hash points to
+//! segments of at most [`SEGMENT_LEN_MAX`] records. A full segment splits in two, so growth never moves more than one segment's records at
+//! once. Each segment keeps its hashes sorted, so the table iterates in (hash, key) order regardless of its size and history. That makes
+//! scan cursors, random picks and snapshots functions of the contents alone (R11).
 
 mod records;
 mod stamp;
@@ -13,72 +12,73 @@ use quorate_data::value::Value;
 use smallvec::SmallVec;
 
 use self::records::Records;
-pub(crate) use self::stamp::{Stamp, USE_BITS, VERSION_MAX};
 use crate::state::key::Key;
 
-/// Most records in a segment; so many move, at most, when one key is added.
+pub(crate) use self::stamp::{ACCESS_BITS, Stamp, VERSION_MAX};
+
+/// The most records in a segment, and therefore the most that one insertion moves.
 pub(crate) const SEGMENT_LEN_MAX: usize = 512;
 
-/// Two neighbours with fewer records than this together become one segment again.
+/// Two sibling segments are merged when they have fewer records than this together.
 const MERGE_LEN_MAX: usize = 128;
 
-/// The directory has at most 2^32 places; beyond it segments grow, which takes 2^40 keys.
+/// The directory has at most 2^32 entries. Beyond that, segments grow instead, which takes 2^40 keys.
 const DEPTH_MAX: u8 = 32;
 
-/// A segment allocates this many entries more at a time.
+/// A segment grows by this many entries at a time.
 const ENTRIES_STEP: usize = 64;
 
-/// The low bits of a hash, which are always zero: a segment keeps the place of the record there.
+/// The low bits of a hash. They are always zero, and a segment stores the record's index in them.
 pub(crate) const SLOT_MASK: u64 = 0xffff;
 
 /// Segments are allocated in chunks of this many, so that adding one never moves the others.
 const CHUNK_LEN: usize = 1024;
 
-/// A key and what belongs to it.
+/// A key with its value and metadata.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     /// The key.
     pub(crate) key: Key,
-    /// What it holds.
+    /// The value.
     pub(crate) value: Value,
-    /// When it changed, when it ends, when it was used.
+    /// Its version, expiry time and access bits.
     pub(crate) stamp: Stamp,
 }
 
 impl Record {
-    /// A record that was never used.
+    /// A record without access bits.
     pub(crate) fn new(key: Key, value: Value, expire_at_ms: u64, version: u64) -> Self {
         Self { key, value, stamp: Stamp::new(version, expire_at_ms) }
     }
 
-    /// When it ceases to exist, in milliseconds of the log's time; 0 is never.
+    /// The expiry time in milliseconds of log time; 0 means no TTL.
     pub(crate) fn expire_at_ms(&self) -> u64 {
         self.stamp.expire_at_ms()
     }
 
-    /// The keyspace's version when it last changed.
+    /// The keyspace version of its last change.
     pub(crate) fn version(&self) -> u64 {
         self.stamp.version()
     }
 
-    /// What it takes with its place in the table, about, in bytes.
+    /// The approximate size in bytes, including index entries.
     pub(crate) fn memory_bytes(&self) -> usize {
-        /// The place in its segment, and in the list of deadlines.
+        /// The overhead of the segment entry. The next constant is that of the expiry index.
         const PLACE_BYTES: usize = 12;
         const DEADLINE_BYTES: usize = 24;
         let deadline_bytes = if self.expire_at_ms() != 0 { DEADLINE_BYTES } else { 0 };
         size_of::<Self>() + PLACE_BYTES + deadline_bytes + self.key.heap_bytes() + self.value.memory_bytes()
     }
 
-    /// Notes that it has changed with this version, for whoever watches it.
+    /// Sets the version of a change that breaks a WATCH.
     pub(crate) fn touch(&mut self, version: u64) {
         self.stamp.set_version(version);
         if let Value::Stream(stream) = &mut self.value {
-            stream.forget_aside();
+            stream.clear_group_changes();
         }
     }
 
-    /// The version of its last change that counts for whoever watches it.
+    /// The version of the last change that breaks a WATCH.
     pub(crate) fn watched_version(&self) -> u64 {
         match &self.value {
             Value::Stream(stream) => stream.watched_version(self.version()),
@@ -87,20 +87,20 @@ impl Record {
     }
 }
 
-/// Where a record stands, until the table next gains or loses one.
+/// The location of a record, valid until the next insertion or removal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     segment: u32,
     slot: u16,
 }
 
-/// See the module.
+/// A hash table that iterates in (hash, key) order and grows one segment at a time.
 #[derive(Debug)]
 pub(crate) struct Table {
     /// 2^depth segment numbers, by the top `depth` bits of the hash.
     directory: Vec<u32>,
     depth: u8,
-    /// How many segments have each depth, to know when half the directory suffices.
+    /// The number of segments at each depth, used to decide when the directory can shrink.
     depth_counts: [u32; DEPTH_MAX as usize + 1],
     chunks: Vec<Vec<Segment>>,
     free: Vec<u32>,
@@ -111,10 +111,10 @@ pub(crate) struct Table {
 #[derive(Debug, Default)]
 struct Segment {
     depth: u8,
-    /// A hash and, in its low bits, the place of its record: in the order of the hashes, equal ones in the order of
-    /// their keys. So close together, a key is found with two cache misses: here, and in `records`.
+    /// Hashes with the record's index in the low bits, sorted by hash and then by key. A lookup costs two cache misses: one here and one in
+    /// `records`.
     entries: Vec<u64>,
-    /// In no order.
+    /// Unordered.
     records: Records,
 }
 
@@ -152,13 +152,13 @@ impl Table {
         self.len == 0
     }
 
-    /// The place of `key`, whose hash is `hash`, with zeros under [`SLOT_MASK`].
+    /// The location of `key`. Its `hash` must have zeros under [`SLOT_MASK`].
     #[must_use]
-    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<Place> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<Location> {
         let id = self.segment_id(hash);
         let segment = self.segment(id);
         let i = segment.position(hash, key)?;
-        Some(Place { segment: id, slot: slot_of(segment.entries[i]) })
+        Some(Location { segment: id, slot: slot_of(segment.entries[i]) })
     }
 
     /// The record of `key`, whose hash is `hash`.
@@ -169,16 +169,16 @@ impl Table {
 
     /// The record at `place`.
     #[must_use]
-    pub(crate) fn at(&self, place: Place) -> &Record {
+    pub(crate) fn at(&self, place: Location) -> &Record {
         self.segment(place.segment).records.get(place.slot)
     }
 
     /// The record at `place`. Its key must not change.
-    pub(crate) fn at_mut(&mut self, place: Place) -> &mut Record {
+    pub(crate) fn at_mut(&mut self, place: Location) -> &mut Record {
         self.segment_mut(place.segment).records.get_mut(place.slot)
     }
 
-    /// Adds a record whose key is absent. Returns how many records changed their place for it.
+    /// Adds a record whose key is absent. Returns the number of records that splits have moved.
     pub(crate) fn insert(&mut self, hash: u64, record: Record) -> usize {
         let mut moved = 0;
         let mut id = self.segment_id(hash);
@@ -191,15 +191,15 @@ impl Table {
         moved
     }
 
-    /// Reads what [`Self::insert`] will change, as [`touch`] does: the last page, and a word of each cache line of the entries that make way.
-    pub(crate) fn touch_room(&self, hash: u64) -> u64 {
+    /// Prefetches the memory that [`Self::insert`] will change: the last page, and one word of each cache line of the entries that shift.
+    pub(crate) fn prefetch_insert(&self, hash: u64) -> u64 {
         const ENTRIES_IN_LINE: usize = 8;
         let segment = self.segment(self.segment_id(hash));
         let behind = segment.entries[segment.guess(hash)..].iter().step_by(ENTRIES_IN_LINE);
         behind.fold(segment.records.len() as u64, |sum, entry| sum ^ entry)
     }
 
-    /// Takes out the record of `key`, whose hash is `hash`.
+    /// Removes and returns the record of `key`, whose hash is `hash`.
     pub(crate) fn remove(&mut self, hash: u64, key: &[u8]) -> Option<Record> {
         let id = self.segment_id(hash);
         let record = self.segment_mut(id).remove(hash, key)?;
@@ -216,7 +216,7 @@ impl Table {
         Iter { table: self, segment, i: segment.lower_bound(from), base: from }
     }
 
-    /// A planted bug: a record by its place in memory, which says how the table came about (R11).
+    /// For an injected bug: picks a record by its memory location, which depends on the history of the table (R11).
     pub(crate) fn any_by_layout(&self, number: u64) -> Option<&Record> {
         let records = &self.segment(self.segment_id(number)).records;
         let slot = number.checked_rem(records.len() as u64)?;
@@ -243,7 +243,7 @@ impl Table {
         }
     }
 
-    /// Takes up to `max` records out, in no particular order, to free them in slices.
+    /// Removes up to `max` records in no particular order, for lazy freeing.
     pub(crate) fn release(&mut self, max: usize) -> Vec<Record> {
         let mut out = Vec::new();
         while out.len() < max && !self.chunks.is_empty() {
@@ -308,7 +308,7 @@ impl Table {
         moved
     }
 
-    /// Joins the segment `id`, which holds `hash`, with its sibling if both are small.
+    /// Merges the segment `id`, which holds `hash`, with its sibling if both are small.
     fn merge(&mut self, hash: u64, id: u32) {
         let depth = self.segment(id).depth;
         if depth == 0 {
@@ -330,7 +330,7 @@ impl Table {
         self.halve();
     }
 
-    /// Gives back half of the directory as long as a quarter would do, so that one split does not bring it back.
+    /// Halves the directory while a quarter of it would suffice, so that a single split does not double it again.
     fn halve(&mut self) {
         while self.depth >= 2 && self.depth_counts[usize::from(self.depth) - 1..].iter().all(|&n| n == 0) {
             self.directory = self.directory.iter().step_by(2).copied().collect();
@@ -338,7 +338,7 @@ impl Table {
         }
     }
 
-    /// Lets all places of the directory for hashes that begin like `first` in `depth` bits point to `id`.
+    /// Points all directory entries for hashes that share the top `depth` bits of `first` to `id`.
     fn point(&mut self, first: u64, depth: u8, id: u32) {
         let begin = prefix(first, self.depth);
         let places = 1 << (self.depth - depth);
@@ -346,11 +346,11 @@ impl Table {
     }
 }
 
-/// So many commands are looked at together: enough to keep memory busy, few enough to stay in the nearest cache.
+/// The number of commands prefetched together: enough to keep the memory bus busy, and few enough to stay in the L1 cache.
 pub(crate) const GROUP: usize = 16;
 
-/// Reads what leads to the values of these hashes, step by step for all of them: see [`crate::entry::warm`]. The result is
-/// there so that the reads are not left out. `missing` is called with the number of each place that has no record.
+/// Prefetches the records and values of these hashes, one pointer level at a time for all of them; see [`crate::entry::prefetch`]. The
+/// result only keeps the compiler from removing the reads. `missing` is called with the position of each hash that has no record.
 pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) -> u64 {
     let mut sum = 0;
     let segments: SmallVec<[(&Segment, u64); GROUP]> =
@@ -373,7 +373,7 @@ pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) ->
         sum ^= records.get(*slot).version();
     }
     for (records, slot) in &slots {
-        sum ^= records.get(*slot).value.touch();
+        sum ^= records.get(*slot).value.prefetch();
     }
     sum
 }
@@ -389,15 +389,15 @@ fn first_hash(hash: u64, depth: u8) -> u64 {
 }
 
 impl Segment {
-    /// The last hash that belongs into this segment, given one that does.
+    /// The highest hash of this segment, given any of its hashes.
     fn last_hash(&self, hash: u64) -> u64 {
         first_hash(hash, self.depth) | u64::MAX >> self.depth
     }
 
-    /// The position of the first hash that is not less than `hash`, which must belong into this segment.
+    /// The position of the first hash that is not less than `hash`, which must belong to this segment.
     ///
-    /// Hashes are spread evenly, so the first guess is off by about the square root of the length (interpolation
-    /// search; Perl, Itai, Avni, CACM 1978), which is a cache line or two.
+    /// Hashes are uniform, so the first guess is off by about the square root of the length (interpolation search; Perl, Itai, Avni, CACM
+    /// 1978), which is one or two cache lines.
     fn lower_bound(&self, hash: u64) -> usize {
         let entries = &self.entries[..];
         let Some(entry) = entry_at_least(hash) else { return entries.len() };
@@ -411,17 +411,17 @@ impl Segment {
         i
     }
 
-    /// About where a hash stands that belongs into this segment.
+    /// The estimated position of a hash that belongs to this segment.
     fn guess(&self, hash: u64) -> usize {
         ((u128::from(hash << self.depth) * self.entries.len() as u128) >> 64) as usize
     }
 
-    /// The same for any hash.
+    /// The lower bound of any hash, by binary search.
     fn lower_bound_anywhere(&self, hash: u64) -> usize {
         entry_at_least(hash).map_or(self.entries.len(), |entry| self.entries.partition_point(|&e| e < entry))
     }
 
-    /// Where the entry of `key` is.
+    /// The position of the entry of `key`.
     fn position(&self, hash: u64, key: &[u8]) -> Option<usize> {
         let mut i = self.lower_bound(hash);
         while self.has_hash(i, hash) {
@@ -470,7 +470,7 @@ impl Segment {
         Some(record)
     }
 
-    /// Keeps what is below `middle` and returns the rest; both one bit deeper.
+    /// Keeps the hashes below `middle` and returns the rest. Both halves are one bit deeper.
     fn split_off(&mut self, middle: u64) -> Self {
         let at = self.lower_bound_anywhere(middle);
         let upper = self.entries.split_off(at);
@@ -492,7 +492,7 @@ impl Segment {
         upper
     }
 
-    /// Takes in the sibling with the higher hashes; one bit less deep.
+    /// Absorbs the sibling with the higher hashes. The result is one bit less deep.
     fn append(&mut self, upper: Self) {
         let base = self.records.len();
         self.depth -= 1;
@@ -501,7 +501,7 @@ impl Segment {
     }
 }
 
-/// A hash with the place of its record in the low bits.
+/// Packs a hash with the index of its record.
 fn entry(hash: u64, slot: usize) -> u64 {
     hash | u64::from(u16::try_from(slot).expect("a segment has at most 2^16 records"))
 }
@@ -527,7 +527,7 @@ pub(crate) struct Iter<'a> {
     table: &'a Table,
     segment: &'a Segment,
     i: usize,
-    /// A hash that belongs into `segment`.
+    /// A hash that belongs to `segment`.
     base: u64,
 }
 
@@ -568,7 +568,7 @@ mod tests {
         let mut table = Table::new();
         let mut model = BTreeMap::new();
         for round in 0..60_000_u64 {
-            // Few distinct top bits and a narrow key space bring about deep splits, merges and equal hashes.
+            // Few distinct top bits and a narrow key space cause deep splits, merges and equal hashes.
             let n = random.below(12_000);
             let key = n.to_string().into_bytes();
             let hash = (n / 2).wrapping_mul(0x9e37_79b9_7f4a_7c15) & !SLOT_MASK;
@@ -600,7 +600,7 @@ mod tests {
         }
         assert!(
             table.directory.len() <= 4,
-            "an empty table gives its directory back: {}",
+            "an empty table shrinks its directory: {}",
             table.directory.len()
         );
     }

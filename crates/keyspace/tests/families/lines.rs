@@ -1,5 +1,4 @@
-//! Random commands of every family: any command of the table with arguments as the table describes them, and what
-//! applications send.
+//! Random commands of every family: generated from the argument descriptions in the command table, or typical of applications.
 
 use quorate_keyspace::Random;
 use quorate_keyspace::command::{Argument, ArgumentFlags, Command, Group, table};
@@ -329,7 +328,7 @@ impl Lines {
         }
     }
 
-    /// So many members at once that a collection leaves its compact form.
+    /// Adds enough members at once that a collection leaves its compact encoding.
     fn bulk(&mut self) -> Line {
         let (k, from) = (self.below(4), self.below(300));
         let (command, family, words) =

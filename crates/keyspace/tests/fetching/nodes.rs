@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 
 use quorate_keyspace::{
-    Host, Keyspace, NoHost, Outcome, Reply, WaiterId,
+    BlockedId, Host, Keyspace, NoHost, Outcome, Reply,
     batch::{BatchBuilder, Header, SEMANTICS},
 };
 use quorate_resp::Protocol;
 
 use crate::replica::{START_MS, TERM, describe, restore};
 
-/// What all nodes hear of an entry.
+/// Collects the replies of an entry for all nodes.
 #[derive(Default)]
-struct Everybody {
+struct AllNodes {
     client: String,
-    waiting: BTreeMap<WaiterId, String>,
+    waiting: BTreeMap<BlockedId, String>,
     seen: Vec<(String, Vec<u8>)>,
-    called: Vec<WaiterId>,
+    called: Vec<BlockedId>,
 }
 
-impl Host for Everybody {
+impl Host for AllNodes {
     fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         let mut out = Vec::new();
         run(&mut Reply::new(&mut out, Protocol::Resp2));
@@ -28,11 +28,11 @@ impl Host for Everybody {
         }
     }
 
-    fn waits(&mut self, _: usize, waiter: WaiterId, _: u64) {
+    fn blocked(&mut self, _: usize, waiter: BlockedId, _: u64) {
         self.waiting.insert(waiter, self.client.clone());
     }
 
-    fn answer_waiter(&mut self, waiter: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+    fn reply_to_blocked(&mut self, waiter: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let mut out = Vec::new();
         if run(&mut Reply::new(&mut out, Protocol::Resp2)) {
             let client = self.waiting.remove(&waiter).expect("it waits");
@@ -40,7 +40,7 @@ impl Host for Everybody {
         }
     }
 
-    fn called(&mut self, waiter: WaiterId) {
+    fn fetch_needed(&mut self, waiter: BlockedId) {
         if !self.called.contains(&waiter) {
             self.called.push(waiter);
         }
@@ -51,7 +51,7 @@ impl Host for Everybody {
 pub(crate) struct Nodes {
     pub(crate) keyspace: Keyspace,
     other: Keyspace,
-    everybody: Everybody,
+    everybody: AllNodes,
     level: u16,
 }
 
@@ -62,7 +62,7 @@ impl Nodes {
 
     pub(crate) fn at_level(level: u16) -> Self {
         let (keyspace, other) = (Keyspace::new(16), Keyspace::new(16));
-        let mut nodes = Self { keyspace, other, everybody: Everybody::default(), level };
+        let mut nodes = Self { keyspace, other, everybody: AllNodes::default(), level };
         nodes.raw(1, &[b"\0bootstrap", &[5; 16], &[7; 16]]);
         nodes
     }
@@ -78,17 +78,17 @@ impl Nodes {
         self.apply(node, args)
     }
 
-    /// A node hears that something is there for one of its clients.
-    pub(crate) fn call(&mut self, node: u64, waiter: WaiterId) {
+    /// Notifies a node that data is ready for one of its blocked clients.
+    pub(crate) fn call(&mut self, node: u64, waiter: BlockedId) {
         assert_eq!(waiter.node, node);
-        self.everybody.called(waiter);
+        self.everybody.fetch_needed(waiter);
     }
 
     /// Whom a node finds waiting beside something that others have left. Each of two nodes has a replica of its own.
-    pub(crate) fn passed_over(&mut self, node: u64) -> Vec<WaiterId> {
+    pub(crate) fn passed_over(&mut self, node: u64) -> Vec<BlockedId> {
         let replica = if node == 2 { &mut self.keyspace } else { &mut self.other };
-        let found = replica.passed_over(&[(node, 1)]);
-        if node == 2 { found } else { replica.passed_over(&[(node, 1)]) }
+        let found = replica.overdue_fetches(&[(node, 1)]);
+        if node == 2 { found } else { replica.overdue_fetches(&[(node, 1)]) }
     }
 
     /// A node fetches what is there for its clients.
@@ -96,7 +96,7 @@ impl Nodes {
         let called = std::mem::take(&mut self.everybody.called);
         let (own, others) = called.into_iter().partition(|waiter| waiter.node == node);
         self.everybody.called = others;
-        let fetch = |waiter: WaiterId| self.raw(node, &[b"\0fetch", &waiter.to_bytes()]);
+        let fetch = |waiter: BlockedId| self.raw(node, &[b"\0fetch", &waiter.to_bytes()]);
         let seen = own.into_iter().flat_map(fetch);
         seen.filter(|line| !line.starts_with("raw: ")).collect()
     }
@@ -110,9 +110,9 @@ impl Nodes {
             time_ms: START_MS,
             seed: index,
             term: TERM,
-            origin_node: node,
-            origin_start: 1,
-            origin_seq: self.keyspace.origin(node).map_or(1, |origin| origin.seq + 1),
+            gateway_node: node,
+            gateway_start: 1,
+            gateway_seq: self.keyspace.gateway_cursor(node).map_or(1, |origin| origin.seq + 1),
             ..Header::default()
         });
         let applied = self.keyspace.apply(index, TERM, &payload, &mut self.everybody);

@@ -65,7 +65,7 @@ fn a_token_is_never_valid_twice() {
         }
     }
     assert_eq!(r.run(0, &format!("QACK {KEY} {TOKEN}")), "1", "the original keeps its token");
-    // The worker may still be busy, so nobody gets a job of that name until its time is over.
+    // The worker may still be busy, so no job of that name is handed out until the visibility timeout.
     let replies = run_list(&mut r, (0, OTHER), "+899; QPOP K 900; +1; QPOP K 900 COUNT 2");
     assert_eq!(replies[0], "nil-array");
     assert!(replies[1].contains("\"job\"") && !replies[1].contains("next"), "{replies:?}");
@@ -81,7 +81,7 @@ fn queue_of_app(then: &str) -> Vec<u8> {
     dump(&r, KEY)
 }
 
-/// Resumes the queue, and tells which of the keys of `app` its jobs have written.
+/// Resumes the queue, and returns the keys of `app` that its jobs have written.
 fn written(r: &mut Replica, key: &str) -> Vec<String> {
     let list = "QJOB RESUME K *; +1; PING; +1; PING; +1; EXISTS app:1 app:2; EXISTS secret";
     run_list(r, (0, key), list).split_off(3)
@@ -190,7 +190,7 @@ fn a_payload_that_breaks_an_invariant_is_refused() {
     // The number, tries, priority, due time, WITHIN, end time, three for the state; text, group, owner; name, schedule, reason.
     const JOB: [u8; 15] = [1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     const LARGEST: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
-    // The position, whether it rolls back, and one step without an undo.
+    // The position, the rollback flag, and one step without a compensation.
     const SAGA: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0];
     type Changes<'a> = &'a [(usize, &'a [u8])];
     let changed = |bytes: &[u8], changes: Changes<'_>| -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! The formats in which streams are dumped.
+//! The DUMP formats of streams.
 
 use quorate_keyspace::rdb;
 

@@ -1,9 +1,9 @@
 //! One shard or several, with cross-shard transactions. Each shard has a second replica that is restored from a snapshot after every entry.
 
 use quorate_keyspace::{
-    Bench, DIVISION_SETTING, Division, Element, Host, Keyspace, NoHost, Outcome, Reply, Tid, WaiterId,
+    BlockedId, Element, Host, Keyspace, NoHost, Outcome, Reply, SLOT_MAP_SETTING, SlotMap, TxnId, Workspace,
     acl::NODE_USER,
-    batch::{BatchBuilder, DIVIDED_EPOCH, Header, SEMANTICS},
+    batch::{BatchBuilder, Header, SEMANTICS, SHARDED_EPOCH},
     keys_of,
 };
 use quorate_resp::{Protocol, words};
@@ -13,7 +13,7 @@ use crate::replica::{START_MS, TERM, describe};
 #[derive(Default)]
 struct Client {
     reply: Vec<u8>,
-    has_strayed: bool,
+    has_rerouted: bool,
     served: Vec<String>,
 }
 
@@ -27,11 +27,11 @@ impl Host for Client {
         run(&mut Reply::new(&mut self.reply, Protocol::Resp2));
     }
 
-    fn strayed(&mut self, _: usize, _: &Element<'_>) {
-        self.has_strayed = true;
+    fn rerouted(&mut self, _: usize, _: &Element<'_>) {
+        self.has_rerouted = true;
     }
 
-    fn answer_waiter(&mut self, _: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+    fn reply_to_blocked(&mut self, _: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let mut out = Vec::new();
         if run(&mut Reply::new(&mut out, Protocol::Resp2)) {
             self.served.push(text(&out));
@@ -66,15 +66,15 @@ impl Cluster {
             transactions: 0,
         };
         for shard in 0..count {
-            let (number, division) = (shard.to_string(), Division::even(count).to_string());
+            let (number, slot_map) = (shard.to_string(), SlotMap::even(count).to_string());
             let mut line: Vec<&[u8]> =
                 vec![b"\0bootstrap", &[5; 16], &[7; 16], b"config.script-steps-max", b"1000000"];
             if count > 1 {
                 line.extend([
                     b"shards.number",
                     number.as_bytes(),
-                    DIVISION_SETTING.as_bytes(),
-                    division.as_bytes(),
+                    SLOT_MAP_SETTING.as_bytes(),
+                    slot_map.as_bytes(),
                 ]);
             }
             assert_eq!(cluster.internal(shard, &line), "+OK");
@@ -88,10 +88,10 @@ impl Cluster {
             time_ms: self.time_ms,
             seed: 1,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: DIVIDED_EPOCH,
-            origin_seq: self.shards[shard].origin(1).map_or(1, |origin| origin.seq + 1),
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: SHARDED_EPOCH,
+            gateway_seq: self.shards[shard].gateway_cursor(1).map_or(1, |origin| origin.seq + 1),
             ..Header::default()
         }
     }
@@ -123,14 +123,14 @@ impl Cluster {
         let user = self.shards[0].users().get(user.as_bytes()).expect("the user exists").number();
         let words = words(line.as_bytes()).expect("the quotes are balanced");
         let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let shard = keys_of(&args).next().map_or(0, |key| Division::even(self.shards.len()).shard_of(key));
+        let shard = keys_of(&args).next().map_or(0, |key| SlotMap::even(self.shards.len()).shard_of(key));
         let mut batch = BatchBuilder::new();
         batch.command_by(user, 0, &args);
         let client = self.apply(shard, batch);
-        if client.has_strayed { self.across(user, 0, &args) } else { text(&client.reply) }
+        if client.has_rerouted { self.across(user, 0, &args) } else { text(&client.reply) }
     }
 
-    /// Several commands in one entry of the first shard. Returns the last reply.
+    /// Runs several commands in one entry of shard 0. Returns the last reply.
     pub(super) fn run_all(&mut self, user: &str, lines: impl IntoIterator<Item = String>) -> String {
         let user = self.shards[0].users().get(user.as_bytes()).expect("the user exists").number();
         let mut batch = BatchBuilder::new();
@@ -144,16 +144,16 @@ impl Cluster {
     /// The reply to a read, which is no entry.
     pub(super) fn read(&self, line: &str) -> String {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let shard = keys_of(&args).next().map_or(0, |key| Division::even(self.shards.len()).shard_of(key));
+        let shard = keys_of(&args).next().map_or(0, |key| SlotMap::even(self.shards.len()).shard_of(key));
         let mut out = Vec::new();
         self.shards[shard].read(0, &args, 0, 0, &mut Reply::new(&mut out, Protocol::Resp2));
         text(&out)
     }
 
     /// Locks keys of a shard, or without keys the whole shard.
-    pub(super) fn lock(&mut self, shard: usize, keys: &[&str]) -> Tid {
+    pub(super) fn lock(&mut self, shard: usize, keys: &[&str]) -> TxnId {
         self.transactions += 1;
-        let tid = Tid { node: 1, start: 1, n: self.transactions };
+        let tid = TxnId { node: 1, start: 1, n: self.transactions };
         let id = tid.to_bytes();
         let mut line: Vec<&[u8]> = vec![b"\0hold", &id, b"0", b"0", b"0"];
         line.extend(keys.iter().map(|key| key.as_bytes()));
@@ -162,29 +162,29 @@ impl Cluster {
     }
 
     /// Executes the steps of a transaction at its time, and releases its locks.
-    pub(super) fn commit(&mut self, shard: usize, tid: Tid, time_ms: u64, steps: &[u8]) {
+    pub(super) fn commit(&mut self, shard: usize, tid: TxnId, time_ms: u64, steps: &[u8]) {
         let time = time_ms.to_string();
         assert_eq!(self.internal(shard, &[b"\0part", &tid.to_bytes(), time.as_bytes(), steps]), "+DONE");
     }
 
     /// Executes a command as a cross-shard transaction.
     fn across(&mut self, user: u64, db: usize, args: &[&[u8]]) -> String {
-        let locks: Vec<Tid> = (0..self.shards.len()).map(|shard| self.lock(shard, &[])).collect();
-        let (mut bench, division) = (Bench::new(), Division::even(self.shards.len()));
-        bench.begin(
-            division.clone().into(),
+        let locks: Vec<TxnId> = (0..self.shards.len()).map(|shard| self.lock(shard, &[])).collect();
+        let (mut workspace, slot_map) = (Workspace::new(), SlotMap::even(self.shards.len()));
+        workspace.begin(
+            slot_map.clone().into(),
             &[Element::Command { user, follows: false, db, args: args.into() }],
         );
-        bench.hold_all();
+        workspace.mark_all_locked();
         let mut client = Client::default();
         let mut ran = loop {
-            let ran = bench.run(&self.shards[0], &self.header(0), &mut client);
-            if ran.is_whole() {
+            let ran = workspace.run(&self.shards[0], &self.header(0), &mut client);
+            if ran.is_complete() {
                 break ran;
             }
-            ran.missing.iter().for_each(|key| bench.load(&self.shards[division.shard_of(key)], key));
+            ran.missing.iter().for_each(|key| workspace.load(&self.shards[slot_map.shard_of(key)], key));
             if ran.needs_all.is_some() {
-                self.shards.iter().enumerate().for_each(|(number, shard)| bench.load_all(number, shard));
+                self.shards.iter().enumerate().for_each(|(number, shard)| workspace.load_all(number, shard));
             }
         };
         for (shard, tid) in locks.into_iter().enumerate() {
@@ -198,7 +198,7 @@ impl Cluster {
     pub(super) fn pass(&mut self, ms: u64) {
         self.time_ms += ms;
         for shard in 0..self.shards.len() {
-            if self.shards[shard].next_deadline().is_some_and(|at_ms| at_ms <= self.time_ms) {
+            if self.shards[shard].next_expiry().is_some_and(|at_ms| at_ms <= self.time_ms) {
                 self.apply(shard, BatchBuilder::new());
             }
             let calls: Vec<_> = std::iter::from_fn(|| self.shards[shard].take_due_call()).collect();

@@ -1,4 +1,4 @@
-//! One replica that applies batches, and shows replies as text.
+//! A test replica that applies batches and renders replies as text.
 
 use quorate_keyspace::{
     Applied, Host, Keyspace, Outcome, ReadOutcome, Reply, Restore,
@@ -20,14 +20,14 @@ pub(crate) struct Replica {
     pub(crate) level: u16,
 }
 
-/// The origin of a batch: takes all replies.
+/// The gateway node of a batch: collects all replies.
 #[derive(Default)]
-pub(crate) struct Origin {
+pub(crate) struct GatewayNode {
     pub(crate) replies: Vec<Vec<u8>>,
     pub(crate) slept_ms: u64,
 }
 
-impl Host for Origin {
+impl Host for GatewayNode {
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.replies.resize(n + 1, Vec::new());
         run(&mut Reply::new(&mut self.replies[n], Protocol::Resp2));
@@ -48,7 +48,7 @@ impl Replica {
         Self::at_level(SEMANTICS, secret)
     }
 
-    /// The same, where commands mean what they did at that level.
+    /// The same at the given cluster version.
     pub(crate) fn at_level(level: u16, secret: u8) -> Self {
         let mut replica = Self { keyspace: Keyspace::new(16), time_ms: START_MS, seed: 0, level };
         let reply = replica.run_args(0, &[b"\0bootstrap", &[secret; 16], &[7; 16]]);
@@ -63,10 +63,10 @@ impl Replica {
             time_ms: self.time_ms,
             seed: self.seed,
             term: TERM,
-            origin_node: 1,
-            origin_start: 1,
-            origin_epoch: 0,
-            origin_seq: self.keyspace.origin(1).map_or(1, |origin| origin.seq + 1),
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: self.keyspace.gateway_cursor(1).map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
         }
@@ -98,7 +98,7 @@ impl Replica {
     /// The replies to a batch.
     pub(crate) fn apply(&mut self, batch: BatchBuilder) -> Vec<String> {
         let payload = batch.finish(&self.header());
-        let mut origin = Origin::default();
+        let mut origin = GatewayNode::default();
         let applied = self.apply_payload(&payload, &mut origin);
         assert_eq!(applied.outcome, Outcome::Applied);
         origin.replies.iter().map(|reply| reply_text::describe(reply)).collect()

@@ -1,8 +1,9 @@
-//! Shards of one database, each a log of its own and two replicas, of which one is restored from snapshots all the time.
+//! Test shards of one database. Each has its own log and two replicas, one of which is continually restored from snapshots. `world` adds
+//! nodes and a faulty network.
 
 use quorate_keyspace::{
-    DIVISION_SETTING, Division, Element, Host, Keyspace, NoHost, Outcome, Reply, Tid, WaiterId,
-    batch::{BatchBuilder, DIVIDED_EPOCH, Header, SEMANTICS},
+    BlockedId, Element, Host, Keyspace, NoHost, Outcome, Reply, SLOT_MAP_SETTING, SlotMap, TxnId,
+    batch::{BatchBuilder, Header, SEMANTICS, SHARDED_EPOCH},
     put_step,
 };
 use quorate_resp::Protocol;
@@ -20,7 +21,7 @@ pub(crate) fn line(text: &str) -> Line {
 }
 
 /// What drives a transaction: a name without its NUL, the transaction, and what follows.
-pub(crate) fn drive(name: &str, tid: Tid, rest: &[&[u8]]) -> Line {
+pub(crate) fn drive(name: &str, tid: TxnId, rest: &[&[u8]]) -> Line {
     let head = [format!("\0{name}").into_bytes(), tid.to_bytes().to_vec()];
     head.into_iter().chain(rest.iter().map(|word| word.to_vec())).collect()
 }
@@ -63,17 +64,17 @@ impl Host for Told {
         run(&mut Reply::new(self.at(n), Protocol::Resp2));
     }
 
-    fn stopped(&mut self, n: usize, _: &Element<'_>) {
+    fn lock_conflict(&mut self, n: usize, _: &Element<'_>) {
         assert!(self.at(n).is_empty());
         self.at(n).extend(b"stopped");
     }
 
-    fn strayed(&mut self, n: usize, _: &Element<'_>) {
+    fn rerouted(&mut self, n: usize, _: &Element<'_>) {
         assert!(self.at(n).is_empty(), "nothing is left of its reply");
         self.at(n).extend(b"strayed");
     }
 
-    fn answer_waiter(&mut self, _: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+    fn reply_to_blocked(&mut self, _: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let mut out = Vec::new();
         if run(&mut Reply::new(&mut out, Protocol::Resp2)) {
             self.served.push(out);
@@ -95,8 +96,8 @@ impl Shard {
         let settings = [
             "shards.number".into(),
             shard.to_string(),
-            DIVISION_SETTING.into(),
-            Division::even(shards).to_string(),
+            SLOT_MAP_SETTING.into(),
+            SlotMap::even(shards).to_string(),
         ]
         .map(String::into_bytes);
         let secrets = [b"\0bootstrap".to_vec(), vec![5; 16], vec![7; 16]];
@@ -106,16 +107,16 @@ impl Shard {
 
     /// The next batch of a node.
     pub(crate) fn header(&self, node: u64, start: u64) -> Header {
-        let last = self.keyspace.origin(node).filter(|origin| origin.start == start);
+        let last = self.keyspace.gateway_cursor(node).filter(|origin| origin.start == start);
         Header {
             semantics: SEMANTICS,
             time_ms: self.time_ms,
             seed: self.keyspace.index(),
             term: TERM,
-            origin_node: node,
-            origin_start: start,
-            origin_epoch: DIVIDED_EPOCH,
-            origin_seq: last.map_or(1, |origin| origin.seq + 1),
+            gateway_node: node,
+            gateway_start: start,
+            gateway_epoch: SHARDED_EPOCH,
+            gateway_seq: last.map_or(1, |origin| origin.seq + 1),
             ..Header::default()
         }
     }
@@ -162,8 +163,8 @@ impl Shard {
         self.run_line(line(text))
     }
 
-    /// Has a transaction that was first tried at the start hold keys.
-    pub(crate) fn hold(&mut self, tid: Tid, keys: &[&str]) -> String {
+    /// Locks keys for a transaction whose first attempt was at the start time.
+    pub(crate) fn hold(&mut self, tid: TxnId, keys: &[&str]) -> String {
         let words = [&b"0"[..], b"0", b"0"].into_iter().chain(keys.iter().map(|key| key.as_bytes()));
         self.run_line(drive("hold", tid, &words.collect::<Vec<_>>()))
     }

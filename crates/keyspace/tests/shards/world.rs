@@ -1,9 +1,9 @@
-//! A small world: shards, nodes whose clients move money between them, and a network that is late, loses and doubles. Nodes die at any
-//! moment and start anew; whoever leads a shard asks what became of transactions, finishes them, and is in no hurry.
+//! A small model of a cluster: shards, nodes whose clients transfer money between them, and a network that delays, loses and duplicates
+//! messages. Nodes crash and restart at any time. Shard leaders eventually resolve unfinished transactions.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_keyspace::{Outcome, Random, Tid, batch::BatchBuilder};
+use quorate_keyspace::{Outcome, Random, TxnId, batch::BatchBuilder};
 
 use super::{Line, Shard, drive, line, steps};
 
@@ -15,24 +15,24 @@ const TRIES: u32 = 1000;
 /// Nodes whose clients begin transactions; those above are the shards' leaders.
 const NODES: usize = 3;
 
-/// Who wants to know the answer to a message.
+/// The recipient of the reply to a message.
 #[derive(Clone, Debug)]
 enum For {
     Nobody,
-    /// The origin, which has asked a shard to hold.
+    /// The gateway node, which asked a shard to lock keys.
     Hold(usize),
     Verdict,
-    /// The origin, which has not heard of the verdict.
+    /// The gateway node, which has not learnt the outcome of the commit.
     Fate,
-    /// The leader of a shard that holds something for long.
+    /// The leader of a shard with an overdue lock.
     Holder(usize),
-    /// The leader of the home, which finishes what was decided.
+    /// The leader of the coordinator shard, which completes committed transactions.
     Home(usize, usize),
 }
 
 #[derive(Clone, Debug)]
 struct Message {
-    tid: Tid,
+    tid: TxnId,
     line: Line,
     whom: For,
 }
@@ -43,7 +43,7 @@ enum Phase {
     Holding,
     Asked,
     Unsure,
-    /// What its client was told.
+    /// The outcome reported to the client.
     Told(bool),
     /// Its node is dead.
     Lost,
@@ -51,11 +51,11 @@ enum Phase {
 
 #[derive(Debug)]
 struct Transaction {
-    tid: Tid,
+    tid: TxnId,
     age_ms: u64,
     phase: Phase,
     tries: u32,
-    /// Shard and account, first the home. Money goes from the first to the last.
+    /// Shard and account, coordinator shard first. Money moves from the first to the last.
     places: Vec<(usize, u64)>,
     held: Vec<usize>,
 }
@@ -81,7 +81,7 @@ pub(crate) struct World {
     starts: [u64; NODES],
     numbers: [u64; NODES],
     time_ms: u64,
-    /// Nothing is lost any more, and nobody dies.
+    /// No more messages are lost, and no more nodes crash.
     is_calm: bool,
     /// What a connection has sent in a pipeline, and is stopped of it.
     pipeline: Vec<Line>,
@@ -125,7 +125,7 @@ impl World {
     }
 
     /// Sends something that drives a transaction.
-    fn drive(&mut self, node: u64, shard: usize, name: &str, tid: Tid, rest: &[&[u8]], whom: For) {
+    fn drive(&mut self, node: u64, shard: usize, name: &str, tid: TxnId, rest: &[&[u8]], whom: For) {
         self.send(node, shard, Message { tid, line: drive(name, tid, rest), whom });
     }
 
@@ -163,7 +163,7 @@ impl World {
         let shard = &mut self.shards[outbox.shard];
         shard.time_ms = shard.time_ms.max(crate::replica::START_MS + self.time_ms);
         let mut header = shard.header(outbox.node, outbox.start);
-        header.origin_seq = outbox.seq;
+        header.gateway_seq = outbox.seq;
         let mut batch = BatchBuilder::new();
         for message in &messages {
             batch.command(0, &message.line.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// The origin hears an answer.
+    /// Delivers a reply to the gateway node.
     fn tell(&mut self, at: usize, whom: &For, answer: &str, is_lost: bool) {
         let transaction = &mut self.transactions[at];
         let (tid, home) = (transaction.tid, transaction.places[0].0);
@@ -238,7 +238,7 @@ impl World {
         steps(&[&format!("INCRBY {{{tag}}}{account} {amount}"), &format!("INCR {{{tag}}}done:{at}")])
     }
 
-    /// Everything is held: the verdict is asked for.
+    /// Requests the commit, once all keys are locked.
     fn ask(&mut self, at: usize) {
         let (tid, places) = (self.transactions[at].tid, self.transactions[at].places.clone());
         let mut words =
@@ -260,7 +260,7 @@ impl World {
         self.transactions[at].phase = if is_last { Phase::Told(false) } else { Phase::Idle };
     }
 
-    /// Somebody begins to move money.
+    /// Starts a transfer.
     fn begin(&mut self) {
         if self.is_calm {
             return;
@@ -268,12 +268,12 @@ impl World {
         let node = self.below(NODES);
         let (first, count) = (self.below(3), 2 + self.below(2));
         let places = (0..count).map(|i| ((first + i) % 3, self.random.below(ACCOUNTS))).collect();
-        let tid = Tid { node: 10 + node as u64, start: self.starts[node], n: 0 };
+        let tid = TxnId { node: 10 + node as u64, start: self.starts[node], n: 0 };
         let (phase, age_ms) = (Phase::Idle, self.time_ms);
         self.transactions.push(Transaction { tid, age_ms, phase, tries: 0, places, held: Vec::new() });
     }
 
-    /// An origin tries again, asks what became of its transaction, or loses patience.
+    /// A gateway node retries, queries the outcome of its transaction, or times out.
     fn go_on(&mut self) {
         let open =
             |t: &&usize| matches!(self.transactions[**t].phase, Phase::Idle | Phase::Holding | Phase::Unsure);
@@ -313,14 +313,14 @@ impl World {
         }
     }
 
-    /// The leader of a shard looks after what is held and decided there.
+    /// A shard's leader resolves its overdue locks and commit records.
     fn lead(&mut self) {
         let shard = self.below(3);
         let me = 10 + (NODES + shard) as u64;
         let patience = if self.below(2) == 0 { 0 } else { self.random.below(30) };
         let before = crate::replica::START_MS + self.time_ms - patience.min(self.time_ms);
-        let mut overdue = self.shards[shard].keyspace.overdue_holds(before);
-        // In the end, nobody is asked about whose node is there.
+        let mut overdue = self.shards[shard].keyspace.stale_locks(before);
+        // At the end, transactions whose gateway node is alive are not queried.
         overdue.retain(|(tid, _)| !self.is_calm || tid.start != self.starts[(tid.node - 10) as usize]);
         let is_asked = self.outboxes.iter().any(|outbox| outbox.node == me && outbox.messages.len() > 3);
         if is_asked {
@@ -329,9 +329,9 @@ impl World {
         if let Some((tid, home)) = overdue.first() {
             self.drive(me, *home as usize, "void", *tid, &[], For::Holder(shard));
         }
-        let unsettled = self.shards[shard].keyspace.unsettled();
+        let unsettled = self.shards[shard].keyspace.unresolved_commits();
         for (tid, shards) in unsettled.into_iter().filter(|(_, shards)| !shards.is_empty()).take(2) {
-            let (time_ms, parts) = self.shards[shard].keyspace.verdict(tid).expect("it is remembered");
+            let (time_ms, parts) = self.shards[shard].keyspace.commit_record(tid).expect("it is remembered");
             let (other, steps) = (shards[0] as usize, parts[0].1.to_vec());
             let now = time_ms.to_string();
             self.drive(me, other, "part", tid, &[now.as_bytes(), &steps], For::Home(shard, other));
@@ -397,8 +397,8 @@ impl World {
             && self.pipeline.is_empty()
             && !self.transactions.iter().any(is_open)
             && self.shards.iter().all(|shard| {
-                !shard.keyspace.has_holds()
-                    && shard.keyspace.unsettled().iter().all(|(_, shards)| shards.is_empty())
+                !shard.keyspace.has_txn_locks()
+                    && shard.keyspace.unresolved_commits().iter().all(|(_, shards)| shards.is_empty())
             })
     }
 
@@ -414,14 +414,14 @@ impl World {
         if calm.is_none() {
             wrong.push("something is never settled".to_owned());
         }
-        // Whoever was dead says that it is there again: nothing is left to be remembered.
+        // Restarted nodes announce themselves, so that their commit records can be dropped.
         for node in 0..NODES {
             for shard in &mut self.shards {
                 let header = shard.header(10 + node as u64, self.starts[node] + 1);
                 shard.apply(&header, BatchBuilder::new());
             }
         }
-        if self.shards.iter().any(|shard| !shard.keyspace.unsettled().is_empty()) {
+        if self.shards.iter().any(|shard| !shard.keyspace.unresolved_commits().is_empty()) {
             wrong.push("a verdict stays for ever".to_owned());
         }
         self.judge(&mut wrong);
@@ -455,7 +455,7 @@ impl World {
         }
     }
 
-    /// How many transactions their clients were told to have happened, and not to have.
+    /// The numbers of transactions reported to clients as committed and as aborted.
     pub(crate) fn told(&self) -> BTreeMap<bool, usize> {
         let mut told = BTreeMap::new();
         for transaction in &self.transactions {

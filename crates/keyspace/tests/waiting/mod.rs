@@ -1,10 +1,9 @@
-//! Two replicas that apply the same entries, one of which is restored from a snapshot all the time, and the clients that
-//! wait at one of them.
+//! Two replicas that apply the same entries, one of them continually restored from a snapshot, and the blocked clients of one replica.
 
 use std::collections::BTreeMap;
 
 use quorate_keyspace::{
-    Host, Keyspace, Outcome, Release, Reply, WaiterId,
+    BlockedId, Host, Keyspace, Outcome, Reply, UnblockReason,
     batch::{BatchBuilder, Header, SEMANTICS},
 };
 use quorate_resp::Protocol;
@@ -14,18 +13,18 @@ use crate::replica::{TERM, describe, restore};
 /// What clients saw, in that order: the name of the client and its reply.
 pub(crate) type Seen = Vec<(String, String)>;
 
-/// The origin of all commands.
+/// The gateway node of all commands.
 #[derive(Default)]
-pub(crate) struct Origin {
+pub(crate) struct GatewayNode {
     /// The client of each command of the batch at hand.
     clients: Vec<String>,
-    waiting: BTreeMap<WaiterId, (String, u64)>,
+    waiting: BTreeMap<BlockedId, (String, u64)>,
     seen: Vec<(String, Vec<u8>)>,
     /// The command at hand, and the place of its reply among what is seen.
     reply: Option<(usize, usize)>,
 }
 
-impl Host for Origin {
+impl Host for GatewayNode {
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         let begun = self.reply.filter(|(last, _)| *last == n).map(|(_, place)| place);
         // A transaction comes in several parts.
@@ -37,7 +36,7 @@ impl Host for Origin {
         run(&mut Reply::new(&mut self.seen[place].1, Protocol::Resp2));
     }
 
-    fn waits(&mut self, n: usize, waiter: WaiterId, timeout_ms: u64) {
+    fn blocked(&mut self, n: usize, waiter: BlockedId, timeout_ms: u64) {
         let (_, place) = self.reply.take().expect("it was carried out");
         let (client, bytes) = self.seen.remove(place);
         assert!(bytes.is_empty(), "who waits has written nothing");
@@ -45,7 +44,7 @@ impl Host for Origin {
         self.waiting.insert(waiter, (client, timeout_ms));
     }
 
-    fn answer_waiter(&mut self, waiter: WaiterId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
+    fn reply_to_blocked(&mut self, waiter: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let mut out = Vec::new();
         let is_answered = run(&mut Reply::new(&mut out, Protocol::Resp2));
         assert_eq!(is_answered, !out.is_empty());
@@ -60,7 +59,7 @@ pub(crate) struct Pair {
     pub(crate) keyspace: Keyspace,
     /// Restored after each entry.
     pub(crate) other: Keyspace,
-    pub(crate) origin: Origin,
+    pub(crate) origin: GatewayNode,
     pub(crate) time_ms: u64,
     pub(crate) start: u64,
     seed: u64,
@@ -71,7 +70,7 @@ impl Pair {
         let mut pair = Self {
             keyspace: Keyspace::new(16),
             other: Keyspace::new(16),
-            origin: Origin::default(),
+            origin: GatewayNode::default(),
             time_ms: crate::replica::START_MS,
             start: 1,
             seed: 1,
@@ -119,10 +118,10 @@ impl Pair {
     }
 
     /// Ends the waiting of a client.
-    pub(crate) fn release(&mut self, client: &str, release: Release) -> Seen {
+    pub(crate) fn release(&mut self, client: &str, release: UnblockReason) -> Seen {
         let (id, _) = self.origin.waiting.iter().find(|(_, (name, _))| name == client).expect("it waits");
         let id = id.to_bytes();
-        self.raw(&[b"\0unblock", &id, release.word()])
+        self.raw(&[b"\0unblock", &id, release.as_arg()])
     }
 
     /// For how long a client waits.
@@ -132,17 +131,17 @@ impl Pair {
 
     pub(crate) fn apply(&mut self, batch: BatchBuilder, clients: &[&str]) -> Seen {
         self.seed += 1;
-        let last = self.keyspace.origin(1).filter(|origin| origin.start == self.start);
+        let last = self.keyspace.gateway_cursor(1).filter(|origin| origin.start == self.start);
         let header = Header {
             synced: false,
             semantics: SEMANTICS,
             time_ms: self.time_ms,
             seed: self.seed,
             term: TERM,
-            origin_node: 1,
-            origin_start: self.start,
-            origin_epoch: 0,
-            origin_seq: last.map_or(1, |origin| origin.seq + 1),
+            gateway_node: 1,
+            gateway_start: self.start,
+            gateway_epoch: 0,
+            gateway_seq: last.map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
         };
@@ -168,8 +167,8 @@ impl Pair {
         while !self.other.snapshot_slice(&mut bytes, 1000) {}
         self.other = restore(&bytes);
         assert_eq!((self.other.content_digest(), self.other.digest()), (content, self.keyspace.digest()));
-        assert_eq!(self.other.waiting(), self.keyspace.waiting());
-        assert_eq!(self.keyspace.waiters_of(1, self.start).len(), self.origin.waiting.len());
+        assert_eq!(self.other.blocked_count(), self.keyspace.blocked_count());
+        assert_eq!(self.keyspace.blocked_clients_of(1, self.start).len(), self.origin.waiting.len());
     }
 }
 

@@ -1,7 +1,7 @@
-//! A disk in memory that fails the way disks do: it loses what was not synced, in pieces and in any order,
-//! tears writes, forgets names, refuses writes and fsyncs, and flips bits. All from one seed.
+//! An in-memory disk with fault injection, driven by one seed. It loses unsynced data partially and in any order, tears writes, loses
+//! directory entries, fails writes and fsyncs, and flips bits.
 
-#![allow(dead_code, reason = "each test file uses its part")]
+#![allow(dead_code, reason = "each test file uses only part of this module")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -39,12 +39,12 @@ impl Rng {
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// What a read sees.
+    /// The contents that a read returns.
     seen: Vec<u8>,
-    /// What survives for certain.
+    /// The contents that certainly survive a crash.
     durable: Vec<u8>,
     unsynced: Vec<Change>,
-    /// How many there were.
+    /// The total number of changes so far.
     changes: usize,
 }
 
@@ -97,23 +97,23 @@ struct State {
     durable_names: BTreeMap<PathBuf, usize>,
     unsynced_names: Vec<NameChange>,
     queues: [VecDeque<Submission>; 3],
-    /// How many changes the file had that the first submission to [`Queue::LogSync`] syncs, when that began.
+    /// The file's change count when the current fsync on [`Queue::LogSync`] began.
     changes: usize,
-    /// The sync that is carried out now is that one.
-    is_beside: bool,
-    /// The machine stops at this many more operations.
-    fuse: Option<u64>,
+    /// The current operation is on the background fsync queue.
+    is_background: bool,
+    /// The machine halts after this many more operations.
+    ops_until_halt: Option<u64>,
     stopped: bool,
-    /// This many more operations of that name, and it fails.
+    /// The kind of operation to fail, and how many of that kind succeed first.
     fault: Option<(&'static str, u64)>,
     boot: u64,
     syncs: BTreeMap<PathBuf, u64>,
 }
 
-/// See the module.
+/// An in-memory [`Disk`] that can crash and fail on demand.
 pub struct TestDisk {
     state: Mutex<State>,
-    /// Carry out submissions as they come, instead of waiting for [`TestDisk::step`].
+    /// Execute submissions immediately, instead of waiting for [`TestDisk::step`].
     inline: bool,
     submissions: AtomicU64,
 }
@@ -124,7 +124,7 @@ impl TestDisk {
         Arc::new(TestDisk { state: Mutex::default(), inline: false, submissions: AtomicU64::new(0) })
     }
 
-    /// Operations are carried out as they are submitted, on the caller's thread.
+    /// Operations execute on submission, on the caller's thread.
     pub fn inline() -> Arc<TestDisk> {
         Arc::new(TestDisk { state: Mutex::default(), inline: true, submissions: AtomicU64::new(0) })
     }
@@ -137,19 +137,19 @@ impl TestDisk {
         self.submissions.load(Ordering::Relaxed)
     }
 
-    /// Carries out one operation of a queue that has any; false if none has.
+    /// Executes one operation from a random non-empty queue. Returns false if all are empty.
     pub fn step(&self, rng: &mut Rng) -> bool {
         let busy: Vec<usize> = (0..3).filter(|queue| !self.state().queues[*queue].is_empty()).collect();
         let queue = busy.get(rng.below(busy.len() as u64) as usize).copied();
         queue.is_some_and(|queue| self.step_of(queue))
     }
 
-    /// The same for a queue that has something to do.
+    /// Executes one operation from the given non-empty queue.
     pub fn step_of(&self, queue: usize) -> bool {
         let done = {
             let mut state = self.state();
             let op = state.queues[queue][0].ops.pop_front();
-            state.is_beside = queue == LOG_SYNC;
+            state.is_background = queue == LOG_SYNC;
             let result = op.map_or(Ok(()), |op| state.execute(op));
             if state.stopped {
                 return false;
@@ -166,21 +166,21 @@ impl TestDisk {
         true
     }
 
-    /// Carries out everything.
+    /// Executes all queued operations.
     pub fn settle(&self) {
         let mut rng = Rng(1);
         while self.step(&mut rng) {}
     }
 
-    /// Carries out everything but what the log's writes do not wait for.
+    /// Executes all queued operations except those on [`Queue::LogSync`].
     pub fn settle_without_syncs(&self) {
         let busy = || [0, 1].into_iter().find(|queue| !self.state().queues[*queue].is_empty());
         while busy().is_some_and(|queue| self.step_of(queue)) {}
     }
 
-    /// The machine stops after `ops` more operations, until a crash.
+    /// Halts the machine after `ops` more operations, until the next crash.
     pub fn stop_after(&self, ops: u64) {
-        self.state().fuse = Some(ops);
+        self.state().ops_until_halt = Some(ops);
     }
 
     pub fn has_stopped(&self) -> bool {
@@ -192,16 +192,16 @@ impl TestDisk {
         self.state().fault = Some((kind, nth));
     }
 
-    /// The process dies: what it submitted may be carried out in part, what the system has it keeps.
+    /// Kills the process. Submitted operations may execute partially, and the page cache survives.
     pub fn kill(&self, rng: &mut Rng) {
         let queues = {
             let mut state = self.state();
-            state.fuse = None;
+            state.ops_until_halt = None;
             state.fault = None;
             let queues = std::mem::take(&mut state.queues);
             let mut more = if state.stopped { 0 } else { rng.below(4) };
             for queue in &queues {
-                state.is_beside = false;
+                state.is_background = false;
                 for op in queue.iter().flat_map(|submission| &submission.ops) {
                     if more == 0 {
                         if let Op::Write { path, offset, bufs } = op
@@ -221,11 +221,11 @@ impl TestDisk {
             state.stopped = false;
             queues
         };
-        // Dropped without the lock: a completion may own what owns this disk.
+        // Drop outside the lock, because a completion may hold the last reference to this disk's owner.
         drop(queues);
     }
 
-    /// The machine loses power: what was not synced survives in random pieces.
+    /// Simulates a power loss. Random parts of the unsynced data survive.
     pub fn crash(&self, rng: &mut Rng) {
         self.kill(rng);
         let mut state = self.state();
@@ -342,7 +342,7 @@ impl State {
         Ok(())
     }
 
-    /// The next operation of a queue begins: if it is a sync beside the log's queue, so much is part of it.
+    /// Called when a queue's next operation begins. For a background fsync, records which changes it covers.
     fn note_changes(&mut self, queue: usize) {
         if queue != LOG_SYNC {
             return;
@@ -373,7 +373,7 @@ impl State {
     }
 
     fn execute(&mut self, op: Op) -> io::Result<()> {
-        match &mut self.fuse {
+        match &mut self.ops_until_halt {
             Some(0) => self.stopped = true,
             Some(left) => *left -= 1,
             None => {}
@@ -397,7 +397,7 @@ impl State {
             Op::Sync { path } => {
                 let inode = self.inode(&path)?;
                 if self.fails("sync") {
-                    // As Linux does: the pages are clean now, and what was in them is nowhere.
+                    // As on Linux, the pages are marked clean and never reach the disk.
                     self.inodes[inode].unsynced.clear();
                     return Err(io::Error::other(format!(
                         "fdatasync {}: input/output error",
@@ -405,8 +405,8 @@ impl State {
                     )));
                 }
                 let inode = &mut self.inodes[inode];
-                // What was changed while it was under way is not part of it.
-                let later = if self.is_beside { inode.changes - self.changes } else { 0 };
+                // Changes made while the fsync was running are not covered.
+                let later = if self.is_background { inode.changes - self.changes } else { 0 };
                 let count = inode.unsynced.len().saturating_sub(later);
                 for change in inode.unsynced.drain(..count) {
                     match change {
@@ -428,7 +428,7 @@ impl State {
             }
             Op::Remove { path } => self.name_change(NameChange::Unlink(path)),
             Op::SyncDir { path } => {
-                assert!(self.names.keys().all(|file| file.parent() == Some(&path)), "one folder");
+                assert!(self.names.keys().all(|file| file.parent() == Some(&path)), "one directory");
                 for change in std::mem::take(&mut self.unsynced_names) {
                     rename(&mut self.durable_names, &change);
                 }
@@ -455,8 +455,8 @@ impl Disk for TestDisk {
         }
     }
 
-    /// As the real one: writes alone, when nothing stands before them.
-    fn submit_prompt(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
+    /// Like the real disk, writes inline if the queue is empty and the submission has only writes.
+    fn submit_inline(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
         assert_eq!(queue, Queue::Log);
         let is_next = !self.inline && self.state().queues[0].is_empty();
         let mut more =

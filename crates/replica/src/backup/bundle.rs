@@ -1,11 +1,12 @@
-//! The backup of several shards: one file with a snapshot of each, and the entries behind it that lead all of them to one moment.
+//! The base backup of several shards: one file with a snapshot per shard, plus the log entries that bring all shards to a consistent point.
 //!
 //! ```text
 //! file   MAGIC, shards u32, (index, term, horizon, bytes of the snapshot, bytes of the entries) u64 × shards, CRC-32C of all that,
 //!        (snapshot, entries) × shards
 //! ```
 //!
-//! Numbers are little-endian. A snapshot is its file, byte for byte; entries are as in an [archive].
+//! Integers are little-endian. Each snapshot is a snapshot file, byte for byte. Entries are encoded as in the [log
+//! archive](super::log_archive).
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,35 +15,34 @@ use bytes::{Buf, BufMut};
 use quorate_env::Env;
 use quorate_keyspace::SHARDS_MAX;
 
-use super::{ANOTHER_COPY, Base, TAIL_BYTES_MAX};
-use crate::archive;
-use crate::other_version::other_version;
-use crate::replica::load;
+use super::{Base, DAMAGE_ADVICE, TAIL_BYTES_MAX, log_archive};
+use crate::codec::unsupported_version::other_version;
+use crate::snapshot::load::load;
 use crate::snapshot::{Reader, SnapshotFile, Verifier};
 
-/// What it begins with. The last byte is the format.
+/// The first bytes of a bundle. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"QUORSHD\x01";
-/// Magic, number of shards and checksum.
+/// Size of the magic, the shard count and the checksum.
 const FRAME_BYTES: usize = 16;
 const ROW_BYTES: usize = 40;
 
-/// What the head says of a shard.
+/// One shard's row in the header.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Row {
+pub(crate) struct ShardHeader {
     /// Index and term of the last entry in the snapshot.
-    pub(super) last: (u64, u64),
+    pub(crate) last: (u64, u64),
     /// See [`Base::horizon`].
-    pub(super) horizon: u64,
-    pub(super) snapshot_bytes: u64,
-    pub(super) tail_bytes: u64,
+    pub(crate) horizon: u64,
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) tail_bytes: u64,
 }
 
-/// Whether a file that begins so is one, of whatever format.
-pub(super) fn begins(bytes: &[u8]) -> bool {
+/// Whether `bytes` start a bundle of any format version.
+pub(super) fn has_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC[..MAGIC.len() - 1])
 }
 
-pub(super) fn head(rows: &[Row]) -> Vec<u8> {
+pub(crate) fn encode_header(rows: &[ShardHeader]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u32_le(rows.len() as u32);
     for row in rows {
@@ -54,16 +54,16 @@ pub(super) fn head(rows: &[Row]) -> Vec<u8> {
     out
 }
 
-fn head_bytes(shards: usize) -> usize {
+fn header_bytes(shards: usize) -> usize {
     FRAME_BYTES + shards * ROW_BYTES
 }
 
 fn damaged(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the backup is damaged: {why}. {ANOTHER_COPY}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the backup is damaged: {why}. {DAMAGE_ADVICE}"))
 }
 
-/// What the beginning of a file says. `None`: there must be more of it.
-fn rows(bytes: &[u8]) -> io::Result<Option<Vec<Row>>> {
+/// Parses the header. Returns `None` if more bytes are needed.
+fn rows(bytes: &[u8]) -> io::Result<Option<Vec<ShardHeader>>> {
     if bytes.len() < FRAME_BYTES {
         return Ok(None);
     }
@@ -73,66 +73,72 @@ fn rows(bytes: &[u8]) -> io::Result<Option<Vec<Row>>> {
         return Err(other_version(format!("the backup has format {format}, this version reads {known}")));
     }
     if !(1..=SHARDS_MAX).contains(&shards) {
-        return Err(damaged("it has an impossible number of shards"));
+        return Err(damaged("its shard count is invalid"));
     }
-    if bytes.len() < head_bytes(shards) {
+    if bytes.len() < header_bytes(shards) {
         return Ok(None);
     }
     let row = |_| {
         let [index, term, horizon, snapshot_bytes, tail_bytes] = [(); 5].map(|()| rest.get_u64_le());
-        Row { last: (index, term), horizon, snapshot_bytes, tail_bytes }
+        ShardHeader { last: (index, term), horizon, snapshot_bytes, tail_bytes }
     };
-    let rows: Vec<Row> = (0..shards).map(row).collect();
-    if !bytes.starts_with(&head(&rows)) || rows.iter().any(|row| row.tail_bytes > TAIL_BYTES_MAX as u64) {
-        return Err(damaged("its head has a wrong checksum"));
+    let rows: Vec<ShardHeader> = (0..shards).map(row).collect();
+    if !bytes.starts_with(&encode_header(&rows))
+        || rows.iter().any(|row| row.tail_bytes > TAIL_BYTES_MAX as u64)
+    {
+        return Err(damaged("its header has a wrong checksum"));
     }
     Ok(Some(rows))
 }
 
-/// What it has of each shard. Blocks.
+/// Loads every shard of a bundle. Blocks.
 pub(super) fn read(env: &Env, file: &SnapshotFile) -> io::Result<Vec<Base>> {
     let short = || damaged("it ends too early");
-    let rows = rows(&env.disk.read(&file.path, 0, head_bytes(SHARDS_MAX))?)?.ok_or_else(short)?;
-    let (mut at, mut bases) = (head_bytes(rows.len()) as u64, Vec::new());
+    let rows = rows(&env.disk.read(&file.path, 0, header_bytes(SHARDS_MAX))?)?.ok_or_else(short)?;
+    let (mut at, mut bases) = (header_bytes(rows.len()) as u64, Vec::new());
     for row in rows {
         let end = at.saturating_add(row.snapshot_bytes).saturating_add(row.tail_bytes);
         if end > file.bytes {
             return Err(short());
         }
-        let keyspace = load(Reader::open_at(env, file, at, ANOTHER_COPY)?)?;
+        let keyspace = load(Reader::open_at(env, file, at, DAMAGE_ADVICE)?)?;
         let tail = env.disk.read(&file.path, at + row.snapshot_bytes, row.tail_bytes as usize)?;
-        bases.push(Base { keyspace, horizon: row.horizon, tail: archive::entries(tail).map_err(damaged)? });
+        bases.push(Base {
+            keyspace,
+            horizon: row.horizon,
+            tail: log_archive::entries(tail).map_err(damaged)?,
+        });
         at = end;
     }
     Ok(bases)
 }
 
-/// Checks the bytes of a backup as they come, of one shard or of several.
+/// Verifies a base backup of one or several shards while it is streamed.
 #[derive(Default)]
-pub struct Check {
-    /// The head, or entries, until they are whole.
+pub struct BackupVerifier {
+    /// Buffers the header, or a shard's entries, until they are complete.
     pending: Vec<u8>,
     is_snapshot: bool,
     lasts: Vec<(u64, u64)>,
-    /// What is still to come.
-    rows: VecDeque<Row>,
+    /// The shards, and their byte counts, that are still expected.
+    rows: VecDeque<ShardHeader>,
     snapshot: Verifier,
 }
 
-impl Check {
-    /// Takes in what has come.
+impl BackupVerifier {
+    /// Verifies the next bytes.
     ///
     /// # Errors
-    /// If it is damaged, or of a newer version.
-    pub fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// If the backup is damaged or was written by a newer version.
+    pub fn update(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.is_snapshot {
             return self.snapshot.check(bytes);
         }
         if !self.lasts.is_empty() {
-            return self.take_shards(bytes);
+            return self.update_shards(bytes);
         }
         let begin = [&std::mem::take(&mut self.pending), bytes].concat();
-        if begin.len() >= MAGIC.len() && !begins(&begin) {
+        if begin.len() >= MAGIC.len() && !has_magic(&begin) {
             self.is_snapshot = true;
             return self.snapshot.check(&begin);
         }
@@ -142,12 +148,12 @@ impl Check {
         };
         self.lasts = rows.iter().map(|row| row.last).collect();
         self.rows = rows.into();
-        self.take_shards(&begin[head_bytes(self.rows.len())..])
+        self.update_shards(&begin[header_bytes(self.rows.len())..])
     }
 
-    fn take_shards(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn update_shards(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let row = self.rows.front_mut().ok_or_else(|| damaged("it goes on behind its end"))?;
+            let row = self.rows.front_mut().ok_or_else(|| damaged("it has extra bytes after its end"))?;
             let [snapshot, tail] = [&mut row.snapshot_bytes, &mut row.tail_bytes].map(|left| {
                 let (taken, rest) = bytes.split_at((*left).min(bytes.len() as u64) as usize);
                 (bytes, *left) = (rest, *left - taken.len() as u64);
@@ -157,23 +163,23 @@ impl Check {
             self.pending.extend_from_slice(tail);
             if row.snapshot_bytes == 0 && row.tail_bytes == 0 {
                 std::mem::take(&mut self.snapshot).finish()?;
-                archive::entries(std::mem::take(&mut self.pending).into()).map_err(damaged)?;
+                log_archive::entries(std::mem::take(&mut self.pending).into()).map_err(damaged)?;
                 self.rows.pop_front();
             }
         }
         Ok(())
     }
 
-    /// Index and term of the last entry in the snapshot of each shard but the first, as soon as they are known.
+    /// Index and term of the last entry in the snapshot of each shard except shard 0. `None` until the header has been read.
     #[must_use]
-    pub fn further_shards(&self) -> Option<&[(u64, u64)]> {
+    pub fn other_shards(&self) -> Option<&[(u64, u64)]> {
         if self.is_snapshot { Some(&[]) } else { self.lasts.get(1..) }
     }
 
-    /// Ends it.
+    /// Checks that the backup is complete.
     ///
     /// # Errors
-    /// If something is missing.
+    /// If it is truncated.
     pub fn finish(&self) -> io::Result<()> {
         match self.lasts.is_empty() {
             true => self.snapshot.finish(),

@@ -1,16 +1,16 @@
-//! Snapshot files as they are read, from a disk or from another node: each piece is checked.
+//! Reads snapshot files from disk or from another node, and verifies each chunk.
 
 use std::io;
 
 use bytes::{Bytes, BytesMut};
 use quorate_env::Env;
 
-use super::{MAGIC, PIECE_BYTES_MAX, READ_BYTES, SnapshotFile};
-use crate::other_version::other_version;
+use super::{CHUNK_BYTES_MAX, MAGIC, READ_BYTES, SnapshotFile};
+use crate::codec::unsupported_version::other_version;
+use crate::codec::v5;
 use crate::types::SnapshotMeta;
-use crate::wire5;
 
-/// Whether the first bytes of `what` are those of a snapshot of another format.
+/// Fails if `magic` is that of a snapshot in another format version. `what` names the snapshot.
 fn check_format(magic: &[u8], what: impl Fn() -> String) -> io::Result<()> {
     let (name, format) = MAGIC.split_at(MAGIC.len() - 1);
     match magic.strip_prefix(name) {
@@ -24,7 +24,7 @@ fn check_format(magic: &[u8], what: impl Fn() -> String) -> io::Result<()> {
     }
 }
 
-/// Checks the bytes of a snapshot file as they pass.
+/// Verifies a snapshot file while it is streamed.
 #[derive(Default)]
 pub(crate) struct Verifier {
     buf: BytesMut,
@@ -33,43 +33,43 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Checks what has come. An error means that the sender's file is damaged.
+    /// Verifies the next bytes. An error means that the sender's file is damaged.
     pub(crate) fn check(&mut self, data: &[u8]) -> io::Result<()> {
         self.buf.extend_from_slice(data);
         if !self.begun && self.buf.len() >= MAGIC.len() {
             let magic = self.buf.split_to(MAGIC.len());
-            check_format(&magic, || "the snapshot that is sent".to_owned())?;
+            check_format(&magic, || "the received snapshot".to_owned())?;
             if magic != MAGIC.as_slice() {
-                return Err(damaged_on_the_way());
+                return Err(damaged_in_transfer());
             }
             self.begun = true;
         }
         while self.begun && self.buf.len() >= 8 {
             let len = u32::from_le_bytes(self.buf[..4].try_into().expect("four bytes")) as usize;
             let crc = u32::from_le_bytes(self.buf[4..8].try_into().expect("four bytes"));
-            if self.ended || len > PIECE_BYTES_MAX {
-                return Err(damaged_on_the_way());
+            if self.ended || len > CHUNK_BYTES_MAX {
+                return Err(damaged_in_transfer());
             }
             if self.buf.len() < 8 + len {
                 break;
             }
-            let piece = self.buf.split_to(8 + len);
-            if crc32c::crc32c(&piece[8..]) != crc {
-                return Err(damaged_on_the_way());
+            let chunk = self.buf.split_to(8 + len);
+            if crc32c::crc32c(&chunk[8..]) != crc {
+                return Err(damaged_in_transfer());
             }
             self.ended = len == 0;
         }
         Ok(())
     }
 
-    /// Whether the file is whole.
+    /// Checks that the file is complete.
     pub(crate) fn finish(&self) -> io::Result<()> {
-        if self.ended && self.buf.is_empty() { Ok(()) } else { Err(damaged_on_the_way()) }
+        if self.ended && self.buf.is_empty() { Ok(()) } else { Err(damaged_in_transfer()) }
     }
 }
 
-fn damaged_on_the_way() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the snapshot that was sent is damaged; it was not taken")
+fn damaged_in_transfer() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the received snapshot is damaged and was discarded")
 }
 
 /// A snapshot being read.
@@ -78,64 +78,61 @@ pub(crate) struct Reader {
     file: SnapshotFile,
     offset: u64,
     buf: BytesMut,
-    /// What to do if it is damaged.
-    way_out: &'static str,
-    /// What the snapshot covers.
+    /// Advice for the operator if the file is damaged.
+    advice: &'static str,
+    /// The snapshot's last entry and membership.
     pub(crate) meta: SnapshotMeta,
 }
 
 impl Reader {
-    /// Begins with what the file covers.
-    pub(crate) fn open(env: &Env, file: &SnapshotFile, way_out: &'static str) -> io::Result<Self> {
-        Self::open_at(env, file, 0, way_out)
+    /// Opens a snapshot and reads its metadata.
+    pub(crate) fn open(env: &Env, file: &SnapshotFile, advice: &'static str) -> io::Result<Self> {
+        Self::open_at(env, file, 0, advice)
     }
 
-    /// The same of a snapshot that begins within a file.
+    /// Opens a snapshot that starts at `offset` within a file.
     pub(crate) fn open_at(
         env: &Env,
         file: &SnapshotFile,
         offset: u64,
-        way_out: &'static str,
+        advice: &'static str,
     ) -> io::Result<Self> {
         let mut r = Self {
             env: env.clone(),
             file: file.clone(),
             offset,
             buf: BytesMut::new(),
-            way_out,
+            advice,
             meta: SnapshotMeta { last_log_id: None, last_membership: Default::default() },
         };
         let magic = r.take(MAGIC.len())?;
         check_format(&magic, || format!("snapshot {}", file.path.display()))?;
         if magic != MAGIC.as_slice() {
-            return Err(r.damaged("it does not begin as a snapshot"));
+            return Err(r.damaged("it does not start like a snapshot"));
         }
-        let meta = r.piece()?.ok_or_else(|| r.damaged("it says nothing of what it covers"))?;
-        r.meta = wire5::decode(&meta).map_err(|e| {
-            other_version(format!(
-                "snapshot {} does not say what it covers as here ({e})",
-                file.path.display()
-            ))
+        let meta = r.next_chunk()?.ok_or_else(|| r.damaged("it has no metadata"))?;
+        r.meta = v5::decode(&meta).map_err(|e| {
+            other_version(format!("the metadata of snapshot {} cannot be decoded ({e})", file.path.display()))
         })?;
         Ok(r)
     }
 
-    /// The file that is read.
+    /// The file that is being read.
     pub(crate) fn file(&self) -> &SnapshotFile {
         &self.file
     }
 
-    /// The next piece of the state; `None` at the end mark.
-    pub(crate) fn piece(&mut self) -> io::Result<Option<Bytes>> {
+    /// The next chunk, or `None` at the end mark.
+    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let head = self.take(8)?;
         let len = u32::from_le_bytes(head[..4].try_into().expect("four bytes")) as usize;
         let crc = u32::from_le_bytes(head[4..].try_into().expect("four bytes"));
-        if len > PIECE_BYTES_MAX {
-            return Err(self.damaged("a piece has an impossible length"));
+        if len > CHUNK_BYTES_MAX {
+            return Err(self.damaged("a chunk has an invalid length"));
         }
         let data = self.take(len)?;
         if crc32c::crc32c(&data) != crc {
-            return Err(self.damaged("a piece has a wrong checksum"));
+            return Err(self.damaged("a chunk has a wrong checksum"));
         }
         Ok((len > 0).then_some(data))
     }
@@ -154,8 +151,8 @@ impl Reader {
 
     fn damaged(&self, why: &str) -> io::Error {
         let at = self.offset - self.buf.len() as u64;
-        let (path, way_out) = (self.file.path.display(), self.way_out);
-        let text = format!("snapshot {path} is damaged near offset {at}: {why}. {way_out}");
+        let (path, advice) = (self.file.path.display(), self.advice);
+        let text = format!("snapshot {path} is damaged near offset {at}: {why}. {advice}");
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 }

@@ -1,6 +1,6 @@
-//! As much of gRPC as puts and gets of etcd need (RFC 9113, RFC 7541, and gRPC over HTTP/2).
+//! A minimal gRPC client for etcd's put and get (RFC 9113, RFC 7541, and gRPC over HTTP/2).
 //!
-//! No header is compressed and none of the server's is read: an answer is good if it has a body.
+//! It neither compresses its own headers nor parses the server's. A response counts as successful if it has a body.
 
 use std::collections::HashSet;
 
@@ -22,16 +22,16 @@ const FRAME_HEAD_BYTES: usize = 9;
 pub(crate) struct Calls {
     next: u32,
     input: Vec<u8>,
-    /// Calls that have a body and have not ended.
+    /// Open calls that have received a response body.
     answered: HashSet<u32>,
 }
 
 impl Calls {
-    /// Also what a connection begins with.
+    /// Also writes the connection preface to `out`.
     pub(crate) fn new(out: &mut Vec<u8>) -> Self {
         out.extend(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         frame(out, SETTINGS, 0, 0, &[]);
-        // Answers are small: this is never used up.
+        // Responses are small, so this flow control window is never exhausted.
         frame(out, WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
         Self { next: 1, input: Vec::new(), answered: HashSet::new() }
     }
@@ -50,7 +50,7 @@ impl Calls {
     }
 
     fn call(&mut self, out: &mut Vec<u8>, path: &[u8], message: &[u8]) {
-        // POST and http are entries 3 and 6 of the static table; the others are names of it with values of their own.
+        // POST and http are entries 3 and 6 of the HPACK static table. The other headers use an indexed name and a literal value.
         let mut head = vec![0x83, 0x86];
         for (name, value) in
             [(&[0x04][..], path), (&[0x01], b"etcd"), (&[0x0f, 31 - 15], b"application/grpc")]
@@ -67,7 +67,7 @@ impl Calls {
         self.next += 2;
     }
 
-    /// Takes in what the server has sent, and tells how many calls have ended. What it expects to hear comes into `out`.
+    /// Processes bytes from the server and returns the number of completed calls. Writes SETTINGS and PING acknowledgements to `out`.
     pub(crate) fn read(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<u64, String> {
         self.input.extend(bytes);
         let (mut at, mut ended) = (0, 0);
@@ -83,12 +83,17 @@ impl Calls {
                 }
                 SETTINGS if flags & ACK == 0 => frame(out, SETTINGS, ACK, 0, &[]),
                 PING if flags & ACK == 0 => frame(out, PING, ACK, 0, body),
-                RESET | GO_AWAY => return Err(format!("etcd ends it: {}", body.escape_ascii())),
+                RESET | GO_AWAY => {
+                    return Err(format!(
+                        "etcd reset the stream or closed the connection: {}",
+                        body.escape_ascii()
+                    ));
+                }
                 _ => {}
             }
             if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
                 if !self.answered.remove(&stream) {
-                    return Err(format!("etcd refuses: {}", body.escape_ascii()));
+                    return Err(format!("etcd error: {}", body.escape_ascii()));
                 }
                 ended += 1;
             }
@@ -106,7 +111,7 @@ fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, body: &[u8]) {
     out.extend(body);
 }
 
-/// Bytes as field `number` of a message of Protocol Buffers.
+/// Encodes `bytes` as field `number` of a Protocol Buffers message.
 fn field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.push(number << 3 | 2);
     let mut len = bytes.len();

@@ -1,4 +1,4 @@
-//! `bit`: arithmetic on 32 bits, with the functions and the range of Lua BitOp.
+//! `bit`: 32-bit bitwise operations, with the same functions and range as Lua BitOp.
 
 use mlua::{Lua, MultiValue, Table};
 

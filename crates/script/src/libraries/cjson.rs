@@ -1,4 +1,6 @@
-//! `cjson`: JSON, with the limits and the errors of the library of that name.
+//! `cjson`: JSON, with the limits and the error messages of Lua CJSON.
+//!
+//! `settings` has the settings functions, `level6` their variants below cluster version 7, and `numbers` the number parser.
 
 mod level6;
 mod numbers;
@@ -16,28 +18,28 @@ use self::{
 use super::{string_arg, type_name};
 use crate::{
     args::{function, function_of_any},
-    budget::Shared,
-    convert::{numbered, ordered_len},
+    budget::SharedState,
+    convert::{integer_keys, ordered_len},
     errors::error_here,
 };
 
 /// A table is encoded as an array if this field of its metatable is true.
 const ARRAY_MARK: &str = "__is_cjson_array";
 
-/// What `cjson.new()` takes from the budget.
+/// The steps charged for `cjson.new()`.
 const NEW_STEPS: u64 = 1000;
 
-/// What all `cjson` tables of an interpreter have in common.
+/// The state that all `cjson` tables of an interpreter share.
 struct Library {
-    shared: Rc<Shared>,
-    /// The memory limit of the interpreter, in bytes. No longer text can become a string.
+    shared: Rc<SharedState>,
+    /// The memory limit of the interpreter, in bytes. A longer text cannot become a Lua string.
     text_bytes_max: usize,
-    /// Lua's `guard`, which makes a table read-only. From level 7 on.
+    /// Lua's `guard`, which makes a table read-only. Set from cluster version 7 on.
     guard: Option<Function>,
 }
 
-/// The table `cjson` of an interpreter that may hold `memory` bytes. Its settings hold for one run: the next one begins with the defaults.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>, memory: usize) -> mlua::Result<Table> {
+/// Creates the `cjson` table for an interpreter with a limit of `memory` bytes. Its settings return to the defaults for each run.
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let guard = shared.level.follows_redis_8_8.then(|| lua.globals().get("guard")).transpose()?;
     instance(lua, &Rc::new(Library { shared: shared.clone(), text_bytes_max: memory, guard }))
 }
@@ -85,7 +87,7 @@ fn encode(lua: &Lua, args: &MultiValue, settings: Settings, library: &Library) -
 struct Encoder<'a> {
     lua: &'a Lua,
     settings: Settings,
-    shared: &'a Shared,
+    shared: &'a SharedState,
     out: Vec<u8>,
     /// A text of this length does not fit the interpreter. Further bytes are only counted, in `dropped`.
     kept_max: usize,
@@ -93,7 +95,7 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// What the text takes from the budget.
+    /// The steps to charge for the output so far.
     fn steps(&self) -> u64 {
         (self.out.len() + self.dropped) as u64 / 4
     }
@@ -103,7 +105,7 @@ impl Encoder<'_> {
         if self.out.len() > self.kept_max {
             self.dropped += self.out.len() - self.kept_max;
             self.out.truncate(self.kept_max);
-            if self.steps() > self.shared.left() {
+            if self.steps() > self.shared.remaining() {
                 self.shared.charge(self.steps())?;
             }
         }
@@ -181,7 +183,7 @@ impl Encoder<'_> {
         }
     }
 
-    /// The last key, if the table is an array; an empty one is an object.
+    /// The length of the table if it encodes as an array. An empty table encodes as an object unless it has the array mark.
     fn array_len(&self, table: &Table) -> mlua::Result<Option<usize>> {
         if self.shared.level.follows_redis_8_8
             && let Some(metatable) = table.metatable()
@@ -189,12 +191,13 @@ impl Encoder<'_> {
         {
             return Ok(Some(table.raw_len()));
         }
-        let Some((last, count)) = numbered(table)?.filter(|(last, _)| *last <= f64::from(i32::MAX)) else {
+        let Some((last, count)) = integer_keys(table)?.filter(|(last, _)| *last <= f64::from(i32::MAX))
+        else {
             return Ok(None);
         };
         let max = last as usize;
         let (ratio, safe) = (self.settings.sparse_ratio, self.settings.sparse_safe);
-        // Below level 7 a script can set any ratio.
+        // Below cluster version 7, a script can set any ratio.
         if ratio > 0 && max > count.wrapping_mul(ratio) && max > safe {
             if !self.settings.convert_sparse {
                 let table = Value::Table(table.clone());
@@ -250,7 +253,7 @@ fn decode(lua: &Lua, args: &MultiValue, settings: Settings, library: &Library) -
 struct Decoder<'a> {
     lua: &'a Lua,
     settings: Settings,
-    shared: &'a Shared,
+    shared: &'a SharedState,
     guard: Option<&'a Function>,
     text: &'a [u8],
     at: usize,
@@ -267,7 +270,7 @@ impl Decoder<'_> {
         self.text.get(self.at).copied()
     }
 
-    /// The token here is not the one wanted.
+    /// The error for an unexpected token at the current position.
     fn unexpected(&self, wanted: &str) -> mlua::Error {
         let rest = &self.text[self.at.min(self.text.len())..];
         let found = match rest.first() {
@@ -459,7 +462,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    /// Behind `\u`: four digits, or eight of a surrogate pair.
+    /// Parses what follows `\u`: four hexadecimal digits, or a surrogate pair.
     fn unicode(&mut self) -> mlua::Result<char> {
         let high = self.hex4()?;
         let code = match high {

@@ -4,30 +4,30 @@ use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
+use super::output::Output;
 use super::{number_arg, string_arg};
-use crate::{
-    args::{function, function_of_any},
-    budget::Shared,
-    convert::{numbered, ordered_len},
-    errors::error_here,
-};
+use crate::args::{function, function_of_any};
+use crate::budget::SharedState;
+use crate::convert::{integer_keys, ordered_len};
+use crate::errors::error_here;
 
 /// Deeper tables are packed as nil.
 const PACK_DEPTH_MAX: usize = 16;
 
-/// Deepest nesting of what is read.
+/// The maximum nesting depth when unpacking.
 const UNPACK_DEPTH_MAX: usize = 1000;
 
-/// Most values that one call returns.
+/// The maximum number of values that one call returns.
 const VALUES_MAX: usize = 4000;
 
 /// The table `cmsgpack`.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     table.set("_NAME", "cmsgpack")?;
     table.set("_VERSION", "lua-cmsgpack 0.4.0")?;
     let state = shared.clone();
-    table.set("pack", function_of_any(lua, move |lua, args: MultiValue| pack(lua, &args, &state))?)?;
+    table
+        .set("pack", function_of_any(lua, move |lua, args: MultiValue| pack(lua, &args, &state, memory))?)?;
     let state = shared.clone();
     table.set(
         "unpack",
@@ -77,19 +77,19 @@ fn data_and_offset(
     Ok((data, offset as usize))
 }
 
-fn pack(lua: &Lua, args: &MultiValue, shared: &Shared) -> mlua::Result<mlua::String> {
+fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState, memory: usize) -> mlua::Result<mlua::String> {
     if args.is_empty() {
         return Err(error_here(lua, "bad argument #0 to 'pack' (MessagePack pack needs input.)"));
     }
-    let mut out = Vec::new();
+    let mut out = Output::new(memory);
     for value in args {
         put(lua, &mut out, value, 0, shared)?;
     }
     shared.charge(out.len() as u64 / 4)?;
-    lua.create_string(&out)
+    out.to_lua(lua)
 }
 
-fn put(lua: &Lua, out: &mut Vec<u8>, value: &Value, depth: usize, shared: &Shared) -> mlua::Result<()> {
+fn put(lua: &Lua, out: &mut Output, value: &Value, depth: usize, shared: &SharedState) -> mlua::Result<()> {
     match value {
         Value::Boolean(false) => out.push(0xc2),
         Value::Boolean(true) => out.push(0xc3),
@@ -105,21 +105,25 @@ fn put(lua: &Lua, out: &mut Vec<u8>, value: &Value, depth: usize, shared: &Share
         }
         _ => out.push(0xc0),
     }
+    // The final charge would fail too.
+    if out.len() as u64 / 4 > shared.remaining() {
+        shared.charge(out.len() as u64 / 4)?;
+    }
     Ok(())
 }
 
 /// The length of a table whose keys are 1, 2, 3 and so on.
 fn sequence_len(table: &Table) -> mlua::Result<Option<usize>> {
-    Ok(numbered(table)?.and_then(|(last, count)| (last == count as f64).then_some(count)))
+    Ok(integer_keys(table)?.and_then(|(last, count)| (last == count as f64).then_some(count)))
 }
 
 fn put_sequence(
     lua: &Lua,
-    out: &mut Vec<u8>,
+    out: &mut Output,
     table: &Table,
     len: usize,
     depth: usize,
-    shared: &Shared,
+    shared: &SharedState,
 ) -> mlua::Result<()> {
     put_head(out, len, 0x90, 15, [0xdc, 0xdd]);
     for i in 1..=len {
@@ -128,7 +132,13 @@ fn put_sequence(
     Ok(())
 }
 
-fn put_map(lua: &Lua, out: &mut Vec<u8>, table: &Table, depth: usize, shared: &Shared) -> mlua::Result<()> {
+fn put_map(
+    lua: &Lua,
+    out: &mut Output,
+    table: &Table,
+    depth: usize,
+    shared: &SharedState,
+) -> mlua::Result<()> {
     let len = ordered_len(table)?;
     shared.charge(len as u64)?;
     put_head(out, len, 0x80, 15, [0xde, 0xdf]);
@@ -138,8 +148,8 @@ fn put_map(lua: &Lua, out: &mut Vec<u8>, table: &Table, depth: usize, shared: &S
     })
 }
 
-/// A short length within its first byte, or one of 16 or 32 bits.
-fn put_head(out: &mut Vec<u8>, len: usize, short: u8, short_max: usize, long: [u8; 2]) {
+/// Writes a type and a length. A short length is part of the first byte, and a longer one follows in 16 or 32 bits.
+fn put_head(out: &mut Output, len: usize, short: u8, short_max: usize, long: [u8; 2]) {
     if len <= short_max {
         out.push(short | len as u8);
     } else if let Ok(len) = u16::try_from(len) {
@@ -151,15 +161,15 @@ fn put_head(out: &mut Vec<u8>, len: usize, short: u8, short_max: usize, long: [u
     }
 }
 
-fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+fn put_string(out: &mut Output, bytes: &[u8]) {
     match u8::try_from(bytes.len()) {
         Ok(len @ 32..) => out.extend([0xd9, len]),
         _ => put_head(out, bytes.len(), 0xa0, 31, [0xda, 0xdb]),
     }
-    out.extend_from_slice(bytes);
+    out.extend(bytes);
 }
 
-fn put_number(out: &mut Vec<u8>, x: f64) {
+fn put_number(out: &mut Output, x: f64) {
     if x.trunc() == x && (-9.2e18..9.2e18).contains(&x) {
         return put_int(out, x as i64);
     }
@@ -172,7 +182,7 @@ fn put_number(out: &mut Vec<u8>, x: f64) {
     }
 }
 
-fn put_int(out: &mut Vec<u8>, n: i64) {
+fn put_int(out: &mut Output, n: i64) {
     match n {
         0..=0x7f => out.push(n as u8),
         -32..=-1 => out.push(n as u8),
@@ -205,13 +215,13 @@ fn put_int(out: &mut Vec<u8>, n: i64) {
     }
 }
 
-/// At most `limit` values, and in front of them where the next one begins; -1 at the end.
+/// Unpacks at most `limit` values. They are preceded by the offset of the next value, or by -1 at the end of the data.
 fn unpack_some(
     lua: &Lua,
     data: &[u8],
     offset: usize,
     limit: usize,
-    shared: &Shared,
+    shared: &SharedState,
 ) -> mlua::Result<MultiValue> {
     let (mut values, end) = unpack(lua, data, offset, limit, shared)?;
     values.push_front(Value::Number(if end == data.len() { -1.0 } else { end as f64 }));
@@ -223,7 +233,7 @@ fn unpack(
     data: &[u8],
     offset: usize,
     limit: usize,
-    shared: &Shared,
+    shared: &SharedState,
 ) -> mlua::Result<(MultiValue, usize)> {
     shared.charge((data.len() - offset) as u64 / 4)?;
     let mut reader = Reader { lua, data, at: offset, shared };
@@ -241,7 +251,7 @@ struct Reader<'a> {
     lua: &'a Lua,
     data: &'a [u8],
     at: usize,
-    shared: &'a Shared,
+    shared: &'a SharedState,
 }
 
 impl<'a> Reader<'a> {
@@ -252,7 +262,7 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// An unsigned number of so many bytes.
+    /// Reads a big-endian unsigned integer of `bytes` bytes.
     fn number(&mut self, bytes: usize) -> mlua::Result<u64> {
         Ok(self.take(bytes)?.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)))
     }

@@ -1,29 +1,29 @@
-//! Lua's patterns (Reference Manual 5.1, 5.4.1), counting the steps of a match: one that goes back and forth without an end
-//! ends with the budget of its script (R13).
+//! Lua patterns (Reference Manual 5.1, section 5.4.1). The matcher counts its steps, so runaway backtracking ends when the script's budget
+//! is exhausted (R13).
 
 use std::ops::Range;
 
-/// Most captures in a pattern.
+/// The maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
 
-/// Deepest nesting of a match; a longer pattern is refused.
+/// The maximum recursion depth of a match. A pattern that needs more is rejected.
 const DEPTH_MAX: usize = 200;
 
-/// Why a match came to no result.
+/// The reason why a match was aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// The pattern makes no sense.
+    /// The pattern is invalid.
     Malformed(&'static str),
-    /// It would take too long.
+    /// The match ran out of steps.
     TooLong,
 }
 
 /// A part of the subject that a pattern has captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Capture {
-    /// The bytes there.
+    /// A byte range.
     Bytes(Range<usize>),
-    /// The place itself: `()`.
+    /// A position capture: `()`.
     Position(usize),
 }
 
@@ -52,23 +52,23 @@ pub(super) struct Matcher<'a> {
 type Matched = Result<Option<usize>, Failure>;
 
 impl<'a> Matcher<'a> {
-    /// `steps`: how many it may take.
+    /// Creates a matcher that may take at most `steps` steps.
     pub(super) fn new(subject: &'a [u8], pattern: &'a [u8], steps: u64) -> Self {
         Self { subject, pattern, captures: Vec::new(), steps_left: steps, depth: 0 }
     }
 
-    /// How many steps are left.
+    /// The number of steps that remain.
     pub(super) fn steps_left(&self) -> u64 {
         self.steps_left
     }
 
-    /// Where a match ends that begins at `start`. Captures are those of this match.
+    /// Tries a match at `start` and returns its end. Resets the captures.
     pub(super) fn match_at(&mut self, start: usize) -> Matched {
         self.captures.clear();
         self.do_match(start, 0)
     }
 
-    /// What was captured; the whole match if the pattern captures nothing.
+    /// The captures of the last match, or the whole match if the pattern has none.
     pub(super) fn captures(&self, whole: Range<usize>) -> Result<Vec<Capture>, Failure> {
         if self.captures.is_empty() {
             return Ok(vec![Capture::Bytes(whole)]);
@@ -165,7 +165,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Where the class that begins at `p` ends.
+    /// The end of the character class that starts at `p`.
     fn class_end(&self, mut p: usize) -> Result<usize, Failure> {
         let code = self.pattern[p];
         p += 1;
@@ -320,7 +320,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Whether a byte belongs to a class such as `%a`; another character stands for itself.
+/// Whether a byte belongs to a class such as `%a`. Any other escaped character matches itself.
 fn in_class(byte: u8, class: u8) -> bool {
     let is = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn malformed_patterns_are_rejected() {
         for pattern in ["%", "[a", "[^", "(", "(()", ")", "%1", "%b", "%bx", "%f", "(a*(", "[%", "[%]", "%0"]
         {
             let mut matcher = Matcher::new(b"aaaa", pattern.as_bytes(), 1000);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_without_end_ends_with_its_steps() {
+    fn runaway_backtracking_hits_the_step_limit() {
         let subject = "a".repeat(40);
         let pattern = format!("{}b", "a*".repeat(30));
         let mut matcher = Matcher::new(subject.as_bytes(), pattern.as_bytes(), 1_000_000);

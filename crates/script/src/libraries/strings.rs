@@ -1,21 +1,22 @@
 //! `string.find`, `match`, `gmatch` and `gsub`.
 
-use std::{cell::Cell, rc::Rc};
+use std::cell::Cell;
+use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{
-    number_arg,
-    pattern::{Capture, Failure, Matcher},
-    string_arg, type_name,
-};
-use crate::{args::function, budget::Shared, errors::error_here};
+use super::output::Output;
+use super::pattern::{Capture, Failure, Matcher};
+use super::{number_arg, string_arg, type_name};
+use crate::args::function;
+use crate::budget::SharedState;
+use crate::errors::error_here;
 
-/// Longest result of `gsub`.
+/// The maximum length of a `gsub` result.
 const RESULT_BYTES_MAX: usize = 512 << 20;
 
-/// The functions by their names.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+/// Creates a table of the functions by name.
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let state = shared.clone();
     table.set("find", function(lua, move |lua, args: MultiValue| find(lua, &args, true, &state))?)?;
@@ -26,26 +27,26 @@ pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
     table.set("gfind", gmatch.clone())?;
     table.set("gmatch", gmatch)?;
     let state = shared.clone();
-    table.set("gsub", function(lua, move |lua, args: MultiValue| gsub(lua, args, &state))?)?;
+    table.set("gsub", function(lua, move |lua, args: MultiValue| gsub(lua, args, &state, memory))?)?;
     Ok(table)
 }
 
-/// Lets a pattern spend what is left of the budget.
+/// Runs a matcher with the remaining budget, and charges the steps that it used.
 fn matching<'a, R>(
     lua: &Lua,
-    shared: &Shared,
+    shared: &SharedState,
     subject: &'a [u8],
     pattern: &'a [u8],
     run: impl FnOnce(&mut Matcher<'a>) -> Result<R, Failure>,
 ) -> mlua::Result<R> {
-    let steps = shared.left();
+    let steps = shared.remaining();
     let mut matcher = Matcher::new(subject, pattern, steps);
     let result = run(&mut matcher);
     shared.charge(steps - matcher.steps_left())?;
     match result {
         Ok(result) => Ok(result),
         Err(Failure::Malformed(text)) => Err(error_here(lua, text)),
-        Err(Failure::TooLong) => Err(shared.charge(u64::MAX / 2).expect_err("nothing is left")),
+        Err(Failure::TooLong) => Err(shared.charge(u64::MAX / 2).expect_err("the budget is exhausted")),
     }
 }
 
@@ -56,13 +57,13 @@ fn value_of(lua: &Lua, subject: &[u8], capture: &Capture) -> mlua::Result<Value>
     })
 }
 
-/// A position as Lua counts, from 1 or from the end.
+/// Converts a Lua position (1-based, or negative from the end) to an offset.
 fn start_of(position: f64, len: usize) -> usize {
     let start = if position < 0.0 { position + len as f64 } else { position - 1.0 };
     start.max(0.0).min(len as f64) as usize
 }
 
-fn find(lua: &Lua, args: &MultiValue, positions: bool, shared: &Shared) -> mlua::Result<MultiValue> {
+fn find(lua: &Lua, args: &MultiValue, positions: bool, shared: &SharedState) -> mlua::Result<MultiValue> {
     let name = if positions { "find" } else { "match" };
     let subject = string_arg(lua, args.front(), 1, name)?;
     let pattern = string_arg(lua, args.get(1), 2, name)?;
@@ -125,7 +126,7 @@ fn unanchored(pattern: &[u8]) -> (bool, &[u8]) {
     }
 }
 
-fn gmatch(lua: &Lua, args: &MultiValue, shared: &Rc<Shared>) -> mlua::Result<Value> {
+fn gmatch(lua: &Lua, args: &MultiValue, shared: &Rc<SharedState>) -> mlua::Result<Value> {
     let subject = string_arg(lua, args.front(), 1, "gmatch")?;
     let pattern = string_arg(lua, args.get(1), 2, "gmatch")?;
     let (shared, next) = (shared.clone(), Cell::new(0));
@@ -150,7 +151,12 @@ fn gmatch(lua: &Lua, args: &MultiValue, shared: &Rc<Shared>) -> mlua::Result<Val
     Ok(Value::Function(step))
 }
 
-fn gsub(lua: &Lua, args: MultiValue, shared: &Shared) -> mlua::Result<(mlua::String, f64)> {
+fn gsub(
+    lua: &Lua,
+    args: MultiValue,
+    shared: &SharedState,
+    memory: usize,
+) -> mlua::Result<(mlua::String, f64)> {
     let subject = string_arg(lua, args.front(), 1, "gsub")?;
     let pattern = string_arg(lua, args.get(1), 2, "gsub")?;
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
@@ -170,7 +176,7 @@ fn gsub(lua: &Lua, args: MultiValue, shared: &Shared) -> mlua::Result<(mlua::Str
     drop(args);
     let Some(_level) = shared.nest() else { return Err(error_here(lua, "C stack overflow")) };
     let (anchored, pattern) = unanchored(&pattern);
-    let (mut out, mut s, mut count) = (Vec::new(), 0, 0.0);
+    let (mut out, mut s, mut count) = (Output::new(memory), 0, 0.0);
     while count < max {
         let found = matching(lua, shared, &subject, pattern, |matcher| match matcher.match_at(s)? {
             Some(end) => Ok(Some((end, matcher.captures(s..end)?))),
@@ -183,12 +189,12 @@ fn gsub(lua: &Lua, args: MultiValue, shared: &Shared) -> mlua::Result<(mlua::Str
                 if end > s {
                     s = end;
                 } else {
-                    out.extend(subject.get(s));
+                    out.extend(subject.get(s..=s).unwrap_or_default());
                     s += 1;
                 }
             }
             None => {
-                out.extend(subject.get(s));
+                out.extend(subject.get(s..=s).unwrap_or_default());
                 s += 1;
             }
         }
@@ -199,15 +205,15 @@ fn gsub(lua: &Lua, args: MultiValue, shared: &Shared) -> mlua::Result<(mlua::Str
             return Err(error_here(lua, "resulting string too large"));
         }
     }
-    out.extend_from_slice(subject.get(s..).unwrap_or_default());
+    out.extend(subject.get(s..).unwrap_or_default());
     shared.charge(out.len() as u64 / 8)?;
-    Ok((lua.create_string(&out)?, count))
+    Ok((out.to_lua(lua)?, count))
 }
 
-/// Appends what takes the place of a match.
+/// Appends the replacement for a match.
 fn replace(
     lua: &Lua,
-    out: &mut Vec<u8>,
+    out: &mut Output,
     subject: &[u8],
     whole: std::ops::Range<usize>,
     captures: &[Capture],
@@ -223,13 +229,13 @@ fn replace(
                 .collect::<mlua::Result<_>>()?;
             function.call::<Value>(args)?
         }
-        _ => unreachable!("judged before"),
+        _ => unreachable!("the type was checked by gsub"),
     };
     match value {
-        Value::Nil | Value::Boolean(false) => out.extend_from_slice(&subject[whole]),
+        Value::Nil | Value::Boolean(false) => out.extend(&subject[whole]),
         Value::String(_) | Value::Integer(_) | Value::Number(_) => {
-            let text = lua.coerce_string(value)?.expect("a number is a text, too");
-            out.extend_from_slice(&text.as_bytes());
+            let text = lua.coerce_string(value)?.expect("a number converts to a string");
+            out.extend(&*text.as_bytes());
         }
         other => {
             return Err(error_here(lua, &format!("invalid replacement value (a {})", type_name(&other))));
@@ -238,10 +244,10 @@ fn replace(
     Ok(())
 }
 
-/// Appends a text in which `%1` is the first capture and `%0` the whole match.
+/// Appends a replacement string, expanding `%1` to `%9` to the captures and `%0` to the whole match.
 fn expand(
     lua: &Lua,
-    out: &mut Vec<u8>,
+    out: &mut Output,
     subject: &[u8],
     whole: std::ops::Range<usize>,
     captures: &[Capture],
@@ -254,17 +260,17 @@ fn expand(
             continue;
         }
         match bytes.next() {
-            Some(b'0') => out.extend_from_slice(&subject[whole.clone()]),
+            Some(b'0') => out.extend(&subject[whole.clone()]),
             Some(digit @ b'1'..=b'9') => {
                 let capture = captures.get(usize::from(digit - b'1'));
                 let capture = capture.ok_or_else(|| error_here(lua, "invalid capture index"))?;
                 match capture {
-                    Capture::Bytes(range) => out.extend_from_slice(&subject[range.clone()]),
-                    Capture::Position(at) => out.extend_from_slice((at + 1).to_string().as_bytes()),
+                    Capture::Bytes(range) => out.extend(&subject[range.clone()]),
+                    Capture::Position(at) => out.extend((at + 1).to_string().as_bytes()),
                 }
             }
             Some(other) => out.push(*other),
-            // As Lua 5.1, which finds the zero byte behind the text.
+            // As in Lua 5.1, which reads the NUL terminator of the string.
             None => out.push(0),
         }
     }

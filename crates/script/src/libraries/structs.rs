@@ -1,26 +1,26 @@
-//! `struct`: numbers and strings as bytes, by formats as in the library of that name.
+//! `struct`: packs numbers and strings into bytes, with the format strings of the Lua library of that name.
 
 use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::{number_arg, string_arg};
-use crate::{args::function, budget::Shared, errors::error_here};
+use crate::{args::function, budget::SharedState, errors::error_here};
 
-/// Largest size of an integer.
+/// The maximum size of an integer, in bytes.
 const INT_BYTES_MAX: usize = 32;
 
-/// The alignment of `!`.
+/// The default alignment of `!`.
 const NATIVE_ALIGN: usize = 8;
 
-/// Longest result of `pack`.
+/// The maximum length of a `pack` result.
 const PACKED_BYTES_MAX: usize = 512 << 20;
 
-/// Most values that one call returns.
+/// The maximum number of values that one call returns.
 const VALUES_MAX: usize = 4000;
 
 /// The table `struct`.
-pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let state = shared.clone();
     table.set("pack", function(lua, move |lua, args: MultiValue| pack(lua, &args, &state))?)?;
@@ -30,7 +30,7 @@ pub(super) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// One thing that a format asks for.
+/// One item of a format string.
 enum Item {
     Int {
         bytes: usize,
@@ -38,20 +38,20 @@ enum Item {
     },
     Float,
     Double,
-    /// Up to a zero byte.
+    /// A NUL-terminated string.
     Zero,
-    /// So many bytes; 0: as many as the number before says, or the whole string.
+    /// A string of this length. With 0, `pack` writes the whole string, and `unpack` takes the length from the previous value.
     Chars(usize),
     Padding,
 }
 
-/// Reads a format, item by item.
+/// A parser for a format string.
 struct Format<'a> {
     lua: &'a Lua,
     rest: &'a [u8],
     little: bool,
     align_max: usize,
-    /// Whom an error names.
+    /// The function name for error messages.
     function: &'static str,
 }
 
@@ -72,7 +72,7 @@ impl<'a> Format<'a> {
         number.ok_or_else(|| error_here(self.lua, "integral size overflow"))
     }
 
-    /// The next item, and how many bytes of padding stand before it at `at`.
+    /// The next item, and the number of padding bytes that align it at offset `at`.
     fn next(&mut self, at: usize) -> mlua::Result<Option<(Item, usize)>> {
         while let Some((&code, rest)) = self.rest.split_first() {
             self.rest = rest;
@@ -128,7 +128,7 @@ impl<'a> Format<'a> {
     }
 }
 
-fn pack(lua: &Lua, args: &MultiValue, shared: &Shared) -> mlua::Result<mlua::String> {
+fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua::String> {
     let text = string_arg(lua, args.front(), 1, "pack")?;
     let text = text.as_bytes();
     let mut format = Format::new(lua, &text, "pack");
@@ -174,7 +174,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &Shared) -> mlua::Result<mlua::Str
     lua.create_string(&out)
 }
 
-/// As a cast of C makes an integer of a number, for numbers of either sign.
+/// Converts a number like a C cast, covering both the signed and the unsigned 64-bit range.
 fn int_of(x: f64) -> i64 {
     if x >= 9_223_372_036_854_775_808.0 { x as u64 as i64 } else { x as i64 }
 }
@@ -190,7 +190,7 @@ fn put_int(out: &mut Vec<u8>, n: i64, bytes: usize, little: bool) {
     }
 }
 
-fn unpack(lua: &Lua, mut args: MultiValue, shared: &Shared) -> mlua::Result<MultiValue> {
+fn unpack(lua: &Lua, mut args: MultiValue, shared: &SharedState) -> mlua::Result<MultiValue> {
     let text = string_arg(lua, args.front(), 1, "unpack")?;
     let data = string_arg(lua, args.get(1), 2, "unpack")?;
     let (text, data) = (text.as_bytes(), data.as_bytes());

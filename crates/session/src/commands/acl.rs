@@ -1,21 +1,22 @@
-//! What of ACL concerns this connection or this node, and passwords on their way into the log.
+//! The ACL subcommands that concern only this connection or node, and the hashing of passwords before they reach the log.
 
 use std::fmt::Write;
 use std::sync::Arc;
 
-use quorate_cluster::config::hash_of;
+use quorate_cluster::config::password_hash;
 use quorate_keyspace::acl::{Acl, Name};
-use quorate_keyspace::command::admission::behind_once;
+use quorate_keyspace::command::admission::once_inner;
 use quorate_keyspace::command::{Command, resolve};
 use quorate_keyspace::{CommandError, Reply};
 
-use super::{Answer, Cx, text};
-use crate::stats::shown;
+use super::{CommandResult, Cx};
+use crate::connection::describe::text;
+use crate::stats::redacted_args;
 
-/// How long the rules of a user may be. More of them are refused before they get anywhere.
+/// The maximum size of an ACL SETUSER command. A larger one is refused before it reaches the log.
 const RULES_BYTES_MAX: usize = 1 << 20;
 
-/// Where the rules begin in a line of ACL SETUSER.
+/// The index of the first rule among the arguments of ACL SETUSER.
 const RULES_AT: usize = 3;
 
 const TOO_LONG: CommandError = CommandError::fixed("ERR the rules of a user may have at most 1 MiB");
@@ -30,8 +31,9 @@ const GENPASS_BITS: i64 = 256;
 const GENPASS_BITS_MAX: i64 = 4096;
 const LOG_DEFAULT: i64 = 10;
 
-/// A command line with hashes in place of its passwords, if it has rules with any: no password gets into the log of the
-/// cluster, nor into what a node notes of commands. Rules that can never be right go no further either.
+/// Replaces the passwords in a command with hashes, so that none reaches the Raft log, SLOWLOG or MONITOR. `None` if there are none.
+///
+/// Also rejects ACL rules that can never be valid.
 pub(crate) fn without_passwords(
     command: &Command,
     args: &[&[u8]],
@@ -40,15 +42,15 @@ pub(crate) fn without_passwords(
     match command.name {
         "acl|setuser" => {}
         "once" => {
-            let Some((line, Ok(inner))) = behind_once(args).map(|line| (line, resolve(line))) else {
+            let Some((line, Ok(inner))) = once_inner(args).map(|line| (line, resolve(line))) else {
                 return Ok(None);
             };
             let head = args[..args.len() - line.len()].iter().map(|word| word.to_vec());
             return Ok(without_passwords(inner, line, users)?.map(|line| head.chain(line).collect()));
         }
         "acl|dryrun" | "command|getkeys" | "command|getkeysandflags" => {
-            // What it says does not depend on them.
-            let shown = shown(command, args);
+            // The reply does not depend on the passwords.
+            let shown = redacted_args(command, args);
             return Ok((shown != args).then(|| shown.iter().map(|arg| arg.to_vec()).collect()));
         }
         _ => return Ok(None),
@@ -62,37 +64,37 @@ pub(crate) fn without_passwords(
         Some(args) => args[RULES_AT..].iter().map(Vec::as_slice).collect(),
         None => args[RULES_AT..].to_vec(),
     };
-    let tried = users().user_by(args[2], &rules, false);
+    let tried = users().build_user(args[2], &rules, false);
     tried.map(drop).or_else(|error| match error.depends_on_user() {
-        // The rules behind the one that failed were not parsed.
+        // The rules after the one that failed were not parsed.
         true if !rules.iter().any(|rule| has_stray_password(rule)) => Ok(()),
         _ => Err(error.error().clone()),
     })?;
     Ok(hashed)
 }
 
-/// Whether several rules were sent as one word, with a password among them.
+/// Whether several rules were sent as one argument, with a password among them.
 fn has_stray_password(rule: &[u8]) -> bool {
     rule.windows(2).any(|pair| matches!(pair, [b' ' | b'\t' | b'(' | b',', b'>' | b'<']))
 }
 
 fn hashed(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let rule = |(i, rule): (usize, &&[u8])| match rule {
-        [b'>', password @ ..] if i >= RULES_AT => format!("#{}", hash_of(password)).into_bytes(),
-        [b'<', password @ ..] if i >= RULES_AT => format!("!{}", hash_of(password)).into_bytes(),
+        [b'>', password @ ..] if i >= RULES_AT => format!("#{}", password_hash(password)).into_bytes(),
+        [b'<', password @ ..] if i >= RULES_AT => format!("!{}", password_hash(password)).into_bytes(),
         rule => rule.to_vec(),
     };
     args.iter().enumerate().map(rule).collect()
 }
 
-pub(super) fn whoami(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn whoami(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let name = Name::clone(&cx.connection.user_name.borrow());
     reply.bulk(&name);
     Ok(())
 }
 
-/// `ACL GENPASS [bits]`: four bits for each letter.
-pub(super) fn genpass(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `ACL GENPASS [bits]`: one hexadecimal digit per 4 bits.
+pub(super) fn genpass(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let bits = match args {
         [_, _] => GENPASS_BITS,
         [_, _, bits] => quorate_resp::parse_integer(bits).ok_or(CommandError::NOT_AN_INTEGER)?,
@@ -109,20 +111,20 @@ pub(super) fn genpass(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
 }
 
 /// `ACL LOG [count | RESET]`
-pub(super) fn log(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
-    let refusals = &cx.node.access.refusals;
+pub(super) fn log(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    let acl_log = &cx.node.access.acl_log;
     let count = match args {
         [_, _] => LOG_DEFAULT,
         [_, _, word] if word.eq_ignore_ascii_case(b"reset") => {
-            refusals.clear();
+            acl_log.clear();
             reply.ok();
             return Ok(());
         }
         [_, _, count] => quorate_resp::parse_integer(count).ok_or(CommandError::NOT_AN_INTEGER)?,
         _ => return Err(CommandError::wrong_arity("acl|log")),
     };
-    let entries = refusals.newest(usize::try_from(count).unwrap_or(0));
-    let now_ms = refusals.now_ms();
+    let entries = acl_log.newest(usize::try_from(count).unwrap_or(0));
+    let now_ms = acl_log.now_ms();
     reply.array(entries.len());
     for entry in entries {
         let refusal = &entry.refusal;
@@ -154,11 +156,11 @@ pub(super) fn log(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
 }
 
 /// `ACL SAVE` and `ACL LOAD`.
-pub(super) fn no_file() -> Answer {
+pub(super) fn no_file() -> CommandResult {
     Err(NO_FILE)
 }
 
-/// The error for a name that no user has.
+/// The error for an unknown user.
 pub(super) fn no_such_user(name: &[u8]) -> CommandError {
     CommandError::new(format!("ERR No such user '{}'", text(name)))
 }
@@ -169,51 +171,58 @@ mod tests {
 
     use super::*;
 
-    /// What goes on of a command line.
-    fn goes_on(line: &str) -> Result<String, String> {
+    /// The command as it is forwarded.
+    fn forwarded(line: &str) -> Result<String, String> {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let command = resolve(&args).map_err(|error| error.text().to_owned())?;
         let changed = without_passwords(command, &args, Arc::default).map_err(|e| e.text().to_owned())?;
         let args = changed.unwrap_or_else(|| args.iter().map(|arg| arg.to_vec()).collect());
-        Ok(String::from_utf8(args.join(&b' ')).expect("it is text"))
+        Ok(String::from_utf8(args.join(&b' ')).expect("the command is UTF-8"))
     }
 
     const HASH: &str = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 
     #[test]
-    fn passwords_go_on_as_hashes() {
-        assert_eq!(goes_on("ACL SETUSER u >test on"), Ok(format!("ACL SETUSER u #{HASH} on")));
+    fn passwords_are_forwarded_as_hashes() {
+        assert_eq!(forwarded("ACL SETUSER u >test on"), Ok(format!("ACL SETUSER u #{HASH} on")));
         assert_eq!(
-            goes_on("acl setuser u <test"),
+            forwarded("acl setuser u <test"),
             Ok(format!("acl setuser u !{HASH}")),
-            "judged where it is applied"
+            "checked at apply"
         );
-        assert_eq!(goes_on("ACL SETUSER >u on"), Ok("ACL SETUSER >u on".to_owned()), "that is a name");
+        assert_eq!(
+            forwarded("ACL SETUSER >u on"),
+            Ok("ACL SETUSER >u on".to_owned()),
+            "the argument is a user name"
+        );
         let line = "ACL DRYRUN default ACL SETUSER u";
         assert_eq!(
-            goes_on(&format!("{line} >test")),
+            forwarded(&format!("{line} >test")),
             Ok("ACL DRYRUN default ACL SETUSER (redacted) (redacted)".to_owned())
         );
         assert_eq!(
-            goes_on("ACL DRYRUN default AUTH u test"),
+            forwarded("ACL DRYRUN default AUTH u test"),
             Ok("ACL DRYRUN default AUTH (redacted) (redacted)".to_owned())
         );
-        assert_eq!(goes_on("ACL DRYRUN default GET >test"), Ok("ACL DRYRUN default GET >test".to_owned()));
-        assert_eq!(goes_on("SET >a >b"), Ok("SET >a >b".to_owned()));
+        assert_eq!(forwarded("ACL DRYRUN default GET >test"), Ok("ACL DRYRUN default GET >test".to_owned()));
+        assert_eq!(forwarded("SET >a >b"), Ok("SET >a >b".to_owned()));
     }
 
     #[test]
-    fn what_can_never_be_right_goes_nowhere() {
+    fn invalid_rules_are_not_forwarded() {
         for line in [
             "ACL SETUSER u test",
             "ACL SETUSER u (+get >test)",
             "ACL SETUSER u (+get ~x",
             "ACL SETUSER u +nope",
         ] {
-            assert!(goes_on(line).is_err(), "{line}");
+            assert!(forwarded(line).is_err(), "{line}");
         }
         let long = format!("ACL SETUSER u >{}", "x".repeat(RULES_BYTES_MAX));
-        assert_eq!(goes_on(&long), Err(TOO_LONG.text().to_owned()));
-        assert!(goes_on("ACL SETUSER default ~x").is_ok(), "it depends on the user at the time");
+        assert_eq!(forwarded(&long), Err(TOO_LONG.text().to_owned()));
+        assert!(
+            forwarded("ACL SETUSER default ~x").is_ok(),
+            "its validity depends on the user's state at apply"
+        );
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::{Acl, User};
 use quorate_keyspace::{CommandError, Reply};
-use quorate_planted::{Bug, is_planted};
 use quorate_resp::Protocol;
 use sha2::{Digest, Sha256};
 
-use super::{Answer, Cx, check_name};
-use crate::access::Context;
+use super::{CommandResult, Cx, check_name};
+use crate::acl::Context;
 use crate::connection::{Connection, ReplyMode};
 use crate::dispatch::{LOADING, State};
 use crate::node::Node;
@@ -21,11 +21,11 @@ const NO_PASSWORD: CommandError = CommandError::fixed(
      configuration is correct?",
 );
 
-pub(super) fn auth(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn auth(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (user, password) = match args {
         [_, password] => {
             if known_users(cx)?.default_user().takes_any_password() {
-                // Users that are only remembered may lack the latest password.
+                // The cached users may lack the latest password.
                 return Err(if cx.node.is_ready() { NO_PASSWORD } else { LOADING });
             }
             (&b"default"[..], *password)
@@ -38,13 +38,13 @@ pub(super) fn auth(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer
     Ok(())
 }
 
-/// `word` is the command as it was sent.
-fn authenticate(cx: &Cx<'_>, word: &[u8], name: &[u8], password: &[u8]) -> Answer {
+/// `word` is the command name as the client sent it.
+fn authenticate(cx: &Cx<'_>, word: &[u8], name: &[u8], password: &[u8]) -> CommandResult {
     let users = known_users(cx)?;
-    // It takes as long if there is no such user.
+    // Hash first, so that an unknown user takes just as long.
     let hash = Sha256::digest(password).into();
     let c = cx.connection;
-    match who_is(&users, name, &hash) {
+    match verify_credentials(&users, name, &hash) {
         Some(user) => {
             c.log_in(user.number(), user.name());
             if !cx.node.is_ready() {
@@ -54,7 +54,7 @@ fn authenticate(cx: &Cx<'_>, word: &[u8], name: &[u8], password: &[u8]) -> Answe
         }
         None => {
             let context = if c.queued.get().is_some() { Context::Multi } else { Context::TopLevel };
-            c.refused("auth", context, name, word);
+            c.log_denial("auth", context, name, word);
             Err(WRONG_PASSWORD)
         }
     }
@@ -64,15 +64,15 @@ fn known_users(cx: &Cx<'_>) -> Result<Arc<Acl>, CommandError> {
     cx.node.known_users().ok_or(LOADING)
 }
 
-/// The user who may log in with this.
-fn who_is<'a>(users: &'a Acl, name: &[u8], hash: &[u8; 32]) -> Option<&'a Arc<User>> {
-    let is_enabled = |user: &User| user.is_enabled() || is_planted(Bug::DisabledUserLetIn);
+/// The user that these credentials authenticate, if any.
+fn verify_credentials<'a>(users: &'a Acl, name: &[u8], hash: &[u8; 32]) -> Option<&'a Arc<User>> {
+    let is_enabled = |user: &User| user.is_enabled() || is_injected(Bug::DisabledUserAuthenticates);
     let fits = |user: &&Arc<User>| is_enabled(user) && (user.has_password(hash) || user.takes_any_password());
     users.get(name).filter(fits)
 }
 
-/// A client whose certificate has the name of a user is that user (`tls-auth-clients-user`). Whoever comes before the node knows the users has
-/// to log in as without one.
+/// Authenticates a client as the user that its certificate names (`tls-auth-clients-user`). A client that connects before the node has
+/// caught up must use AUTH instead.
 pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: &str) {
     if !node.is_ready() {
         return;
@@ -82,20 +82,20 @@ pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: 
     }
 }
 
-/// The node has caught up: looks again at the clients that logged in before. Whom nobody knows by now is out, as are all whose user
-/// is gone.
-pub(crate) fn log_in_again(node: &Node) {
+/// Revalidates the clients that authenticated against the cached users, once the node has caught up. A client whose credentials are no
+/// longer valid is disconnected.
+pub(crate) fn revalidate_logins(node: &Node) {
     let users = node.access.users();
     for connection in node.clients() {
         let Some((name, hash)) = connection.early_login.borrow().clone() else { continue };
-        match who_is(&users, &name, &hash) {
+        match verify_credentials(&users, &name, &hash) {
             Some(user) => connection.log_in(user.number(), user.name()),
             None => connection.close(),
         }
     }
 }
 
-pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let mut protocol = None;
     if let Some(version) = args.get(1) {
         protocol = Some(match quorate_resp::parse_integer(version) {
@@ -121,7 +121,7 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
                 more
             }
             _ => {
-                let option = super::text(option);
+                let option = crate::connection::describe::text(option);
                 return Err(CommandError::new(format!("ERR Syntax error in HELLO option '{option}'")));
             }
         };
@@ -129,7 +129,7 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
     if let Some((user, password)) = credentials {
         authenticate(cx, args[0], user, password)?;
     }
-    if !cx.connection.authenticated.get() && !known_users(cx)?.lets_anyone_in() {
+    if !cx.connection.authenticated.get() && !known_users(cx)?.allows_anonymous() {
         return Err(CommandError::fixed(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
              <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
@@ -143,11 +143,11 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
         cx.connection.protocol.set(protocol);
         reply.set_protocol(protocol);
     }
-    greet(cx, reply);
+    write_hello_reply(cx, reply);
     Ok(())
 }
 
-fn greet(cx: &Cx<'_>, reply: &mut Reply<'_>) {
+fn write_hello_reply(cx: &Cx<'_>, reply: &mut Reply<'_>) {
     let version = if cx.connection.protocol.get() == Protocol::Resp3 { 3 } else { 2 };
     reply.map(7);
     reply.bulk(b"server");
@@ -166,13 +166,13 @@ fn greet(cx: &Cx<'_>, reply: &mut Reply<'_>) {
     reply.array(0);
 }
 
-pub(super) fn quit(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn quit(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.ok();
     cx.connection.quit.set(true);
     Ok(())
 }
 
-/// RESET: the connection is as if it were new.
+/// RESET: restores the state of a new connection.
 pub(crate) fn reset(state: &State) {
     let c = &state.connection;
     c.protocol.set(Protocol::Resp2);
@@ -184,6 +184,6 @@ pub(crate) fn reset(state: &State) {
     c.no_touch.set(false);
     c.notices.take();
     c.name.borrow_mut().clear();
-    c.log_out(state.node.lets_anyone_in());
+    c.log_out(state.node.is_passwordless());
     c.reply(&mut |reply| reply.simple("RESET"));
 }

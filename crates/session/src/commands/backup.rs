@@ -1,4 +1,4 @@
-//! `QUORATE BACKUP`: a snapshot that `quorate backup` fetches, piece by piece.
+//! `QUORATE BACKUP`: serves the snapshots and log entries that `quorate backup` fetches.
 
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate_env::{clock, timeout};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, Keyspace};
-use quorate_planted::{Bug, is_planted};
-use quorate_replica::backup::{Backup, Pinned, TAIL_BYTES_MAX};
-use quorate_replica::{Replica, archive};
+use quorate_replica::backup::{TAIL_BYTES_MAX, log_archive};
+use quorate_replica::{Backup, PinnedSnapshot, Replica};
 
 use super::{count, save};
-use crate::call::Call;
 use crate::connection::Connection;
 use crate::node::Node;
+use crate::node::call::Call;
 
-/// For how long the node may be behind what is acknowledged.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);
-/// How often it is looked whether snapshots have begun.
-const LOOK: Duration = Duration::from_millis(2);
-/// So often a backup is begun anew because a shard was born or a snapshot replaced meanwhile, after such a pause.
+/// How long the node may take to catch up with the acknowledged writes.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the snapshots have started.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often a backup is attempted if shards are added or snapshots replaced meanwhile, and the pause between attempts.
 const TRIES: (usize, Duration) = (20, Duration::from_millis(200));
 
 /// The setting with the entry of shard 0 after which a base backup was last requested.
 const REQUESTED: &str = "backup.requested";
 
-const RESTLESS: CommandError = CommandError::fixed(
+const SHARDS_CHANGING: CommandError = CommandError::fixed(
     "TRYAGAIN the shards kept changing while their snapshots were written: there is no backup yet",
 );
 const TOO_BUSY: CommandError = CommandError::fixed(
@@ -44,11 +44,14 @@ const BEHIND: CommandError = CommandError::fixed(
 const NOT_BEGUN: CommandError =
     CommandError::fixed("ERR QUORATE BACKUP BEGIN comes first, on the same connection");
 
-/// `QUORATE BACKUP NOW` has the node that ships to `backup-to` begin a base backup.
-/// `QUORATE BACKUP BEGIN` writes a snapshot, and tells the cluster's number, the last entry in it, and how long it is.
-/// `QUORATE BACKUP READ offset` gives its next bytes; none: this is the end.
-/// `QUORATE BACKUP LOG index term [shard]` gives entries behind one with this term, if there are some yet; nil: this node's log does not go on
-/// from there. `QUORATE BACKUP CLUSTER` tells whose log it is, `QUORATE BACKUP SHARDS` how many logs there are.
+/// The subcommands of `QUORATE BACKUP`:
+///
+/// - `NOW` makes the node that ships to `backup-to` start a base backup.
+/// - `BEGIN` writes a snapshot, and returns the cluster ID, the snapshot's last entry and its size.
+/// - `READ offset` returns the next bytes of that snapshot. An empty string marks the end.
+/// - `LOG index term [shard]` returns the entries after the given one, if there are any yet. It returns nil if this node's log does not
+///   continue from there.
+/// - `CLUSTER` returns the cluster ID, and `SHARDS` the number of logs.
 pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let done = match &args[2..] {
         [word] if word.eq_ignore_ascii_case(b"now") => request_base(&node, &connection).await,
@@ -58,7 +61,7 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
             Ok(())
         }
         [word] if word.eq_ignore_ascii_case(b"shards") => {
-            connection.reply(&mut |reply| reply.count(node.logs_to_save()));
+            connection.reply(&mut |reply| reply.count(node.backup_shard_count()));
             Ok(())
         }
         [word, index, term, shard @ ..] if word.eq_ignore_ascii_case(b"log") && shard.len() <= 1 => {
@@ -93,78 +96,87 @@ impl Node {
     /// The entry of shard 0 after which `QUORATE BACKUP NOW` was last executed.
     #[must_use]
     pub fn base_backup_requested_at(&self) -> Option<u64> {
-        self.replica.with_keyspace(|k| str::from_utf8(k.directory().get(REQUESTED)?).ok()?.parse().ok())
+        self.replica.with_keyspace(|k| str::from_utf8(k.metadata().get(REQUESTED)?).ok()?.parse().ok())
     }
 
-    /// Writes a snapshot that holds everything acknowledged before, and gives it out. An error says why not.
+    /// Creates a backup that contains every write acknowledged before the call.
     pub async fn begin_backup(self: &Rc<Self>) -> Result<Backup, String> {
-        begun(self).await.map_err(|error| error.text().to_owned())
+        create_backup(self).await.map_err(|error| error.text().to_owned())
     }
 
-    /// How many shards there are, with those that this node is about to open.
+    /// The number of shards, including those that this node is about to open.
     #[must_use]
-    pub fn logs_to_save(&self) -> usize {
+    pub fn backup_shard_count(&self) -> usize {
         self.shards.all().len().max(self.replica.with_keyspace(Keyspace::shard_count))
     }
 
-    /// [`Replica::log_behind`] of a shard. One that is not open yet has nothing so far.
-    pub async fn log_to_save(&self, shard: usize, index: u64, term: u64) -> std::io::Result<Option<Vec<u8>>> {
+    /// [`Replica::log_after`] for a shard. A shard that is not open yet has no entries.
+    pub async fn backup_log_after(
+        &self,
+        shard: usize,
+        index: u64,
+        term: u64,
+    ) -> std::io::Result<Option<Vec<u8>>> {
         let Some(replica) = self.shards.opened().get(shard).cloned() else { return Ok(Some(Vec::new())) };
-        replica.log_behind(index, term).await
+        replica.log_after(index, term).await
     }
 
-    /// The number of the cluster, as names of backups have it.
+    /// The cluster ID, as it appears in the names of backups.
     #[must_use]
     pub fn cluster_number(&self) -> String {
         format!("{:016x}", self.cluster.consensus().identity().cluster())
     }
 }
 
-async fn begun(node: &Rc<Node>) -> Result<Backup, CommandError> {
+async fn create_backup(node: &Rc<Node>) -> Result<Backup, CommandError> {
     for _ in 0..TRIES.0 {
         let shards = node.shards.all().to_vec();
-        // Everything that was acknowledged before is to be in it, on whatever node.
+        // The backup must contain every write that any node has acknowledged.
         catch_up(&shards).await?;
         let backup = match &shards[..] {
             [only] => Some(Backup::of_one(snapshot(only).await?)),
-            several => of_several(several).await?,
+            several => backup_shards(several).await?,
         };
         match backup {
-            Some(backup) if node.logs_to_save() == shards.len() => return Ok(backup),
+            Some(backup) if node.backup_shard_count() == shards.len() => return Ok(backup),
             _ => clock::sleep(TRIES.1).await,
         }
     }
-    Err(RESTLESS)
+    Err(SHARDS_CHANGING)
 }
 
 async fn catch_up(shards: &[Replica]) -> Result<(), CommandError> {
-    if !is_planted(Bug::BackupFromThePast) {
-        timeout(CATCH_UP_LIMIT, join_all(shards.iter().map(Replica::catch_up))).await.map_err(|_| BEHIND)?;
+    if !is_injected(Bug::StaleBackup) {
+        timeout(CATCH_UP_TIMEOUT, join_all(shards.iter().map(Replica::catch_up)))
+            .await
+            .map_err(|_| BEHIND)?;
     }
     Ok(())
 }
 
-async fn snapshot(replica: &Replica) -> Result<Pinned, CommandError> {
+async fn snapshot(replica: &Replica) -> Result<PinnedSnapshot, CommandError> {
     save::write_one(replica).await?;
-    replica.backup().await.map_err(|e| failed(&e))
+    replica.backup().await.map_err(|e| snapshot_error(&e))
 }
 
-/// The snapshots of shards are not of one moment. But whatever one of them knows of was committed when the last one began: each comes with
-/// its log up to then, and with what those entries need. `None`: one was replaced by a later one.
-async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> {
+/// Backs up several shards, whose snapshots are taken at different instants.
+///
+/// Everything that any snapshot contains was committed when the last one started. Each snapshot therefore comes with its log up to that
+/// instant, and with the entries that those depend on. `None` if a later snapshot has replaced one of them.
+async fn backup_shards(shards: &[Replica]) -> Result<Option<Backup>, CommandError> {
     let begun = |shard: &Replica| shard.stats().snapshots + u64::from(shard.is_snapshotting());
     let indexes = || shards.iter().map(|shard| shard.with_keyspace(Keyspace::index)).collect::<Vec<_>>();
-    // One that is under way is as good as a new one, and waiting for it would make the logs of the others long.
+    // A snapshot in progress is as good as a new one, and waiting for it would lengthen the log tails of the other shards.
     let before: Vec<u64> = shards.iter().map(|shard| shard.stats().snapshots).collect();
     let (bounds, room) = (OnceCell::new(), Cell::new(TAIL_BYTES_MAX));
-    let elsewhere: Vec<bool> = shards.iter().map(Replica::is_guest).collect();
-    let has_changed = |n: usize| shards[n].is_guest() != elsewhere[n];
-    try_join_all(shards.iter().filter(|shard| shard.is_guest()).map(Replica::begin_snapshot_there))
+    let elsewhere: Vec<bool> = shards.iter().map(Replica::is_non_hosting).collect();
+    let has_changed = |n: usize| shards[n].is_non_hosting() != elsewhere[n];
+    try_join_all(shards.iter().filter(|shard| shard.is_non_hosting()).map(Replica::begin_remote_snapshot))
         .await
-        .map_err(|e| failed(&e))?;
+        .map_err(|e| snapshot_error(&e))?;
     let bounding = async {
         while (0..shards.len()).any(|n| !elsewhere[n] && !has_changed(n) && begun(&shards[n]) == before[n]) {
-            clock::sleep(LOOK).await;
+            clock::sleep(POLL_INTERVAL).await;
         }
         if elsewhere.contains(&true) {
             catch_up(shards).await?;
@@ -178,7 +190,7 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
     };
     let each = shards.iter().enumerate().map(async |(n, shard)| {
         let snapshot = if elsewhere[n] {
-            shard.backup_there().await
+            shard.remote_backup().await
         } else {
             save::write_until(shard, before[n] + 1).await?;
             shard.backup().await
@@ -186,12 +198,12 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
         if has_changed(n) {
             return Ok(None);
         }
-        let snapshot = snapshot.map_err(|e| failed(&e))?;
+        let snapshot = snapshot.map_err(|e| snapshot_error(&e))?;
         loop {
             match bounds.get() {
                 Some((latest, _)) if snapshot.index() > latest[n] => return Ok(None),
                 Some((_, ends)) => return with_tail(shard, snapshot, ends[n], &room).await,
-                None => clock::sleep(LOOK).await,
+                None => clock::sleep(POLL_INTERVAL).await,
             }
         }
     });
@@ -199,17 +211,19 @@ async fn of_several(shards: &[Replica]) -> Result<Option<Backup>, CommandError> 
     Ok(each.into_iter().collect::<Option<_>>().map(|each| Backup::of_several(each, &horizons)))
 }
 
-/// A snapshot with the entries behind it, at least up to `end`. `None`: they were given up.
+/// A snapshot with the log entries after it, at least up to `end`. `None` if log compaction has removed them.
 async fn with_tail(
     shard: &Replica,
-    snapshot: Pinned,
+    snapshot: PinnedSnapshot,
     end: u64,
     room: &Cell<usize>,
-) -> Result<Option<(Pinned, Vec<u8>)>, CommandError> {
+) -> Result<Option<(PinnedSnapshot, Vec<u8>)>, CommandError> {
     let (mut tail, mut last) = (Vec::new(), (snapshot.index(), snapshot.term()));
     while last.0 < end {
-        let entries = shard.log_behind(last.0, last.1).await.map_err(|e| unread(&e))?.unwrap_or_default();
-        let Some(reached) = archive::check(&entries).map_err(|e| unread(&e))? else { return Ok(None) };
+        let entries = shard.log_after(last.0, last.1).await.map_err(|e| log_error(&e))?.unwrap_or_default();
+        let Some(reached) = log_archive::verify_chunk(&entries).map_err(|e| log_error(&e))? else {
+            return Ok(None);
+        };
         room.set(room.get().checked_sub(entries.len()).ok_or(TOO_BUSY)?);
         tail.extend(entries);
         last = (reached.index, reached.term);
@@ -219,7 +233,7 @@ async fn with_tail(
 
 async fn begin(node: &Rc<Node>, connection: &Rc<Connection>) -> Result<(), CommandError> {
     connection.backup.take();
-    let backup = Rc::new(begun(node).await?);
+    let backup = Rc::new(create_backup(node).await?);
     connection.backup.replace(Some(backup.clone()));
     connection.reply(&mut |reply| {
         reply.map(4);
@@ -238,7 +252,7 @@ async fn begin(node: &Rc<Node>, connection: &Rc<Connection>) -> Result<(), Comma
 async fn read(connection: &Rc<Connection>, offset: &[u8]) -> Result<(), CommandError> {
     let offset = count(offset)?;
     let backup = connection.backup.borrow().clone().ok_or(NOT_BEGUN)?;
-    let bytes = backup.read(offset).await.map_err(|e| failed(&e))?;
+    let bytes = backup.read(offset).await.map_err(|e| snapshot_error(&e))?;
     connection.reply(&mut |reply| reply.bulk(&bytes));
     Ok(())
 }
@@ -252,10 +266,11 @@ async fn log(
 ) -> Result<(), CommandError> {
     let shard = match shard {
         Some(shard) => count(shard)? as usize,
-        None if node.logs_to_save() == 1 => 0,
+        None if node.backup_shard_count() == 1 => 0,
         None => return Err(WHICH_SHARD),
     };
-    let entries = node.log_to_save(shard, count(index)?, count(term)?).await.map_err(|e| unread(&e))?;
+    let entries =
+        node.backup_log_after(shard, count(index)?, count(term)?).await.map_err(|e| log_error(&e))?;
     connection.reply(&mut |reply| match &entries {
         Some(entries) => reply.bulk(entries),
         None => reply.null(),
@@ -263,10 +278,10 @@ async fn log(
     Ok(())
 }
 
-fn unread(error: &std::io::Error) -> CommandError {
+fn log_error(error: &std::io::Error) -> CommandError {
     CommandError::new(format!("ERR the log cannot be read: {error}"))
 }
 
-fn failed(error: &std::io::Error) -> CommandError {
+fn snapshot_error(error: &std::io::Error) -> CommandError {
     CommandError::new(format!("ERR the snapshot cannot be read: {error}"))
 }

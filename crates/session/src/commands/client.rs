@@ -1,33 +1,30 @@
 //! CLIENT. It covers the connections of this node (R18).
 
-use std::fmt::Write;
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_keyspace::acl::Acl;
-use quorate_keyspace::{CommandError, Release, Reply};
+use quorate_keyspace::{CommandError, Reply, UnblockReason};
 use quorate_replica::TraceParent;
-use quorate_resp::Protocol;
 
 use super::acl::no_such_user;
-use super::{Answer, Cx, check_name, count, text};
-use crate::channels::Kind;
+use super::{CommandResult, Cx, check_name, count};
+use crate::connection::describe::{describe, text};
 use crate::connection::{Connection, ReplyMode};
-use crate::tracking::Tracked;
 
-pub(super) fn id(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(crate) fn id(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.int(cx.connection.id as i64);
     Ok(())
 }
 
-pub(super) fn info(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn info(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let mut line = describe(cx.connection, args);
     line.push('\n');
     reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
 }
 
-pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let mut ids: Option<Vec<u64>> = None;
     let mut class = None;
     match &args[2..] {
@@ -44,8 +41,8 @@ pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer
         if class.is_none_or(|class| class == Class::of(&c))
             && ids.as_ref().is_none_or(|ids| ids.contains(&c.id))
         {
-            let at_hand = if Rc::ptr_eq(&c, cx.connection) { args } else { &[] };
-            lines.push_str(&describe(&c, at_hand));
+            let current = if Rc::ptr_eq(&c, cx.connection) { args } else { &[] };
+            lines.push_str(&describe(&c, current));
             lines.push('\n');
         }
     }
@@ -53,12 +50,12 @@ pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer
     Ok(())
 }
 
-/// What Redis calls the type of a client.
+/// The client type, as in `CLIENT LIST TYPE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
     Normal,
     Pubsub,
-    /// Of servers, which are no clients here.
+    /// `master` and `replica`. They match no connection here.
     Server,
 }
 
@@ -77,86 +74,14 @@ impl Class {
     }
 }
 
-/// `at_hand` is the command of that client that is being carried out: it counts as not yet read, as in Redis.
-pub(crate) fn describe(c: &Connection, at_hand: &[&[u8]]) -> String {
-    let mut s = String::new();
-    let tracked = c.tracked.borrow();
-    let tracks = |what: &dyn Fn(&Tracked) -> bool| tracked.as_deref().is_some_and(what);
-    let marks = [
-        ('O', c.monitors.get()),
-        ('P', !c.subscriptions.borrow().is_empty()),
-        ('x', c.queued.get().is_some()),
-        ('b', c.is_blocked()),
-        ('t', tracks(&|_| true)),
-        ('R', tracks(&|tracked| tracked.is_broken.get())),
-        ('B', tracks(&|tracked| tracked.options.bcast)),
-        ('r', c.readonly.get()),
-        ('U', c.tcp_addr().is_none()),
-        ('e', c.no_evict.get()),
-        ('T', c.no_touch.get()),
-    ];
-    let mut flags: String = marks.into_iter().filter(|(_, set)| *set).map(|(mark, _)| mark).collect();
-    if flags.is_empty() {
-        flags.push('N');
-    }
-    let listens = |kind| c.subscriptions.borrow().len(kind);
-    let out = c.output_bytes();
-    let args_bytes: usize = at_hand.iter().map(|arg| arg.len()).sum();
-    let input = c.buffered.get() + encoded_bytes(at_hand);
-    // Writing to a String cannot fail.
-    let _ = write!(
-        s,
-        "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} qbuf={} \
-         qbuf-free={} argv-mem={} multi-mem={} rbs={} rbp={} obl={} oll=0 omem={} tot-mem={} events=r cmd={} \
-         user={} redir={} resp={} lib-name={} lib-ver={}",
-        c.id,
-        c.addr,
-        c.local_addr,
-        text(&c.name.borrow()),
-        c.since.elapsed().as_secs(),
-        c.last_active.get().elapsed().as_secs(),
-        flags,
-        c.db.get(),
-        listens(Kind::Channel),
-        listens(Kind::Pattern),
-        listens(Kind::Shard),
-        c.queued.get().map_or(-1, |n| n as i64),
-        input,
-        c.held.input.get().saturating_sub(input),
-        args_bytes,
-        c.held.queued.get(),
-        out,
-        out,
-        out,
-        out,
-        c.memory_bytes().max(input + out),
-        c.last_command.get(),
-        text(&c.user_name.borrow()),
-        tracked.as_ref().map_or(-1, |tracked| tracked.options.redirect as i64),
-        if c.protocol.get() == Protocol::Resp3 { 3 } else { 2 },
-        text(&c.lib_name.borrow()),
-        text(&c.lib_ver.borrow()),
-    );
-    s
-}
-
-/// How long a command is on its way here.
-fn encoded_bytes(args: &[&[u8]]) -> usize {
-    let head = |number: usize| 3 + number.checked_ilog10().unwrap_or(0) as usize + 1;
-    match args {
-        [] => 0,
-        _ => head(args.len()) + args.iter().map(|arg| head(arg.len()) + arg.len() + 2).sum::<usize>(),
-    }
-}
-
-pub(super) fn setname(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn setname(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     check_name(args[2], "Client names")?;
     args[2].clone_into(&mut cx.connection.name.borrow_mut());
     reply.ok();
     Ok(())
 }
 
-pub(super) fn getname(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn getname(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let name = cx.connection.name.borrow();
     if name.is_empty() {
         reply.null()
@@ -166,7 +91,7 @@ pub(super) fn getname(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn setinfo(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn setinfo(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let option = text(args[2]).to_ascii_lowercase();
     let field = match option.as_str() {
         "lib-name" => &cx.connection.lib_name,
@@ -184,7 +109,7 @@ pub(super) fn setinfo(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
     Ok(())
 }
 
-/// `00-TRACE-PARENT-FLAGS`, as W3C Trace Context has it; nothing, or a request that is not sampled, is none.
+/// Parses a W3C Trace Context header, `00-TRACE-PARENT-FLAGS`. `None` if it is empty or not sampled.
 fn trace_parent(text: &[u8]) -> Result<Option<TraceParent>, CommandError> {
     const WRONG: CommandError = CommandError::fixed(
         "ERR a traceparent looks like 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
@@ -209,7 +134,7 @@ fn trace_parent(text: &[u8]) -> Result<Option<TraceParent>, CommandError> {
     Ok((flags & 1 == 1).then_some(TraceParent { trace: trace.to_be_bytes(), parent: parent.to_be_bytes() }))
 }
 
-/// Which clients CLIENT KILL means.
+/// The filters of CLIENT KILL.
 struct Filter {
     id: Option<u64>,
     addr: Option<Vec<u8>>,
@@ -271,24 +196,24 @@ impl Filter {
     }
 }
 
-pub(super) fn kill(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn kill(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let me = cx.connection;
     if let [_, _, addr] = args {
         let found = cx.node.clients().into_iter().find(|c| c.addr.as_bytes() == *addr);
         let c = found.ok_or(CommandError::fixed("ERR No such client"))?;
-        end(&c, me);
+        close_client(&c, me);
         reply.ok();
         return Ok(());
     }
     let filter = Filter::parse(&args[2..], &cx.node.access.users())?;
     let doomed: Vec<_> = cx.node.clients().into_iter().filter(|c| filter.matches(c, me)).collect();
     reply.count(doomed.len());
-    doomed.iter().for_each(|c| end(c, me));
+    doomed.iter().for_each(|c| close_client(c, me));
     Ok(())
 }
 
-/// The caller's own connection ends after the answer.
-fn end(c: &Rc<Connection>, me: &Rc<Connection>) {
+/// Closes a connection. The caller's own is closed after the reply.
+fn close_client(c: &Rc<Connection>, me: &Rc<Connection>) {
     if Rc::ptr_eq(c, me) { me.quit.set(true) } else { c.close() }
 }
 
@@ -300,19 +225,19 @@ fn on_off(arg: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-pub(super) fn no_evict(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(crate) fn no_evict(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     cx.connection.no_evict.set(on_off(args[2])?);
     reply.ok();
     Ok(())
 }
 
-pub(super) fn no_touch(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(crate) fn no_touch(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     cx.connection.no_touch.set(on_off(args[2])?);
     reply.ok();
     Ok(())
 }
 
-pub(super) fn reply_mode(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn reply_mode(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     match text(args[2]).to_ascii_lowercase().as_str() {
         "on" => {
             cx.connection.reply_mode.set(ReplyMode::On);
@@ -328,7 +253,7 @@ pub(super) fn reply_mode(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> 
     Ok(())
 }
 
-pub(super) fn pause(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn pause(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let timeout = CommandError::fixed("ERR timeout is not an integer or out of range");
     let ms = quorate_resp::parse_integer(args[2]).ok_or(timeout)?;
     let ms = u64::try_from(ms).map_err(|_| CommandError::fixed("ERR timeout is negative"))?;
@@ -342,12 +267,12 @@ pub(super) fn pause(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
     Ok(())
 }
 
-/// `CLIENT UNBLOCK client-id [TIMEOUT | ERROR]`: clients of this node, as all of CLIENT. The waiting ends through the log,
-/// so what the other client gets may still be what it waited for.
-pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `CLIENT UNBLOCK client-id [TIMEOUT | ERROR]`, for clients of this node. Unblocking goes through the log, so the blocked client may still
+/// be served first.
+pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let release = match args.get(3).map(|arg| arg.to_ascii_lowercase()).as_deref() {
-        None | Some(b"timeout") => Release::Timeout,
-        Some(b"error") => Release::Error,
+        None | Some(b"timeout") => UnblockReason::Timeout,
+        Some(b"error") => UnblockReason::Error,
         Some(_) => {
             return Err(CommandError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
         }
@@ -357,15 +282,15 @@ pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
     }
     let id = quorate_resp::parse_integer(args[2]).ok_or(CommandError::NOT_AN_INTEGER)?;
     let found = cx.node.clients().into_iter().find(|c| i64::try_from(c.id) == Ok(id));
-    reply.int(found.is_some_and(|c| end_waiting(cx, &c, release)).into());
+    reply.int(found.is_some_and(|c| unblock_client(cx, &c, release)).into());
     Ok(())
 }
 
-/// Whether the client has waited.
-fn end_waiting(cx: &Cx<'_>, c: &Connection, release: Release) -> bool {
-    // CLIENT LIST shows a command that may wait as soon as it is on its way through the log.
+/// Unblocks a client. Returns whether it was blocked.
+fn unblock_client(cx: &Cx<'_>, c: &Connection, release: UnblockReason) -> bool {
+    // CLIENT LIST shows a blocking command as soon as it is submitted to the log, so it must be possible to unblock it then.
     if c.may_block.get() {
-        return c.end_waiting(cx.node.replica_of(c), release);
+        return c.unblock(cx.node.replica_of(c), release);
     }
     let waits = c.awaits_replicas.get() && c.unblocked.get().is_none();
     if waits {
@@ -374,7 +299,7 @@ fn end_waiting(cx: &Cx<'_>, c: &Connection, release: Release) -> bool {
     waits
 }
 
-pub(super) fn unpause(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn unpause(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     cx.node.unpause();
     reply.ok();
     Ok(())

@@ -1,15 +1,15 @@
-//! CLUSTER: what clients that know Redis Cluster need to find the leader.
+//! CLUSTER: the subcommands that Redis Cluster clients need to find the leaders.
 
 use std::fmt::Write;
 use std::ops::Range;
 
-use quorate_cluster::Census;
+use quorate_cluster::Liveness;
 use quorate_keyspace::{CommandError, Reply, SLOTS, slot};
-use quorate_replica::{Member, NodeId, View};
+use quorate_replica::{Member, NodeId, RaftView};
 
-use super::{Answer, Cx, count};
+use super::{CommandResult, Cx, count};
 
-/// The 40 characters that name a node in Redis Cluster.
+/// The 40-character node ID of Redis Cluster.
 pub(super) fn name(id: NodeId, member: &Member) -> String {
     format!("{:016x}{:016x}{:08x}", member.incarnation, id, 0)
 }
@@ -23,37 +23,39 @@ fn bus_port(member: &Member) -> u16 {
     host_port(&member.bus).1
 }
 
-/// The slots of each shard, and its members as this node sees them.
+/// The slots of each shard, and its members as this node sees them. `leader` is the advertised replica.
 ///
-/// During an election this node stands in for the leader: it takes every command, and there are clients that keep a map with a hole
-/// for good. Without a majority it does not, so that they ask another node.
-fn shards_of(cx: &Cx<'_>) -> Vec<(Vec<Range<u16>>, View)> {
-    let stand_in = cx.node.cluster.census().failures_to_spare().map(|_| cx.node.cluster.node_id());
+/// During an election this node reports itself as the leader: it accepts every command, and some clients cache an incomplete slot map
+/// forever. Without a majority it does not, so that clients ask another node.
+fn shards_of(cx: &Cx<'_>) -> Vec<(Vec<Range<u16>>, RaftView)> {
+    let stand_in = cx.node.cluster.liveness().failures_to_spare().map(|_| cx.node.cluster.node_id());
     let view = |(shard, slots)| {
-        let view = cx.node.view_of_shard(shard, cx.connection);
-        let leader = view.leader.or(stand_in.filter(|id| view.members.contains_key(id)));
-        (slots, View { leader, ..view })
+        let view = cx.node.view_of_shard(cx.node.shards.log_of(shard), cx.connection);
+        let advertised =
+            cx.node.shards.advertised(shard).filter(|id| stand_in.is_some() && view.members.contains_key(id));
+        let leader = advertised.or(view.leader).or(stand_in.filter(|id| view.members.contains_key(id)));
+        (slots, RaftView { leader, ..view })
     };
-    cx.node.shards.division().slots().into_iter().enumerate().map(view).collect()
+    cx.node.shards.visible_slot_map().slots().into_iter().enumerate().map(view).collect()
 }
 
 /// The slots that a node leads, as CLUSTER NODES shows them.
-fn slots_led(shards: &[(Vec<Range<u16>>, View)], id: NodeId) -> String {
+fn slots_led(shards: &[(Vec<Range<u16>>, RaftView)], id: NodeId) -> String {
     let led = shards.iter().filter(|(_, view)| view.leader == Some(id));
     led.flat_map(|(slots, _)| slots).map(|slots| format!(" {}-{}", slots.start, slots.end - 1)).collect()
 }
 
-/// The leader first, then the others; without a leader, this node's word is that nobody serves the slots.
-fn ordered(view: &View) -> Vec<(NodeId, &Member)> {
+/// The members, with the leader first if there is one.
+fn ordered(view: &RaftView) -> Vec<(NodeId, &Member)> {
     let mut nodes: Vec<_> = view.members.iter().map(|(id, m)| (*id, m)).collect();
     nodes.sort_by_key(|(id, _)| (Some(*id) != view.leader, *id));
     nodes
 }
 
-pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let view = cx.view();
-    // Who is not answered by the leader cannot serve the slots, whatever it knows.
-    let up = cx.node.cluster.answering_leader().is_some();
+    // A node that cannot reach the leader cannot serve any slot.
+    let up = cx.node.cluster.reachable_leader().is_some();
     let assigned = if up { usize::from(SLOTS) } else { 0 };
     let text = format!(
         "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{assigned}\r\n\
@@ -63,7 +65,7 @@ pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         if up { "ok" } else { "fail" },
         usize::from(SLOTS) - assigned,
         view.members.len(),
-        cx.node.shards.division().slots().iter().filter(|slots| !slots.is_empty()).count(),
+        cx.node.shards.visible_slot_map().slots().iter().filter(|slots| !slots.is_empty()).count(),
         view.term,
         view.term,
     );
@@ -71,15 +73,15 @@ pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn myid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn myid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let (view, id) = (cx.view(), cx.node.cluster.node_id());
     let member = view.members.get(&id).cloned().unwrap_or_default();
     reply.bulk(name(id, &member).as_bytes());
     Ok(())
 }
 
-/// The shard is the cluster.
-pub(super) fn myshardid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+/// Returns the cluster ID as the shard ID.
+pub(super) fn myshardid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let cluster = cx.node.replica.consensus().identity().cluster();
     reply.bulk(format!("{cluster:040x}").as_bytes());
     Ok(())
@@ -88,8 +90,8 @@ pub(super) fn myshardid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 /// A node as CLUSTER NODES describes it.
 fn describe(
     cx: &Cx<'_>,
-    shards: &[(Vec<Range<u16>>, View)],
-    census: &Census,
+    shards: &[(Vec<Range<u16>>, RaftView)],
+    liveness: &Liveness,
     id: NodeId,
     m: &Member,
 ) -> String {
@@ -105,10 +107,10 @@ fn describe(
         (false, true) => "master",
         (false, false) => "slave",
     };
-    // One node's word, as `PFAIL` is in Redis.
-    let gone = census.is_gone(id);
+    // This is only this node's opinion, like `PFAIL` in Redis.
+    let gone = liveness.is_down(id);
     let (fails, link) = if gone { (",fail?", "disconnected") } else { ("", "connected") };
-    let answered = census.members.get(&id).and_then(|seen| seen.answered).filter(|_| id != me);
+    let answered = liveness.members.get(&id).and_then(|seen| seen.response_age).filter(|_| id != me);
     let heard = answered.map_or(0, |ago| cx.node.now_ms().saturating_sub(ago.as_millis() as u64));
     let of = if leads { "-" } else { leader.as_deref().unwrap_or("-") };
     let bus = bus_port(m);
@@ -116,19 +118,19 @@ fn describe(
     format!("{name} {host}:{port}@{bus},{host} {flags}{fails} {of} 0 {heard} {term} {link}{slots}")
 }
 
-pub(super) fn nodes(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let (shards, census) = (shards_of(cx), cx.census());
+pub(super) fn nodes(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let (shards, liveness) = (shards_of(cx), cx.liveness());
     let mut text = String::new();
     for (id, m) in ordered(&shards[0].1) {
-        let _ = writeln!(text, "{}", describe(cx, &shards, &census, id, m));
+        let _ = writeln!(text, "{}", describe(cx, &shards, &liveness, id, m));
     }
     reply.verbatim(*b"txt", text.as_bytes());
     Ok(())
 }
 
 /// `CLUSTER REPLICAS node-id`
-pub(super) fn replicas(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
-    let (shards, census) = (shards_of(cx), cx.census());
+pub(super) fn replicas(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    let (shards, liveness) = (shards_of(cx), cx.liveness());
     let view = &shards[0].1;
     let wanted = String::from_utf8_lossy(args[2]);
     let found = view.members.iter().find(|(id, m)| name(**id, m) == wanted);
@@ -138,20 +140,20 @@ pub(super) fn replicas(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> An
     }
     let others: Vec<_> = ordered(view).into_iter().filter(|(other, _)| other != id).collect();
     reply.array(others.len());
-    others.iter().for_each(|(id, m)| reply.bulk(describe(cx, &shards, &census, *id, m).as_bytes()));
+    others.iter().for_each(|(id, m)| reply.bulk(describe(cx, &shards, &liveness, *id, m).as_bytes()));
     Ok(())
 }
 
-pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let (shards, census, division) = (shards_of(cx), cx.census(), cx.node.shards.division());
-    let ranges = division.ranges().map(|(slots, shard)| (slots, &shards[shard].1));
+pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let (shards, liveness, slot_map) = (shards_of(cx), cx.liveness(), cx.node.shards.visible_slot_map());
+    let ranges = slot_map.ranges().map(|(slots, shard)| (slots, &shards[shard].1));
     let ranges: Vec<_> = ranges.filter(|(_, view)| view.leader.is_some()).collect();
     reply.array(ranges.len());
     for (slots, view) in ranges {
         let mut nodes = ordered(view);
-        // As in Redis: clients would send reads to a replica that is named here.
+        // Omit unavailable replicas, as Redis does: clients would send reads to them.
         nodes.retain(|(id, _)| {
-            view.leader == Some(*id) || !census.is_gone(*id) && !cx.node.cluster.is_drained(*id)
+            view.leader == Some(*id) || !liveness.is_down(*id) && !cx.node.cluster.is_drained(*id)
         });
         reply.array(2 + nodes.len());
         reply.int(slots.start.into());
@@ -168,8 +170,8 @@ pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    let (mut shards, census) = (shards_of(cx), cx.census());
+pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let (mut shards, liveness) = (shards_of(cx), cx.liveness());
     shards.retain(|(slots, _)| !slots.is_empty());
     reply.array(shards.len());
     for (slots, view) in &shards {
@@ -181,12 +183,12 @@ pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
             reply.int(i64::from(slots.end) - 1);
         }
         reply.bulk(b"nodes");
-        put_nodes(view, &census, reply);
+        put_nodes(view, &liveness, reply);
     }
     Ok(())
 }
 
-fn put_nodes(view: &View, census: &Census, reply: &mut Reply<'_>) {
+fn put_nodes(view: &RaftView, liveness: &Liveness, reply: &mut Reply<'_>) {
     let nodes = ordered(view);
     reply.array(nodes.len());
     for (id, m) in nodes {
@@ -203,14 +205,14 @@ fn put_nodes(view: &View, census: &Census, reply: &mut Reply<'_>) {
         text(reply, "endpoint", host);
         text(reply, "role", if view.leader == Some(id) { "master" } else { "replica" });
         reply.bulk(b"replication-offset");
-        let matched = || census.members.get(&id).and_then(|seen| seen.matched);
+        let matched = || liveness.members.get(&id).and_then(|seen| seen.matched);
         let offset = if Some(id) == view.leader { view.last } else { matched().unwrap_or(0) };
         reply.int(offset as i64);
-        text(reply, "health", if census.is_gone(id) { "fail" } else { "online" });
+        text(reply, "health", if liveness.is_down(id) { "fail" } else { "online" });
     }
 }
 
-pub(super) fn keyslot(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn keyslot(args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     reply.int(i64::from(slot(args[2])));
     Ok(())
 }
@@ -220,14 +222,14 @@ fn parse_slot(arg: &[u8]) -> Result<u16, CommandError> {
     count(arg).ok().and_then(|n| u16::try_from(n).ok()).filter(|n| *n < SLOTS).ok_or(bad)
 }
 
-/// Calls `f` with the keys of a slot. Rules and moves may have them in any shard.
+/// Calls `f` with each key of a slot. Range rules and migrations can place them in any shard.
 fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
-    let division = cx.node.shards.division();
+    let slot_map = cx.node.shards.slot_map();
     for (number, shard) in cx.node.shards.all().iter().enumerate() {
-        if !division.is_by_slots() || number == division.owner(wanted) {
+        if !slot_map.is_by_slots() || number == slot_map.owner(wanted) {
             shard.with_keyspace(|k| {
                 k.for_each_key(0, &mut |key| {
-                    if slot(key) == wanted && division.shard_of(key) == number {
+                    if slot(key) == wanted && slot_map.shard_of(key) == number {
                         f(key);
                     }
                 })
@@ -236,7 +238,7 @@ fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
     }
 }
 
-pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted = parse_slot(args[2])?;
     let mut n = 0;
     for_each_key(cx, wanted, |_| n += 1);
@@ -244,7 +246,7 @@ pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<
     Ok(())
 }
 
-pub(super) fn get_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn get_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted = parse_slot(args[2])?;
     let most = count(args[3]).map_err(|_| CommandError::fixed("ERR Invalid number of keys"))? as usize;
     let mut keys: Vec<Vec<u8>> = Vec::new();

@@ -1,20 +1,19 @@
-//! CONFIG. Parameters of the node change at once, those of the cluster through the log (R12).
+//! CONFIG. Node parameters change immediately; cluster-wide parameters change through the log (R12).
 
 use std::rc::Rc;
 
-use quorate_cluster::config::{Change, Scope};
+use quorate_cluster::config::Scope;
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::Transaction;
 
-use super::{Answer, Cx, refused_at_exec};
-
-use crate::configured::note_rewrite;
+use super::{CommandResult, Cx, refused_at_exec};
 use crate::connection::Connection;
-use crate::founding::in_the_log;
 use crate::node::Node;
+use crate::settings::changes::note_rewrite;
+use crate::settings::{PASSWORD, replicated_command, shown_password};
 
-pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let found = cx.node.config.get_matching(&args[2..])?;
     reply.map(found.len());
     for (name, value) in found {
@@ -25,15 +24,15 @@ pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
     Ok(())
 }
 
-pub(super) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
+pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let changes = match node.config.set_all(&args[2..]) {
         Ok(changes) => changes,
         Err(text) => return connection.reply(&mut |r| r.error(&CommandError::new(text.clone()))),
     };
-    // Lower limits hold before the next command.
+    // Lowered limits take effect before the next command.
     node.tracking.limit_keys(node.config.tracking_table_max_keys());
     node.evict_clients();
-    let line = match line_for_the_log(&node, &changes) {
+    let line = match replicated_command(&node, &changes) {
         Ok(Some(line)) => line,
         Ok(None) => return connection.reply(&mut |r| r.ok()),
         Err(error) => return connection.reply(&mut |r| r.error(&error)),
@@ -43,58 +42,8 @@ pub(super) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
     connection.reply(&mut |r| r.raw(&answer));
 }
 
-/// The parameter that is a property of the default user.
-const PASSWORD: &str = "requirepass";
-
-/// What CONFIG GET shows in place of a password, which nobody knows any more.
-const PASSWORD_SHOWN: &str = "(set)";
-
-const NO_PASSWORD_TO_KEEP: CommandError = CommandError::fixed(
-    "ERR CONFIG SET failed (possibly related to argument 'requirepass') - '(set)' is what CONFIG GET shows in place of a \
-     password, and there is none",
-);
-
-fn shown_password(node: &Node) -> &'static str {
-    let users = node.access.users();
-    let has_password = !users.default_user().takes_any_password();
-    if has_password { PASSWORD_SHOWN } else { "" }
-}
-
-/// Whether the cluster can have so many shards.
-fn check_shards(node: &Node, count: usize) -> Result<(), CommandError> {
-    if count > 1 && !node.replica.with_keyspace(|k| k.level().knows_shards) {
-        return Err(CommandError::fixed(
-            "ERR several shards need a newer level than the one in force: start all nodes with this version, then QUORATE UPGRADE NOW",
-        ));
-    }
-    Ok(())
-}
-
-/// The command that changes parameters of the cluster, if there are any among these.
-pub(crate) fn line_for_the_log(
-    node: &Node,
-    changes: &[Change],
-) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
-    let mut line: Vec<Vec<u8>> = vec![b"\0directory.set".to_vec()];
-    for change in changes.iter().filter(|c| c.scope == Scope::Cluster) {
-        if change.name == "shards" {
-            check_shards(node, change.value.parse().unwrap_or(0))?;
-        }
-        // Tools write back what they have read.
-        let is_shown = change.name == PASSWORD && change.value == PASSWORD_SHOWN;
-        if is_shown && shown_password(node).is_empty() {
-            return Err(NO_PASSWORD_TO_KEEP);
-        }
-        if !is_shown {
-            line.push(format!("config.{}", change.name).into_bytes());
-            line.push(in_the_log(change.name, change.value.clone()).into_bytes());
-        }
-    }
-    Ok((line.len() > 1).then_some(line))
-}
-
-/// CONFIG SET as a step of a transaction. A step is carried out by all replicas or by this node alone, so it cannot
-/// change parameters of the cluster and of the node at once.
+/// CONFIG SET within a transaction. A step runs either on all replicas or on this node alone, so it cannot change both cluster-wide and
+/// node parameters.
 pub(crate) fn set_within_transaction(
     command: &'static Command,
     node: Rc<Node>,
@@ -113,7 +62,7 @@ pub(crate) fn set_within_transaction(
         Err(text) => return refuse(transaction, text),
     };
     let of_node = changes.iter().filter(|change| change.scope == Scope::Node).count();
-    match line_for_the_log(&node, &changes) {
+    match replicated_command(&node, &changes) {
         Err(error) => refuse(transaction, error.text().to_owned()),
         Ok(Some(_)) if of_node > 0 => refuse(transaction, BOTH.to_owned()),
         Ok(Some(line)) => transaction.command(0, &line.iter().map(Vec::as_slice).collect::<Vec<_>>()),
@@ -133,19 +82,19 @@ pub(crate) fn set_within_transaction(
     }
 }
 
-pub(super) fn resetstat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
-    cx.node.reset_tally();
+pub(super) fn resetstat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    cx.node.reset_stats();
     reply.ok();
     Ok(())
 }
 
-/// Has the file that the node was started with say what is in force.
+/// CONFIG REWRITE: writes the current configuration to the file that the node was started with.
 pub(super) async fn rewrite(node: Rc<Node>, connection: Rc<Connection>) {
     const NO_FILE: CommandError = CommandError::fixed(
         "ERR The server is running without a config file: parameters of the cluster are kept in the log, those of the \
          node belong into its --config file",
     );
-    let result = match &node.memory.config_file {
+    let result = match &node.process.config_file {
         Some(file) => (file.rewrite)(node.config.clone(), node.access.users())
             .await
             .map_err(|why| CommandError::new(format!("ERR Rewriting config file: {why}"))),

@@ -1,12 +1,13 @@
-//! DEBUG: who may use it, and what concerns the node rather than the data.
+//! DEBUG: the access check, and the subcommands that concern the node rather than the data.
 
 use std::rc::Rc;
 
 use quorate_cluster::config::DebugAccess;
 use quorate_keyspace::{CommandError, Keyspace, Reply};
 
-use super::{Answer, Cx, save, text};
+use super::{CommandResult, Cx, save};
 use crate::connection::Connection;
+use crate::connection::describe::text;
 use crate::node::Node;
 
 /// Whether a client may use DEBUG.
@@ -19,22 +20,23 @@ pub(crate) fn is_allowed(node: &Node, connection: &Connection) -> bool {
 }
 
 /// `DEBUG LOG text`
-pub(super) fn log(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn log(args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     tracing::warn!("DEBUG LOG: {}", text(args[2]));
     reply.ok();
     Ok(())
 }
 
-/// `DEBUG PAUSE-CRON 0 | 1`: what this node does for its clients once a second, so that a test sees what happens without it.
-pub(super) fn pause_cron(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
-    cx.node.rests.set(super::admin::number(args[2])? != 0);
+/// `DEBUG PAUSE-CRON 0 | 1`: suspends the once-per-second client maintenance, for tests.
+pub(super) fn pause_cron(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    cx.node.is_cron_paused.set(super::admin::number(args[2])? != 0);
     reply.ok();
     Ok(())
 }
 
-/// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]`, `DEBUG LOADAOF`: writes a snapshot as SAVE does, and makes the state anew
-/// from one in memory, so that what does not survive that is found. The state itself stays where it is: it is the log's.
-/// What is loaded beside what is there (NOFLUSH) collides with it, unless it may take its place (MERGE).
+/// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]` and `DEBUG LOADAOF`.
+///
+/// Writes a snapshot as SAVE does, then checks that the state survives a round trip through an in-memory snapshot. The live state is not
+/// replaced, because only the log may change it. With NOFLUSH, existing data causes an error unless MERGE is given.
 pub(super) async fn reload(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let result = reload_as(&node, &args[2..]).await;
     connection.reply(&mut |reply| match &result {
@@ -68,7 +70,7 @@ async fn reload_as(node: &Rc<Node>, options: &[Vec<u8>]) -> Result<(), CommandEr
         ));
     }
     for shard in node.shards.all() {
-        let checked = shard.look(Keyspace::check_reload).await;
+        let checked = shard.with_keyspace_on_executor(Keyspace::check_reload).await;
         checked
             .map_err(|error| CommandError::new(format!("ERR Error trying to load the snapshot: {error}")))?;
     }

@@ -1,4 +1,4 @@
-//! QUORATE NODE DRAIN and RESUME: a node is about to be stopped, and is back.
+//! QUORATE NODE DRAIN and RESUME: take a node out of service before it is stopped, and bring it back.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use quorate_env::{clock, timeout};
 use quorate_keyspace::CommandError;
 use quorate_replica::NodeId;
 
-use crate::call::Call;
 use crate::node::Node;
+use crate::node::call::Call;
 
-/// How long the others may take to relieve it, and how often that is looked at.
-const PATIENCE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(50);
+/// How long the other nodes may take to take over from the drained node.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The setting that says that a member is drained.
+/// The name of the replicated setting that marks a member as drained.
 fn setting(node: &Node, id: NodeId) -> Result<String, CommandError> {
     if !node.cluster.view().members.contains_key(&id) {
         return Err(CommandError::new(format!("ERR node {id} is not a member")));
@@ -22,19 +22,19 @@ fn setting(node: &Node, id: NodeId) -> Result<String, CommandError> {
     Ok(format!("{DRAINED_PREFIX}{id}"))
 }
 
-/// Answers when the node can be stopped.
+/// Drains a node, and returns when it can be stopped.
 pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandError> {
     let (cluster, setting) = (&node.cluster, setting(node, id)?);
-    if !node.replica.with_keyspace(|k| k.level().knows_shards) {
+    if !node.replica.with_keyspace(|k| k.level().supports_shards) {
         return Err(CommandError::fixed(
             "ERR draining needs a newer level than the one in force: see QUORATE UPGRADE",
         ));
     }
-    // Those that are drained may be stopped at any time.
-    let census = cluster.census();
-    let voters = census.members.values().filter(|seen| seen.votes);
+    // Drained voters do not count, because they may be stopped at any time.
+    let liveness = cluster.liveness();
+    let voters = liveness.members.values().filter(|seen| seen.is_voter);
     let staying =
-        voters.clone().filter(|seen| seen.id != id && !seen.is_gone && !cluster.is_drained(seen.id));
+        voters.clone().filter(|seen| seen.id != id && !seen.is_down && !cluster.is_drained(seen.id));
     let (staying, all) = (staying.count(), voters.count());
     if staying * 2 <= all {
         let why = format!("without node {id}, {staying} of {all} voters answer and are not drained");
@@ -42,12 +42,12 @@ pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandErro
     }
     Call::write(&node.replica, 0, &[b"\0directory.set", setting.as_bytes(), b""]).answer().await?;
     let relieved = async {
-        while !cluster.is_relieved(id) {
-            clock::sleep(LOOK).await;
+        while !cluster.is_safe_to_stop(id) || node.shards.is_advertised(id) {
+            clock::sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(PATIENCE, relieved).await.map_err(|_| {
-        let why = cluster.copy_in_the_way(id).map(|why| format!(": {why}")).unwrap_or_default();
+    timeout(DRAIN_TIMEOUT, relieved).await.map_err(|_| {
+        let why = cluster.drain_blocker(id).map(|why| format!(": {why}")).unwrap_or_default();
         CommandError::new(format!(
             "TRYAGAIN node {id} is drained, but the others have not taken over yet{why}"
         ))

@@ -1,22 +1,22 @@
-//! FAILOVER, CLUSTER FAILOVER and REPLICAOF: who leads, in the words of Redis. QUORATE FAILOVER does the same.
+//! FAILOVER, CLUSTER FAILOVER and REPLICAOF. The first two are Redis's names for a leadership transfer, like QUORATE FAILOVER.
 
 use std::rc::Rc;
 
 use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::{Admin, NodeId, Outcome};
 
-use super::{Answer, text};
+use super::CommandResult;
 use crate::connection::Connection;
-use crate::maintenance;
-use crate::node::Node;
+use crate::connection::describe::text;
+use crate::node::{Node, maintenance};
 
 const IMPORT: CommandError = CommandError::fixed(
     "ERR a node follows the log of its cluster, not another server: import that server's data instead (MIGRATE, sent to \
      it, moves keys here), or start a further node of this cluster with --join. Only NO ONE is accepted",
 );
 
-/// `REPLICAOF NO ONE`, which is always true.
-pub(super) fn replicaof(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// REPLICAOF accepts only `NO ONE`, which does nothing.
+pub(super) fn replicaof(args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if !args[1].eq_ignore_ascii_case(b"no") || !args[2].eq_ignore_ascii_case(b"one") {
         return Err(IMPORT);
     }
@@ -24,10 +24,10 @@ pub(super) fn replicaof(args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-/// What FAILOVER asks for.
+/// The parsed arguments of FAILOVER.
 #[derive(Debug, PartialEq, Eq)]
 enum Request {
-    /// To that address, or to whoever fits best.
+    /// Transfer to this address, or to the best candidate.
     To(Option<String>),
     Abort,
 }
@@ -75,8 +75,8 @@ fn parse(args: &[Vec<u8>]) -> Result<Request, CommandError> {
     Ok(Request::To(to))
 }
 
-/// Hands leadership over, and answers when that is done. Each hand-over has the same limit of time, and none loses anything:
-/// TIMEOUT and FORCE make no difference.
+/// Transfers leadership and replies when that is done. TIMEOUT and FORCE are ignored: every transfer has the same timeout, and none loses
+/// writes.
 pub(super) async fn failover(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     const NONE: CommandError = CommandError::fixed("ERR No failover in progress.");
     const NOT_A_REPLICA: CommandError =
@@ -95,12 +95,12 @@ pub(super) async fn failover(node: Rc<Node>, connection: Rc<Connection>, args: V
         Err(error) => Err(error),
     };
     match target {
-        Ok(target) => hand_over(&node, &connection, target).await,
+        Ok(target) => transfer_leadership(&node, &connection, target).await,
         Err(error) => connection.reply(&mut |reply| reply.error(&error)),
     }
 }
 
-/// `CLUSTER FAILOVER [FORCE | TAKEOVER]`: the node that is asked is to lead. Nobody leads without a majority.
+/// `CLUSTER FAILOVER [FORCE | TAKEOVER]`: transfers leadership to this node. It needs a majority with either option.
 pub(super) async fn cluster_failover(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     const LEADS: CommandError = CommandError::fixed("ERR You should send CLUSTER FAILOVER to a replica");
     let is_option =
@@ -112,11 +112,11 @@ pub(super) async fn cluster_failover(node: Rc<Node>, connection: Rc<Connection>,
     };
     match refusal {
         Some(error) => connection.reply(&mut |reply| reply.error(&error)),
-        None => hand_over(&node, &connection, Some(node.cluster.node_id())).await,
+        None => transfer_leadership(&node, &connection, Some(node.cluster.node_id())).await,
     }
 }
 
-async fn hand_over(node: &Rc<Node>, connection: &Rc<Connection>, to: Option<NodeId>) {
+async fn transfer_leadership(node: &Rc<Node>, connection: &Rc<Connection>, to: Option<NodeId>) {
     let outcome = maintenance::admin(node, Admin::Transfer(to)).await;
     connection.reply(&mut |reply| match &outcome {
         Outcome::Done(_) => reply.ok(),

@@ -4,24 +4,25 @@ use std::cell::Cell;
 use std::fmt::Write;
 use std::rc::Rc;
 
-use quorate_env::Part;
+use quorate_env::MemoryUse;
 use quorate_keyspace::{Keyspace, Reply};
 use quorate_replica::Replica;
 
 use super::memory::{Usage, percent};
-use super::{Answer, Cx, info_stats, text};
-use crate::channels::Kind;
+use super::{CommandResult, Cx, info_stats};
 use crate::connection::Connection;
+use crate::connection::describe::text;
+use crate::pubsub::channels::SubscriptionKind;
 
 /// When a section is shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shown {
-    /// Unless others are asked for.
+    /// Unless the client names other sections.
     ByDefault,
-    /// When all are asked for.
-    OfAll,
+    /// Only by name, or with `all` or `everything`.
+    OnRequest,
 }
-use Shown::{ByDefault, OfAll};
+use Shown::{ByDefault, OnRequest};
 
 /// The sections, in order.
 const SECTIONS: [(&str, Shown, Section); 13] = [
@@ -33,16 +34,16 @@ const SECTIONS: [(&str, Shown, Section); 13] = [
     ("replication", ByDefault, replication),
     ("cpu", ByDefault, cpu),
     ("modules", ByDefault, |_, _| ()),
-    ("commandstats", OfAll, info_stats::commands),
+    ("commandstats", OnRequest, info_stats::commands),
     ("errorstats", ByDefault, info_stats::errors),
-    ("latencystats", OfAll, info_stats::latencies),
+    ("latencystats", OnRequest, info_stats::latencies),
     ("cluster", ByDefault, cluster),
     ("keyspace", ByDefault, keyspace),
 ];
 
 type Section = fn(&Cx<'_>, &mut String);
 
-pub(super) fn info(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn info(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted: Vec<String> = args[1..].iter().map(|a| text(a).to_ascii_lowercase()).collect();
     let asks_for = |words: &[&str]| wanted.iter().any(|w| words.contains(&w.as_str()));
     let all = asks_for(&["all", "everything"]);
@@ -95,7 +96,7 @@ fn server(cx: &Cx<'_>, out: &mut String) {
         "configured_hz": 10,
         "lru_clock": (cx.node.now_ms() / 1000) & 0xff_ffff,
         "executable": "quorate",
-        "config_file": cx.node.memory.config_file.as_ref().map_or("", |file| &file.path),
+        "config_file": cx.node.process.config_file.as_ref().map_or("", |file| &file.path),
         "io_threads_active": 0,
         "listener0": format!("name=tcp,bind={},port={}", cx.node.config.bind(), cx.node.config.port()),
         "quorate_version": env!("CARGO_PKG_VERSION"),
@@ -108,8 +109,9 @@ fn clients(cx: &Cx<'_>, out: &mut String) {
     let clients = cx.node.clients();
     let has_timeout = |c: &&Rc<Connection>| c.blocked.get().is_some_and(|blocked| blocked.has_timeout);
     let in_timeout_table = clients.iter().filter(has_timeout).count();
-    // Of the whole cluster: they are a part of the state.
-    let waited_for = cx.node.shards.all().iter().map(|shard| shard.with_keyspace(Keyspace::waited_for));
+    // These counts are cluster-wide, because blocked clients are replicated state.
+    let waited_for =
+        cx.node.shards.all().iter().map(|shard| shard.with_keyspace(Keyspace::blocking_key_counts));
     let (keys, keys_on_nokey) = waited_for.fold((0, 0), |sum, each| (sum.0 + each.0, sum.1 + each.1));
     lines!(out,
         "connected_clients": clients.len(),
@@ -177,17 +179,17 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_total_replication_buffers": 0,
         "mem_clients_slaves": 0,
         "mem_clients_normal": usage.clients,
-        "mem_cluster_links": queues.used_by(Part::Bus),
+        "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
-        "mem_allocator": cx.node.memory.allocator,
+        "mem_allocator": cx.node.process.allocator,
         "active_defrag_running": 0,
         "lazyfree_pending_objects": pending,
-        "lazyfreed_objects": cx.node.tally().usage.freed,
+        "lazyfreed_objects": cx.node.totals_since_reset().usage.freed,
         "quorate_pending_writes_bytes": cx.node.shards.sum(|shard| shard.pending_bytes() as u64),
         "quorate_queue_limit": queues.limit(),
         "quorate_queue_bytes": queues.used(),
     );
-    for part in Part::ALL {
+    for part in MemoryUse::ALL {
         let _ = write!(out, "quorate_queue_{}_bytes:{}\r\n", part.name(), queues.used_by(part));
     }
 }
@@ -219,7 +221,7 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "current_save_keys_processed": 0,
         "current_save_keys_total": 0,
         "rdb_changes_since_last_save": shards.sum(Replica::changes_since_snapshot),
-        "rdb_bgsave_in_progress": u8::from(shards.sum(Replica::snapshots_under_way) > 0),
+        "rdb_bgsave_in_progress": u8::from(shards.sum(Replica::snapshots_in_progress) > 0),
         "rdb_last_save_time": last_saves.min().unwrap_or_default() / 1000,
         "rdb_last_bgsave_status": "ok",
         "rdb_last_bgsave_time_sec": -1,
@@ -246,8 +248,8 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "aof_buffer_length": log.bytes_pending,
         "aof_pending_bio_fsync": 0,
         "aof_delayed_fsync": 0,
-        "quorate_disk_free": cx.node.cluster.consensus().room().map_or(-1, |room| room.free.cast_signed()),
-        "quorate_writes_refused": u8::from(cx.node.cluster.is_out_of_room()),
+        "quorate_disk_free": cx.node.cluster.consensus().disk_space().map_or(-1, |room| room.free.cast_signed()),
+        "quorate_writes_refused": u8::from(cx.node.cluster.is_out_of_space()),
         "quorate_log_fsyncs": log.fsyncs,
         "quorate_log_entries_appended": log.appends,
         "quorate_log_bytes_written": log.bytes_written,
@@ -261,9 +263,9 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
 
 fn stats(cx: &Cx<'_>, out: &mut String) {
     let tracking = cx.node.tracking.counts();
-    let c = cx.node.tally();
+    let c = cx.node.totals_since_reset();
     let stats = c.stats;
-    let [auth, command, key, channel] = cx.node.access.refusals.counts();
+    let [auth, command, key, channel] = cx.node.access.acl_log.counts();
     lines!(out,
         "total_connections_received": c.accepted,
         "total_commands_processed": c.commands,
@@ -286,16 +288,16 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "expired_time_cap_reached_count": 0,
         "expire_cycle_cpu_milliseconds": 0,
         "evicted_keys": c.usage.evicted,
-        "evicted_clients": cx.node.client_memory.evicted.get() + cx.node.channels.registered.evicted(),
+        "evicted_clients": cx.node.client_memory.evicted.get() + cx.node.channels.quota.evicted(),
         "total_eviction_exceeded_time": 0,
         "current_eviction_exceeded_time": 0,
         "keyspace_hits": c.usage.hits,
         "keyspace_misses": c.usage.misses,
-        "pubsub_channels": cx.node.channels.len(Kind::Channel),
-        "pubsub_patterns": cx.node.channels.len(Kind::Pattern),
-        "pubsubshard_channels": cx.node.channels.len(Kind::Shard),
+        "pubsub_channels": cx.node.channels.len(SubscriptionKind::Channel),
+        "pubsub_patterns": cx.node.channels.len(SubscriptionKind::Pattern),
+        "pubsubshard_channels": cx.node.channels.len(SubscriptionKind::Shard),
         "quorate_messages_dropped_to_nodes": cx.node.replica.publications_dropped(),
-        "quorate_messages_dropped_of_entries": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::news_dropped)),
+        "quorate_messages_dropped_of_entries": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::events_dropped)),
         "latest_fork_usec": 0,
         "total_forks": 0,
         "migrate_cached_sockets": 0,
@@ -334,6 +336,7 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "quorate_replies_unknown": stats.unknown,
         "quorate_replies_overloaded": stats.overloaded + c.overloaded,
         "quorate_leader_changes": stats.leader_changes,
+        "quorate_parallel_commands": stats.parallel,
     );
 }
 
@@ -344,9 +347,12 @@ fn kbps(bytes_per_second: &Cell<u64>) -> String {
 fn replication(cx: &Cx<'_>, out: &mut String) {
     let view = cx.view();
     let me = cx.node.cluster.node_id();
-    let census = cx.census();
-    let others: Vec<_> =
-        census.members.values().filter(|seen| seen.id != me && view.members.contains_key(&seen.id)).collect();
+    let liveness = cx.liveness();
+    let others: Vec<_> = liveness
+        .members
+        .values()
+        .filter(|seen| seen.id != me && view.members.contains_key(&seen.id))
+        .collect();
     let split = |addr: &str| {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())
@@ -356,8 +362,8 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         lines!(out, "role": "master", "connected_slaves": connected);
         for (n, seen) in others.iter().enumerate() {
             let (host, port) = split(&seen.member.addr);
-            // As in Redis, the lag is the time since the last answer.
-            let (state, lag) = match seen.answered {
+            // As in Redis, the lag is the time since the replica last responded.
+            let (state, lag) = match seen.response_age {
                 Some(ago) if seen.is_up() => ("online", ago.as_secs().to_string()),
                 Some(ago) => ("unknown", ago.as_secs().to_string()),
                 None => ("unknown", "-1".to_owned()),
@@ -366,14 +372,14 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
             let _ = write!(out, "slave{n}:ip={host},port={port},state={state},offset={offset},lag={lag}\r\n");
         }
     } else {
-        let leader = view.leader.and_then(|id| census.members.get(&id));
+        let leader = view.leader.and_then(|id| liveness.members.get(&id));
         let (host, port) = leader.map_or_else(|| ("?".to_owned(), "0".to_owned()), |s| split(&s.member.addr));
-        let heard = leader.and_then(|seen| seen.answered);
+        let heard = leader.and_then(|seen| seen.response_age);
         lines!(out,
             "role": "slave",
             "master_host": host,
             "master_port": port,
-            "master_link_status": if leader.is_some_and(|seen| !seen.is_gone) { "up" } else { "down" },
+            "master_link_status": if leader.is_some_and(|seen| !seen.is_down) { "up" } else { "down" },
             "master_last_io_seconds_ago": heard.map_or(-1, |ago| ago.as_secs().cast_signed()),
             "master_sync_in_progress": 0,
             "slave_read_repl_offset": view.last,
@@ -398,19 +404,34 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         "quorate_leader": view.leader.map_or_else(|| "none".to_owned(), |l| l.to_string()),
         "quorate_voters": view.voters.len(),
         "quorate_ready": u8::from(cx.node.cluster.not_ready().is_none()),
-        "quorate_failures_to_spare": cx.node.cluster.failures_to_spare(&census).map_or(-1, usize::cast_signed),
+        "quorate_failures_to_spare": cx.node.cluster.failures_to_spare(&liveness).map_or(-1, usize::cast_signed),
         "quorate_committed": view.committed,
         "quorate_applied": cx.node.replica.with_keyspace(quorate_keyspace::Keyspace::index),
-        "quorate_shards": cx.node.shards.all().len(),
+        "quorate_shards": cx.node.shards.visible_slot_map().count(),
+        "quorate_logs": cx.node.shards.all().len(),
         "quorate_slots_to_move": cx.node.slots_to_move(),
     );
-    cx.node.mirrors.info(out);
-    for shard in if cx.node.shards.are_several() { cx.node.shards_seen() } else { Vec::new() } {
-        let crate::ShardSeen { number, leader, keys, bytes, ops_per_second, .. } = shard;
+    cx.node.redis_replicas.info(out);
+    for shard in if cx.node.shards.is_multi_shard() || cx.node.shards.table().is_some() {
+        cx.node.shard_statuses()
+    } else {
+        Vec::new()
+    } {
+        let quorate_cluster::shards::local::ShardInfo {
+            number,
+            leader,
+            keys,
+            bytes,
+            ops_per_second,
+            log,
+            advertised,
+            ..
+        } = shard;
         let (leader, slots) = (leader.unwrap_or(0), shard.slots.into_iter().flatten().count());
         let _ = write!(
             out,
-            "quorate_shard{number}:leader={leader},slots={slots},keys={keys},bytes={bytes},ops_per_second={ops_per_second}\r\n"
+            "quorate_shard{number}:leader={leader},slots={slots},keys={keys},bytes={bytes},ops_per_second={ops_per_second},log={log},advertised={}\r\n",
+            advertised.unwrap_or(0)
         );
     }
     for (n, warning) in cx.node.cluster.warnings().iter().enumerate() {
@@ -419,7 +440,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
 }
 
 fn cpu(cx: &Cx<'_>, out: &mut String) {
-    let (user, system) = cx.node.memory.cpu_seconds();
+    let (user, system) = cx.node.process.cpu_seconds();
     lines!(out,
         "used_cpu_sys": format!("{system:.6}"),
         "used_cpu_user": format!("{user:.6}"),
@@ -428,7 +449,7 @@ fn cpu(cx: &Cx<'_>, out: &mut String) {
     );
 }
 
-/// `cluster_enabled:0` keeps libraries from switching their mode by themselves; CLUSTER works all the same.
+/// `cluster_enabled:0` keeps client libraries from switching to cluster mode automatically. CLUSTER works regardless.
 fn cluster(_: &Cx<'_>, out: &mut String) {
     lines!(out, "cluster_enabled": 0);
 }
@@ -445,18 +466,18 @@ fn keyspace(cx: &Cx<'_>, out: &mut String) {
     }
 }
 
-pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let view = cx.view();
     let host_port = |addr: &str| {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())
     };
     if cx.node.is_called_master(cx.connection) {
-        let (me, census) = (cx.node.cluster.node_id(), cx.census());
-        let others: Vec<_> = census
+        let (me, liveness) = (cx.node.cluster.node_id(), cx.liveness());
+        let others: Vec<_> = liveness
             .members
             .values()
-            .filter(|seen| seen.id != me && !seen.is_gone && view.members.contains_key(&seen.id))
+            .filter(|seen| seen.id != me && !seen.is_down && view.members.contains_key(&seen.id))
             .collect();
         reply.array(3);
         reply.bulk(b"master");
@@ -477,7 +498,7 @@ pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     reply.bulk(b"slave");
     reply.bulk(host.as_bytes());
     reply.int(port.parse().unwrap_or(0));
-    let is_heard = view.leader.is_some_and(|id| !cx.census().is_gone(id));
+    let is_heard = view.leader.is_some_and(|id| !cx.liveness().is_down(id));
     reply.bulk(if is_heard { b"connected" } else { b"connect" });
     reply.int(view.last as i64);
     Ok(())

@@ -1,12 +1,13 @@
-//! LATENCY: what has taken long, and how long commands take. It covers this node (R18).
+//! LATENCY: latency spikes and command latency histograms, for this node only (R18).
 
 use quorate_keyspace::Reply;
 use quorate_keyspace::command::lookup;
 
-use super::{Answer, Cx, text};
+use super::{CommandResult, Cx};
+use crate::connection::describe::text;
 use crate::stats::CommandStats;
 
-pub(super) fn latest(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn latest(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let latency = cx.node.stats.latency.borrow();
     reply.array(latency.iter().len());
     for (name, event) in latency.iter() {
@@ -20,7 +21,7 @@ pub(super) fn latest(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn history(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn history(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let latency = cx.node.stats.latency.borrow();
     let Some(event) = latency.get(&text(args[2])) else {
         reply.array(0);
@@ -35,7 +36,7 @@ pub(super) fn history(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
     Ok(())
 }
 
-pub(super) fn reset(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn reset(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let mut latency = cx.node.stats.latency.borrow_mut();
     let count = match &args[2..] {
         [] => latency.reset_all(),
@@ -45,15 +46,15 @@ pub(super) fn reset(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
     Ok(())
 }
 
-/// `LATENCY HISTOGRAM [command ...]`: a container stands for its subcommands; names of nothing are left out.
-pub(super) fn histogram(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `LATENCY HISTOGRAM [command ...]`. A container command selects its subcommands, and unknown names are ignored.
+pub(super) fn histogram(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted: Vec<String> = args[2..].iter().map(|name| text(name).to_ascii_lowercase()).collect();
     let commands = &cx.node.stats.commands;
     let found: Vec<&CommandStats> = if wanted.is_empty() {
         commands.iter().filter(|stats| is_counted(stats)).collect()
     } else {
         let of = |name: &String| -> Vec<&CommandStats> {
-            commands.iter().filter(|stats| is_counted(stats) && is_meant(name, stats.name)).collect()
+            commands.iter().filter(|stats| is_counted(stats) && matches_name(name, stats.name)).collect()
         };
         wanted.iter().flat_map(of).collect()
     };
@@ -69,8 +70,8 @@ fn is_counted(stats: &CommandStats) -> bool {
     stats.times.borrow().is_some()
 }
 
-/// Whether the name of a command, or of the container of one, means this one.
-fn is_meant(wanted: &str, name: &str) -> bool {
+/// Whether `wanted` names this command or its container.
+fn matches_name(wanted: &str, name: &str) -> bool {
     let container = name.split_once('|').map(|(container, _)| container);
     name == wanted || container == Some(wanted) && lookup(wanted.as_bytes()).is_some()
 }
@@ -82,7 +83,7 @@ fn describe(stats: &CommandStats, reply: &mut Reply<'_>) {
     reply.bulk(b"calls");
     reply.int(times.total().cast_signed());
     reply.bulk(b"histogram_usec");
-    let doublings = times.doublings();
+    let doublings = times.power_of_two_buckets();
     reply.map(doublings.len());
     for (micros, count) in doublings {
         reply.int(micros.cast_signed());

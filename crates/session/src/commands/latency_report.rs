@@ -1,19 +1,20 @@
-//! LATENCY for people: DOCTOR and GRAPH.
+//! The human-readable LATENCY reports: DOCTOR and GRAPH.
 
 use std::fmt::Write;
 
 use quorate_env::clock;
 use quorate_keyspace::{CommandError, Reply};
 
-use super::{Answer, Cx, text};
+use super::{CommandResult, Cx};
+use crate::connection::describe::text;
 use crate::stats::{Event, Sample};
 
-/// The columns of a graph: the newest delays.
+/// The width of a graph, which shows the newest samples.
 const COLUMNS: usize = 80;
-/// Its rows.
+/// The height of a graph.
 const ROWS: u64 = 4;
 
-/// What to do about an event.
+/// The advice for each latency event.
 const ADVICE: &[(&str, &str)] = &[
     (
         "apply",
@@ -36,7 +37,7 @@ const ADVICE: &[(&str, &str)] = &[
     ),
 ];
 
-pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let latency = cx.node.stats.latency.borrow();
     let mut out = String::new();
     let threshold = cx.node.config.latency_monitor_threshold();
@@ -69,14 +70,14 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
     Ok(())
 }
 
-/// The mean of the delays, and how far they are from it on average.
+/// The mean of the samples and their mean absolute deviation.
 fn mean_and_deviation(event: &Event) -> (u64, u64) {
     let count = event.samples().len() as u64;
     let mean = event.samples().map(|sample| sample.ms).sum::<u64>() / count;
     (mean, event.samples().map(|sample| sample.ms.abs_diff(mean)).sum::<u64>() / count)
 }
 
-pub(super) fn graph(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn graph(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let latency = cx.node.stats.latency.borrow();
     let name = text(args[2]);
     let Some(event) = latency.get(&name) else {
@@ -88,7 +89,7 @@ pub(super) fn graph(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answe
     Ok(())
 }
 
-/// A column for each delay, and below it how long ago it was.
+/// Draws one column per sample, with its age below it.
 fn draw(name: &str, longest_ms: u64, samples: &[Sample], now: u64) -> String {
     let ms = || samples.iter().map(|sample| sample.ms);
     let (low, high) = (ms().min().unwrap_or(0), ms().max().unwrap_or(0));
@@ -116,7 +117,7 @@ fn draw(name: &str, longest_ms: u64, samples: &[Sample], now: u64) -> String {
     out
 }
 
-/// In the largest unit that fits.
+/// Formats an age in the largest unit that fits.
 fn age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),

@@ -4,18 +4,18 @@ use std::f64::consts::TAU;
 
 use quorate_keyspace::{CommandError, Reply};
 
-use super::Answer;
+use super::CommandResult;
 
-/// How many nodes a picture may have.
+/// The maximum number of nodes in a picture.
 const NODES_MAX: usize = 25;
 const NODES: usize = 5;
 
-/// `LOLWUT [VERSION version] [nodes]`: a ring of nodes, the majority of which is filled.
-pub(super) fn lolwut(redis_version: &str, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `LOLWUT [VERSION version] [nodes]`: a ring of nodes, with a majority filled in.
+pub(super) fn lolwut(redis_version: &str, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let number = |arg: &[u8]| quorate_resp::parse_integer(arg).ok_or(CommandError::NOT_AN_INTEGER);
     let rest = match &args[1..] {
         [option, version, rest @ ..] if option.eq_ignore_ascii_case(b"version") => {
-            // There is one picture, whatever the version.
+            // Every version has the same picture.
             number(version)?;
             rest
         }

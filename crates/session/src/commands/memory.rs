@@ -1,34 +1,34 @@
-//! MEMORY, but for USAGE: what the process and its queues hold, on this node (R18).
+//! MEMORY, except for USAGE: the memory of this node's process and its queues (R18).
 
-use quorate_env::Part;
+use quorate_env::MemoryUse;
 use quorate_keyspace::{Keyspace, Reply};
 
-use super::{Answer, Cx};
+use super::{CommandResult, Cx};
 
-/// What a node without data holds, about.
+/// The approximate memory use of an empty node.
 const FRESH_BYTES: u64 = 64 << 20;
 
-/// Bytes, as MEMORY and INFO memory tell them.
+/// The figures of MEMORY and INFO memory, in bytes.
 pub(super) struct Usage {
-    /// Of the process.
+    /// Allocated by the process.
     pub(super) used: u64,
-    /// Of the machine's memory, what the process holds.
+    /// The resident set size.
     pub(super) resident: u64,
-    /// The most that the process was seen to hold.
+    /// The highest `used` observed.
     pub(super) peak: u64,
-    /// When the node had just been started.
+    /// Allocated at startup.
     pub(super) startup: u64,
-    /// Answers that clients have not read, and commands that are not whole.
+    /// Client buffers: unread replies and incomplete commands.
     pub(super) clients: u64,
-    /// All queues, with those.
+    /// The startup memory and all queues, including client buffers.
     pub(super) overhead: u64,
-    /// What is left for data.
+    /// The remainder, which is attributed to data.
     pub(super) dataset: u64,
 }
 
 impl Usage {
     pub(super) fn of(cx: &Cx<'_>) -> Self {
-        let (memory, queues) = (&cx.node.memory, cx.node.replica.memory());
+        let (memory, queues) = (&cx.node.process, cx.node.replica.memory());
         let (used, peak, startup) = (memory.used(), memory.peak(), (memory.startup)());
         let clients = cx.node.clients().iter().map(|c| c.memory_bytes() as u64).sum();
         let resident = (memory.resident)();
@@ -36,12 +36,12 @@ impl Usage {
         Self { used, resident, peak, startup, clients, overhead, dataset: used.saturating_sub(overhead) }
     }
 
-    /// What the allocator and the system hold, for each byte that is in use.
+    /// Resident bytes per allocated byte.
     pub(super) fn fragmentation(&self) -> f64 {
         if self.used == 0 { 1.0 } else { self.resident as f64 / self.used as f64 }
     }
 
-    /// The data's share of what came since the start.
+    /// The data's share of the memory allocated since startup.
     pub(super) fn dataset_percent(&self) -> f64 {
         percent(self.dataset, self.used.saturating_sub(self.startup))
     }
@@ -52,7 +52,7 @@ pub(super) fn percent(part: u64, whole: u64) -> f64 {
 }
 
 /// `MEMORY STATS`
-pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let usage = Usage::of(cx);
     let keys = |db| cx.node.shards.sum(|shard| shard.with_keyspace(|k| k.stats(db).keys) as u64) as usize;
     let databases: Vec<(usize, usize)> = cx.node.replica.with_keyspace(|k| {
@@ -66,7 +66,7 @@ pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         ("replication.backlog", 0),
         ("clients.slaves", 0),
         ("clients.normal", usage.clients),
-        ("cluster.links", cx.node.replica.memory().used_by(Part::Bus) as u64),
+        ("cluster.links", cx.node.replica.memory().used_by(MemoryUse::Bus) as u64),
         ("aof.buffer", cx.node.replica.consensus().log().stats().bytes_pending),
         ("lua.caches", 0),
         ("functions.caches", 0),
@@ -109,7 +109,7 @@ pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 }
 
 /// `MEMORY DOCTOR`
-pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let (usage, limit) = (Usage::of(cx), cx.node.config.maxmemory());
     let queues = cx.node.replica.memory();
     let mut found = Vec::new();
@@ -144,19 +144,19 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
 }
 
 /// `MEMORY MALLOC-STATS`
-pub(super) fn malloc_stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn malloc_stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let usage = Usage::of(cx);
     let pending = cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::garbage_len) as u64);
     let text = format!(
         "allocator: {}\nbytes held by the process: {}\nthe most seen: {}\nkeys and values that are being freed: {pending}\n",
-        cx.node.memory.allocator, usage.used, usage.peak
+        cx.node.process.allocator, usage.used, usage.peak
     );
     reply.verbatim(*b"txt", text.as_bytes());
     Ok(())
 }
 
-/// `MEMORY PURGE`: the allocator gives pages back by itself.
-pub(super) fn purge(reply: &mut Reply<'_>) -> Answer {
+/// `MEMORY PURGE` does nothing: the allocator returns pages by itself.
+pub(super) fn purge(reply: &mut Reply<'_>) -> CommandResult {
     reply.ok();
     Ok(())
 }

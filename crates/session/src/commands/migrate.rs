@@ -1,9 +1,10 @@
-//! MIGRATE: keys go to another server, and are deleted here.
+//! MIGRATE: sends keys to another server and deletes them here.
 //!
-//! A key is read together with the version of the state, sent as RESTORE, and deleted once the target has said OK: by a
-//! transaction that watches it from that version on (R16). Whatever fails on the way and whoever writes the key meanwhile,
-//! it is here, or there, or in both places, never in none, and what is deleted here is what the target has got. The log
-//! holds that deletion and nothing else.
+//! A key is read together with the state's version and sent with RESTORE. After the target replies OK, a transaction that watches the key
+//! from that version deletes it (R16). Despite any failure or concurrent write, the key exists here, there or in both places, and only a
+//! value that the target has received is deleted. The deletion is the only thing written to the log.
+//!
+//! `request` parses the arguments, `round` reads a batch of keys, and `target` is the connection to the other server.
 
 mod request;
 mod round;
@@ -13,52 +14,50 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use quorate_env::{Instant, timeout_at};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, rdb};
-use quorate_planted::{Bug, is_planted};
-use quorate_replica::{Token, Transaction, Watched};
+use quorate_replica::{Transaction, WatchToken, Watched};
 
 use self::request::Request;
 use self::round::{Item, Round};
 use self::target::{IOERR_CONNECT, Target};
-use crate::call::Call;
 use crate::connection::Connection;
 use crate::node::Node;
+use crate::node::call::Call;
 
-/// How many commands may be connected to a target at once; others wait for one of them to end.
-pub(crate) const UNDER_WAY_MAX: usize = 64;
-/// A round of keys ends with the one that makes it longer than this.
+/// A round ends with the key that takes it beyond this size.
 const ROUND_BYTES: usize = 4 << 20;
-/// So many keys are in a round at the most.
+/// The maximum number of keys in a round.
 const ROUND_KEYS: usize = 256;
-/// How often a key is sent in all, if it changes meanwhile and may replace what the target has.
+/// With REPLACE, how many times in all a key is sent if it keeps changing.
 const TRIES: usize = 3;
-/// The versions of the serialization that Redis 7.2 and 7.0 read.
+/// The RDB versions that Redis 7.2 and 7.0 read.
 const RDB_VERSION: u16 = 11;
 const RDB_VERSION_BEFORE: u16 = 10;
-/// What a target says that reads an older one only.
+/// The error of a target that supports only an older RDB version.
 const TOO_NEW: &str = "DUMP payload version or checksum are wrong";
 /// The error of a target that knows the version of a payload, but not its type.
 const UNKNOWN_TYPE: &str = "Bad data format";
 
 type Done = Result<(), CommandError>;
 
-/// What there was to do.
+/// The result of a successful MIGRATE.
 enum Outcome {
     Moved,
     NoKey,
 }
 
-/// A key on its way.
+/// A key being migrated.
 struct Key {
     name: Vec<u8>,
-    /// How often it was sent.
+    /// How many times it has been sent.
     sent: usize,
-    /// Its deadline when it was sent, in Unix time; 0: none.
+    /// Its expiry time when it was sent, in Unix milliseconds; 0 for none.
     expire_at_ms: u64,
 }
 
 pub(super) async fn migrate(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
-    let outcome = carry_out(&node, &connection, &args).await;
+    let outcome = execute(&node, &connection, &args).await;
     connection.reply(&mut |reply| match &outcome {
         Ok(Outcome::Moved) => reply.ok(),
         Ok(Outcome::NoKey) => reply.simple("NOKEY"),
@@ -66,13 +65,13 @@ pub(super) async fn migrate(node: Rc<Node>, connection: Rc<Connection>, args: Ve
     });
 }
 
-async fn carry_out(
+async fn execute(
     node: &Rc<Node>,
     connection: &Rc<Connection>,
     args: &[Vec<u8>],
 ) -> Result<Outcome, CommandError> {
     let request = Request::parse(args)?;
-    if !request.may_go_to(&node.config.migrate_targets()) {
+    if !request.is_target_allowed(&node.config.migrate_targets()) {
         let (host, port) = (&request.host, &request.port);
         return Err(CommandError::new(format!(
             "ERR MIGRATE may not send keys to {host}:{port}: see migrate-targets"
@@ -119,15 +118,15 @@ struct Migration<'a> {
     keys: VecDeque<Key>,
     /// Keys whose payload was newer than version 11, and too new for the target. They are tried last, in the oldest format that holds them.
     refused: VecDeque<Key>,
-    /// What the target reads, as far as is known.
+    /// The RDB version that the target is assumed to support.
     rdb_version: u16,
-    /// The first key that could not be moved says why.
+    /// The error of the first key that could not be moved.
     first_error: Option<CommandError>,
 }
 
 impl Migration<'_> {
     async fn run(mut self) -> Done {
-        self.target.greet(self.request).await?;
+        self.target.handshake(self.request).await?;
         while !self.keys.is_empty() {
             let mut round = self.read().await?;
             for item in &round.items {
@@ -151,7 +150,7 @@ impl Migration<'_> {
     async fn read(&mut self) -> Result<Round, CommandError> {
         let (rdb_version, bytes) = (self.rdb_version.to_string(), ROUND_BYTES.to_string());
         let mut line: Vec<&[u8]> = vec![b"\0extract", rdb_version.as_bytes(), bytes.as_bytes()];
-        // A version is that of one shard.
+        // A version belongs to one shard, so a round must not span shards.
         let (shards, names) =
             (&self.node.shards, self.keys.iter().take(ROUND_KEYS).map(|key| key.name.as_slice()));
         line.extend(names.take_while(|name| shards.of(name) == shards.of(&self.keys[0].name)));
@@ -161,9 +160,9 @@ impl Migration<'_> {
         let now_ms = self.node.now_ms();
         let (mut round, missing) = Round::new(answer, self.rdb_version, &mut self.keys, now_ms);
         for key in missing {
-            // What was never sent is none of this command's keys.
-            if key.sent > 0 && !key.is_over(now_ms) {
-                self.note(format!(
+            // A missing key that was never sent is simply skipped.
+            if key.sent > 0 && !key.has_expired(now_ms) {
+                self.record_error(format!(
                     "ERR {} was deleted here while it was sent: the target has it",
                     key.quoted()
                 ));
@@ -173,9 +172,9 @@ impl Migration<'_> {
         Ok(round)
     }
 
-    /// Takes the keys that must stay here out of a round: locks, and below level 7 queues.
+    /// Removes the keys that cannot be migrated from a round: locks, and queues below cluster version 7.
     ///
-    /// Below level 7 `\0extract` returns both as short strings. Its reply can be a part of the digest, so it cannot change there.
+    /// Below cluster version 7, `\0extract` returns both as short strings. Its reply can be part of the digest, so it cannot change there.
     /// Instead the node asks for the type of each short string.
     async fn keep_unmovable(&mut self, round: &mut Round, hides_types: bool) -> Done {
         /// The type, the length, the 20 digits of a token, and the footer.
@@ -195,11 +194,11 @@ impl Migration<'_> {
             };
             match answer.as_ref().map(|answer| &answer.bytes[..]) {
                 None | Some(b"+string\r\n") if !round.payload(&item).is_empty() => round.items.push(item),
-                None | Some(b"+lock\r\n") => self.note(format!(
+                None | Some(b"+lock\r\n") => self.record_error(format!(
                     "ERR {} holds a lock, which cannot be migrated: its token is valid only in this cluster",
                     item.key.quoted()
                 )),
-                Some(b"+queue\r\n") => self.note(format!(
+                Some(b"+queue\r\n") => self.record_error(format!(
                     "ERR {} holds a queue, which cannot be migrated until the cluster is at level 7",
                     item.key.quoted()
                 )),
@@ -213,7 +212,7 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// What the target says: the keys that it has taken, and whether it went on to the end.
+    /// Reads the target's replies. Returns the keys that it accepted, and whether all replies arrived.
     async fn outcomes(&mut self, round: &mut Round) -> (Vec<Item>, Done) {
         let mut taken = Vec::new();
         for item in std::mem::take(&mut round.items) {
@@ -231,7 +230,7 @@ impl Migration<'_> {
                 Ok(Err(text)) => {
                     let hint = requirement.filter(|_| text.contains(TOO_NEW) || text.contains(UNKNOWN_TYPE));
                     let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
-                    self.note(format!("ERR Target instance replied with error: {text}{hint}"));
+                    self.record_error(format!("ERR Target instance replied with error: {text}{hint}"));
                 }
                 Err(error) => {
                     let error = self.first_error.clone().unwrap_or(error);
@@ -242,15 +241,15 @@ impl Migration<'_> {
         (taken, Ok(()))
     }
 
-    /// Deletes what the target has taken, each key if it is as it was sent.
+    /// Deletes each key that the target accepted, unless it has changed since it was read.
     async fn delete(&mut self, taken: Vec<Item>, version: u64) -> Done {
         let db = self.connection.db.get();
         let calls: Vec<_> = taken
             .into_iter()
             .map(|item| {
                 let mut transaction = Transaction::default();
-                if !is_planted(Bug::MigratedUnwatched) {
-                    let token = Token { version, existed: true };
+                if !is_injected(Bug::MigratedUnwatched) {
+                    let token = WatchToken { version, existed: true };
                     let name = item.key.name.clone();
                     let bytes = name.len();
                     transaction.watch(Watched::from([((db, name), token)]), bytes);
@@ -268,15 +267,15 @@ impl Migration<'_> {
                     self.connection.seen.set(answer.index);
                 }
                 Ok(_) => self.changed(key),
-                Err(error) => failed = failed.and(Err(left_behind(&key, &error))),
+                Err(error) => failed = failed.and(Err(deletion_error(&key, &error))),
             }
         }
         failed
     }
 
-    /// A key was written, or has gone, since it was read.
+    /// Handles a key that was written or deleted since it was read.
     fn changed(&mut self, key: Key) {
-        if key.is_over(self.node.now_ms()) {
+        if key.has_expired(self.node.now_ms()) {
             return;
         }
         if self.request.replace && key.sent < TRIES {
@@ -287,27 +286,27 @@ impl Migration<'_> {
              again, with REPLACE",
             key.quoted()
         );
-        self.note(text);
+        self.record_error(text);
     }
 
-    fn note(&mut self, text: String) {
+    fn record_error(&mut self, text: String) {
         self.first_error.get_or_insert_with(|| CommandError::new(text));
     }
 }
 
-/// The target has a key, and whether it is deleted here is not known, or it is not.
-fn left_behind(key: &Key, error: &CommandError) -> CommandError {
+/// The error for a key that the target has, but whose deletion here failed or has an unknown outcome.
+fn deletion_error(key: &Key, error: &CommandError) -> CommandError {
     let text = error.text();
     CommandError::new(format!("{text} (deleting {}, which the target has got)", key.quoted()))
 }
 
 impl Key {
-    /// Whether its time has passed, so that it is nowhere.
-    fn is_over(&self, now_ms: u64) -> bool {
+    /// Whether the key has expired, on both servers.
+    fn has_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms != 0 && self.expire_at_ms <= now_ms
     }
 
-    /// For errors.
+    /// The name for error messages.
     fn quoted(&self) -> String {
         const SHOWN_MAX: usize = 100;
         let shown = &self.name[..self.name.len().min(SHOWN_MAX)];

@@ -1,10 +1,23 @@
-//! What the session itself answers.
+//! The commands that a node executes itself rather than in the replicated state machine.
+//!
+//! `table` maps command names to handlers. Most modules are named after their command. The others are:
+//!
+//! | module | commands |
+//! |---|---|
+//! | `admin` | WAIT, WAITAOF, SHUTDOWN |
+//! | `all_shards` | DBSIZE, KEYS, SCAN and RANDOMKEY with several shards |
+//! | `auth` | AUTH, HELLO, RESET, QUIT |
+//! | `backup`, `drain`, `slots` | QUORATE BACKUP; NODE DRAIN and RESUME; SLOTS, REBALANCE, HOTSLOTS and HOTKEYS |
+//! | `info_stats`, `latency_report` | the statistics sections of INFO; LATENCY DOCTOR and GRAPH |
+//! | `maintenance`, `tracking` | CLIENT MAINT_NOTIFICATIONS; CLIENT TRACKING and CACHING |
+//! | `proxy` | QUORATE VIA and POSITION |
 
 mod acl;
 mod admin;
+pub(crate) mod all_shards;
 mod auth;
 mod backup;
-mod client;
+pub(crate) mod client;
 mod cluster;
 pub(crate) mod config;
 pub(crate) mod debug;
@@ -15,9 +28,11 @@ mod info_stats;
 mod latency;
 mod latency_report;
 mod lolwut;
+pub(crate) mod maintenance;
 mod memory;
 mod migrate;
 mod monitor;
+pub(crate) mod multi;
 mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
@@ -32,35 +47,33 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use quorate_cluster::Census;
+use quorate_cluster::Liveness;
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{CommandError, Keyspace, Meter, Metered, Place, Reply, level};
-use quorate_replica::{Local, View};
+use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, level};
+use quorate_replica::{LocalStep, RaftView};
 
+use self::table::{Execution, Task};
 use crate::connection::Connection;
 use crate::dispatch::State;
 use crate::node::Node;
-use crate::transaction::Report;
+use multi::Report;
 
-use self::table::{Takes, Task};
 pub(crate) use acl::without_passwords;
-pub(crate) use auth::{log_in_again, log_in_by_certificate, reset};
-pub(crate) use client::describe;
+pub(crate) use auth::{log_in_by_certificate, reset, revalidate_logins};
 pub(crate) use config::set_within_transaction;
-pub(crate) use migrate::UNDER_WAY_MAX as MIGRATIONS_MAX;
 pub(crate) use save::write_snapshot;
 pub(crate) use sentinel::announcer;
 
-/// What became of a session's command.
+/// The result of starting a session command.
 pub(crate) enum Action {
     Done,
-    /// It takes time. It writes its own answer.
+    /// The command runs asynchronously and writes its own reply.
     Async(Pin<Box<dyn Future<Output = ()>>>),
-    /// The same, and it notes by itself how long that was.
-    Look(Pin<Box<dyn Future<Output = ()>>>),
+    /// Like `Async`, but the command also records its own statistics.
+    SelfTimed(Pin<Box<dyn Future<Output = ()>>>),
 }
 
-/// The node and the connection that a command concerns.
+/// The context of a command: its node and its connection.
 pub(crate) struct Cx<'a> {
     pub(crate) node: &'a Rc<Node>,
     pub(crate) connection: &'a Rc<Connection>,
@@ -73,63 +86,64 @@ impl Cx<'_> {
             .redis_version()
     }
 
-    /// The cluster, with the addresses that this client can use.
-    fn view(&self) -> View {
+    /// The cluster view, with the addresses that this client can use.
+    fn view(&self) -> RaftView {
         self.node.view_for(self.connection)
     }
 
-    /// The same of what is known of the members.
-    fn census(&self) -> Census {
-        let mut census = self.node.cluster.census();
-        if self.connection.is_secured.get() {
-            let members = census.members.values_mut();
-            members.for_each(|seen| self.node.use_secured_address(seen.id, &mut seen.member));
+    /// The status of the members, with the addresses that this client can use.
+    fn liveness(&self) -> Liveness {
+        let mut liveness = self.node.cluster.liveness();
+        if self.connection.is_tls.get() {
+            let members = liveness.members.values_mut();
+            members.for_each(|seen| self.node.use_tls_address(seen.id, &mut seen.member));
         }
-        census
+        liveness
     }
 }
 
-type Answer = Result<(), CommandError>;
+type CommandResult = Result<(), CommandError>;
 
-/// Carries out a command with nothing of its connection under way.
+/// Starts a session command. The connection must have no command in flight.
 pub(crate) fn action(command: &'static Command, state: &mut State, args: &[&[u8]]) -> Action {
     let (node, connection) = (state.node.clone(), state.connection.clone());
     let cx = Cx { node: &node, connection: &connection };
-    let takes = table::record(command).map_or(Takes::Nothing, |record| record.takes);
+    let execution = table::record(command).map_or(Execution::Immediate, |record| record.execution);
     let task = || {
         let (node, connection) = (node.clone(), connection.clone());
         Task { command, node, connection, args: args.iter().map(|a| a.to_vec()).collect() }
     };
-    match takes {
-        Takes::Time(when, work) if when(&cx, args) => return Action::Async(work(task())),
-        Takes::Steps(when, work) if when(&cx, args) => return Action::Look(work(task())),
-        Takes::Look(when) if when(&cx, args) => return Action::Look(Box::pin(look(task()))),
+    match execution {
+        Execution::Async(when, work) if when(&cx, args) => return Action::Async(work(task())),
+        Execution::Steps(when, work) if when(&cx, args) => return Action::SelfTimed(work(task())),
+        Execution::OnExecutor(when) if when(&cx, args) => {
+            return Action::SelfTimed(Box::pin(run_on_executor(task())));
+        }
         _ => {}
     }
-    let mut run = |reply: &mut Reply<'_>| answer(command, &cx, args, Place::Client, reply);
-    if matches!(takes, Takes::Steps(..)) {
-        connection.answer_with_pushes(&mut run);
+    let mut run = |reply: &mut Reply<'_>| run_sync(command, &cx, args, CallContext::Client, reply);
+    if matches!(execution, Execution::Steps(..)) {
+        connection.reply_with_pushes(&mut run);
     } else {
         connection.reply(&mut run);
     }
     Action::Done
 }
 
-/// A command that goes through all keys, or many names, which may take long.
-async fn look(task: Task) {
+/// Runs a command on the executor, because it scans all keys or many names and may take long.
+async fn run_on_executor(task: Task) {
     let Task { command, node, connection, args } = task;
     let replica = node.replica.clone();
-    let carry_out = move |_: &Keyspace| {
+    let execute = move |_: &Keyspace| {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let cx = Cx { node: &node, connection: &connection };
-        connection.reply(&mut |reply| answer(command, &cx, &args, Place::Client, reply));
+        connection.reply(&mut |reply| run_sync(command, &cx, &args, CallContext::Client, reply));
     };
-    replica.look(carry_out).await;
+    replica.with_keyspace_on_executor(execute).await;
 }
 
-/// Notes how long a command takes that is carried out while others go on. What it waits for on behalf of its client does not
-/// count.
-pub(crate) fn noted(
+/// Wraps an asynchronous command so that its duration is recorded. The waiting time of WAIT and WAITAOF does not count.
+pub(crate) fn with_stats(
     work: Pin<Box<dyn Future<Output = ()>>>,
     command: &'static Command,
     node: Rc<Node>,
@@ -137,45 +151,52 @@ pub(crate) fn noted(
     args: Vec<Vec<u8>>,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
     Box::pin(async move {
-        let mut begun = node.stats.restart();
+        let mut begun = node.stats.restart_timer();
         work.await;
         if matches!(command.name, "wait" | "waitaof") {
-            begun = node.stats.restart();
+            begun = node.stats.restart_timer();
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let error = connection.failed.get().then_some(&b"ERR"[..]);
-        let metered = Metered { begun, command, args: &args, place: Place::Client, error, sleep_ms: 0 };
-        node.stats.ended(&connection, &metered);
+        let metered =
+            FinishedCommand { begun, command, args: &args, context: CallContext::Client, error, sleep_ms: 0 };
+        node.stats.record_command(&connection, &metered);
     })
 }
 
-/// The same as a step of a transaction: at its place, on the node that the client is connected to.
+/// Turns a session command into a step of a transaction. The step runs in its position, on the gateway node only.
 pub(crate) fn within_transaction(
     command: &'static Command,
     node: Rc<Node>,
     connection: Rc<Connection>,
     args: &[&[u8]],
-) -> Local {
+) -> LocalStep {
     let args: Vec<Vec<u8>> = args.iter().map(|a| a.to_vec()).collect();
     Box::new(move |reply| {
         if connection.closing.get() {
-            // Nobody would undo it.
+            // The connection has been cleaned up, so nothing would undo the command's effects.
             return reply.error(&CommandError::fixed("ERR the client is gone"));
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         if refused_at_exec(command, &node, &connection, &args, reply) {
             return;
         }
-        answer(command, &Cx { node: &node, connection: &connection }, &args, Place::Transaction, reply);
+        run_sync(
+            command,
+            &Cx { node: &node, connection: &connection },
+            &args,
+            CallContext::Transaction,
+            reply,
+        );
         if command.name == "client|tracking" {
-            // What this entry changed so far, and what the transaction has read, it was not told of.
-            node.tracking.tell_to_drop_all(&connection);
+            // The client got no invalidations for this entry's earlier changes, nor for the keys that the transaction has read.
+            node.tracking.invalidate_all(&connection);
         }
     })
 }
 
-/// Refuses a step of a transaction that no other replica sees, if the user may not do it any more. The others every replica
-/// judges.
+/// Rechecks the ACL permissions for a local step at EXEC, and writes the error if they are denied. Every replica checks the replicated
+/// steps.
 fn refused_at_exec(
     command: &'static Command,
     node: &Node,
@@ -183,25 +204,25 @@ fn refused_at_exec(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> bool {
-    let Err(denied) = node.access.judge(connection.user.get(), command, args) else { return false };
+    let Err(denied) = node.access.check(connection.user.get(), command, args) else { return false };
     if let Some(denial) = denied.denial(command, args) {
-        connection.denied(&denial, Place::Transaction);
+        connection.denied(&denial, CallContext::Transaction);
     }
     reply.error(&denied.error_at_exec());
     true
 }
 
-/// Whether a command takes time, so that it cannot be a step of a transaction.
-pub(crate) fn takes_time(command: &Command) -> bool {
-    table::record(command).is_some_and(|record| record.place == table::Place::Nowhere)
+/// Whether a command is asynchronous, and so not allowed in a transaction.
+pub(crate) fn is_async(command: &Command) -> bool {
+    table::record(command).is_some_and(|record| record.in_multi == table::InMulti::Refused)
 }
 
-/// Whether the answer looks at the state of the whole node, which apply has in hand while it executes a transaction.
+/// Whether a command reads node-wide state, which apply has borrowed while it executes a transaction.
 pub(crate) fn reports_on_node(command: &Command) -> bool {
-    table::record(command).is_some_and(|record| record.place == table::Place::Before)
+    table::record(command).is_some_and(|record| record.in_multi == table::InMulti::BeforeApply)
 }
 
-/// Makes the answer of such a command.
+/// Computes the reply to such a command before its transaction is applied.
 pub(crate) fn report(report: &Report, node: &Rc<Node>, connection: &Rc<Connection>) {
     let args: Vec<&[u8]> = report.args.iter().map(Vec::as_slice).collect();
     let mut bytes = report.answer.borrow_mut();
@@ -209,12 +230,18 @@ pub(crate) fn report(report: &Report, node: &Rc<Node>, connection: &Rc<Connectio
     if refused_at_exec(report.command, node, connection, &args, &mut reply) {
         return;
     }
-    answer(report.command, &Cx { node, connection }, &args, Place::Transaction, &mut reply);
+    run_sync(report.command, &Cx { node, connection }, &args, CallContext::Transaction, &mut reply);
 }
 
-fn answer(command: &'static Command, cx: &Cx<'_>, args: &[&[u8]], place: Place, reply: &mut Reply<'_>) {
+fn run_sync(
+    command: &'static Command,
+    cx: &Cx<'_>,
+    args: &[&[u8]],
+    place: CallContext,
+    reply: &mut Reply<'_>,
+) {
     let (begun, mark) = (reply.begin(), reply.mark());
-    // Only those that take time have none, and those not in a transaction.
+    // Only asynchronous commands lack a synchronous handler, and transactions do not allow them.
     const NOT_IN_MULTI: CommandError = CommandError::fixed("ERR Command not allowed inside a transaction");
     let now = table::record(command).and_then(|record| record.now);
     let run = || now.map_or(Err(NOT_IN_MULTI), |now| now(cx, args, reply));
@@ -225,21 +252,16 @@ fn answer(command: &'static Command, cx: &Cx<'_>, args: &[&[u8]], place: Place, 
     reply.end(begun, command, args, place, 0);
 }
 
-/// Text of an argument, for what must be readable.
-fn text(arg: &[u8]) -> std::borrow::Cow<'_, str> {
-    String::from_utf8_lossy(arg)
-}
-
-/// A number that may not be negative.
+/// Parses a non-negative integer.
 fn count(arg: &[u8]) -> Result<u64, CommandError> {
     let n = quorate_resp::parse_integer(arg).ok_or(CommandError::NOT_AN_INTEGER)?;
     u64::try_from(n).map_err(|_| CommandError::OUT_OF_RANGE)
 }
 
-/// Each client may keep so much of a name.
+/// The maximum length of a client name.
 const NAME_BYTES_MAX: usize = 4096;
 
-/// What a name of a client may hold: it appears in lists whose fields spaces separate.
+/// Validates a client name. It appears in lists whose fields are separated by spaces.
 fn check_name(name: &[u8], what: &str) -> Result<(), CommandError> {
     if name.len() > NAME_BYTES_MAX {
         return Err(CommandError::new(format!("ERR {what} may have at most {NAME_BYTES_MAX} bytes.")));

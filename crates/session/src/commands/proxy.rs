@@ -1,23 +1,23 @@
-//! What a proxy says on behalf of its clients. No user needs a right to it.
+//! QUORATE VIA and POSITION, which a proxy sends on behalf of its clients. They need no ACL permission.
 
 use std::time::Duration;
 
 use quorate_env::{clock, timeout};
 use quorate_keyspace::{CommandError, Keyspace, Reply};
+use quorate_txn::read_barrier;
 
 use super::table::Task;
-use super::{Answer, Cx, text};
-use crate::across::barrier;
+use super::{CommandResult, Cx};
 use crate::connection::Connection;
+use crate::connection::describe::text;
 use crate::dispatch::{LOADING, NOAUTH, WITNESS};
-use crate::node::Node;
-use crate::serve::protection;
+use crate::node::{Node, protected_mode_error};
 
-/// How long a node may take to come to a position, and how often that is looked at.
-const PATIENCE: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(1);
+/// How long a node may take to reach a position.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-fn check_serving(node: &Node) -> Answer {
+fn check_serving(node: &Node) -> CommandResult {
     match node.is_ready() {
         _ if node.is_witness => Err(WITNESS),
         true => Ok(()),
@@ -25,12 +25,14 @@ fn check_serving(node: &Node) -> Answer {
     }
 }
 
-/// `QUORATE VIA LOCAL|REMOTE`: the client of this connection is on the proxy's machine, or on another one. It has nothing of what the proxy's
-/// address or certificate would give it. The reply: the cluster, the node, its start, whether the client is logged in, and whether
-/// the node accepts only clients with a certificate.
-pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `QUORATE VIA LOCAL|REMOTE` declares that the real client is on the proxy's host, or on another one. The connection loses the privileges
+/// of the proxy's address and certificate.
+///
+/// The reply has the cluster ID, the node ID, its start number, whether the client is authenticated, and whether the node requires client
+/// certificates.
+pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (node, c) = (&cx.node, &cx.connection);
-    // Later it would keep what it listens to, under a user that it has not proven to be.
+    // Later in a connection, the client would keep its subscriptions under a user that it has not authenticated as.
     if c.commands.get() > 0 {
         return Err(CommandError::fixed("ERR QUORATE VIA is the first command of a connection"));
     }
@@ -40,11 +42,11 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
         _ => return Err(CommandError::fixed("ERR usage: QUORATE VIA LOCAL|REMOTE")),
     }
     check_serving(node)?;
-    if let Some(refusal) = protection(node, c.is_local()) {
+    if let Some(refusal) = protected_mode_error(node, c.is_local()) {
         c.quit.set(true);
         return Err(CommandError::new(refusal[1..].trim_end().to_owned()));
     }
-    c.log_out(node.lets_anyone_in());
+    c.log_out(node.is_passwordless());
     c.redirects.set(false);
     c.is_proxied.set(true);
     reply.array(5);
@@ -56,8 +58,8 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
     Ok(())
 }
 
-/// `QUORATE POSITION [position | NOW]`: the last entry of each shard that this node has applied, once it is as far as another node has said,
-/// or has all that is committed.
+/// `QUORATE POSITION [position | NOW]` returns the applied index of each shard. It first waits until this node has reached the given
+/// position, or with NOW until it has applied everything that is committed.
 pub(super) async fn position(Task { node, connection, args, .. }: Task) {
     let outcome = reach(&node, &connection, &args[2..]).await;
     connection.reply(&mut |reply| match &outcome {
@@ -70,7 +72,7 @@ fn applied(node: &Node) -> impl ExactSizeIterator<Item = u64> {
     node.shards.all().iter().map(|shard| shard.with_keyspace(Keyspace::index))
 }
 
-async fn reach(node: &Node, connection: &Connection, args: &[Vec<u8>]) -> Answer {
+async fn reach(node: &Node, connection: &Connection, args: &[Vec<u8>]) -> CommandResult {
     const USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE POSITION [position | NOW]");
     const BEHIND: CommandError = CommandError::fixed("TRYAGAIN this node is behind");
     check_serving(node)?;
@@ -89,17 +91,17 @@ async fn reach(node: &Node, connection: &Connection, args: &[Vec<u8>]) -> Answer
         applied(node).len() >= wanted.len() && applied(node).zip(wanted).all(|(own, its)| own >= *its)
     };
     let reaching = async {
-        // Asking has the leader tell of its commits at once.
+        // The read barrier makes the leader report its commit index immediately.
         while !wanted.as_ref().is_some_and(is_there) {
             let count = node.shards.all().len();
-            barrier(node, 0..count).await?;
-            if count == node.logs_to_save() {
+            read_barrier(&node.gateway, 0..count).await?;
+            if count == node.backup_shard_count() {
                 break;
             }
-            clock::sleep(LOOK).await;
+            clock::sleep(POLL_INTERVAL).await;
         }
         connection.written.set(node.replica.with_keyspace(Keyspace::index));
         Ok(())
     };
-    timeout(PATIENCE, reaching).await.map_err(|_| BEHIND)?
+    timeout(POSITION_TIMEOUT, reaching).await.map_err(|_| BEHIND)?
 }

@@ -1,4 +1,4 @@
-//! SUBSCRIBE and its kind, PUBLISH, PUBSUB. Subscriptions are of this node's clients, what is counted is of all nodes (R18).
+//! The SUBSCRIBE family, PUBLISH and PUBSUB. Subscriptions are local to this node, but counts are cluster-wide (R18).
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,32 +6,32 @@ use std::task::Poll;
 use bytes::Bytes;
 use quorate_keyspace::command::Command;
 use quorate_keyspace::glob::Glob;
-use quorate_keyspace::{CommandError, Meter, Metered, Place, Reply};
+use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Meter, Reply};
 use quorate_replica::Publication;
 
 use super::table::Task;
-use super::{Answer, Cx};
-use crate::channels::{Channels, Kind, STEP, STEP_BYTES};
+use super::{CommandResult, Cx};
 use crate::connection::Connection;
-use crate::outgoing::OUTPUT_SOFT_BYTES;
+use crate::connection::output::OUTPUT_SOFT_BYTES;
+use crate::pubsub::channels::{Channels, STEP, STEP_BYTES, SubscriptionKind};
 
-/// What of a command's name says which kind it is about, and whether it begins or ends.
-pub(crate) fn meaning(name: &str) -> (Kind, bool) {
+/// The kind of subscription that a command name refers to, and whether it subscribes (true) or unsubscribes.
+pub(crate) fn classify(name: &str) -> (SubscriptionKind, bool) {
     let kind = match name.as_bytes()[0] {
-        b'p' => Kind::Pattern,
-        b's' if name.starts_with("ss") || name.starts_with("sun") => Kind::Shard,
-        _ => Kind::Channel,
+        b'p' => SubscriptionKind::Pattern,
+        b's' if name.starts_with("ss") || name.starts_with("sun") => SubscriptionKind::Shard,
+        _ => SubscriptionKind::Channel,
     };
     (kind, !name.contains("unsubscribe"))
 }
 
-/// Whether a command answers with pushes, one for each name.
-pub(crate) fn answers_with_pushes(name: &str) -> bool {
+/// Whether a command replies with one push per name.
+pub(crate) fn replies_with_pushes(name: &str) -> bool {
     name.ends_with("subscribe")
 }
 
-/// A confirmation. Without a name: there was none.
-fn told(reply: &mut Reply<'_>, name: &str, channel: Option<&[u8]>, count: usize) {
+/// Writes a confirmation. `channel` is `None` if there was nothing to unsubscribe from.
+fn write_confirmation(reply: &mut Reply<'_>, name: &str, channel: Option<&[u8]>, count: usize) {
     reply.push(3);
     reply.bulk(name.as_bytes());
     match channel {
@@ -41,83 +41,94 @@ fn told(reply: &mut Reply<'_>, name: &str, channel: Option<&[u8]>, count: usize)
     reply.count(count);
 }
 
-/// All of a few names. Within a transaction, of any number.
-pub(super) fn subscribe(cx: &Cx<'_>, name: &'static str, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
-    let (kind, begins) = meaning(name);
-    if begins {
-        // For all of them there is room or, with an error, for none.
+/// Subscribes or unsubscribes in one step. Used for few names, and for any number within a transaction.
+pub(super) fn subscribe(
+    cx: &Cx<'_>,
+    name: &'static str,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> CommandResult {
+    let (kind, subscribes) = classify(name);
+    if subscribes {
+        // Reserve the quota for all names first, so that the command is all or nothing.
         let bytes = bytes_of_new(cx, kind, &args[1..])?;
-        cx.node.channels.registered.take(cx.connection, bytes)?;
-        let left = begin(cx, kind, name, &args[1..], bytes, reply);
-        // That of names that were there twice.
-        cx.node.channels.registered.give(cx.connection, left);
+        cx.node.channels.quota.charge(cx.connection, bytes)?;
+        let left = subscribe_names(cx, kind, name, &args[1..], bytes, reply);
+        // Return the quota of duplicate names.
+        cx.node.channels.quota.release(cx.connection, left);
     } else if args.len() > 1 {
-        end(cx, kind, name, &args[1..], reply);
+        unsubscribe_names(cx, kind, name, &args[1..], reply);
     } else if cx.connection.subscriptions.borrow().len(kind) == 0 {
-        // As many as there are: none of this kind is one of them.
+        // This removes nothing. It only returns the current subscription count.
         let count = cx.node.channels.unsubscribe(kind, cx.connection, b"");
-        told(reply, name, None, count);
+        write_confirmation(reply, name, None, count);
     } else {
-        while end_some(cx, kind, name, reply) {}
+        while unsubscribe_step(cx, kind, name, reply) {}
     }
     Ok(())
 }
 
-/// What those of these names take that a connection does not listen to yet.
-fn bytes_of_new(cx: &Cx<'_>, kind: Kind, names: &[&[u8]]) -> Result<usize, CommandError> {
-    names.iter().try_for_each(|name| Channels::judge(kind, name))?;
+/// Validates the names, and returns the quota needed for those that the connection is not yet subscribed to.
+fn bytes_of_new(cx: &Cx<'_>, kind: SubscriptionKind, names: &[&[u8]]) -> Result<usize, CommandError> {
+    names.iter().try_for_each(|name| Channels::validate(kind, name))?;
     let own = cx.connection.subscriptions.borrow();
     Ok(names.iter().filter(|name| !own.has(kind, name)).map(|name| Channels::bytes_of(name)).sum())
 }
 
-/// Has a connection listen to names, for which there is room: it was taken, with that for others. How much of it is left.
-fn begin(
+/// Subscribes a connection to names, using `reserved` bytes of quota. Returns the part that is still reserved.
+fn subscribe_names(
     cx: &Cx<'_>,
-    kind: Kind,
+    kind: SubscriptionKind,
     name: &'static str,
     channels: &[&[u8]],
-    room: usize,
+    reserved: usize,
     reply: &mut Reply<'_>,
 ) -> usize {
-    let (registered, held) = (&cx.node.channels.registered, &cx.connection.held.registered);
-    // From here to the end nobody else takes any.
-    registered.give(cx.connection, room);
+    let (quota, held) = (&cx.node.channels.quota, &cx.connection.memory.quota);
+    // No other client can take the quota before this function returns.
+    quota.release(cx.connection, reserved);
     let before = held.get();
     for channel in channels {
-        let count = cx.node.channels.subscribe(kind, cx.connection, channel).expect("there is room");
-        told(reply, name, Some(channel), count);
+        let count = cx.node.channels.subscribe(kind, cx.connection, channel).expect("the quota was reserved");
+        write_confirmation(reply, name, Some(channel), count);
     }
-    let left = room.saturating_sub(held.get() - before);
-    registered.take(cx.connection, left).expect("it was there");
+    let left = reserved.saturating_sub(held.get() - before);
+    quota.charge(cx.connection, left).expect("the quota was just released");
     left
 }
 
-/// Has a connection listen to these names no more.
-fn end(cx: &Cx<'_>, kind: Kind, name: &'static str, channels: &[&[u8]], reply: &mut Reply<'_>) {
+/// Unsubscribes a connection from these names.
+fn unsubscribe_names(
+    cx: &Cx<'_>,
+    kind: SubscriptionKind,
+    name: &'static str,
+    channels: &[&[u8]],
+    reply: &mut Reply<'_>,
+) {
     for channel in channels {
         let count = cx.node.channels.unsubscribe(kind, cx.connection, channel);
-        told(reply, name, Some(channel), count);
+        write_confirmation(reply, name, Some(channel), count);
     }
 }
 
-/// Has a connection listen no more to some of all the names that it listens to: one step. Whether there are more.
-fn end_some(cx: &Cx<'_>, kind: Kind, name: &'static str, reply: &mut Reply<'_>) -> bool {
+/// One step of unsubscribing a connection from all names of a kind. Returns whether any remain.
+fn unsubscribe_step(cx: &Cx<'_>, kind: SubscriptionKind, name: &'static str, reply: &mut Reply<'_>) -> bool {
     let some = cx.connection.subscriptions.borrow().some_names(kind);
     let names: Vec<&[u8]> = some.iter().map(|name| &**name).collect();
-    end(cx, kind, name, &names, reply);
+    unsubscribe_names(cx, kind, name, &names, reply);
     cx.connection.subscriptions.borrow().len(kind) > 0
 }
 
-/// Whether a command is about so many names that it is carried out in steps.
+/// Whether a command involves so many names that it must run in steps.
 pub(super) fn has_steps(c: &Connection, args: &[&[u8]]) -> bool {
-    let (kind, begins) = meaning(&String::from_utf8_lossy(args[0]).to_ascii_lowercase());
+    let (kind, subscribes) = classify(&String::from_utf8_lossy(args[0]).to_ascii_lowercase());
     match args.len() - 1 {
-        0 => !begins && c.subscriptions.borrow().len(kind) > STEP,
+        0 => !subscribes && c.subscriptions.borrow().len(kind) > STEP,
         names => names > STEP || args.iter().map(|name| name.len()).sum::<usize>() > STEP_BYTES,
     }
 }
 
-/// As many names as are one step.
+/// Splits names into steps.
 fn steps<'a>(names: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [&'a [u8]]> {
     let mut rest = names;
     std::iter::from_fn(move || {
@@ -133,79 +144,82 @@ fn steps<'a>(names: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [&'a [u8]]> {
     })
 }
 
-/// The same as [`subscribe()`] in steps. What a client is told of a name comes before any message to it, as ever.
+/// Like [`subscribe()`], but in steps. The confirmation of a name still precedes every message to it.
 pub(super) async fn subscribe_in_steps(task: Task) {
     let Task { command, node, connection, args } = task;
-    let (begun, place) = (node.stats.restart(), Place::Client);
+    let (begun, place) = (node.stats.restart_timer(), CallContext::Client);
     let cx = Cx { node: &node, connection: &connection };
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-    let result = carry_out_in_steps(&cx, command, &args[1..]).await;
+    let result = execute_in_steps(&cx, command, &args[1..]).await;
     if let Err(error) = &result {
         connection.reply(&mut |reply| reply.error(error));
     }
     let error = result.as_ref().err().map(|error| error.text().as_bytes());
-    node.stats.ended(&connection, &Metered { begun, command, args: &args, place, error, sleep_ms: 0 });
+    node.stats.record_command(
+        &connection,
+        &FinishedCommand { begun, command, args: &args, context: place, error, sleep_ms: 0 },
+    );
 }
 
-async fn carry_out_in_steps(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> Answer {
+async fn execute_in_steps(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> CommandResult {
     let (c, name) = (cx.connection, command.name);
-    let (kind, begins) = meaning(name);
-    let mut room = 0;
-    if begins {
+    let (kind, subscribes) = classify(name);
+    let mut reserved = 0;
+    if subscribes {
         for some in steps(names) {
-            room += bytes_of_new(cx, kind, some)?;
+            reserved += bytes_of_new(cx, kind, some)?;
             pause(c).await;
         }
-        cx.node.channels.registered.take(c, room)?;
+        cx.node.channels.quota.charge(c, reserved)?;
     }
     for some in steps(names) {
-        // What a client has that has to go goes with it.
+        // Closing the connection releases its quota.
         if c.closing.get() {
             return Ok(());
         }
-        if begins && let Err(error) = judge_again(cx, command, some) {
-            cx.node.channels.registered.give(c, room);
+        if subscribes && let Err(error) = recheck_acl(cx, command, some) {
+            cx.node.channels.quota.release(c, reserved);
             return Err(error);
         }
-        c.answer_with_pushes(&mut |reply| match begins {
-            true => room = begin(cx, kind, name, some, room, reply),
-            false => end(cx, kind, name, some, reply),
+        c.reply_with_pushes(&mut |reply| match subscribes {
+            true => reserved = subscribe_names(cx, kind, name, some, reserved, reply),
+            false => unsubscribe_names(cx, kind, name, some, reply),
         });
         pause(c).await;
     }
-    // That of names that were there twice.
-    cx.node.channels.registered.give(c, room);
+    // Return the quota of duplicate names.
+    cx.node.channels.quota.release(c, reserved);
     let mut more = names.is_empty();
     while more && !c.closing.get() {
-        c.answer_with_pushes(&mut |reply| more = end_some(cx, kind, name, reply));
+        c.reply_with_pushes(&mut |reply| more = unsubscribe_step(cx, kind, name, reply));
         pause(c).await;
     }
     Ok(())
 }
 
-/// The user may have lost the right to some of these names since the command arrived.
-fn judge_again(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> Result<(), CommandError> {
+/// Rechecks the ACL permissions, which the user may have lost since the command arrived.
+fn recheck_acl(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> Result<(), CommandError> {
     let args: Vec<&[u8]> = std::iter::once(command.name.as_bytes()).chain(names.iter().copied()).collect();
-    let Err(denied) = cx.node.access.judge(cx.connection.user.get(), command, &args) else { return Ok(()) };
+    let Err(denied) = cx.node.access.check(cx.connection.user.get(), command, &args) else { return Ok(()) };
     if let Some(denial) = denied.denial(command, &args) {
-        cx.connection.denied(&denial, Place::Client);
+        cx.connection.denied(&denial, CallContext::Client);
     }
     Err(denied.error(command))
 }
 
-/// Has what was told so far written, and others served. A client that does not read is waited for.
+/// Lets the session flush its output and other clients run. Waits while the client does not read.
 async fn pause(connection: &Connection) {
     connection.wake.notify_one();
-    // Whoever attends to this writes first, and lets go of the thread afterwards.
+    // Yield twice: the session that polls this future first writes, and only then gives up the thread.
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
-    // It comes back here whenever something was written.
+    // No waker is needed: the session polls this future again after every write.
     let is_read = || connection.closing.get() || connection.output_bytes() <= OUTPUT_SOFT_BYTES;
     poll_fn(|_| if is_read() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-/// Outside of the log, after the earlier writes of its connection. How many will get it.
-pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// PUBLISH bypasses the log, but is delivered after the connection's earlier writes. Replies with the number of receivers.
+pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (channel, message) = (args[1], args[2]);
     let receivers = cx.node.channels.deliver(channel, message, sharded);
     cx.node.replica.publish(&Publication {
@@ -218,10 +232,15 @@ pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Re
     Ok(())
 }
 
-pub(super) fn list(cx: &Cx<'_>, kind: Kind, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn list(
+    cx: &Cx<'_>,
+    kind: SubscriptionKind,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> CommandResult {
     let glob = args.get(2).filter(|pattern| **pattern != b"*").map(|pattern| Glob::new(pattern));
     let mut found = Vec::new();
-    cx.node.channels.each(kind, |name| -> Answer {
+    cx.node.channels.each(kind, |name| -> CommandResult {
         if glob.as_ref().map_or(Ok(true), |glob| glob.matches(name))? {
             found.push(name.to_vec());
         }
@@ -232,18 +251,23 @@ pub(super) fn list(cx: &Cx<'_>, kind: Kind, args: &[&[u8]], reply: &mut Reply<'_
     Ok(())
 }
 
-pub(super) fn numsub(cx: &Cx<'_>, kind: Kind, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn numsub(
+    cx: &Cx<'_>,
+    kind: SubscriptionKind,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> CommandResult {
     reply.array(2 * (args.len() - 2));
     for name in &args[2..] {
         reply.bulk(name);
-        reply.count(cx.node.channels.listeners(kind, name));
+        reply.count(cx.node.channels.subscribers(kind, name));
     }
     Ok(())
 }
 
-pub(super) fn numpat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn numpat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let mut count = 0;
-    cx.node.channels.each(Kind::Pattern, |_| -> Answer {
+    cx.node.channels.each(SubscriptionKind::Pattern, |_| -> CommandResult {
         count += 1;
         Ok(())
     })?;

@@ -1,4 +1,4 @@
-//! QUORATE: what Redis does not have.
+//! QUORATE: the administrative commands that Redis does not have.
 
 use std::rc::Rc;
 
@@ -7,13 +7,13 @@ use quorate_keyspace::{CommandError, Reply};
 use quorate_replica::{Admin, NodeId, Outcome};
 
 use super::drain::{drain, resume};
-use super::{Answer, Cx, count, text};
+use super::{CommandResult, Cx, count};
 use crate::connection::Connection;
-use crate::maintenance;
-use crate::node::Node;
-use crate::outages::Downtime;
+use crate::connection::describe::text;
+use crate::node::{Node, maintenance};
+use crate::stats::availability::Downtime;
 
-pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let view = cx.node.cluster.view();
     let (index, digest) = cx.node.replica.with_keyspace(|k| (k.index(), k.digest()));
     let number = |reply: &mut Reply<'_>, field: &str, n: u64| {
@@ -57,29 +57,30 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
         reply.int(down_ms as i64);
     }
     number(reply, "slots-to-move", cx.node.slots_to_move() as u64);
-    number(reply, "reads-first-shard", cx.node.cluster.answers_reads().into());
+    number(reply, "reads-first-shard", cx.node.cluster.can_serve_reads().into());
     reply.bulk(b"cluster");
     reply.bulk(cx.node.cluster_number().as_bytes());
     number(reply, "backups-enabled", cx.node.cluster.backups().is_enabled.into());
     reply.bulk(b"failures-to-spare");
-    reply.int(cx.node.cluster.failures_to_spare(&cx.node.cluster.census()).map_or(-1, |spare| spare as i64));
+    reply
+        .int(cx.node.cluster.failures_to_spare(&cx.node.cluster.liveness()).map_or(-1, |spare| spare as i64));
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
     Ok(())
 }
 
-/// `QUORATE SHARDS`: of each its number, slots, who leads it, and what this node has and does in it.
-pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `QUORATE SHARDS`: the number, slots and leader of each shard, with this node's figures for it.
+pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if args.len() > 2 {
         return Err(CommandError::fixed(
             "ERR usage: QUORATE SHARDS [count], with a count outside of transactions",
         ));
     }
-    let shards = cx.node.shards_seen();
+    let shards = cx.node.shard_statuses();
     reply.array(shards.len());
     for shard in shards {
-        reply.map(8);
+        reply.map(10);
         let number = |reply: &mut Reply<'_>, field: &str, n: u64| {
             reply.bulk(field.as_bytes());
             reply.int(n as i64);
@@ -99,18 +100,25 @@ pub(super) fn shards(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answ
         reply.bulk(b"nodes");
         reply.array(shard.nodes.len());
         shard.nodes.iter().for_each(|id| reply.int(*id as i64));
+        number(reply, "log", shard.log as u64);
+        reply.bulk(b"advertised");
+        match shard.advertised {
+            Some(id) => reply.int(id as i64),
+            None => reply.null(),
+        }
     }
     Ok(())
 }
 
-/// `QUORATE SHARDS count`: as `CONFIG SET shards count`, with the same rights.
+/// `QUORATE SHARDS count`: equivalent to `CONFIG SET shards count`, with the same ACL permissions.
 pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let line: [&[u8]; 4] = [b"CONFIG", b"SET", b"shards", &args[2]];
-    let command = resolve(&line).expect("it is in the table");
-    let is_repeated = node.shards.are_several() && args[2] == node.config.shards().to_string().as_bytes();
-    let outcome = match node.access.judge(connection.user.get(), command, &line) {
+    let command = resolve(&line).expect("the command is in the table");
+    let is_sharded = node.shards.is_multi_shard() || node.shards.table().is_some();
+    let is_repeated = is_sharded && args[2] == node.config.shards().to_string().as_bytes();
+    let outcome = match node.access.check(connection.user.get(), command, &line) {
         Ok(()) if is_repeated => super::slots::plan_again(&node).await,
-        judged => judged.map_err(|denied| denied.error(command)),
+        checked => checked.map_err(|denied| denied.error(command)),
     };
     match outcome {
         Ok(()) => super::config::set(node, connection, line.map(<[u8]>::to_vec).into()).await,
@@ -119,7 +127,7 @@ pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args:
 }
 
 /// `QUORATE REDIRECT ON|OFF`
-pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     cx.connection.redirects.set(match &*text(args[2]).to_ascii_lowercase() {
         "on" => true,
         "off" => false,
@@ -131,8 +139,8 @@ pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> An
 
 const DIGEST_USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE DIGEST [FULL | SHARD number]");
 
-/// `QUORATE DIGEST FULL`: the digest of all contents at one index, which takes a while. Commands go on meanwhile, those of
-/// other clients; an entry after that index is not in it.
+/// `QUORATE DIGEST FULL`: the digest of all data at one log index. Other clients are served while it is computed, and later entries do not
+/// affect it.
 pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let digest = match args.get(2) {
         Some(word) if args.len() == 3 && word.eq_ignore_ascii_case(b"full") => {
@@ -154,18 +162,22 @@ pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args
     });
 }
 
-/// The running digest and the index it holds at: equal indexes, equal digests (R10). Of several shards the sum of their indexes,
-/// which says so only while nobody writes.
-pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// The running digest and its log index. Equal indexes must have equal digests (R10). With several shards the index is a sum, so digests
+/// are comparable only while there are no writes.
+pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let all = cx.node.shards.all();
     let shards = match args[2..] {
         [] => all,
         [_] => {
             return Err(CommandError::fixed("ERR QUORATE DIGEST FULL is not allowed inside a transaction"));
         }
-        [word, number] if word.eq_ignore_ascii_case(b"shard") => std::slice::from_ref(
-            all.get(count(number)? as usize).ok_or(CommandError::fixed("ERR no such shard"))?,
-        ),
+        [word, number] if word.eq_ignore_ascii_case(b"shard") => {
+            let shard = Some(count(number)? as usize)
+                .filter(|shard| *shard < cx.node.shards.visible_slot_map().count());
+            std::slice::from_ref(
+                &all[cx.node.shards.log_of(shard.ok_or(CommandError::fixed("ERR no such shard"))?)],
+            )
+        }
         _ => return Err(DIGEST_USAGE),
     };
     let each = shards.iter().map(|shard| shard.with_keyspace(|k| (k.index(), k.digest())));

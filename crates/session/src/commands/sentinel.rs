@@ -1,33 +1,35 @@
-//! SENTINEL: what clients of Redis Sentinel ask to find the leader. Every node answers like a Sentinel that watches one master, this
-//! cluster, and tells its own clients of a change of leader.
+//! SENTINEL: lets Redis Sentinel clients find the leader.
+//!
+//! Every node acts as a Sentinel that monitors one master, this cluster, and notifies its own clients of leader changes.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use quorate_cluster::config::Config;
-use quorate_cluster::{Census, Cluster};
+use quorate_cluster::{Cluster, Liveness};
 use quorate_env::{Instant, clock};
 use quorate_keyspace::{CommandError, Reply};
-use quorate_replica::{Member, NodeId, View};
+use quorate_replica::{Member, NodeId, RaftView};
 use tokio::task::spawn_local;
 
 use super::cluster::{host_port, name as id_of};
-use super::{Answer, Cx, text};
-use crate::channels::Channels;
+use super::{CommandResult, Cx};
 use crate::connection::Connection;
-use crate::founding::secured_address;
+use crate::connection::describe::text;
 use crate::node::Node;
+use crate::node::tls_address::tls_address_of;
+use crate::pubsub::channels::Channels;
 
 const NO_SUCH_MASTER: CommandError = CommandError::fixed("ERR No such master with that name");
 const ABSENT: &str = "nothing else watches the nodes. SENTINEL FAILOVER hands leadership over, QUORATE NODE changes the members";
-/// How long a question waits for a leader while there is none: an election is over sooner, and clients take a Sentinel that
-/// knows no master for one that does not watch it.
-const ELECTION_TIME: Duration = Duration::from_secs(1);
-/// How often it looks.
-const LOOK: Duration = Duration::from_millis(5);
+/// How long a query waits for a leader. An election normally finishes sooner, and clients assume that a Sentinel that reports no master
+/// does not monitor it.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to check for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What can be asked, how many arguments follow, which ones, and what for.
+/// The subcommands: name, number of arguments, their syntax, and the help text.
 const SUBCOMMANDS: [(&str, usize, &str, &str); 11] = [
     ("CKQUORUM", 1, " <master-name>", "Tells whether a majority of the voters is there."),
     ("FAILOVER", 1, " <master-name>", "Hands leadership over to another node."),
@@ -46,26 +48,26 @@ const SUBCOMMANDS: [(&str, usize, &str, &str); 11] = [
     ("SENTINELS", 1, " <master-name>", "Lists the nodes that can be asked beside this one."),
     ("SLAVES", 1, " <master-name>", "The same as REPLICAS."),
 ];
-/// What Redis Sentinel has beside that.
-const OTHERS: [&str; 9] =
+/// The subcommands of Redis Sentinel that are not supported.
+const UNSUPPORTED: [&str; 9] =
     ["CONFIG", "DEBUG", "FLUSHCONFIG", "INFO-CACHE", "MONITOR", "PENDING-SCRIPTS", "REMOVE", "RESET", "SET"];
 
-/// Whether a command line takes time: it hands leadership over, or asks who leads while nobody does.
-pub(super) fn takes_time(node: &Node, args: &[&[u8]]) -> bool {
+/// Whether a command must run asynchronously: it transfers leadership, or asks for the leader while there is none.
+pub(super) fn is_async(node: &Node, args: &[&[u8]]) -> bool {
     let is = |word: &&str| args[1].eq_ignore_ascii_case(word.as_bytes());
     let asks = ["get-master-addr-by-name", "master", "masters", "replicas", "slaves"];
     is(&"failover") || asks.iter().any(is) && node.cluster.view().leader.is_none()
 }
 
-/// Carries out such a command line.
-pub(super) async fn sentinel_in_time(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
+/// Executes such a command.
+pub(super) async fn sentinel_async(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let is_failover = args[1].eq_ignore_ascii_case(b"failover");
     if is_failover && args.len() == 3 && node.is_name_of_master(&args[2]) {
         return super::failover::failover(node, connection, vec![b"failover".to_vec()]).await;
     }
-    let deadline = Instant::now() + ELECTION_TIME;
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     while !is_failover && node.cluster.view().leader.is_none() && Instant::now() < deadline {
-        clock::sleep(LOOK).await;
+        clock::sleep(POLL_INTERVAL).await;
     }
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let cx = Cx { node: &node, connection: &connection };
@@ -76,13 +78,13 @@ pub(super) async fn sentinel_in_time(node: Rc<Node>, connection: Rc<Connection>,
     });
 }
 
-/// `SENTINEL subcommand …`. An error comes before anything is written.
-pub(super) fn sentinel(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+/// `SENTINEL subcommand …`. It writes nothing if it returns an error.
+pub(super) fn sentinel(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let node = cx.node;
     let name = parse(args)?;
     node.channels.sentinels_asked.set(true);
-    let watched = Watched { node, view: cx.view(), census: cx.census() };
-    // Where a name is expected, it is the first argument.
+    let watched = SentinelView { node, view: cx.view(), liveness: cx.liveness() };
+    // The master name, where one is expected, is the first argument.
     let master = args.get(2).copied().unwrap_or_default();
     let is_known = node.is_name_of_master(master);
     match name {
@@ -122,20 +124,20 @@ pub(super) fn sentinel(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> An
             reply.array(others.len());
             others.into_iter().for_each(|(id, member)| watched.sentinel(id, member, reply));
         }
-        // Leadership is handed over outside of transactions only.
+        // FAILOVER gets here only within a transaction.
         _ => return Err(CommandError::fixed("ERR Command not allowed inside a transaction")),
     }
     Ok(())
 }
 
-/// The subcommand, if it is one and has as many arguments as it takes.
+/// Looks up the subcommand and checks its arity.
 fn parse(args: &[&[u8]]) -> Result<&'static str, CommandError> {
     let word = args[1].to_ascii_uppercase();
     if let Some((name, count, ..)) = SUBCOMMANDS.iter().find(|(name, ..)| name.as_bytes() == word) {
         let wrong = || CommandError::wrong_arity(&format!("sentinel|{}", name.to_ascii_lowercase()));
         return if args.len() == 2 + count { Ok(name) } else { Err(wrong()) };
     }
-    Err(CommandError::new(match OTHERS.iter().find(|name| name.as_bytes() == word) {
+    Err(CommandError::new(match UNSUPPORTED.iter().find(|name| name.as_bytes() == word) {
         Some(name) => format!("ERR SENTINEL {name} is not implemented in Quorate: {ABSENT}"),
         None => format!("ERR unknown subcommand '{}'. Try SENTINEL HELP.", text(args[1])),
     }))
@@ -150,8 +152,8 @@ fn help(reply: &mut Reply<'_>) {
     }
 }
 
-/// Tells this node's clients when another node leads, in the words of a Sentinel: some libraries wait for the one message, some
-/// for the other.
+/// Returns the callback that publishes a leader change to this node's clients, as a Sentinel would. It sends both `+switch-master` and
+/// `+slave`, because libraries differ in which they wait for.
 pub(crate) fn announcer(
     config: Config,
     cluster: Cluster,
@@ -165,7 +167,7 @@ pub(crate) fn announcer(
             return;
         }
         let members = view.members;
-        // A node that has just joined may not know the address yet; the one that led may be a member no more.
+        // A node that has just joined may not know the address yet, and the old leader may no longer be a member.
         let addr_of = |id: NodeId| members.get(&id).map(|member| member.addr.clone());
         let addr = addr_of(leader).unwrap_or_default();
         let (old, old_addr) = last.replace((leader, addr.clone()));
@@ -179,8 +181,8 @@ pub(crate) fn announcer(
         };
         // The TLS addresses are in the keyspace, which the caller has borrowed.
         spawn_local(async move {
-            let before = secured_address(&node, old).unwrap_or(before);
-            let addr = secured_address(&node, leader).unwrap_or(addr);
+            let before = tls_address_of(&node, old).unwrap_or(before);
+            let addr = tls_address_of(&node, leader).unwrap_or(addr);
             announce(&node.config, &node.channels, true, &before, &addr);
         });
     })
@@ -191,20 +193,20 @@ fn announce(config: &Config, channels: &Channels, over_tls: bool, before: &str, 
     let ((old_host, old_port), (host, port)) = (host_port(before), host_port(addr));
     for name in config.sentinel_master_name().split_whitespace() {
         let switch = format!("{name} {old_host} {old_port} {host} {port}");
-        channels.tell_of_leader(b"+switch-master", switch.as_bytes(), over_tls);
+        channels.publish_sentinel_event(b"+switch-master", switch.as_bytes(), over_tls);
         let replica = format!("slave {before} {old_host} {old_port} @ {name} {host} {port}");
-        channels.tell_of_leader(b"+slave", replica.as_bytes(), over_tls);
+        channels.publish_sentinel_event(b"+slave", replica.as_bytes(), over_tls);
     }
 }
 
 /// The cluster, as a Sentinel would see it.
-struct Watched<'a> {
+struct SentinelView<'a> {
     node: &'a Node,
-    view: View,
-    census: Census,
+    view: RaftView,
+    liveness: Liveness,
 }
 
-/// What is told of a node.
+/// The fields that describe a node.
 type Fields = Vec<(&'static str, String)>;
 
 fn write(fields: &Fields, reply: &mut Reply<'_>) {
@@ -215,7 +217,7 @@ fn write(fields: &Fields, reply: &mut Reply<'_>) {
     }
 }
 
-impl Watched<'_> {
+impl SentinelView<'_> {
     fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.view.members.iter().map(|(id, member)| (*id, member))
     }
@@ -228,13 +230,13 @@ impl Watched<'_> {
         self.view.members.get(&id).map(|member| id_of(id, member)).unwrap_or_default()
     }
 
-    /// Flags of a node that does not lead; clients pass over those that are down.
+    /// The flags of a node that is not the leader. Clients skip nodes that are marked as down.
     fn flags(&self, id: NodeId, what: &str) -> String {
-        let down = if self.census.is_gone(id) { ",s_down,disconnected" } else { "" };
+        let down = if self.liveness.is_down(id) { ",s_down,disconnected" } else { "" };
         format!("{what}{down}")
     }
 
-    /// What is told of every node, whatever it is for others. `flags` begin with that.
+    /// The fields that all roles have. `flags` starts with the role.
     fn common(&self, name: String, id: NodeId, member: &Member, flags: &str) -> Fields {
         let (host, port) = host_port(&member.addr);
         vec![
@@ -252,7 +254,7 @@ impl Watched<'_> {
         ]
     }
 
-    /// Without a leader this node stands in for it, and is said to be down.
+    /// Describes the master. Without a leader, this node is reported in its place and flagged as down.
     fn master(&self, name: &str, reply: &mut Reply<'_>) {
         let me = self.node.cluster.node_id();
         let (id, member, flags) = match self.leader() {
@@ -306,13 +308,13 @@ impl Watched<'_> {
         write(&fields, reply);
     }
 
-    fn check_quorum(&self, reply: &mut Reply<'_>) -> Answer {
-        if self.node.cluster.answering_leader().is_none() {
+    fn check_quorum(&self, reply: &mut Reply<'_>) -> CommandResult {
+        if self.node.cluster.reachable_leader().is_none() {
             return Err(CommandError::fixed(
                 "NOQUORUM no majority of the voters answers this node. QUORATE STATUS says which nodes are missing",
             ));
         }
-        let usable = self.view.members.keys().filter(|id| !self.census.is_gone(**id)).count();
+        let usable = self.view.members.keys().filter(|id| !self.liveness.is_down(**id)).count();
         reply.simple(&format!(
             "OK {usable} usable Sentinels. Quorum and failover authorization can be reached"
         ));

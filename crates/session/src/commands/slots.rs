@@ -1,41 +1,46 @@
-//! QUORATE SLOTS, REBALANCE, HOTSLOTS and HOTKEYS: where keys are, where they are to go, and which are used most.
+//! QUORATE SLOTS, REBALANCE, HOTSLOTS and HOTKEYS: the slot map, the rebalancing plan, and the hottest slots and keys.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use quorate_cluster::HEAT_SECONDS;
-use quorate_keyspace::{CommandError, Move, Reply};
+use quorate_cluster::HOT_KEY_WINDOW_SECONDS;
+use quorate_keyspace::{CommandError, Reply, SlotMigration};
+use quorate_rebalance::{Layout, Measure};
 use quorate_replica::calendar;
 
+use super::count;
 use super::table::Task;
-use super::{count, text};
-use crate::across::{Layout, Measure};
+use crate::connection::describe::text;
 use crate::node::Node;
 
-/// So many moves may wait.
+/// The maximum number of planned migrations.
 const MOVES_MAX: usize = 1024;
-/// So many slots or keys are listed unless a count is given.
+/// The default number of slots or keys listed.
 const HOT_DEFAULT: u64 = 10;
 
 const SLOTS_USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE SLOTS [OF key | MOVE first[-last] TO shard | MOVE prefix:from..to TO shard|HASH]",
 );
+const LOGS_ARE_CHANGING: CommandError = CommandError::fixed(
+    "ERR the logs are being merged or split: to go back, set shard-logs or shard-placement to its earlier value",
+);
 const REBALANCE_USAGE: CommandError =
     CommandError::fixed("ERR usage: QUORATE REBALANCE [PLAN] [BY SLOTS|BYTES|LOAD] | STATUS | CANCEL");
 
-/// What writes the answer.
+/// A function that writes the reply, or an error.
 type Outcome = Result<Box<dyn Fn(&mut Reply<'_>)>, CommandError>;
 
-pub(super) async fn answer(Task { command, node, connection, args }: Task) {
+pub(super) async fn execute(Task { command, node, connection, args }: Task) {
     let words: Vec<String> = args[2..].iter().map(|arg| text(arg).to_ascii_lowercase()).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let outcome = match (command.name, &words[..]) {
         ("quorate|slots", []) => list(&node).await,
         ("quorate|slots", ["of", _]) => shard_of(&node, &args[3]).await,
-        ("quorate|slots", ["move", _, "to", to]) => order(&node, &args[3], to).await,
+        ("quorate|slots", ["move", _, "to", to]) => plan_migration(&node, &args[3], to).await,
         ("quorate|slots", _) => Err(SLOTS_USAGE),
         ("quorate|rebalance", ["status"]) => status(&node).await,
+        ("quorate|rebalance", ["cancel"]) if moves_between_logs(&node) => Err(LOGS_ARE_CHANGING),
         ("quorate|rebalance", ["cancel"]) => amend(&node, cancel).await,
         ("quorate|rebalance", ["plan", by @ ..]) => rebalance(&node, by, true).await,
         ("quorate|rebalance", by) => rebalance(&node, by, false).await,
@@ -46,6 +51,11 @@ pub(super) async fn answer(Task { command, node, connection, args }: Task) {
         Ok(write) => write(reply),
         Err(error) => reply.error(error),
     });
+}
+
+/// Whether logs are being merged or split.
+fn moves_between_logs(node: &Node) -> bool {
+    node.shards.table().is_some() && !Layout::of_logs(&node.gateway).plan.moves.is_empty()
 }
 
 fn refusal(why: impl std::fmt::Display) -> CommandError {
@@ -64,15 +74,15 @@ fn put_lines(reply: &mut Reply<'_>, field: &str, lines: &[impl ToString]) {
 }
 
 async fn list(node: &Node) -> Outcome {
-    let division = Layout::current(node).await?.division;
-    let slots = division
+    let slot_map = Layout::current(&node.gateway).await?.slot_map;
+    // Only migration between logs pins keys.
+    let logs = Layout::of_logs(&node.gateway).slot_map;
+    let slots = slot_map
         .ranges()
         .map(|(slots, shard)| ("slots", format!("{}-{}", slots.start, slots.end - 1).into(), shard));
-    let rules = division.rules().iter().map(|(range, shard)| ("range", range.to_string().into(), *shard));
-    let rows: Vec<_> = slots
-        .chain(rules)
-        .chain(division.pins().map(|(key, shard)| ("pinned", key.to_vec(), shard)))
-        .collect();
+    let rules = slot_map.rules().iter().map(|(range, shard)| ("range", range.to_string().into(), *shard));
+    let rows: Vec<_> =
+        slots.chain(rules).chain(logs.pins().map(|(key, shard)| ("pinned", key.to_vec(), shard))).collect();
     Ok(Box::new(move |reply| {
         reply.array(rows.len());
         for (kind, keys, shard) in &rows {
@@ -85,36 +95,36 @@ async fn list(node: &Node) -> Outcome {
 }
 
 async fn shard_of(node: &Node, key: &[u8]) -> Outcome {
-    let shard = Layout::current(node).await?.division.shard_of(key);
+    let shard = Layout::current(&node.gateway).await?.slot_map.shard_of(key);
     Ok(Box::new(move |reply| reply.count(shard)))
 }
 
-/// Changes the plan, and answers with what was decided.
+/// Changes the plan, and replies with a description of the change.
 async fn amend(
     node: &Rc<Node>,
-    decide: impl FnOnce(&mut Layout) -> Result<String, CommandError> + 'static,
+    decide: impl FnOnce(&mut Layout) -> Result<String, CommandError> + Clone + 'static,
 ) -> Outcome {
-    if Layout::current(node).await?.division.count() == 1 && node.config.shards() == 1 {
+    if Layout::current(&node.gateway).await?.slot_map.count() == 1 && node.config.shards() == 1 {
         return Err(refusal("there is one shard: QUORATE SHARDS count makes more"));
     }
     let not_yet = || {
         CommandError::fixed("TRYAGAIN the number of shards has just changed, and there is no plan for it yet")
     };
-    if !node.shards.are_several() {
+    if !node.shards.is_multi_shard() && node.shards.table().is_none() {
         return Err(not_yet());
     }
     let config = node.config.clone();
     let decide = move |layout: &mut Layout| {
         if layout.plan.shards == config.shards() { decide(layout) } else { Err(not_yet()) }
     };
-    let what = Layout::amend(node, decide).await?;
+    let what = Layout::amend(&node.gateway, decide).await?;
     Ok(Box::new(move |reply| reply.simple(&what)))
 }
 
-async fn order(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
+async fn plan_migration(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
     let keys = std::str::from_utf8(keys).map_err(|_| refusal("a range of keys is text in UTF-8"))?;
-    let of = Move::parse(keys, to).map_err(refusal)?;
-    amend(node, move |Layout { division, plan }| {
+    let of = SlotMigration::parse(keys, to).map_err(refusal)?;
+    amend(node, move |Layout { slot_map, plan }| {
         if of.to().is_some_and(|to| to >= plan.shards) {
             return Err(refusal(format!("no such shard: they have the numbers 0 to {}", plan.shards - 1)));
         }
@@ -123,7 +133,7 @@ async fn order(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
                 "{MOVES_MAX} moves wait already: QUORATE REBALANCE STATUS lists them"
             )));
         }
-        plan.outcome(division).0.check(&of).map_err(refusal)?;
+        plan.outcome(slot_map).0.check(&of).map_err(refusal)?;
         plan.moves.push(of.clone());
         Ok(format!("{of} is planned: QUORATE SLOTS MOVE has asked for it"))
     })
@@ -132,22 +142,22 @@ async fn order(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
 
 fn cancel(layout: &mut Layout) -> Result<String, CommandError> {
     let count = std::mem::take(&mut layout.plan.moves).len();
-    let rest = layout.division.under_way().map(|of| format!("; {of} is under way, and goes on to its end"));
+    let rest = layout.slot_map.in_progress().map(|of| format!("; {of} is under way, and goes on to its end"));
     Ok(format!(
         "{count} moves are cancelled{}. QUORATE REBALANCE plans equal shares again",
         rest.unwrap_or_default()
     ))
 }
 
-/// The number of shards is asked for that was asked for before. If its moves were cancelled before just these shards had slots, they are
-/// planned again.
+/// Handles a repeated request for the current shard count. Plans the migrations again if they were cancelled before exactly the wanted
+/// shards owned slots.
 pub(super) async fn plan_again(node: &Rc<Node>) -> Result<(), CommandError> {
-    fn is_left_halfway(Layout { division, plan }: &Layout) -> bool {
-        let slots = plan.outcome(division).0.slots();
+    fn is_left_halfway(Layout { slot_map, plan }: &Layout) -> bool {
+        let slots = plan.outcome(slot_map).0.slots();
         plan.moves.is_empty()
             && slots.iter().enumerate().any(|(shard, slots)| slots.is_empty() == (shard < plan.shards))
     }
-    let layout = Layout::current(node).await?;
+    let layout = Layout::current(&node.gateway).await?;
     if layout.plan.shards == node.config.shards() && is_left_halfway(&layout) {
         rebalance(node, &[], false).await.map(drop)?;
     }
@@ -162,10 +172,10 @@ async fn rebalance(node: &Rc<Node>, by: &[&str], only_plans: bool) -> Outcome {
         }
         _ => return Err(REBALANCE_USAGE),
     };
-    let weights = measure.weights(node).await;
+    let weights = measure.weights(&node.gateway).await;
     if only_plans {
-        let mut layout = Layout::current(node).await?;
-        layout.plan.moves = layout.division.evening(node.config.shards(), &weights);
+        let mut layout = Layout::current(&node.gateway).await?;
+        layout.plan.moves = layout.slot_map.balancing_moves(node.config.shards(), &weights);
         return Ok(Box::new(move |reply| {
             reply.map(2);
             put_number(reply, "slots", layout.slots_left());
@@ -176,7 +186,7 @@ async fn rebalance(node: &Rc<Node>, by: &[&str], only_plans: bool) -> Outcome {
         if !layout.plan.moves.is_empty() {
             return Err(refusal("slots are moving: wait for that, or QUORATE REBALANCE CANCEL"));
         }
-        layout.plan.moves = layout.division.evening(layout.plan.shards, &weights);
+        layout.plan.moves = layout.slot_map.balancing_moves(layout.plan.shards, &weights);
         Ok(format!(
             "{} slots move: QUORATE REBALANCE has asked for equal {}",
             layout.slots_left(),
@@ -187,8 +197,11 @@ async fn rebalance(node: &Rc<Node>, by: &[&str], only_plans: bool) -> Outcome {
 }
 
 async fn status(node: &Node) -> Outcome {
-    let mut layout = Layout::current(node).await?;
+    let mut layout = Layout::current(&node.gateway).await?;
     layout.plan_for(node.config.shards());
+    if node.shards.table().is_some() {
+        layout.plan.moves = Layout::of_logs(&node.gateway).plan.moves;
+    }
     let left = node.slots_to_move();
     let (moved, seconds) = node.shards.progress(left);
     let history: Vec<_> =
@@ -207,13 +220,14 @@ async fn status(node: &Node) -> Outcome {
     }))
 }
 
-/// The slots or the keys that are used most.
+/// Lists the hottest slots or keys.
 async fn hot(node: &Node, most: Option<&Vec<u8>>, by_key: bool) -> Outcome {
     let most = most.map_or(Ok(HOT_DEFAULT), |most| count(most))?;
-    let (samples, division, mut sums) = (node.cluster.heat().await, node.shards.division(), BTreeMap::new());
+    let (samples, slot_map, mut sums) =
+        (node.cluster.key_samples().await, node.shards.visible_slot_map(), BTreeMap::new());
     for sample in samples {
         let shard =
-            if sample.is_whole() { division.shard_of(&sample.key) } else { division.owner(sample.slot) };
+            if sample.is_whole() { slot_map.shard_of(&sample.key) } else { slot_map.owner(sample.slot) };
         *sums.entry((sample.slot, shard, by_key.then_some(sample.key))).or_insert(0) +=
             u64::from(sample.commands);
     }
@@ -230,7 +244,7 @@ async fn hot(node: &Node, most: Option<&Vec<u8>>, by_key: bool) -> Outcome {
             }
             put_number(reply, "slot", (*slot).into());
             put_number(reply, "shard", *shard);
-            put_number(reply, "ops-per-second", commands.div_ceil(HEAT_SECONDS) as usize);
+            put_number(reply, "ops-per-second", commands.div_ceil(HOT_KEY_WINDOW_SECONDS) as usize);
             put_number(reply, "percent", (commands * 100 / all) as usize);
         }
     }))

@@ -2,12 +2,12 @@
 
 use quorate_keyspace::{CommandError, Reply};
 
-use super::{Answer, Cx};
+use super::{CommandResult, Cx};
 
-/// So many are shown unless a number is given.
+/// The default number of entries shown.
 const SHOWN_BY_DEFAULT: i64 = 10;
 
-pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     const BAD: CommandError = CommandError::fixed("ERR count should be greater than or equal to -1");
     let count = match args {
         [_, _] => SHOWN_BY_DEFAULT,
@@ -31,12 +31,12 @@ pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer 
     Ok(())
 }
 
-pub(super) fn len(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn len(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.count(cx.node.stats.slow.borrow().iter().len());
     Ok(())
 }
 
-pub(super) fn reset(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn reset(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     cx.node.stats.slow.borrow_mut().reset();
     reply.ok();
     Ok(())

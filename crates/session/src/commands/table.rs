@@ -1,37 +1,42 @@
-//! The commands that sessions answer: from the name of each to its function.
+//! The dispatch table of the session commands: from each name to its handler.
 
-use std::{collections::BTreeMap, future::Future, pin::Pin, rc::Rc, sync::LazyLock};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::LazyLock;
 
-use quorate_keyspace::{
-    Reply,
-    command::{Command, introspect},
-};
+use quorate_keyspace::Reply;
+use quorate_keyspace::command::{Command, introspect};
 
 use super::{
-    Answer, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, info, latency,
+    CommandResult, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, info, latency,
     latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots, slowlog,
     tracking,
 };
-use crate::{channels::Kind, connection::Connection, mirrors::attach, node::Node};
+use crate::connection::Connection;
+use crate::node::Node;
+use crate::psync::attach;
+use crate::pubsub::channels::SubscriptionKind;
 
-/// Beyond so many names, a command that looks at each takes its time.
+/// A command that processes more names than this runs on the executor.
 const NAMES_MANY: usize = 1024;
-/// Beyond so many bytes, a password does.
+/// A command whose password is longer than this runs on the executor.
 const BYTES_MANY: usize = 64 << 10;
 
-/// Writes the answer at once.
-type Now = fn(&Cx<'_>, &[&[u8]], &mut Reply<'_>) -> Answer;
+/// A handler that writes its reply immediately.
+type SyncHandler = fn(&Cx<'_>, &[&[u8]], &mut Reply<'_>) -> CommandResult;
 
-/// Writes the answer when it is there.
-type InTime = fn(Task) -> Work;
+/// A handler that writes its reply asynchronously.
+type AsyncHandler = fn(Task) -> CommandFuture;
 
-/// Whether something holds for a command with these arguments.
-type When = fn(&Cx<'_>, &[&[u8]]) -> bool;
+/// A predicate on a command's arguments.
+type Predicate = fn(&Cx<'_>, &[&[u8]]) -> bool;
 
-/// What takes time.
-pub(super) type Work = Pin<Box<dyn Future<Output = ()>>>;
+/// An asynchronous command in progress.
+pub(super) type CommandFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A command that takes time.
+/// The input of an asynchronous handler.
 pub(super) struct Task {
     pub(super) command: &'static Command,
     pub(super) node: Rc<Node>,
@@ -39,70 +44,70 @@ pub(super) struct Task {
     pub(super) args: Vec<Vec<u8>>,
 }
 
-/// What a session does for a command.
+/// The table entry of a command.
 #[derive(Clone, Copy)]
 pub(super) struct Record {
     name: &'static str,
-    pub(super) now: Option<Now>,
-    pub(super) takes: Takes,
-    pub(super) place: Place,
+    pub(super) now: Option<SyncHandler>,
+    pub(super) execution: Execution,
+    pub(super) in_multi: InMulti,
 }
 
-/// How long a command takes.
+/// How a command is executed.
 #[derive(Clone, Copy)]
-pub(super) enum Takes {
-    /// It is over at once.
-    Nothing,
-    /// If so, other clients go on meanwhile.
-    Time(When, InTime),
-    /// If so, it looks at so much that consensus must go on meanwhile.
-    Look(When),
-    /// The same, step by step. It notes by itself how long it takes, and answers with a push for each name.
-    Steps(When, InTime),
+pub(super) enum Execution {
+    /// Synchronously.
+    Immediate,
+    /// Asynchronously if the predicate holds, while other clients are served.
+    Async(Predicate, AsyncHandler),
+    /// On the executor if the predicate holds, because it may take long enough to delay Raft.
+    OnExecutor(Predicate),
+    /// In steps if the predicate holds. The handler records its own duration and replies with one push per name.
+    Steps(Predicate, AsyncHandler),
 }
 
-/// What becomes of a command within a transaction.
+/// How a command is handled within a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// It is carried out at its place, on the node that the client is connected to.
-    There,
-    /// The same, but before the transaction is applied: it looks at the state of the whole node, which apply has in hand then.
-    Before,
-    /// It is refused: it takes time.
-    Nowhere,
-    /// Something of its own.
-    Other,
+pub(super) enum InMulti {
+    /// It runs in its position, on the gateway node.
+    InOrder,
+    /// It runs on the gateway node before the transaction is applied, because it reads node-wide state that apply borrows.
+    BeforeApply,
+    /// It is refused, because it is asynchronous.
+    Refused,
+    /// It has special handling.
+    Special,
 }
 
-const fn now(name: &'static str, now: Now) -> Record {
-    Record { name, now: Some(now), takes: Takes::Nothing, place: Place::There }
+const fn now(name: &'static str, now: SyncHandler) -> Record {
+    Record { name, now: Some(now), execution: Execution::Immediate, in_multi: InMulti::InOrder }
 }
 
-const fn in_time(name: &'static str, work: InTime) -> Record {
-    Record { name, now: None, takes: Takes::Time(|_, _| true, work), place: Place::Nowhere }
+const fn deferred(name: &'static str, work: AsyncHandler) -> Record {
+    Record { name, now: None, execution: Execution::Async(|_, _| true, work), in_multi: InMulti::Refused }
 }
 
-const fn subscription(name: &'static str, now: Now) -> Record {
-    let has_steps: When = |cx, args| pubsub::has_steps(cx.connection, args);
-    let steps: InTime = |task| Box::pin(pubsub::subscribe_in_steps(task));
-    Record { name, now: Some(now), takes: Takes::Steps(has_steps, steps), place: Place::There }
+const fn subscription(name: &'static str, now: SyncHandler) -> Record {
+    let has_steps: Predicate = |cx, args| pubsub::has_steps(cx.connection, args);
+    let steps: AsyncHandler = |task| Box::pin(pubsub::subscribe_in_steps(task));
+    Record { name, now: Some(now), execution: Execution::Steps(has_steps, steps), in_multi: InMulti::InOrder }
 }
 
 impl Record {
-    const fn or_in_time(self, when: When, work: InTime) -> Self {
-        Self { takes: Takes::Time(when, work), ..self }
+    const fn async_if(self, when: Predicate, work: AsyncHandler) -> Self {
+        Self { execution: Execution::Async(when, work), ..self }
     }
 
-    const fn looks(self, when: When) -> Self {
-        Self { takes: Takes::Look(when), ..self }
+    const fn on_executor_if(self, when: Predicate) -> Self {
+        Self { execution: Execution::OnExecutor(when), ..self }
     }
 
-    const fn at(self, place: Place) -> Self {
-        Self { place, ..self }
+    const fn in_multi(self, in_multi: InMulti) -> Self {
+        Self { in_multi, ..self }
     }
 }
 
-/// What a session does for a command, if it is one of its own.
+/// The table entry of a command, if it is a session command.
 pub(super) fn record(command: &Command) -> Option<&'static Record> {
     static BY_NAME: LazyLock<BTreeMap<&str, &Record>> =
         LazyLock::new(|| RECORDS.iter().map(|record| (record.name, record)).collect());
@@ -110,7 +115,7 @@ pub(super) fn record(command: &Command) -> Option<&'static Record> {
     if is_help { Some(&HELP) } else { BY_NAME.get(command.name).copied() }
 }
 
-/// The names of the commands that a session answers itself.
+/// The names of the commands that a session executes itself.
 pub fn session_commands() -> impl Iterator<Item = &'static str> {
     RECORDS.iter().map(|record| record.name)
 }
@@ -127,9 +132,9 @@ static RECORDS: &[Record] = &[
     now("acl|log", acl::log),
     now("acl|whoami", |cx, _, reply| acl::whoami(cx, reply)),
     now("asking", |_, _, reply| ok(reply)),
-    now("auth", auth::auth).looks(|_, args| has_many_bytes(args)),
-    now("bgrewriteaof", |cx, _, reply| save::bgrewriteaof(cx, reply)).at(Place::Before),
-    now("bgsave", save::bgsave).at(Place::Before),
+    now("auth", auth::auth).on_executor_if(|_, args| has_many_bytes(args)),
+    now("bgrewriteaof", |cx, _, reply| save::bgrewriteaof(cx, reply)).in_multi(InMulti::BeforeApply),
+    now("bgsave", save::bgsave).in_multi(InMulti::BeforeApply),
     now("client|caching", tracking::caching),
     now("client|getname", |cx, _, reply| client::getname(cx, reply)),
     now("client|getredir", |cx, _, reply| tracking::getredir(cx, reply)),
@@ -137,20 +142,24 @@ static RECORDS: &[Record] = &[
     now("client|info", client::info),
     now("client|kill", client::kill),
     now("client|list", client::list),
-    now("client|maint_notifications", crate::maintenance::command),
+    now("client|maint_notifications", super::maintenance::command),
     now("client|no-evict", client::no_evict),
     now("client|no-touch", client::no_touch),
     now("client|pause", client::pause),
     now("client|reply", client::reply_mode),
     now("client|setinfo", client::setinfo),
     now("client|setname", client::setname),
-    now("client|tracking", tracking::tracking).looks(|_, args| args.len() > NAMES_MANY),
+    now("client|tracking", tracking::tracking).on_executor_if(|_, args| args.len() > NAMES_MANY),
     now("client|trackinginfo", |cx, _, reply| tracking::info(cx, reply)),
     now("client|unblock", client::unblock),
     now("client|unpause", |cx, _, reply| client::unpause(cx, reply)),
-    now("cluster|countkeysinslot", cluster::count_keys_in_slot).looks(|_, _| true).at(Place::Before),
-    in_time("cluster|failover", |t| Box::pin(failover::cluster_failover(t.node, t.connection, t.args))),
-    now("cluster|getkeysinslot", cluster::get_keys_in_slot).looks(|_, _| true).at(Place::Before),
+    now("cluster|countkeysinslot", cluster::count_keys_in_slot)
+        .on_executor_if(|_, _| true)
+        .in_multi(InMulti::BeforeApply),
+    deferred("cluster|failover", |t| Box::pin(failover::cluster_failover(t.node, t.connection, t.args))),
+    now("cluster|getkeysinslot", cluster::get_keys_in_slot)
+        .on_executor_if(|_, _| true)
+        .in_multi(InMulti::BeforeApply),
     now("cluster|info", |cx, _, reply| cluster::info(cx, reply)),
     now("cluster|keyslot", |_, args, reply| cluster::keyslot(args, reply)),
     now("cluster|myid", |cx, _, reply| cluster::myid(cx, reply)),
@@ -161,17 +170,18 @@ static RECORDS: &[Record] = &[
     now("cluster|slaves", cluster::replicas),
     now("cluster|slots", |cx, _, reply| cluster::slots(cx, reply)),
     now("config|get", config::get),
-    now("config|resetstat", |cx, _, reply| config::resetstat(cx, reply)).at(Place::Before),
-    in_time("config|rewrite", |t| Box::pin(config::rewrite(t.node, t.connection))),
-    in_time("config|set", |t| Box::pin(config::set(t.node, t.connection, t.args))).at(Place::Other),
-    in_time("debug|loadaof", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
+    now("config|resetstat", |cx, _, reply| config::resetstat(cx, reply)).in_multi(InMulti::BeforeApply),
+    deferred("config|rewrite", |t| Box::pin(config::rewrite(t.node, t.connection))),
+    deferred("config|set", |t| Box::pin(config::set(t.node, t.connection, t.args)))
+        .in_multi(InMulti::Special),
+    deferred("debug|loadaof", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
     now("debug|log", |_, args, reply| debug::log(args, reply)),
     now("debug|pause-cron", debug::pause_cron),
-    in_time("debug|reload", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
-    in_time("failover", |t| Box::pin(failover::failover(t.node, t.connection, t.args))),
-    now("hello", auth::hello).looks(|_, args| has_many_bytes(args)),
-    now("info", info::info).at(Place::Before),
-    now("lastsave", |cx, _, reply| save::lastsave(cx, reply)).at(Place::Before),
+    deferred("debug|reload", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
+    deferred("failover", |t| Box::pin(failover::failover(t.node, t.connection, t.args))),
+    now("hello", auth::hello).on_executor_if(|_, args| has_many_bytes(args)),
+    now("info", info::info).in_multi(InMulti::BeforeApply),
+    now("lastsave", |cx, _, reply| save::lastsave(cx, reply)).in_multi(InMulti::BeforeApply),
     now("latency|doctor", |cx, _, reply| latency_report::doctor(cx, reply)),
     now("latency|graph", latency_report::graph),
     now("latency|histogram", latency::histogram),
@@ -179,11 +189,11 @@ static RECORDS: &[Record] = &[
     now("latency|latest", |cx, _, reply| latency::latest(cx, reply)),
     now("latency|reset", latency::reset),
     now("lolwut", |cx, args, reply| lolwut::lolwut(cx.redis_version(), args, reply)),
-    now("memory|doctor", |cx, _, reply| memory::doctor(cx, reply)).at(Place::Before),
-    now("memory|malloc-stats", |cx, _, reply| memory::malloc_stats(cx, reply)).at(Place::Before),
+    now("memory|doctor", |cx, _, reply| memory::doctor(cx, reply)).in_multi(InMulti::BeforeApply),
+    now("memory|malloc-stats", |cx, _, reply| memory::malloc_stats(cx, reply)).in_multi(InMulti::BeforeApply),
     now("memory|purge", |_, _, reply| memory::purge(reply)),
-    now("memory|stats", |cx, _, reply| memory::stats(cx, reply)).at(Place::Before),
-    in_time("migrate", |t| Box::pin(migrate::migrate(t.node, t.connection, t.args))),
+    now("memory|stats", |cx, _, reply| memory::stats(cx, reply)).in_multi(InMulti::BeforeApply),
+    deferred("migrate", |t| Box::pin(migrate::migrate(t.node, t.connection, t.args))),
     now("module|list", |_, _, reply| {
         reply.array(0);
         Ok(())
@@ -191,42 +201,37 @@ static RECORDS: &[Record] = &[
     now("monitor", |cx, _, reply| monitor::monitor(cx, reply)),
     subscription("psubscribe", |cx, args, reply| pubsub::subscribe(cx, "psubscribe", args, reply)),
     now("publish", |cx, args, reply| pubsub::publish(cx, false, args, reply))
-        .looks(|cx, args| cx.node.channels.takes_time(args[1].len())),
-    now("pubsub|channels", |cx, args, reply| pubsub::list(cx, Kind::Channel, args, reply))
-        .looks(|cx, _| has_many(cx, Kind::Channel)),
-    now("pubsub|numpat", |cx, _, reply| pubsub::numpat(cx, reply)).looks(|cx, _| has_many(cx, Kind::Pattern)),
-    now("pubsub|numsub", |cx, args, reply| pubsub::numsub(cx, Kind::Channel, args, reply))
-        .looks(|_, args| args.len() > NAMES_MANY),
-    now("pubsub|shardchannels", |cx, args, reply| pubsub::list(cx, Kind::Shard, args, reply))
-        .looks(|cx, _| has_many(cx, Kind::Shard)),
-    now("pubsub|shardnumsub", |cx, args, reply| pubsub::numsub(cx, Kind::Shard, args, reply))
-        .looks(|_, args| args.len() > NAMES_MANY),
+        .on_executor_if(|cx, args| cx.node.channels.is_match_slow(args[1].len())),
+    now("pubsub|channels", |cx, args, reply| pubsub::list(cx, SubscriptionKind::Channel, args, reply))
+        .on_executor_if(|cx, _| has_many(cx, SubscriptionKind::Channel)),
+    now("pubsub|numpat", |cx, _, reply| pubsub::numpat(cx, reply))
+        .on_executor_if(|cx, _| has_many(cx, SubscriptionKind::Pattern)),
+    now("pubsub|numsub", |cx, args, reply| pubsub::numsub(cx, SubscriptionKind::Channel, args, reply))
+        .on_executor_if(|_, args| args.len() > NAMES_MANY),
+    now("pubsub|shardchannels", |cx, args, reply| pubsub::list(cx, SubscriptionKind::Shard, args, reply))
+        .on_executor_if(|cx, _| has_many(cx, SubscriptionKind::Shard)),
+    now("pubsub|shardnumsub", |cx, args, reply| pubsub::numsub(cx, SubscriptionKind::Shard, args, reply))
+        .on_executor_if(|_, args| args.len() > NAMES_MANY),
     subscription("punsubscribe", |cx, args, reply| pubsub::subscribe(cx, "punsubscribe", args, reply)),
     now("quit", |cx, _, reply| auth::quit(cx, reply)),
-    in_time("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args))),
+    deferred("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args))),
     now("quorate|digest", quorate::digest)
-        .or_in_time(
-            |_, args| args.len() == 3,
-            |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)),
-        )
-        .at(Place::Before),
-    in_time("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
-    in_time("quorate|hotkeys", |t| Box::pin(slots::answer(t))),
-    in_time("quorate|hotslots", |t| Box::pin(slots::answer(t))),
-    in_time("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
-    in_time("quorate|rebalance", |t| Box::pin(slots::answer(t))),
+        .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)))
+        .in_multi(InMulti::BeforeApply),
+    deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|hotslots", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t))),
     now("quorate|via", proxy::via),
-    in_time("quorate|position", |t| Box::pin(proxy::position(t))),
+    deferred("quorate|position", |t| Box::pin(proxy::position(t))),
     now("quorate|redirect", quorate::redirect),
     now("quorate|shards", quorate::shards)
-        .or_in_time(
-            |_, args| args.len() == 3,
-            |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)),
-        )
-        .at(Place::Before),
-    in_time("quorate|slots", |t| Box::pin(slots::answer(t))),
-    now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).at(Place::Before),
-    in_time("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+        .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
+        .in_multi(InMulti::BeforeApply),
+    deferred("quorate|slots", |t| Box::pin(slots::execute(t))),
+    now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
+    deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {
         cx.connection.readonly.set(true);
         ok(reply)
@@ -235,17 +240,17 @@ static RECORDS: &[Record] = &[
         cx.connection.readonly.set(false);
         ok(reply)
     }),
-    in_time("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
-    in_time("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
+    deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
+    deferred("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
     now("replconf", |cx, args, reply| attach::replconf(cx.node, cx.connection, args, reply)),
     now("replicaof", |_, args, reply| failover::replicaof(args, reply)),
     now("role", |cx, _, reply| info::role(cx, reply)),
-    in_time("save", |t| Box::pin(save::save(t.node, t.connection))),
-    now("sentinel", sentinel::sentinel).or_in_time(
-        |cx, args| sentinel::takes_time(cx.node, args),
-        |t| Box::pin(sentinel::sentinel_in_time(t.node, t.connection, t.args)),
+    deferred("save", |t| Box::pin(save::save(t.node, t.connection))),
+    now("sentinel", sentinel::sentinel).async_if(
+        |cx, args| sentinel::is_async(cx.node, args),
+        |t| Box::pin(sentinel::sentinel_async(t.node, t.connection, t.args)),
     ),
-    in_time("shutdown", |t| Box::pin(admin::shutdown(t.node, t.connection, t.args))),
+    deferred("shutdown", |t| Box::pin(admin::shutdown(t.node, t.connection, t.args))),
     now("slaveof", |_, args, reply| failover::replicaof(args, reply)),
     now("slowlog|get", slowlog::get),
     now("slowlog|len", |cx, _, reply| slowlog::len(cx, reply)),
@@ -255,22 +260,22 @@ static RECORDS: &[Record] = &[
     subscription("subscribe", |cx, args, reply| pubsub::subscribe(cx, "subscribe", args, reply)),
     subscription("sunsubscribe", |cx, args, reply| pubsub::subscribe(cx, "sunsubscribe", args, reply)),
     subscription("unsubscribe", |cx, args, reply| pubsub::subscribe(cx, "unsubscribe", args, reply)),
-    // Within a transaction; EXEC forgets the watches in any case.
+    // Used only within a transaction, where EXEC clears the watches anyway.
     now("unwatch", |_, _, reply| ok(reply)),
     now("wait", admin::wait_now)
-        .or_in_time(|_, _| true, |t| Box::pin(admin::wait(t.node, t.connection, t.args)))
-        .at(Place::Before),
+        .async_if(|_, _| true, |t| Box::pin(admin::wait(t.node, t.connection, t.args)))
+        .in_multi(InMulti::BeforeApply),
     now("waitaof", admin::waitaof_now)
-        .or_in_time(|_, _| true, |t| Box::pin(admin::waitaof(t.node, t.connection, t.args)))
-        .at(Place::Before),
+        .async_if(|_, _| true, |t| Box::pin(admin::waitaof(t.node, t.connection, t.args)))
+        .in_multi(InMulti::BeforeApply),
 ];
 
-fn ok(reply: &mut Reply<'_>) -> Answer {
+fn ok(reply: &mut Reply<'_>) -> CommandResult {
     reply.ok();
     Ok(())
 }
 
-fn has_many(cx: &Cx<'_>, kind: Kind) -> bool {
+fn has_many(cx: &Cx<'_>, kind: SubscriptionKind) -> bool {
     cx.node.channels.len_of_all(kind) > NAMES_MANY
 }
 

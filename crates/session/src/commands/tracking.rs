@@ -1,9 +1,10 @@
-//! CLIENT TRACKING and what belongs to it.
+//! CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
 use quorate_keyspace::{CommandError, Reply};
 
-use super::{Answer, Cx, count, text};
-use crate::tracking::Options;
+use super::{CommandResult, Cx, count};
+use crate::connection::describe::text;
+use crate::pubsub::tracking::Options;
 
 const OTHER_MODE: CommandError = CommandError::fixed(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
@@ -14,7 +15,7 @@ const OTHER_CHOICE: CommandError = CommandError::fixed(
      different mode.",
 );
 
-/// A client may give so many prefixes.
+/// The maximum number of prefixes per client.
 const PREFIXES_MAX: usize = 10_000;
 const TOO_MANY: CommandError = CommandError::fixed("ERR a client may track 10000 prefixes");
 
@@ -46,14 +47,14 @@ fn parse(cx: &Cx<'_>, args: &[&[u8]]) -> Result<Options, CommandError> {
 }
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
-pub(super) fn tracking(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn tracking(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let mut options = parse(cx, &args[3..])?;
     let c = cx.connection;
     let before = c.tracked.borrow().as_ref().map(|tracked| tracked.options.clone());
     match text(args[2]).to_ascii_lowercase().as_str() {
         "on" => {}
         "off" => {
-            cx.node.tracking.end(c);
+            cx.node.tracking.disable(c);
             reply.ok();
             return Ok(());
         }
@@ -80,21 +81,21 @@ pub(super) fn tracking(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> An
     }
     check_prefixes(&options.prefixes, old)?;
     if options.bcast && options.prefixes.is_empty() {
-        // Every key has it. As in Redis it may be asked for behind others, and no other behind it.
+        // The empty prefix matches every key. As in Redis it may be added after other prefixes, but none may be added after it.
         options.prefixes.push(Vec::new());
     }
-    // Prefixes are added to those there are.
+    // New prefixes are added to the existing ones.
     if let Some(before) = before {
         options.prefixes.splice(0..0, before.prefixes);
     }
     options.prefixes.sort();
     options.prefixes.dedup();
-    cx.node.tracking.begin(c, options)?;
+    cx.node.tracking.enable(c, options)?;
     reply.ok();
     Ok(())
 }
 
-/// A key would be told of twice.
+/// Rejects overlapping prefixes, which would invalidate a key twice.
 fn check_prefixes(new: &[Vec<u8>], old: &[Vec<u8>]) -> Result<(), CommandError> {
     let overlaps = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
     let error = |prefix: &[u8], what: &str, other: &[u8]| {
@@ -103,7 +104,7 @@ fn check_prefixes(new: &[Vec<u8>], old: &[Vec<u8>]) -> Result<(), CommandError> 
             "ERR Prefix '{prefix}' overlaps with {what} prefix '{other}'. Prefixes for a single client must not overlap."
         ))
     };
-    // Whether any do is seen among neighbours in order; which, is a matter of the order in which they were given.
+    // Sorted neighbours reveal whether any overlap. The pair that the error names depends on the order of the arguments.
     let mut all: Vec<&[u8]> = old.iter().chain(new).map(Vec::as_slice).collect();
     all.sort_unstable();
     if all.is_sorted_by(|a, b| !overlaps(a, b)) {
@@ -121,7 +122,7 @@ fn check_prefixes(new: &[Vec<u8>], old: &[Vec<u8>]) -> Result<(), CommandError> 
 }
 
 /// `CLIENT CACHING YES | NO`
-pub(super) fn caching(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Answer {
+pub(super) fn caching(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let tracked = cx.connection.tracked.borrow().clone();
     let tracked = tracked.filter(|tracked| tracked.options.optin || tracked.options.optout);
     let tracked = tracked.ok_or(CommandError::fixed(
@@ -147,7 +148,7 @@ pub(super) fn caching(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Ans
 }
 
 /// `CLIENT GETREDIR`: -1 without tracking, 0 without redirection.
-pub(super) fn getredir(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn getredir(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.int(redirect(cx));
     Ok(())
 }
@@ -157,7 +158,7 @@ fn redirect(cx: &Cx<'_>) -> i64 {
 }
 
 /// `CLIENT TRACKINGINFO`
-pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> Answer {
+pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let tracked = cx.connection.tracked.borrow().clone();
     let mut flags = Vec::new();
     match &tracked {

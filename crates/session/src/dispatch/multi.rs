@@ -4,56 +4,57 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use quorate_keyspace::command::{Command, Flags, Handler};
-use quorate_keyspace::{CommandError, Keyspace, Place, Reply, Spread};
-use quorate_replica::{Client as _, Token};
+use quorate_keyspace::{CallContext, CommandError, Keyspace, Reply, ShardSet};
+use quorate_replica::{Client as _, WatchToken};
 use tokio::task::spawn_local;
 
-use super::{Dispatch, LARGE_BYTES, State, authenticates, owned, parse_db};
-use crate::across;
-use crate::channels::{Channels, TOLD_MAX};
-use crate::commands::{self, pubsub::answers_with_pushes};
-use crate::connection::{Connection, Lane};
+use super::{Dispatch, State, authenticates, owned, parse_db};
+use crate::commands;
+use crate::commands::multi::{QUEUED_BYTES_MAX, QUEUED_MAX, Queue, Report, Watches};
+use crate::commands::pubsub::replies_with_pushes;
+use crate::connection::{Connection, LARGE_BYTES, Lane};
 use crate::node::Node;
-
+use crate::pubsub::channels::{Channels, LOGGED_NAMES_MAX};
 use crate::stats::Monitors;
-use crate::transaction::{QUEUED_BYTES_MAX, QUEUED_MAX, Queue, Report, Watches};
 
-/// The commands of a transaction are judged as those of one user.
+/// All commands of a transaction are checked against the ACL permissions of one user.
 const AUTH_IN_MULTI: CommandError =
     CommandError::fixed("ERR a transaction belongs to one user: no AUTH inside of it");
 const EXECABORT: CommandError =
     CommandError::fixed("EXECABORT Transaction discarded because of previous errors.");
 
-/// What a queued command takes beside its arguments, and each of those beside its bytes.
+/// The memory overhead of a queued command, and of each of its arguments.
 const COMMAND_BYTES: usize = 48;
 const ARG_BYTES: usize = 16;
 
 impl State {
     pub(super) fn multi(&mut self) -> Dispatch {
         if self.queue.is_some() {
-            // Nested MULTI is an error that does not break the transaction.
-            self.in_order(|_, reply| reply.error(&CommandError::fixed("ERR MULTI calls can not be nested")));
+            // A nested MULTI is an error, but does not abort the transaction.
+            self.reply_in_order(|_, reply| {
+                reply.error(&CommandError::fixed("ERR MULTI calls can not be nested"))
+            });
         } else {
             self.queue = Some(Queue { db: self.connection.db.get(), ..Queue::default() });
             self.connection.queued.set(Some(0));
-            self.in_order(|_, reply| reply.ok());
+            self.reply_in_order(|_, reply| reply.ok());
         }
         Dispatch::Done
     }
 
     pub(super) fn discard(&mut self) -> Dispatch {
         if self.queue.take().is_none() {
-            self.in_order(|_, reply| reply.error(&CommandError::fixed("ERR DISCARD without MULTI")));
+            self.reply_in_order(|_, reply| reply.error(&CommandError::fixed("ERR DISCARD without MULTI")));
             return Dispatch::Done;
         }
         self.connection.queued.set(None);
-        self.connection.held.queued.set(0);
+        self.connection.memory.queued.set(0);
         self.unwatch_in_order();
-        self.in_order(|_, reply| reply.ok());
+        self.reply_in_order(|_, reply| reply.ok());
         Dispatch::Done
     }
 
-    /// A watch under way takes its token at its place; forgetting takes place behind it.
+    /// Starts a new set of watches. A WATCH still in flight adds its keys to the old set, which preserves program order.
     pub(super) fn unwatch_in_order(&mut self) {
         if self.connection.watched.replace(0) > 0 {
             self.watches = Watches::new(&self.node, &self.connection);
@@ -63,36 +64,36 @@ impl State {
     pub(super) fn forget_watches(&mut self) {
         self.unwatch_in_order();
         self.connection.queued.set(None);
-        self.connection.held.queued.set(0);
+        self.connection.memory.queued.set(0);
     }
 
     pub(super) fn watch(&mut self, args: &[&[u8]]) -> Dispatch {
         if self.queue.is_some() {
-            self.in_order(|_, reply| {
+            self.reply_in_order(|_, reply| {
                 reply.error(&CommandError::fixed("ERR WATCH inside MULTI is not allowed"))
             });
             return Dispatch::Done;
         }
         let (c, id) = (self.connection.clone(), self.connection.id);
-        // The token must be no older than what is acknowledged: a linearizable look.
+        // The token must reflect every acknowledged write, so WATCH is a linearizable read.
         let lane = if c.pending.get() == 0 { Lane::Reads } else { c.lane.get() };
-        if self.node.shards.are_several() {
-            return self.watch_across(args);
+        if self.node.shards.is_multi_shard() {
+            return self.watch_cross_shard(args);
         }
         if !self.enter(lane, 0) {
             return Dispatch::WhenIdle;
         }
         let (db, watches, node) = (c.db.get(), self.watches.clone(), self.node.clone());
-        let (keys, watch, line) = (owned(&args[1..]), self.looked_at, owned(args));
+        let (keys, watch, line) = (owned(&args[1..]), self.dispatching, owned(args));
         c.watched.set(c.watched.get() + keys.len());
         let f = Box::new(move |k: &Keyspace, index| {
             let now = node.now_ms();
             let look = |key: &[u8]| {
                 let (version, existed) = k.watch_token(db, key, now);
-                Token { version, existed }
+                WatchToken { version, existed }
             };
             let watched = watches.borrow_mut().add(db, &keys, look);
-            c.answer(index, &mut |reply| answer_watch(reply, &watched, watch, &line));
+            c.write_reply(index, &mut |reply| reply_to_watch(reply, &watched, watch, &line));
         });
         match lane {
             Lane::Writes => self.replica().local_behind_writes(id, f),
@@ -101,26 +102,26 @@ impl State {
         Dispatch::Done
     }
 
-    /// WATCH where there are several shards.
-    fn watch_across(&self, args: &[&[u8]]) -> Dispatch {
+    /// WATCH in a cluster with several shards.
+    fn watch_cross_shard(&self, args: &[&[u8]]) -> Dispatch {
         let (c, node, watches) = (self.connection.clone(), self.node.clone(), self.watches.clone());
         if c.pending.get() > 0 {
             return Dispatch::WhenIdle;
         }
-        let (line, watch) = (owned(args), self.looked_at);
+        let (line, watch) = (owned(args), self.dispatching);
         c.watched.set(c.watched.get() + line.len() - 1);
-        c.begin_alone();
+        c.begin_exclusive();
         spawn_local(async move {
-            let tokens = across::watch(&node, c.db.get(), &line[1..]).await;
+            let tokens = quorate_txn::watch(&node.gateway, c.db.get(), &line[1..]).await;
             let watched = watches.borrow_mut().add(c.db.get(), &line[1..], |key| tokens[key]);
-            node.stats.restart();
-            c.answer(c.written.get(), &mut |reply| answer_watch(reply, &watched, watch, &line));
+            node.stats.restart_timer();
+            c.write_reply(c.written.get(), &mut |reply| reply_to_watch(reply, &watched, watch, &line));
         });
         Dispatch::Done
     }
 
     pub(super) fn enqueue(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        if command.flags.contains(Flags::NO_MULTI) || commands::takes_time(command) {
+        if command.flags.contains(Flags::NO_MULTI) || commands::is_async(command) {
             return self.refuse(&CommandError::fixed("ERR Command not allowed inside a transaction"));
         }
         if authenticates(command, args) {
@@ -132,107 +133,107 @@ impl State {
         let writes = self.may_change(command, args);
         let bytes = COMMAND_BYTES + args.iter().map(|a| a.len() + ARG_BYTES).sum::<usize>();
         let bytes_max = self.node.config.client_query_buffer_limit().min(QUEUED_BYTES_MAX);
-        let Some(queue) = &mut self.queue else { unreachable!("the caller checked") };
+        let Some(queue) = &mut self.queue else { unreachable!("the caller checked that MULTI is open") };
         if queue.transaction.len() >= QUEUED_MAX || queue.bytes + bytes > bytes_max {
             return self.refuse(&CommandError::fixed("ERR the transaction is too large"));
         }
-        if self.node.stats.monitors.there_are()
+        if self.node.stats.monitors.is_active()
             && let Some(line) = Monitors::line(queue.db, &self.connection.addr, command, args)
         {
             queue.bytes += line.len();
-            queue.lines.push(line);
+            queue.monitor_lines.push(line);
         }
         queue.bytes += bytes;
         queue.writes |= writes;
-        queue.place = queue.place.and(self.node.shards.spread(command, args));
+        queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));
         if publishes {
             let named = queue.publishes.get_or_insert_default();
             let more = args[1..]
                 .iter()
-                .filter(|arg| Channels::may_be_told(arg))
-                .take(TOLD_MAX.saturating_sub(named.len()));
+                .filter(|arg| Channels::is_loggable(arg))
+                .take(LOGGED_NAMES_MAX.saturating_sub(named.len()));
             named.extend(more.map(|arg| arg.to_vec()));
         }
-        if is_for_every_replica(command) {
+        if is_replicated(command) {
             queue.subscriptions.note_replicated();
-        } else if answers_with_pushes(command.name) && queue.publishes.is_none() {
+        } else if replies_with_pushes(command.name) && queue.publishes.is_none() {
             queue.subscriptions.count(&self.connection, command, &args[1..]);
         }
         self.connection.queued.set(Some(queue.transaction.len() + 1));
-        self.connection.held.queued.set(queue.bytes);
-        let is_large = bytes >= LARGE_BYTES && is_for_every_replica(command);
+        self.connection.memory.queued.set(queue.bytes);
+        let is_large = bytes >= LARGE_BYTES && is_replicated(command);
         if !is_large {
-            put(queue, &self.node, &self.connection, command, args);
+            add_step(queue, &self.node, &self.connection, command, args);
         }
-        self.in_order(|_, reply| reply.simple("QUEUED"));
+        self.reply_in_order(|_, reply| reply.simple("QUEUED"));
         if is_large { Dispatch::Large } else { Dispatch::Done }
     }
 
-    /// Where the keys of the transaction are, watched ones included.
-    fn place_of_exec(&self) -> Spread {
-        let place = self.queue.as_ref().map_or(Spread::Anywhere, |queue| queue.place);
-        if !self.node.shards.are_several() {
-            return place;
+    /// The shards of the transaction's keys, including watched keys.
+    fn shards_of_exec(&self) -> ShardSet {
+        let shard_set = self.queue.as_ref().map_or(ShardSet::Anywhere, |queue| queue.shard_set);
+        if !self.node.shards.is_multi_shard() {
+            return shard_set;
         }
         self.watches
             .borrow()
             .keys()
-            .fold(place, |place, key| place.and(Spread::One(self.node.shards.of(key))))
+            .fold(shard_set, |shard_set, key| shard_set.union(ShardSet::One(self.node.shards.of(key))))
     }
 
     pub(super) fn exec(&mut self) -> Dispatch {
         if self.queue.is_none() {
-            self.in_order(|_, reply| reply.error(&CommandError::fixed("ERR EXEC without MULTI")));
+            self.reply_in_order(|_, reply| reply.error(&CommandError::fixed("ERR EXEC without MULTI")));
             return Dispatch::Done;
         }
-        // The tokens of WATCH must be there, and reads under way must not overtake.
+        // Wait for the tokens of WATCH, and for reads in flight, which must not be reordered with the transaction.
         let c = self.connection.clone();
-        let place = self.place_of_exec();
+        let shard_set = self.shards_of_exec();
         let is_large = || self.queue.as_ref().is_some_and(|queue| queue.transaction.bytes() >= LARGE_BYTES);
         let stays = self.gathered() == 0
-            && !(self.node.shards.are_several() && is_large())
-            && match place {
-                Spread::Anywhere => c.shard.get() == 0,
-                Spread::One(shard) => shard == c.shard.get(),
-                Spread::Several => false,
+            && !(self.node.shards.is_multi_shard() && is_large())
+            && match shard_set {
+                ShardSet::Anywhere => c.shard.get() == 0,
+                ShardSet::One(shard) => shard == c.shard.get(),
+                ShardSet::Several => false,
             };
         if c.pending.get() > 0 && (c.watched.get() > 0 || c.lane.get() == Lane::Reads || !stays) {
             return Dispatch::WhenIdle;
         }
         let mut queue = self.queue.take().expect("checked");
         c.queued.set(None);
-        c.held.queued.set(0);
+        c.memory.queued.set(0);
         if queue.broken {
             self.unwatch_in_order();
-            self.in_order(|_, reply| reply.error(&EXECABORT));
+            self.reply_in_order(|_, reply| reply.error(&EXECABORT));
             return Dispatch::Done;
         }
         let (watched, bytes) = self.watches.borrow_mut().take();
         queue.transaction.watch(watched, bytes);
         self.unwatch_in_order();
-        queue.lines.iter().for_each(|line| self.node.stats.monitors.tell(line));
+        queue.monitor_lines.iter().for_each(|line| self.node.stats.monitors.feed(line));
         for report in &queue.reports {
             commands::report(report, &self.node, &c);
         }
         self.selects = queue.selects;
         queue.subscriptions.expect(&self.node.channels);
-        // Now they are carried out; those that were only queued do not count.
+        // Queued commands are counted only when they are executed.
         self.count_commands(queue.transaction.len());
-        let shard = match place {
-            Spread::Anywhere => 0,
-            Spread::One(shard) => shard,
-            Spread::Several => {
-                c.begin_alone();
+        let shard = match shard_set {
+            ShardSet::Anywhere => 0,
+            ShardSet::One(shard) => shard,
+            ShardSet::Several => {
+                c.begin_exclusive();
                 if queue.tracks {
                     c.track_command();
                 }
-                spawn_local(across::exec(self.node.clone(), c, queue.transaction));
+                spawn_local(super::cross_shard::exec(self.node.clone(), c, queue.transaction));
                 return Dispatch::Done;
             }
         };
         self.enter(Lane::Writes, shard);
         if queue.tracks {
-            // CLIENT CACHING and CLIENT TRACKING among its steps may want less than all of them: a key too many does no harm.
+            // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra keys is harmless.
             c.track_command();
         }
         if queue.transaction.bytes() >= LARGE_BYTES {
@@ -240,10 +241,10 @@ impl State {
             return Dispatch::Large;
         }
         if let Some(named) = queue.publishes {
-            let mut listeners = self.node.channels.for_log(named.iter().map(Vec::as_slice));
+            let mut listeners = self.node.channels.counts_for_log(named.iter().map(Vec::as_slice));
             queue.subscriptions.add_to(&mut listeners);
             if !listeners.is_empty() {
-                self.replica().tell_listeners(&listeners);
+                self.replica().announce_subscriber_counts(&listeners);
             }
         }
         self.replica().transaction(&self.client, queue.transaction);
@@ -251,7 +252,7 @@ impl State {
     }
 }
 
-fn answer_watch(
+fn reply_to_watch(
     reply: &mut Reply<'_>,
     watched: &Result<(), CommandError>,
     watch: Option<&'static Command>,
@@ -263,17 +264,17 @@ fn answer_watch(
         Err(error) => reply.error(error),
     }
     if let Some(watch) = watch {
-        reply.end(begun, watch, &line.iter().map(Vec::as_slice).collect::<Vec<_>>(), Place::Client, 0);
+        reply.end(begun, watch, &line.iter().map(Vec::as_slice).collect::<Vec<_>>(), CallContext::Client, 0);
     }
 }
 
-/// Whether a command of a transaction is carried out by apply, without anything of the session.
-fn is_for_every_replica(command: &Command) -> bool {
+/// Whether apply executes a queued command on every replica, without the session.
+fn is_replicated(command: &Command) -> bool {
     command.name != "select" && !matches!(command.handler, Handler::Session | Handler::Container)
 }
 
-/// Puts a command into a transaction as what carries it out there.
-fn put(
+/// Adds a command to a transaction, as a replicated or a local step.
+fn add_step(
     queue: &mut Queue,
     node: &Rc<Node>,
     connection: &Rc<Connection>,
@@ -283,7 +284,7 @@ fn put(
     let (node, connection) = (node.clone(), connection.clone());
     match command.handler {
         Handler::Connection(_) if command.name == "select" => {
-            // It holds for what follows it here, and afterwards if the transaction is executed.
+            // SELECT applies to the later commands of the transaction, and to the connection only if the transaction is executed.
             let chosen = parse_db(args[1], node.databases());
             queue.db = *chosen.as_ref().unwrap_or(&queue.db);
             queue.selects = true;
@@ -298,10 +299,10 @@ fn put(
                     Err(error) => reply.error(error),
                 }
                 let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                reply.end(begun, command, &args, Place::Transaction, 0);
+                reply.end(begun, command, &args, CallContext::Transaction, 0);
             }));
         }
-        _ if is_for_every_replica(command) => queue.transaction.command(queue.db, args),
+        _ if is_replicated(command) => queue.transaction.command(queue.db, args),
         Handler::Session if command.name == "config|set" => {
             commands::set_within_transaction(command, node, connection, &mut queue.transaction, args);
         }
@@ -313,15 +314,15 @@ fn put(
             queue.transaction.local(Box::new(move |reply| {
                 let begun = reply.begin();
                 reply.raw(&answer.borrow());
-                reply.end(begun, command, &name, Place::Transaction, 0);
+                reply.end(begun, command, &name, CallContext::Transaction, 0);
             }));
         }
-        _ if answers_with_pushes(command.name) => {
+        _ if replies_with_pushes(command.name) => {
             let step = commands::within_transaction(command, node, connection, args);
             queue.transaction.local(queue.subscriptions.wrap(command, step));
         }
         _ => {
-            // What follows EXEC depends on it.
+            // The commands after EXEC depend on the connection state that these commands set.
             queue.tracks |= matches!(command.name, "client|tracking" | "client|caching");
             queue.selects |= queue.tracks || command.name == "hello";
             queue.transaction.local(commands::within_transaction(command, node, connection, args));

@@ -1,4 +1,4 @@
-//! What is counted of each command: INFO commandstats and latencystats, LATENCY HISTOGRAM.
+//! Per-command counters: INFO commandstats and latencystats, and LATENCY HISTOGRAM.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -6,21 +6,21 @@ use std::collections::BTreeMap;
 use quorate_keyspace::command::{Command, table};
 use quorate_replica::Histogram;
 
-/// What is counted of one command.
+/// The counters of one command.
 #[derive(Debug)]
 pub(crate) struct CommandStats {
     /// As INFO shows it: `config|get`.
     pub(crate) name: &'static str,
     pub(crate) family: &'static str,
-    /// Who carried it out is reported: it changes users, settings or members, or takes much at once.
+    /// Whether calls go to the audit log, because the command changes users, settings or members, or affects much data at once.
     pub(crate) is_audited: bool,
     pub(crate) calls: Cell<u64>,
     pub(crate) nanos: Cell<u64>,
-    /// Refused before they were carried out.
+    /// Calls rejected before execution.
     pub(crate) rejected: Cell<u64>,
-    /// Carried out, with an error.
+    /// Calls that were executed and returned an error.
     pub(crate) failed: Cell<u64>,
-    /// There once something was counted.
+    /// The latency histogram, allocated at the first sample.
     pub(crate) times: RefCell<Option<Box<Histogram>>>,
 }
 
@@ -43,7 +43,7 @@ impl CommandStats {
         self.nanos.set(self.nanos.get() + ns);
         self.failed.set(self.failed.get() + u64::from(failed));
         if tracked {
-            self.times.borrow_mut().get_or_insert_default().count(ns);
+            self.times.borrow_mut().get_or_insert_default().record(ns);
         }
     }
 
@@ -55,37 +55,37 @@ impl CommandStats {
     }
 }
 
-/// Places in [`Commands::places`]; at most half of them are taken.
-const PLACES: usize = 2048;
+/// The size of the hash table [`Commands::buckets`], which is at most half full.
+const BUCKETS: usize = 2048;
 
-/// Where no command is.
-const NOBODY: (usize, u16) = (0, u16::MAX);
+/// An empty bucket.
+const EMPTY: (usize, u16) = (0, u16::MAX);
 
-/// See the module.
+/// The counters of all commands.
 #[derive(Debug)]
 pub(crate) struct Commands {
     stats: Vec<CommandStats>,
-    /// From the address of a command's record to its number: this is on the way of every command.
-    places: Vec<(usize, u16)>,
+    /// An open-addressing hash table from the address of a command's table entry to its index in `stats`. It is on the hot path.
+    buckets: Vec<(usize, u16)>,
 }
 
 fn address(command: &'static Command) -> usize {
     std::ptr::from_ref(command).addr()
 }
 
-/// Where to look for an address, best place first.
+/// The linear probe sequence of an address.
 fn probe(address: usize) -> impl Iterator<Item = usize> {
     let mixed = (address as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-    (0..PLACES).map(move |i| (mixed as usize + i) % PLACES)
+    (0..BUCKETS).map(move |i| (mixed as usize + i) % BUCKETS)
 }
 
 impl Commands {
     pub(crate) fn new() -> Self {
-        let mut all = Self { stats: Vec::new(), places: vec![NOBODY; PLACES] };
-        for command in table::all().chain(table::of_sessions()) {
+        let mut all = Self { stats: Vec::new(), buckets: vec![EMPTY; BUCKETS] };
+        for command in table::all().chain(table::session_only()) {
             let container = all.add(command);
             for sub in command.subcommands {
-                // Those of DEBUG are arguments, for Redis.
+                // Redis treats the subcommands of DEBUG as arguments.
                 if command.name == "debug" {
                     all.put(sub, container);
                 } else {
@@ -97,7 +97,7 @@ impl Commands {
     }
 
     fn add(&mut self, command: &'static Command) -> u16 {
-        let number = u16::try_from(self.stats.len()).expect("there are few commands");
+        let number = u16::try_from(self.stats.len()).expect("there are fewer than 65,536 commands");
         self.stats.push(CommandStats::new(command));
         self.put(command, number);
         number
@@ -105,24 +105,24 @@ impl Commands {
 
     fn put(&mut self, command: &'static Command, number: u16) {
         let address = address(command);
-        let free = probe(address).find(|place| self.places[*place] == NOBODY);
-        self.places[free.expect("half of the places are free")] = (address, number);
+        let free = probe(address).find(|bucket| self.buckets[*bucket] == EMPTY);
+        self.buckets[free.expect("the table is at most half full")] = (address, number);
     }
 
-    /// What is counted of a command; of those that only Quorate writes, nothing.
+    /// The counters of a command; `None` for internal commands.
     pub(crate) fn of(&self, command: &'static Command) -> Option<&CommandStats> {
         let address = address(command);
-        let mut taken = probe(address).map(|place| self.places[place]).take_while(|taken| *taken != NOBODY);
+        let mut taken = probe(address).map(|bucket| self.buckets[bucket]).take_while(|taken| *taken != EMPTY);
         let (_, number) = taken.find(|(other, _)| *other == address)?;
         self.stats.get(usize::from(number))
     }
 
-    /// All of them, in the order of the table.
+    /// All counters, in the order of the command table.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &CommandStats> {
         self.stats.iter()
     }
 
-    /// By family: how many commands were carried out, and how many nanoseconds they took.
+    /// The number of calls and their total nanoseconds, by command family.
     pub(crate) fn families(&self) -> BTreeMap<&'static str, (u64, u64)> {
         let mut families = BTreeMap::new();
         for stats in &self.stats {
@@ -133,7 +133,7 @@ impl Commands {
         families
     }
 
-    /// How long the commands of each family took; `latency-tracking` says whether that is counted.
+    /// The latency histogram of each command family. Samples are recorded only while `latency-tracking` is on.
     pub(crate) fn times(&self) -> BTreeMap<&'static str, Histogram> {
         let mut families: BTreeMap<&'static str, Histogram> = BTreeMap::new();
         for stats in &self.stats {
@@ -158,27 +158,27 @@ mod tests {
     #[test]
     fn every_command_has_counters_of_its_own() {
         let commands = Commands::new();
-        for command in table::all().flat_map(|c| std::iter::once(c).chain(c.told_subcommands())) {
+        for command in table::all().flat_map(|c| std::iter::once(c).chain(c.listed_subcommands())) {
             assert_eq!(commands.of(command).map(|stats| stats.name), Some(command.name));
         }
-        assert!(commands.places.iter().filter(|place| **place != NOBODY).count() <= PLACES / 2);
+        assert!(commands.buckets.iter().filter(|bucket| **bucket != EMPTY).count() <= BUCKETS / 2);
     }
 
     #[test]
-    fn words_behind_debug_count_as_debug_and_internal_commands_not_at_all() {
+    fn debug_subcommands_count_as_debug_and_internal_commands_not_at_all() {
         let commands = Commands::new();
-        let debug = lookup(b"debug").expect("it is in the table");
+        let debug = lookup(b"debug").expect("the command is in the table");
         for sub in debug.subcommands {
             assert_eq!(commands.of(sub).map(|stats| stats.name), Some("debug"));
         }
-        let internal = lookup_internal(b"\0unblock").expect("it is in the table").record();
+        let internal = lookup_internal(b"\0unblock").expect("the command is in the table").record();
         assert!(commands.of(internal).is_none());
     }
 
     #[test]
-    fn what_was_counted_can_be_forgotten() {
+    fn counters_can_be_reset() {
         let commands = Commands::new();
-        let get = commands.of(lookup(b"get").expect("it is in the table")).expect("it counts");
+        let get = commands.of(lookup(b"get").expect("the command is in the table")).expect("it counts");
         get.called(1500, true, true);
         get.called(500, false, false);
         assert_eq!((get.calls.get(), get.nanos.get(), get.failed.get()), (2, 2000, 1));

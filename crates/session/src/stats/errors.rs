@@ -1,15 +1,15 @@
-//! How often each kind of error was answered: INFO errorstats. The kind is the first word.
+//! INFO errorstats: counts error replies by kind, which is their first word.
 
 use std::collections::BTreeMap;
 
-/// So many kinds are told apart. Scripts can raise errors of any kind: with more than that, none are.
+/// The maximum number of kinds. Scripts can raise arbitrary errors, so beyond this the statistics are disabled.
 const KINDS_MAX: usize = 128;
-/// A longer first word is no kind.
+/// An error with a longer first word counts as `ERR`.
 const KIND_BYTES_MAX: usize = 32;
 /// What is shown instead of the kinds when there were too many.
 const DISABLED: &str = "ERRORSTATS_DISABLED";
 
-/// See the module.
+/// The number of error replies of each kind.
 #[derive(Debug, Default)]
 pub(crate) struct Errors {
     kinds: BTreeMap<String, u64>,
@@ -39,7 +39,9 @@ impl Errors {
         } else {
             self.kinds = BTreeMap::from([(DISABLED.to_owned(), 1)]);
             self.is_disabled = true;
-            tracing::warn!("errors of too many kinds: INFO errorstats is empty until CONFIG RESETSTAT");
+            tracing::warn!(
+                "too many distinct error prefixes: INFO errorstats is disabled until CONFIG RESETSTAT"
+            );
         }
     }
 

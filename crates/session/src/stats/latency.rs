@@ -1,28 +1,28 @@
-//! Delays that were worth noting, by what caused them, for LATENCY.
+//! The latency monitor: latency spikes by event, for LATENCY.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// So many delays are kept of each event.
+/// The number of samples kept per event.
 const SAMPLES_MAX: usize = 160;
 
-/// A delay.
+/// One latency spike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sample {
-    /// In seconds since 1970.
+    /// In Unix seconds.
     pub(crate) at: u64,
     pub(crate) ms: u64,
 }
 
-/// What has delayed others.
+/// The history of one latency event.
 #[derive(Debug, Default)]
 pub(crate) struct Event {
     samples: VecDeque<Sample>,
-    /// The longest delay ever.
+    /// The all-time maximum.
     pub(crate) longest_ms: u64,
 }
 
 impl Event {
-    /// Delays of one second count as one, the longest of them.
+    /// Samples within the same second are merged into their maximum.
     fn add(&mut self, sample: Sample) {
         self.longest_ms = self.longest_ms.max(sample.ms);
         if let Some(last) = self.samples.back_mut().filter(|last| last.at == sample.at) {
@@ -41,11 +41,11 @@ impl Event {
     }
 
     pub(crate) fn latest(&self) -> Sample {
-        *self.samples.back().expect("an event begins with a delay")
+        *self.samples.back().expect("an event has at least one sample")
     }
 }
 
-/// See the module.
+/// The latency events, by name.
 #[derive(Debug, Default)]
 pub(crate) struct Latency {
     events: BTreeMap<&'static str, Event>,
@@ -64,12 +64,12 @@ impl Latency {
         self.events.iter().map(|(name, event)| (*name, event))
     }
 
-    /// Forgets an event. Whether there was one.
+    /// Removes an event. Returns whether it existed.
     pub(crate) fn reset(&mut self, event: &str) -> bool {
         self.events.remove(event).is_some()
     }
 
-    /// Forgets all events. How many there were.
+    /// Removes all events. Returns their number.
     pub(crate) fn reset_all(&mut self) -> usize {
         std::mem::take(&mut self.events).len()
     }
@@ -85,10 +85,10 @@ mod tests {
         latency.add("command", Sample { at: 1, ms: 5 });
         latency.add("command", Sample { at: 1, ms: 9 });
         latency.add("command", Sample { at: 1, ms: 7 });
-        let event = latency.get("command").expect("it was added");
+        let event = latency.get("command").expect("the event was added");
         assert_eq!(event.samples().collect::<Vec<_>>(), [Sample { at: 1, ms: 9 }]);
         (2..=200).for_each(|at| latency.add("command", Sample { at, ms: 1 }));
-        let event = latency.get("command").expect("it was added");
+        let event = latency.get("command").expect("the event was added");
         assert_eq!((event.samples().len(), event.longest_ms), (SAMPLES_MAX, 9));
         assert_eq!(event.samples().next(), Some(Sample { at: 41, ms: 1 }));
         assert_eq!(event.latest().at, 200);

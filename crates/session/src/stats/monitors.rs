@@ -1,4 +1,4 @@
-//! Connections in MONITOR: they are told what this node's sessions carry out.
+//! The MONITOR clients, which receive the commands that this node's clients execute.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Write;
@@ -7,36 +7,36 @@ use std::rc::{Rc, Weak};
 use quorate_env::clock;
 use quorate_keyspace::command::{Command, Flags};
 
-use super::shown;
+use super::redacted_args;
 use crate::connection::Connection;
 
-/// Of an argument that is longer, so many bytes are shown.
+/// Longer arguments are truncated.
 const ARG_BYTES_MAX: usize = 1 << 20;
-/// When the line has so many bytes, no further argument is shown.
+/// Once a line has this length, the remaining arguments are omitted.
 const LINE_BYTES_MAX: usize = 4 << 20;
 
-/// See the module.
+/// The connections in MONITOR mode.
 #[derive(Default)]
 pub(crate) struct Monitors {
-    there_are: Cell<bool>,
+    is_active: Cell<bool>,
     connections: RefCell<Vec<Weak<Connection>>>,
 }
 
 impl Monitors {
-    /// Whether anybody wants to know: asked for each command.
-    pub(crate) fn there_are(&self) -> bool {
-        self.there_are.get()
+    /// Whether there is any monitor. Checked for every command.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.get()
     }
 
-    /// Makes a connection one of them.
+    /// Puts a connection into MONITOR mode.
     pub(crate) fn add(&self, connection: &Rc<Connection>) {
         if !connection.monitors.replace(true) {
             self.connections.borrow_mut().push(Rc::downgrade(connection));
-            self.there_are.set(true);
+            self.is_active.set(true);
         }
     }
 
-    /// Makes it a normal one again.
+    /// Takes a connection out of MONITOR mode.
     pub(crate) fn remove(&self, connection: &Connection) {
         connection.monitors.set(false);
         self.clean();
@@ -45,16 +45,16 @@ impl Monitors {
     fn clean(&self) {
         let mut connections = self.connections.borrow_mut();
         connections.retain(|c| c.upgrade().is_some_and(|c| c.monitors.get() && !c.closing.get()));
-        self.there_are.set(!connections.is_empty());
+        self.is_active.set(!connections.is_empty());
     }
 
-    /// The line for a command, if monitors are shown it. `by`: its client's address, or what stands in its place.
+    /// The line for a command, unless it is hidden from monitors. `by` is the client's address, or `lua`.
     pub(crate) fn line(db: usize, by: &str, command: &Command, args: &[&[u8]]) -> Option<String> {
         if command.flags.intersects(Flags::ADMIN.union(Flags::SKIP_MONITOR)) && !is_script(command) {
             return None;
         }
         let mut line = format!("[{db} {by}]");
-        let args = shown(command, args);
+        let args = redacted_args(command, args);
         for (n, arg) in args.iter().enumerate() {
             if line.len() > LINE_BYTES_MAX {
                 // Writing to a String cannot fail.
@@ -72,24 +72,24 @@ impl Monitors {
         Some(line)
     }
 
-    /// Tells all of them.
-    pub(crate) fn tell(&self, line: &str) {
+    /// Sends a line to all monitors.
+    pub(crate) fn feed(&self, line: &str) {
         let ms = clock::wall_ms();
         let line = format!("+{}.{:06} {line}\r\n", ms / 1000, ms % 1000 * 1000);
         let connections: Vec<_> = self.connections.borrow().iter().filter_map(Weak::upgrade).collect();
-        connections.iter().for_each(|c| c.feed(line.as_bytes()));
+        connections.iter().for_each(|c| c.push(line.as_bytes()));
         if connections.is_empty() || connections.iter().any(|c| c.closing.get()) {
             self.clean();
         }
     }
 }
 
-/// EVAL and its kin are shown although their flags say otherwise: in Redis they show themselves.
+/// EVAL and FCALL are shown despite their flags, because in Redis they feed the monitors themselves.
 fn is_script(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro")
 }
 
-/// Bytes as text in quotes.
+/// Escapes bytes for a quoted string.
 fn quote(bytes: &[u8], out: &mut String) {
     for byte in bytes {
         match byte {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     fn line(args: &[&[u8]]) -> Option<String> {
-        Monitors::line(3, "127.0.0.1:5", named(args).expect("it is a command"), args)
+        Monitors::line(3, "127.0.0.1:5", named(args).expect("the command exists"), args)
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_administrators_is_not_shown_and_scripts_are() {
+    fn admin_commands_are_hidden_and_scripts_are_shown() {
         assert_eq!(line(&[b"config", b"get", b"port"]), None);
         assert!(line(&[b"eval", b"return 1", b"0"]).is_some());
         assert!(line(&[b"fcall", b"f", b"0"]).is_some());
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn a_very_long_argument_is_cut() {
         let long = vec![b'x'; ARG_BYTES_MAX + 7];
-        let shown = line(&[b"echo", &long]).expect("it is shown");
+        let shown = line(&[b"echo", &long]).expect("the command is shown");
         assert!(shown.ends_with("xxx... (7 more bytes)\""));
     }
 }

@@ -1,17 +1,17 @@
-//! The commands that took long, for SLOWLOG.
+//! The slow log, for SLOWLOG.
 
 use std::collections::VecDeque;
 
-/// More arguments than this are only counted.
+/// Further arguments are replaced by their count.
 const ARGS_MAX: usize = 32;
-/// More bytes of an argument than this are only counted.
+/// Longer arguments are truncated.
 const ARG_BYTES_MAX: usize = 128;
 
 /// A slow command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Slow {
+pub(crate) struct SlowCommand {
     pub(crate) id: u64,
-    /// When it had ended, in seconds since 1970.
+    /// When it finished, in Unix seconds.
     pub(crate) at: u64,
     pub(crate) micros: u64,
     pub(crate) args: Vec<Vec<u8>>,
@@ -19,42 +19,42 @@ pub(crate) struct Slow {
     pub(crate) name: Vec<u8>,
 }
 
-/// See the module: the newest first.
+/// The slow commands, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
-    entries: VecDeque<Slow>,
+    entries: VecDeque<SlowCommand>,
     next_id: u64,
 }
 
 impl SlowLog {
-    /// Notes a command, whose number is set here, and keeps as many as `len_max` says.
-    pub(crate) fn add(&mut self, slow: Slow, len_max: usize) {
-        self.entries.push_front(Slow { id: self.next_id, ..slow });
+    /// Adds a command, assigns its ID, and trims the log to `len_max` entries.
+    pub(crate) fn add(&mut self, slow: SlowCommand, len_max: usize) {
+        self.entries.push_front(SlowCommand { id: self.next_id, ..slow });
         self.next_id += 1;
         self.entries.truncate(len_max);
     }
 
-    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Slow> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &SlowCommand> {
         self.entries.iter()
     }
 
-    /// Forgets all; numbers go on.
+    /// Removes all entries. IDs are not reused.
     pub(crate) fn reset(&mut self) {
         self.entries = VecDeque::new();
     }
 }
 
-/// A command as it is kept: many arguments and long ones are cut.
-pub(crate) fn cut(args: &[&[u8]]) -> Vec<Vec<u8>> {
+/// Truncates a command's arguments for the log, in number and in length.
+pub(crate) fn truncate_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let kept = if args.len() > ARGS_MAX { ARGS_MAX - 1 } else { args.len() };
-    let mut cut: Vec<Vec<u8>> = args[..kept].iter().map(|arg| cut_arg(arg)).collect();
+    let mut cut: Vec<Vec<u8>> = args[..kept].iter().map(|arg| truncate_arg(arg)).collect();
     if args.len() > kept {
         cut.push(format!("... ({} more arguments)", args.len() - kept).into_bytes());
     }
     cut
 }
 
-fn cut_arg(arg: &[u8]) -> Vec<u8> {
+fn truncate_arg(arg: &[u8]) -> Vec<u8> {
     let Some((kept, rest)) = arg.split_at_checked(ARG_BYTES_MAX).filter(|(_, rest)| !rest.is_empty()) else {
         return arg.to_vec();
     };
@@ -67,13 +67,13 @@ fn cut_arg(arg: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn slow(name: &str) -> Slow {
+    fn slow(name: &str) -> SlowCommand {
         let args = vec![name.as_bytes().to_vec()];
-        Slow { id: 0, at: 0, micros: 0, args, addr: String::new(), name: Vec::new() }
+        SlowCommand { id: 0, at: 0, micros: 0, args, addr: String::new(), name: Vec::new() }
     }
 
     #[test]
-    fn the_newest_are_kept_and_numbers_go_on() {
+    fn the_newest_are_kept_and_ids_are_not_reused() {
         let mut log = SlowLog::default();
         ["a", "b", "c"].iter().for_each(|name| log.add(slow(name), 2));
         let shown: Vec<_> = log.iter().map(|slow| (slow.id, slow.args[0].clone())).collect();
@@ -87,13 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_is_cut() {
+    fn long_commands_are_truncated() {
         let many: Vec<&[u8]> = vec![b"x"; 33];
-        assert_eq!(cut(&many).len(), 32);
-        assert_eq!(cut(&many)[31], b"... (2 more arguments)");
-        assert_eq!(cut(&many[..32]), vec![b"x".to_vec(); 32]);
+        assert_eq!(truncate_args(&many).len(), 32);
+        assert_eq!(truncate_args(&many)[31], b"... (2 more arguments)");
+        assert_eq!(truncate_args(&many[..32]), vec![b"x".to_vec(); 32]);
         let (fits, long) = ([b'a'; 128], [b'a'; 129]);
-        assert_eq!(cut(&[&fits]), [fits.to_vec()]);
-        assert_eq!(cut(&[&long])[0], [&fits[..], b"... (1 more bytes)"].concat());
+        assert_eq!(truncate_args(&[&fits]), [fits.to_vec()]);
+        assert_eq!(truncate_args(&[&long])[0], [&fits[..], b"... (1 more bytes)"].concat());
     }
 }

@@ -1,18 +1,18 @@
-//! Nodes that have applied equally much have the same digest (R10), which covers every entry, effect and reply: equal
-//! digests are equal logs, too.
+//! Nodes at the same applied index have the same digest (R10). The digest covers every entry, effect and reply, so equal digests also mean
+//! equal logs.
 
 use std::collections::BTreeMap;
 
-/// The digests that nodes have shown, by index, with the node that was first.
+/// The digest observed at each index, and the first node that reported it.
 #[derive(Debug, Default)]
 pub struct Digests {
-    shown: BTreeMap<u64, (u64, usize)>,
+    by_index: BTreeMap<u64, (u64, usize)>,
 }
 
 impl Digests {
-    /// Notes what a node shows, and compares it with what others have shown.
-    pub fn look(&mut self, node: usize, index: u64, digest: u64) -> Result<(), String> {
-        let (first, by) = *self.shown.entry(index).or_insert((digest, node));
+    /// Records a node's digest. Fails if it differs from an earlier one at that index.
+    pub fn observe(&mut self, node: usize, index: u64, digest: u64) -> Result<(), String> {
+        let (first, by) = *self.by_index.entry(index).or_insert((digest, node));
         if first == digest {
             return Ok(());
         }
@@ -21,9 +21,8 @@ impl Digests {
         ))
     }
 
-    /// Entries behind `index` were lost with the machines that had them, as `everysec` allows: others may take their
-    /// places now.
-    pub fn forget_behind(&mut self, index: u64) {
-        self.shown.split_off(&(index + 1));
+    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that had them, and replaced.
+    pub fn forget_after(&mut self, index: u64) {
+        self.by_index.split_off(&(index + 1));
     }
 }

@@ -1,18 +1,18 @@
-//! What was acknowledged took effect once; what is unknown, once at most.
+//! An acknowledged command took effect exactly once; a command with an unknown outcome at most once.
 
-use super::{Act, History};
-use crate::history::{Count, check_counter};
+use super::{History, Operation};
+use crate::history::{CounterOp, check_counter};
 
-/// Judges a key that is only incremented and read.
+/// Checks a key that is only incremented and read.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     if !history.is_counter(key) {
         return Ok(());
     }
-    let increments = || history.of(key).filter(|call| call.act == Act::Increment);
+    let increments = || history.calls_of(key).filter(|call| call.act == Operation::Increment);
     let least = increments().filter(|call| call.is_acknowledged()).count() as u64;
     let most =
         least + increments().filter(|call| !call.is_acknowledged() && !call.is_not_applied()).count() as u64;
-    for seen in history.seen(key) {
+    for seen in history.final_values_of(key) {
         let value = seen.value.unwrap_or(0);
         if !(least..=most).contains(&value) {
             return Err(format!(
@@ -21,12 +21,12 @@ pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
             ));
         }
     }
-    let answered = history.of(key).filter(|call| call.is_acknowledged() && !call.readonly);
+    let answered = history.calls_of(key).filter(|call| call.is_acknowledged() && !call.readonly);
     let counts = answered.filter_map(|call| {
-        Some(Count {
+        Some(CounterOp {
             begin: call.begin,
             end: call.end?,
-            increments: call.act == Act::Increment,
+            increments: call.act == Operation::Increment,
             value: call.reply.as_ref().and_then(super::number).unwrap_or(0),
         })
     });

@@ -1,21 +1,20 @@
-//! An expiry that was seen stays seen (R2).
+//! A key that was seen expired never comes back (R2).
 
-use super::{Act, History};
+use super::{History, Operation};
 
-/// Judges keys that are written once, with a time to live: after a reader was shown that there is nothing, nobody who
-/// asks later is shown the value.
+/// Checks keys that are written once, with a TTL: after one read finds the key gone, no later read returns its value.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
-    let mut writes = history.of(key).filter(|call| call.act != Act::Get);
+    let mut writes = history.calls_of(key).filter(|call| call.act != Operation::Get);
     let (Some(write), None) = (writes.next(), writes.next()) else { return Ok(()) };
     if !history.expires(key) || !write.is_acknowledged() {
         return Ok(());
     }
-    let reads = || history.of(key).filter(|call| !call.readonly);
-    let gone = |call: &&super::Call| call.shown() == Some(None) && Some(call.begin) >= write.end;
+    let reads = || history.calls_of(key).filter(|call| !call.readonly);
+    let gone = |call: &&super::Call| call.value_read() == Some(None) && Some(call.begin) >= write.end;
     for seen in reads().filter(gone) {
-        let back = reads().find(|call| call.shown().flatten().is_some() && Some(call.begin) >= seen.end);
+        let back = reads().find(|call| call.value_read().flatten().is_some() && Some(call.begin) >= seen.end);
         if let Some(back) = back {
-            return Err(format!("it had expired and is back: {seen:?}, then {back:?}"));
+            return Err(format!("an expired key came back: {seen:?}, then {back:?}"));
         }
     }
     Ok(())

@@ -1,17 +1,15 @@
-//! NOT applied is certain (R14).
+//! A write reported as not applied never takes effect (R14).
 
 use super::History;
 
-/// What was reported as not applied is shown to nobody, ever.
+/// Checks that the value of such a write appears in no read and in no final state.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
-    for call in history.of(key).filter(|call| call.is_not_applied()) {
+    for call in history.calls_of(key).filter(|call| call.is_not_applied()) {
         let Some(value) = call.written() else { continue };
-        let shown = history.of(key).find(|read| read.shown() == Some(Some(value)));
-        let last = history.seen(key).find(|seen| seen.value == Some(value));
+        let shown = history.calls_of(key).find(|read| read.value_read() == Some(Some(value)));
+        let last = history.final_values_of(key).find(|seen| seen.value == Some(value));
         if shown.is_some() || last.is_some() {
-            return Err(format!(
-                "this was reported as not applied, and it was: {call:?}; {shown:?} {last:?}"
-            ));
+            return Err(format!("a write reported as not applied took effect: {call:?}; {shown:?} {last:?}"));
         }
     }
     Ok(())

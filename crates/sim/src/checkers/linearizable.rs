@@ -1,19 +1,19 @@
-//! One order of all reads and writes of a key explains every answer.
+//! Linearizability: one order of all reads and writes of a key explains every reply.
 
-use super::{Act, Call, History};
+use super::{Call, History, Operation};
 use crate::history::{Action, Op, check_register};
 
-/// Judges a key that is written and read. READONLY connections are [`super::session_reads`]'s; a key that expires is
-/// [`super::expiry`]'s; a counter is [`super::exactly_once`]'s.
+/// Checks a key that is used as a register. [`super::session_reads`] covers READONLY reads, [`super::expiry`] keys with a TTL, and
+/// [`super::exactly_once`] counters.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     if history.expires(key) || history.is_counter(key) {
         return Ok(());
     }
     let ops = history
-        .of(key)
-        .filter(|call| !(call.is_not_applied() || call.readonly && call.act == Act::Get))
+        .calls_of(key)
+        .filter(|call| !(call.is_not_applied() || call.readonly && call.act == Operation::Get))
         .map(op);
-    let last = history.seen(key).map(|seen| Op {
+    let last = history.final_values_of(key).map(|seen| Op {
         begin: history.now,
         end: Some(history.now),
         action: Action::Read(seen.value),
@@ -24,8 +24,8 @@ pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
 
 fn op(call: &Call) -> Op {
     let action = match call.act {
-        Act::Set(value) => Action::Write(value),
-        _ => Action::Read(call.shown().flatten()),
+        Operation::Set(value) => Action::Write(value),
+        _ => Action::Read(call.value_read().flatten()),
     };
     Op { begin: call.begin, end: call.end.filter(|_| call.is_acknowledged()), action }
 }

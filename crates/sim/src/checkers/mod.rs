@@ -1,8 +1,9 @@
-//! One checker for each promise, over what clients were told and what nodes show.
+//! Checkers for Quorate's guarantees, one module each.
 //!
-//! [`Call`]s are what clients did and when; [`Seen`] is what each node showed in the end. Those that look at nodes while
-//! the cluster runs ([`Digests`], [`Leaders`]) are asked by [`SimCluster`](crate::SimCluster). Each is proven by bugs
-//! that are planted (`tests/planted.rs`): a checker that has caught nothing proves nothing.
+//! A [`History`] has the clients' [`Call`]s and the final value of each key on each node ([`FinalValue`]). It is checked by `linearizable`,
+//! `lost`, `exactly_once`, `honest_errors`, `program_order`, `session_reads`, `silent_corruption` and `expiry`.
+//! [`SimCluster`](crate::SimCluster) runs `digests`, `leaders` and `right_time` while the cluster is running. `tests/injected.rs` validates
+//! each checker with injected bugs that it must catch.
 
 mod digests;
 mod exactly_once;
@@ -26,44 +27,44 @@ pub use digests::Digests;
 pub use leaders::Leaders;
 pub use right_time::Clocks;
 
-/// What Quorate promises, and what is checked for it.
+/// A guarantee of Quorate that the simulator checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Promise {
-    /// There is one order of all reads and writes that explains every answer.
+    /// One order of all reads and writes explains every reply.
     Linearizable,
     /// Commands of one connection take effect in the order sent (R1).
     ProgramOrder,
-    /// A READONLY connection sees its own writes, and never less than it has seen.
+    /// A READONLY connection has read-your-writes and monotonic reads.
     SessionReads,
-    /// What was acknowledged is there.
+    /// No acknowledged write is lost.
     NoLostAck,
-    /// An acknowledged command took effect once, and none more often.
+    /// An acknowledged command took effect once, and no command more than once.
     ExactlyOnce,
-    /// What was reported as not applied never was (R14).
+    /// A write reported as not applied never takes effect (R14).
     HonestErrors,
-    /// Nobody is shown what nobody wrote.
+    /// No read returns a value that was never written.
     NoSilentCorruption,
-    /// An expiry that was seen stays seen (R2).
+    /// A key that was seen expired never comes back (R2).
     ExpiryStays,
-    /// Whoever has taken something has it alone, for as long as it is said; what is not finished comes back (R59 to R81).
+    /// A lock, lease or job claim is exclusive for its stated duration, and unfinished work is delivered again (R59 to R81).
     Claims,
-    /// The log's time is what most machines' clocks show (R66).
+    /// The log's time follows the clocks of the majority of machines (R66).
     RightTime,
-    /// Nodes that have applied equally much have the same digest (R10).
+    /// Nodes at the same applied index have the same digest (R10).
     EqualDigests,
-    /// A term has one leader.
+    /// A term has at most one leader.
     OneLeader,
-    /// A client that caches values and is told of changes never holds one that is older than what it was told (R18).
+    /// A tracking client never caches a value older than the state that its connection has seen (R18).
     FreshCaches,
-    /// Published messages come in the order of their publisher, at most once, and not before its writes (R18).
+    /// Pub/Sub messages arrive in their publisher's order, at most once, and not before the publisher's writes (R18).
     Messages,
-    /// Users' rights hold on every node from one entry of the log on.
+    /// An ACL change takes effect at the same log entry on every node.
     Users,
-    /// What a node says of itself and of others is what a client would meet (R108).
-    TellsTheTruth,
-    /// After the faults end the cluster takes writes and reads again.
+    /// The health that a node reports, of itself and of others, matches what a client would experience (R108).
+    AccurateHealth,
+    /// The cluster serves writes and reads again after the faults end.
     Heals,
-    /// The code's own assertions hold.
+    /// No assertion in the production code fails.
     Assertions,
 }
 
@@ -85,19 +86,19 @@ impl fmt::Display for Promise {
             Self::FreshCaches => "fresh-caches",
             Self::Messages => "messages",
             Self::Users => "users",
-            Self::TellsTheTruth => "tells-the-truth",
+            Self::AccurateHealth => "tells-the-truth",
             Self::Heals => "heals",
             Self::Assertions => "assertions",
         })
     }
 }
 
-/// A promise that was broken, and how.
+/// A violation of a guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The promise.
+    /// The violated guarantee.
     pub promise: Promise,
-    /// What shows it, for people.
+    /// The evidence, in human-readable form.
     pub what: String,
 }
 
@@ -107,12 +108,12 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a client asked for. Values are numbers; no two writes of a key write the same.
+/// The operation of a call. Values are numbers, and each write to a key has a unique value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum Operation {
     /// SET of a number.
     Set(u64),
-    /// SET of a number that expires.
+    /// SET of a number with a TTL.
     SetFor(u64, Duration),
     /// GET.
     Get,
@@ -120,24 +121,24 @@ pub enum Act {
     Increment,
 }
 
-/// A command of a client and what became of it.
+/// A client's command and its outcome.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// Which connection.
+    /// The id of the connection.
     pub client: usize,
     /// Whether that connection is READONLY.
     pub readonly: bool,
-    /// Through which node.
+    /// The node that the client is connected to.
     pub node: usize,
-    /// What.
-    pub act: Act,
-    /// Which key.
+    /// The operation.
+    pub act: Operation,
+    /// The key.
     pub key: String,
     /// When it was sent.
     pub begin: Duration,
-    /// When the reply came.
+    /// When the reply arrived.
     pub end: Option<Duration>,
-    /// `None`: the connection ended first.
+    /// The reply; `None` if the connection closed first.
     pub reply: Option<Value>,
 }
 
@@ -146,13 +147,13 @@ impl Call {
         self.reply.as_ref().and_then(Value::as_error)
     }
 
-    /// It was answered, and not with an error.
+    /// Whether it got a reply other than an error.
     #[must_use]
     pub fn is_acknowledged(&self) -> bool {
         self.reply.is_some() && self.error().is_none()
     }
 
-    /// It was reported as certainly not applied.
+    /// Whether its error says that it was certainly not applied.
     #[must_use]
     pub fn is_not_applied(&self) -> bool {
         let codes =
@@ -160,23 +161,23 @@ impl Call {
         self.error().is_some_and(|e| codes.iter().any(|code| e.starts_with(code)))
     }
 
-    /// What a SET writes.
+    /// The value that a SET writes.
     #[must_use]
     pub fn written(&self) -> Option<u64> {
         match self.act {
-            Act::Set(value) | Act::SetFor(value, _) => Some(value),
-            Act::Get | Act::Increment => None,
+            Operation::Set(value) | Operation::SetFor(value, _) => Some(value),
+            Operation::Get | Operation::Increment => None,
         }
     }
 
-    /// What an acknowledged GET was shown; inner `None`: that there is nothing.
+    /// The value that an acknowledged GET returned. The inner `None` means that the key did not exist.
     #[must_use]
-    pub fn shown(&self) -> Option<Option<u64>> {
-        (self.act == Act::Get && self.is_acknowledged()).then(|| self.reply.as_ref().and_then(number))
+    pub fn value_read(&self) -> Option<Option<u64>> {
+        (self.act == Operation::Get && self.is_acknowledged()).then(|| self.reply.as_ref().and_then(number))
     }
 }
 
-/// The number in a reply: an integer, or a string that begins with one. A reply that has none is 0, which is never written.
+/// The number in a reply: an integer, or a string that starts with one. A malformed value yields 0, which is never written.
 #[must_use]
 pub fn number(reply: &Value) -> Option<u64> {
     match reply {
@@ -188,53 +189,52 @@ pub fn number(reply: &Value) -> Option<u64> {
     }
 }
 
-/// What a node showed of a key in the end.
+/// The final value of a key on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
-    /// Which node.
+pub struct FinalValue {
+    /// The node.
     pub node: usize,
-    /// Which key.
+    /// The key.
     pub key: String,
-    /// Its value, if it has one.
+    /// The value, if the key exists.
     pub value: Option<u64>,
 }
 
-/// All that the checkers of histories look at.
+/// The input of the history checkers.
 #[derive(Debug, Clone, Default)]
 pub struct History {
-    /// In the order they were sent.
+    /// All calls, in the order sent.
     pub calls: Vec<Call>,
-    /// In the end, by each node.
-    pub last: Vec<Seen>,
-    /// When that was.
+    /// The final values on each node.
+    pub final_values: Vec<FinalValue>,
+    /// When the final values were read.
     pub now: Duration,
 }
 
 impl History {
-    /// Every key.
     fn keys(&self) -> BTreeSet<&str> {
         self.calls.iter().map(|call| &*call.key).collect()
     }
 
-    fn of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Call> {
+    fn calls_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Call> {
         self.calls.iter().filter(move |call| call.key == key)
     }
 
-    fn seen<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Seen> {
-        self.last.iter().filter(move |seen| seen.key == key)
+    fn final_values_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a FinalValue> {
+        self.final_values.iter().filter(move |seen| seen.key == key)
     }
 
     /// Whether a key is only incremented and read.
     fn is_counter(&self, key: &str) -> bool {
-        self.of(key).any(|call| call.act == Act::Increment)
+        self.calls_of(key).any(|call| call.act == Operation::Increment)
     }
 
-    /// Whether a key expires.
+    /// Whether a key was written with a TTL.
     fn expires(&self, key: &str) -> bool {
-        self.of(key).any(|call| matches!(call.act, Act::SetFor(..)))
+        self.calls_of(key).any(|call| matches!(call.act, Operation::SetFor(..)))
     }
 
-    /// Everything that is wrong with it, at most one violation for each promise.
+    /// Runs all history checkers. Returns at most one violation per guarantee.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
         type Check = fn(&History, &str) -> Result<(), String>;
@@ -260,7 +260,7 @@ impl History {
 mod tests {
     use super::*;
 
-    fn call(at: u64, act: Act, reply: Option<Value>) -> Call {
+    fn call(at: u64, act: Operation, reply: Option<Value>) -> Call {
         let (begin, end) =
             (Duration::from_millis(at), reply.is_some().then(|| Duration::from_millis(at + 1)));
         Call { client: 1, readonly: false, node: 1, act, key: "k".to_owned(), begin, end, reply }
@@ -271,8 +271,8 @@ mod tests {
     }
 
     fn promises(calls: Vec<Call>, last: Option<u64>) -> Vec<Promise> {
-        let last = vec![Seen { node: 1, key: "k".to_owned(), value: last }];
-        let history = History { calls, last, now: Duration::from_secs(10) };
+        let last = vec![FinalValue { node: 1, key: "k".to_owned(), value: last }];
+        let history = History { calls, final_values: last, now: Duration::from_secs(10) };
         history.check().into_iter().map(|violation| violation.promise).collect()
     }
 
@@ -280,35 +280,44 @@ mod tests {
     fn each_checker_finds_what_it_is_for() {
         let ok = || text("OK");
         let error = |text: &str| Some(Value::Error(text.to_owned()));
-        assert_eq!(promises(vec![call(0, Act::Set(1), ok()), call(5, Act::Get, text("1"))], Some(1)), []);
-        let lost = promises(vec![call(0, Act::Set(1), ok())], None);
+        assert_eq!(
+            promises(vec![call(0, Operation::Set(1), ok()), call(5, Operation::Get, text("1"))], Some(1)),
+            []
+        );
+        let lost = promises(vec![call(0, Operation::Set(1), ok())], None);
         assert!(lost.contains(&Promise::NoLostAck), "{lost:?}");
-        let liar = promises(vec![call(0, Act::Set(1), error("CLUSTERDOWN NOQUORUM no"))], Some(1));
+        let liar = promises(vec![call(0, Operation::Set(1), error("CLUSTERDOWN NOQUORUM no"))], Some(1));
         assert!(liar.contains(&Promise::HonestErrors), "{liar:?}");
-        assert_eq!(promises(vec![call(0, Act::Set(1), error("UNKNOWN so"))], Some(1)), []);
-        assert_eq!(promises(vec![call(0, Act::Set(1), error("UNKNOWN so"))], None), []);
-        let invented = promises(vec![call(0, Act::Set(1), ok())], Some(2));
+        assert_eq!(promises(vec![call(0, Operation::Set(1), error("UNKNOWN so"))], Some(1)), []);
+        assert_eq!(promises(vec![call(0, Operation::Set(1), error("UNKNOWN so"))], None), []);
+        let invented = promises(vec![call(0, Operation::Set(1), ok())], Some(2));
         assert!(invented.contains(&Promise::NoSilentCorruption), "{invented:?}");
-        let twice = promises(vec![call(0, Act::Increment, Some(Value::Int(1)))], Some(2));
+        let twice = promises(vec![call(0, Operation::Increment, Some(Value::Int(1)))], Some(2));
         assert_eq!(twice, [Promise::ExactlyOnce]);
-        let order = promises(vec![call(0, Act::Set(1), ok()), call(0, Act::Get, Some(Value::Null))], Some(1));
+        let order = promises(
+            vec![call(0, Operation::Set(1), ok()), call(0, Operation::Get, Some(Value::Null))],
+            Some(1),
+        );
         assert!(order.contains(&Promise::ProgramOrder), "{order:?}");
-        let expiring = Act::SetFor(1, Duration::from_secs(1));
-        let back =
-            [call(0, expiring, ok()), call(5, Act::Get, Some(Value::Null)), call(9, Act::Get, text("1"))];
+        let expiring = Operation::SetFor(1, Duration::from_secs(1));
+        let back = [
+            call(0, expiring, ok()),
+            call(5, Operation::Get, Some(Value::Null)),
+            call(9, Operation::Get, text("1")),
+        ];
         assert_eq!(promises(back.to_vec(), None), [Promise::ExpiryStays]);
         assert_eq!(promises(back[..2].to_vec(), None), []);
     }
 
     #[test]
     fn a_session_never_goes_back() {
-        let mut calls = vec![call(0, Act::Set(1), text("OK")), call(5, Act::Set(2), text("OK"))];
+        let mut calls = vec![call(0, Operation::Set(1), text("OK")), call(5, Operation::Set(2), text("OK"))];
         for (at, value) in [(10, "2"), (20, "1")] {
-            let get = call(at, Act::Get, text(value));
+            let get = call(at, Operation::Get, text(value));
             calls.push(Call { client: 2, readonly: true, ..get });
         }
         assert_eq!(promises(calls.clone(), Some(2)), [Promise::SessionReads]);
         calls.swap(2, 3);
-        assert_eq!(promises(calls, Some(2)), [], "what a follower shows may be old");
+        assert_eq!(promises(calls, Some(2)), [], "a follower read may be stale");
     }
 }

@@ -1,33 +1,33 @@
-//! ACL rules of Redis 8, Valkey and modules that have no counterpart here. A user never gets more rights than its line grants.
+//! Adapts ACL rules of Redis 8, Valkey and modules that Quorate does not support. A user never gets more permissions than its line grants.
 
 use quorate_keyspace::acl::Acl;
 
 use super::super::users::{UserLine, join_selectors};
 use super::foreign;
 
-/// The user of a line `NAME RULE …`, and notes for the operator.
+/// Parses `NAME RULE …` into a user, and returns notes for the operator.
 pub(super) fn user(words: &[String]) -> Result<(UserLine, Vec<String>), String> {
     let as_written = || words.iter().map(String::as_bytes);
     let (Some(name), Some(rules)) = (words.first(), join_selectors(as_written().skip(1))) else {
-        return UserLine::of_words(as_written()).map(|user| (user, Vec::new()));
+        return UserLine::from_words(as_written()).map(|user| (user, Vec::new()));
     };
     let rules: Vec<String> = rules.iter().map(|rule| String::from_utf8_lossy(rule).into_owned()).collect();
     let mut dropped = Dropped::default();
     let rules = dropped.adapt(rules.iter().map(String::as_str));
-    let user = UserLine::of_words([name].into_iter().chain(&rules).map(String::as_bytes))?;
+    let user = UserLine::from_words([name].into_iter().chain(&rules).map(String::as_bytes))?;
     Ok((user, dropped.notes(name)))
 }
 
 #[derive(Default)]
 struct Dropped {
-    /// Rules that change nothing here.
+    /// Rules that have no effect in Quorate.
     ignored: Vec<String>,
     /// Rules that restrict databases, which cannot be enforced.
     restrictions: Vec<String>,
 }
 
 impl Dropped {
-    /// The rules of a user or of one of its selectors, as ACL SETUSER takes them.
+    /// Converts the rules of a user or selector to rules that ACL SETUSER accepts.
     fn adapt<'a>(&mut self, rules: impl Iterator<Item = &'a str>) -> Vec<String> {
         let (mut kept, mut restriction) = (Vec::new(), None);
         for rule in rules {
@@ -57,13 +57,14 @@ impl Dropped {
         let mut notes = Vec::new();
         if !self.restrictions.is_empty() {
             notes.push(format!(
-                "user {name}: {} cannot be enforced, because ACL rules apply to all databases here. The rules that it \
-                 restricts allow no command (-@all is in force): grant commands with ACL SETUSER, and restrict them by key",
+                "user {name}: {} cannot be enforced, because Quorate's ACL rules apply to all databases. The user or selector is \
+                 denied all commands (-@all): grant commands with ACL SETUSER, and restrict them by key",
                 self.restrictions.join(" ")
             ));
         }
         if !self.ignored.is_empty() {
-            notes.push(format!("user {name}: rules without effect here: {}", self.ignored.join(" ")));
+            notes
+                .push(format!("user {name}: ignoring rules that have no effect: {}", self.ignored.join(" ")));
         }
         notes
     }
@@ -77,5 +78,5 @@ fn restricts_databases(rule: &str) -> bool {
 /// Whether a rule allows or denies a command that only other servers have.
 fn is_foreign(rule: &str) -> bool {
     rule.strip_prefix(['+', '-']).is_some_and(foreign::is_command)
-        && Acl::default().user_by(b"probe", &[rule.as_bytes()], false).is_err()
+        && Acl::default().build_user(b"probe", &[rule.as_bytes()], false).is_err()
 }

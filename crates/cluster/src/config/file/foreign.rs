@@ -4,7 +4,7 @@
 
 use super::super::parameters::{self, PARAMETERS};
 
-/// Other names of parameters that are in the table. Only files use them: `CONFIG GET` lists the names of Redis 7.2.
+/// Aliases of parameters in the table, accepted only in files. `CONFIG GET` lists the names of Redis 7.2.
 const ALIASES: &[(&str, &str)] = &[
     ("aof-rewrite-cpulist", "aof_rewrite_cpulist"),
     ("availability-zone", "zone"),
@@ -96,7 +96,7 @@ const MODULE_PREFIXES: &[&str] = &["bf-", "cf-", "search-", "ts-", "vset-"];
 /// Lines that are not parameters.
 const DIRECTIVES: &[&str] = &["include", "listen", "loadmodule", "rename-command", "user"];
 
-/// Commands, subcommands and ACL categories. Those that this version has are ignored here.
+/// Commands, subcommands and ACL categories of other servers. A name that Quorate itself implements has no effect in this list.
 const COMMANDS: &str = "\
     @array @bloom @cms @cuckoo @json @search @tdigest @timeseries @topk \
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring arscan \
@@ -118,7 +118,7 @@ pub(super) fn is_parameter(name: &str) -> bool {
     IGNORED.contains(&name) || is_of_module && closest(name).is_none_or(|(distance, _)| distance > 2)
 }
 
-/// The name that a line with an unknown name probably meant.
+/// The known name that an unknown one is probably a typo of.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let is_typo = |(distance, nearest): &(usize, &str)| *distance <= (nearest.len() / 3).max(2);
     closest(name).filter(is_typo).map(|(_, nearest)| nearest)

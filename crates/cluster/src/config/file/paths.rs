@@ -1,7 +1,7 @@
-//! Relative paths of files that a node reads.
+//! Resolves relative paths in a Redis configuration file.
 //!
-//! Redis changes its working directory at a `dir` line, so relative paths start there. Released versions started them in the working
-//! directory of the process, which remains the second place to look.
+//! Redis changes its working directory at a `dir` line, so relative paths are resolved against that directory. Released versions of Quorate
+//! used the working directory of the process, which remains the fallback.
 
 use std::path::{Path, PathBuf};
 
@@ -17,31 +17,31 @@ pub(in crate::config) const TLS_PATHS: &[&str] = &[
     "tls-key-file",
 ];
 
-/// The files that a path or a pattern means.
-pub(super) struct Found {
+/// The files that a path or pattern resolves to.
+pub(super) struct Resolved {
     pub(super) paths: Vec<PathBuf>,
-    /// For the operator, if Redis or a released version would read other files.
+    /// A note for the operator, if Redis or a released version would read different files.
     pub(super) note: Option<String>,
 }
 
-/// Looks for `pattern`, which may have wildcards. A path without any is returned even if nothing is there.
-pub(super) fn find(files: &dyn Files, dir: Option<&Path>, pattern: &str) -> Result<Found, String> {
+/// Resolves `pattern`, which may have wildcards. A path without wildcards is returned even if it does not exist.
+pub(super) fn find(files: &dyn Files, dir: Option<&Path>, pattern: &str) -> Result<Resolved, String> {
     let has_wildcard = pattern.contains(['*', '?', '[']);
     if !has_wildcard {
         return Ok(literal(files, dir, pattern));
     }
     let Some(dir) = dir.filter(|_| Path::new(pattern).is_relative()) else {
-        return Ok(Found { paths: files.glob(Path::new(""), pattern)?, note: None });
+        return Ok(Resolved { paths: files.glob(Path::new(""), pattern)?, note: None });
     };
     // The working directory of a service is often unreadable.
     let in_cwd = files.glob(Path::new(""), pattern).unwrap_or_default();
     Ok(choose(files, dir, files.glob(dir, pattern)?, in_cwd))
 }
 
-/// Looks for one file. The answer has one path.
-pub(super) fn literal(files: &dyn Files, dir: Option<&Path>, path: &str) -> Found {
+/// Resolves a path without wildcards. The result has exactly one path.
+pub(super) fn literal(files: &dyn Files, dir: Option<&Path>, path: &str) -> Resolved {
     let Some(dir) = dir.filter(|_| !path.is_empty() && Path::new(path).is_relative()) else {
-        return Found { paths: vec![path.into()], note: None };
+        return Resolved { paths: vec![path.into()], note: None };
     };
     let existing = |path: PathBuf| Vec::from_iter(files.canonical(&path).map(|_| path));
     let mut found = choose(files, dir, existing(dir.join(path)), existing(path.into()));
@@ -51,22 +51,22 @@ pub(super) fn literal(files: &dyn Files, dir: Option<&Path>, path: &str) -> Foun
     found
 }
 
-/// The file that `path` means for a node whose Redis configuration file has the line `dir DIR`.
+/// Resolves `path` for a node whose Redis configuration file has the line `dir DIR`.
 #[must_use]
 pub fn locate(files: &dyn Files, dir: &Path, path: &str) -> String {
     literal(files, Some(dir), path).paths[0].display().to_string()
 }
 
-fn choose(files: &dyn Files, dir: &Path, in_dir: Vec<PathBuf>, in_cwd: Vec<PathBuf>) -> Found {
+fn choose(files: &dyn Files, dir: &Path, in_dir: Vec<PathBuf>, in_cwd: Vec<PathBuf>) -> Resolved {
     let real = |paths: &[PathBuf]| paths.iter().map(|path| files.canonical(path)).collect::<Vec<_>>();
     let dir = dir.display();
     if in_cwd.is_empty() || real(&in_cwd) == real(&in_dir) {
-        Found { paths: in_dir, note: None }
+        Resolved { paths: in_dir, note: None }
     } else if in_dir.is_empty() {
         let note = format!("not found in {dir}, where Redis looks: read from the working directory");
-        Found { paths: in_cwd, note: Some(note) }
+        Resolved { paths: in_cwd, note: Some(note) }
     } else {
         let note = format!("read from {dir}, as Redis does; the match in the working directory is not read");
-        Found { paths: in_dir, note: Some(note) }
+        Resolved { paths: in_dir, note: Some(note) }
     }
 }

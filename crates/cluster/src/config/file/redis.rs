@@ -1,24 +1,24 @@
-//! The configuration file of Redis 6.2 to 8.8 and Valkey 8 to 9.1: a line is a name and its values, divided by spaces.
+//! Reads configuration files of Redis 6.2 to 8.8 and Valkey 8 to 9.1. A line is a name and its values, separated by spaces.
 //!
-//! Every line takes effect, is named in a note, or is refused. A line is refused if Redis refuses it too, or if the node would
-//! otherwise lack the protection or the replication that the line promises.
+//! Every line takes effect, is reported in a note, or is rejected. A line is rejected if Redis rejects it too, or if the node would
+//! otherwise lack the protection or replication that the line asks for.
 
 use std::path::{Path, PathBuf};
 
 use super::super::kind::Kind;
-use super::super::parameters::{self, Changes, PARAMETERS};
+use super::super::parameters::{self, Mutability, PARAMETERS};
 use super::super::{Config, ConfigError, LISTEN, Source};
 use super::words::split;
 use super::{FileError, Files, acl, foreign, paths, text, values};
 
-/// Files may include files this deep.
+/// The maximum nesting depth of `include`.
 const DEPTH_MAX: usize = 16;
-/// The name of lines that are users.
+/// The directive that defines an ACL user.
 pub(super) const USER: &str = "user";
 
-/// Reads all lines of `text`. The notes are for the operator.
+/// Applies all lines of `text` and returns notes for the operator.
 pub(super) fn read(config: &Config, text: &str, files: &dyn Files) -> Result<Vec<String>, FileError> {
-    let mut reader = Reader { config, files, place: Place::default(), state: State::default() };
+    let mut reader = Reader { config, files, position: Position::default(), state: State::default() };
     reader.lines(text)?;
     reader.finish()
 }
@@ -26,14 +26,14 @@ pub(super) fn read(config: &Config, text: &str, files: &dyn Files) -> Result<Vec
 struct Reader<'a> {
     config: &'a Config,
     files: &'a dyn Files,
-    /// The line that is being read.
-    place: Place,
+    /// The line being read.
+    position: Position,
     state: State,
 }
 
 #[derive(Clone, Default)]
-struct Place {
-    /// None is the main file.
+struct Position {
+    /// `None` for the main file.
     file: Option<String>,
     line: usize,
 }
@@ -44,26 +44,26 @@ struct State {
     notes: Vec<String>,
     /// Parameters of other servers and of modules.
     foreign: Vec<String>,
-    /// Parameters of the table that have no effect, with their default value.
-    idle_at_default: Vec<String>,
-    /// The same with another value.
-    idle: Vec<String>,
-    /// `save` may have several lines, which count together.
+    /// Parameters that have no effect and are set to their default.
+    no_effect_at_default: Vec<String>,
+    /// Parameters that have no effect and are set to another value.
+    no_effect: Vec<String>,
+    /// The accumulated values of all `save` lines.
     save_points: String,
-    /// So may `origin`.
+    /// The accumulated values of all `origin` lines.
     origins: String,
     /// The last `dir` so far.
     dir: Option<PathBuf>,
     /// Redis reads it after the whole configuration, so a later `dir` applies.
-    aclfile: Option<(String, Place)>,
-    /// The place of `bind ""`, if that is the last `bind` so far.
-    binds_nothing: Option<Place>,
+    aclfile: Option<(String, Position)>,
+    /// The position of `bind ""`, if that is the last `bind` so far.
+    binds_nothing: Option<Position>,
 }
 
 impl Reader<'_> {
     fn lines(&mut self, text: &str) -> Result<(), FileError> {
         for (at, line) in text.lines().enumerate() {
-            self.place.line = at + 1;
+            self.position.line = at + 1;
             let line = line.trim_start().trim_end_matches([' ', '\t', '\r']);
             if line.starts_with('#') {
                 continue;
@@ -80,7 +80,7 @@ impl Reader<'_> {
             ("include", [pattern]) => return self.include(pattern),
             (USER, [_, ..]) => self.user(values),
             ("aclfile", [path]) => {
-                let new = Some((path.clone(), self.place.clone())).filter(|_| !path.is_empty());
+                let new = Some((path.clone(), self.position.clone())).filter(|_| !path.is_empty());
                 let old = std::mem::replace(&mut self.state.aclfile, new);
                 if let Some((old, _)) = old.filter(|(old, _)| old != path) {
                     self.note(&format!("aclfile replaces the earlier aclfile {old}, which is not read"));
@@ -90,7 +90,7 @@ impl Reader<'_> {
             ("rename-command", [old, new]) => self.rename(old, new),
             ("loadmodule", [path, ..]) => {
                 self.note(&format!(
-                    "loadmodule {path}: there are no modules, their commands are unknown here"
+                    "loadmodule {path} is ignored: Quorate has no modules, so their commands are unavailable"
                 ));
                 Ok(())
             }
@@ -131,24 +131,27 @@ impl Reader<'_> {
             }
         };
         let replacement = values::replacement(parameter, &given);
-        if let Changes::Never(_) = parameter.changes {
+        if let Mutability::Never(_) = parameter.mutability {
             return self.fixed(position, name, &given, replacement.as_deref().unwrap_or(&given));
         }
         if let Some(used) = &replacement {
-            self.note(&format!("{name} {given} is not supported: {used:?} is in force"));
+            self.note(&format!("{name} {given} is not supported: using {used:?}"));
         }
         let Some(value) = self.effective(name, parameter.name, replacement.unwrap_or(given))? else {
             return Ok(());
         };
         self.set(parameter.name, &value)?;
-        if parameter.doc.starts_with(parameters::IDLE) {
+        if parameter.doc.starts_with(parameters::NO_EFFECT) {
             let is_default = self.config.get(parameter.name).as_deref() == Some(parameter.default);
-            add(if is_default { &mut self.state.idle_at_default } else { &mut self.state.idle }, name);
+            add(
+                if is_default { &mut self.state.no_effect_at_default } else { &mut self.state.no_effect },
+                name,
+            );
         }
         Ok(())
     }
 
-    /// The value of a parameter whose line depends on other lines. None: the line sets nothing.
+    /// The effective value of a parameter that depends on earlier lines, or `None` if the line sets nothing.
     fn effective(&mut self, written: &str, name: &str, value: String) -> Result<Option<String>, String> {
         let append = |all: &mut String| {
             *all = format!("{all} {value}").trim().to_owned();
@@ -163,7 +166,7 @@ impl Reader<'_> {
             "origin" => append(&mut self.state.origins),
             "dir" => self.change_dir(value),
             "bind" => {
-                self.state.binds_nothing = value.is_empty().then(|| self.place.clone());
+                self.state.binds_nothing = value.is_empty().then(|| self.position.clone());
                 return Ok(Some(value).filter(|value| !value.is_empty()));
             }
             "port" if value.parse::<u16>().is_ok_and(|port| port.checked_add(10_000).is_none()) => {
@@ -180,7 +183,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// A relative `dir` starts at the previous one. Released versions started it in the working directory: a node stays with its data.
+    /// A relative `dir` is resolved against the previous one. Released versions used the working directory, so an existing data directory
+    /// there takes precedence.
     fn change_dir(&mut self, value: String) -> String {
         let has_node = self.files.canonical(&Path::new(&value).join("identity")).is_some();
         let dir = match &self.state.dir {
@@ -194,26 +198,26 @@ impl Reader<'_> {
         self.config.set_from(Source::RedisFile, name, value).map_err(|error| error.to_string())
     }
 
-    /// A parameter that has one value here. `value` is `written` within the range of the table.
+    /// Handles a fixed parameter. `value` is `written`, adjusted to the table's range.
     fn fixed(&mut self, position: usize, name: &str, written: &str, value: &str) -> Result<(), String> {
         let parameter = &PARAMETERS[position];
-        let given = self.config.valid(position, value).map_err(|why| format!("{name}: {why}"))?;
+        let given = self.config.canonical_value(position, value).map_err(|why| format!("{name}: {why}"))?;
         let is_replicaof = parameter.name == "replicaof";
         if given == parameter.default || is_replicaof && given.eq_ignore_ascii_case("no one") {
             if parameter.doc.starts_with(parameters::FIXED) {
-                add(&mut self.state.idle_at_default, name);
+                add(&mut self.state.no_effect_at_default, name);
             }
             return Ok(());
         }
         let instead = parameter.doc.trim_start_matches(parameters::FIXED);
         if is_replicaof {
-            // A second database, empty, at an address where clients expect the data of the first.
+            // Ignoring the line would start a second, empty database where clients expect a replica of the first.
             return Err(format!(
                 "{name} {written}: {instead} Remove the line to start a database of its own"
             ));
         }
         let shown = if parameter.kind == Kind::Secret { "***" } else { written };
-        self.note(&format!("{name} {shown} does not hold here: {instead}"));
+        self.note(&format!("{name} {shown} is ignored: {instead}"));
         Ok(())
     }
 
@@ -234,7 +238,7 @@ impl Reader<'_> {
         if !is_absent || is_renamed {
             return Err(format!("rename-command: there is no command {old}"));
         }
-        self.note(&format!("rename-command {old} has no effect: the command does not exist here"));
+        self.note(&format!("rename-command {old} has no effect: Quorate does not have this command"));
         Ok(())
     }
 
@@ -248,7 +252,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Passes the text of each file that `pattern` means to `read`.
+    /// Passes the text of each file that matches `pattern` to `read`.
     fn read_each(
         &mut self,
         directive: &str,
@@ -272,17 +276,17 @@ impl Reader<'_> {
             let bytes =
                 self.files.read(&path).map_err(|why| self.error(format!("{directive}: {name}: {why}")))?;
             let text = text::decode(&bytes).map_err(|error| error.within(&name))?;
-            let outer = std::mem::replace(&mut self.place, Place { file: Some(name), line: 0 });
+            let outer = std::mem::replace(&mut self.position, Position { file: Some(name), line: 0 });
             read(self, &text)?;
-            self.place = outer;
+            self.position = outer;
         }
         Ok(())
     }
 
-    /// The lines of an `aclfile`, which has no quotes.
+    /// Reads an `aclfile`, whose lines have no quoting.
     fn users(&mut self, text: &str) -> Result<(), FileError> {
         for (at, line) in text.lines().enumerate() {
-            self.place.line = at + 1;
+            self.position.line = at + 1;
             let words: Vec<String> = line.split_ascii_whitespace().map(str::to_owned).collect();
             match words.split_first() {
                 None => {}
@@ -294,15 +298,15 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Applies what depends on the whole file.
+    /// Applies the settings that depend on the whole file.
     fn finish(mut self) -> Result<Vec<String>, FileError> {
-        if let Some((path, place)) = self.state.aclfile.take() {
-            self.place = place;
+        if let Some((path, position_in_file)) = self.state.aclfile.take() {
+            self.position = position_in_file;
             self.read_each("aclfile", &path, Self::users)?;
         }
-        if let Some(place) = self.state.binds_nothing.take() {
-            self.place = place;
-            self.note("bind \"\" closes the TCP ports for clients: port 0 and tls-port 0 are in force");
+        if let Some(position_in_file) = self.state.binds_nothing.take() {
+            self.position = position_in_file;
+            self.note("bind \"\" closes the TCP ports for clients: using port 0 and tls-port 0");
             for (name, value) in [("port", "0"), ("tls-port", "0"), ("bind", "127.0.0.1")] {
                 self.set(name, value).map_err(|why| self.error(why))?;
             }
@@ -313,19 +317,22 @@ impl Reader<'_> {
             self.state.notes.extend(found.note.map(|note| format!("{name} {path}: {note}")));
             self.set(name, &found.paths[0].display().to_string()).map_err(|why| FileError::new(None, why))?;
         }
-        let State { mut notes, foreign, mut idle_at_default, idle, .. } = self.state;
+        let State { mut notes, foreign, mut no_effect_at_default, no_effect, .. } = self.state;
         if !foreign.is_empty() {
             notes.push(format!(
                 "ignored, because only Redis, Valkey or a module has them: {}",
                 foreign.join(", ")
             ));
         }
-        idle_at_default.retain(|name| !idle.contains(name));
-        let lists = [("At the default", idle_at_default), ("Changed", idle)];
+        no_effect_at_default.retain(|name| !no_effect.contains(name));
+        let lists = [("At the default", no_effect_at_default), ("Changed", no_effect)];
         let lists = lists.iter().filter(|(_, names)| !names.is_empty());
         let lists: Vec<String> = lists.map(|(what, names)| format!("{what}: {}", names.join(", "))).collect();
         if !lists.is_empty() {
-            notes.push(format!("without effect here, docs/CONFIGURATION.md says why. {}", lists.join(". ")));
+            notes.push(format!(
+                "without effect here, docs/reference/parameters.md says why. {}",
+                lists.join(". ")
+            ));
         }
         Ok(notes)
     }
@@ -335,7 +342,7 @@ impl Reader<'_> {
     }
 
     fn error(&self, why: String) -> FileError {
-        FileError { file: self.place.file.clone(), line: Some(self.place.line), why }
+        FileError { file: self.position.file.clone(), line: Some(self.position.line), why }
     }
 }
 
@@ -345,7 +352,7 @@ fn add(names: &mut Vec<String>, name: &str) {
     }
 }
 
-/// Whether several words are one value.
+/// Whether a parameter's value may consist of several words.
 fn takes_several(name: &str, kind: Kind) -> bool {
     matches!(
         kind,
@@ -353,7 +360,7 @@ fn takes_several(name: &str, kind: Kind) -> bool {
     ) || matches!(name, "oom-score-adj-values" | "replicaof" | "shutdown-on-sigint" | "shutdown-on-sigterm")
 }
 
-/// Whether a line is one of a parameter, as Redis has it.
+/// Whether a line starts with a parameter or directive in Redis syntax.
 pub(super) fn begins_with_parameter(line: &str) -> bool {
     let name = line.split_whitespace().next().unwrap_or_default();
     foreign::position_of(name).is_some() || [USER, "include", "rename-command"].contains(&name)

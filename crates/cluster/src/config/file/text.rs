@@ -1,9 +1,9 @@
-//! From the bytes of a file, as people and their editors save it, to text with lines.
+//! Decodes a configuration file from the encodings and line endings that editors produce.
 
 use super::FileError;
 
-/// Byte-order marks are taken off, UTF-16 is read, and lines end with `\n`. What is no UTF-8 is let pass in comments alone: what
-/// it means anywhere else, only its writer knows.
+/// Strips a byte order mark, decodes UTF-16 and normalizes line endings to `\n`. Invalid UTF-8 is tolerated only in comment lines, because
+/// elsewhere its meaning would be ambiguous.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, FileError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
@@ -16,7 +16,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, FileError> {
         return Err(FileError::new(line, "there is a zero byte: save the file as plain text, in UTF-8"));
     }
     let text = text.replace("\r\n", "\n");
-    // Lines of old Macs, and no others.
+    // Treat a lone CR as a line ending (classic Mac OS) only if the file has no LF.
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
@@ -37,7 +37,7 @@ fn utf8(bytes: &[u8]) -> Result<String, FileError> {
         let is_comment = || line.trim_ascii_start().starts_with(b"#");
         match std::str::from_utf8(line) {
             Ok(line) => text.push_str(line),
-            // As Latin-1 has it, which is the likeliest.
+            // Decode as Latin-1, the most likely encoding.
             Err(_) if is_comment() => text.extend(line.iter().map(|byte| char::from(*byte))),
             Err(_) => {
                 let why = "it is not UTF-8, which only comments on lines of their own need not be: save the file in UTF-8";

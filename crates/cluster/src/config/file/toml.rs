@@ -1,4 +1,4 @@
-//! The configuration file as TOML: one line per parameter.
+//! Reads a TOML configuration file, with one key per parameter.
 
 use toml::Value;
 
@@ -6,10 +6,10 @@ use super::super::users::UserLine;
 use super::super::{Config, ConfigError};
 
 impl Config {
-    /// Reads a configuration file, on top of the defaults.
+    /// Reads a TOML configuration on top of the defaults.
     ///
-    /// A value may be a string, a number, a boolean, or a list of these (joined by spaces). Values are not yet
-    /// compared with one another: see [`Self::check`].
+    /// A value may be a string, a number, a boolean, or a list of these (joined by spaces). Values are not checked against each other. See
+    /// [`Self::check`].
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let config = Self::default();
         read(&config, text)?;

@@ -1,9 +1,9 @@
-//! Values that Redis or Valkey accepts and the table of parameters does not, and the nearest value that it does.
+//! Maps values that Redis or Valkey accepts but Quorate does not to the nearest supported value.
 
 use super::super::kind::{Kind, Unit, split_bytes};
 use super::super::parameters::Parameter;
 
-/// Parameter, value in the file, value in force.
+/// Parameter, value in the file, value used.
 const REPLACED: &[(&str, &str, &str)] = &[
     ("appendfsync", "no", "everysec"),
     ("log-format", "legacy", "text"),
@@ -44,7 +44,7 @@ const RANGES: &[(&str, i128, i128)] = &[
 /// Classes of keyspace notifications that are never published: key misses, overwrites, type changes, arrays.
 const UNPUBLISHED_EVENTS: [char; 4] = ['m', 'o', 'c', 'a'];
 
-/// The value to use in place of `value`. None: the value is supported, or Redis refuses it too.
+/// The value to use instead of `value`, or `None` if it is supported or Redis rejects it too.
 pub(super) fn replacement(parameter: &Parameter, value: &str) -> Option<String> {
     match parameter.kind {
         Kind::Enum(words) if !words.iter().any(|word| word.eq_ignore_ascii_case(value)) => REPLACED

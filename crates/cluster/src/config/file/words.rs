@@ -1,7 +1,7 @@
-//! The words of a line in the syntax of Redis: splitting and quoting.
+//! Splitting and quoting of the words in a Redis configuration line.
 
-/// The words of a line. In double quotes `\n \r \t \a \b \xHH` are characters and `\` takes the next one as it is; in single
-/// quotes only `\'` is one.
+/// Splits a line into words. In double quotes, `\n \r \t \a \b \xHH` are escapes and `\` takes any other character literally. In single
+/// quotes, the only escape is `\'`.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     const UNBALANCED: &str =
         "unbalanced quotes: a closing quote is followed by a space or the end of the line";
@@ -31,7 +31,8 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// Takes what stands in quotes, of which the first is gone already. None: they are not closed, or something follows them.
+/// Reads a quoted string after its opening quote, and returns the rest of the line. `None` if the quote is unclosed or not followed by
+/// whitespace.
 fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digits: &[u8]| -> Option<u8> {
         let digits =
@@ -66,7 +67,7 @@ fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
     }
 }
 
-/// A word as it stands in a file, so that [`split`] reads the same again.
+/// Quotes a word if necessary, so that [`split`] reads it back unchanged.
 pub(super) fn quote(word: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"'\\".contains(&byte);
     if !word.is_empty() && word.bytes().all(is_plain) {
@@ -119,10 +120,10 @@ mod tests {
         }
 
         #[test]
-        fn no_line_takes_it_by_surprise(line in r#"(?s)(port|save|user|bind|rename-command|")?[ \\x"'a-f0-9\n=#.]{0,24}.{0,4}"#) {
+        fn no_line_causes_a_panic(line in r#"(?s)(port|save|user|bind|rename-command|")?[ \\x"'a-f0-9\n=#.]{0,24}.{0,4}"#) {
             let config = Config::default();
             if config.read_file(line.as_bytes(), &super::super::NoFiles).is_ok() {
-                // Read again, it says the same.
+                // Reading it again gives the same result.
                 let again = Config::default();
                 prop_assert!(again.read_file(line.as_bytes(), &super::super::NoFiles).is_ok());
                 prop_assert_eq!(format!("{config:?}"), format!("{again:?}"));

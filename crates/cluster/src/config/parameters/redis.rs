@@ -1,13 +1,13 @@
-//! Parameters that Redis 7.2 has and for which there is nothing to do here.
+//! Redis 7.2 parameters that exist only for compatibility.
 //!
-//! *Idle* ones are taken and shown and change nothing that matters to a client: what they tune does not exist. *Fixed* ones
-//! promise something that does not happen: they accept only what is true.
+//! Parameters with *no effect* are accepted and shown, but tune something that Quorate does not have. *Fixed* parameters would promise
+//! behavior that Quorate does not provide, so they accept only their default.
 
-use super::{Changes, INT_MAX, Parameter, Scope, bytes, count, milliseconds, seconds};
+use super::{INT_MAX, Mutability, Parameter, Scope, bytes, count, milliseconds, seconds};
 use crate::config::kind::Kind;
 
-const fn idle(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Parameter {
-    Parameter { name, scope: Scope::Node, kind, default, changes: Changes::Live, doc }
+const fn no_effect(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Parameter {
+    Parameter { name, scope: Scope::Node, kind, default, mutability: Mutability::Live, doc }
 }
 
 const fn fixed(
@@ -17,20 +17,20 @@ const fn fixed(
     reason: &'static str,
     doc: &'static str,
 ) -> Parameter {
-    Parameter { name, scope: Scope::Node, kind, default, changes: Changes::Never(reason), doc }
+    Parameter { name, scope: Scope::Node, kind, default, mutability: Mutability::Never(reason), doc }
 }
 
-const fn switch(name: &'static str, default: &'static str, doc: &'static str) -> Parameter {
-    idle(name, Kind::Bool, default, doc)
+const fn no_effect_bool(name: &'static str, default: &'static str, doc: &'static str) -> Parameter {
+    no_effect(name, Kind::Bool, default, doc)
 }
 
 const ANNOUNCE: &str =
-    "Fixed: what nodes announce are the parameters `cluster-announce-ip` and its neighbours.";
+    "Fixed: use `cluster-announce-ip` and the related parameters to set the announced addresses.";
 const fn announced(name: &'static str, kind: Kind, default: &'static str) -> Parameter {
     fixed(name, kind, default, "cluster-announce-ip and its neighbours say what nodes announce", ANNOUNCE)
 }
 
-const CPUS: &str = "Fixed: which processors a node uses is left to whoever starts it.";
+const CPUS: &str = "Fixed: CPU affinity is left to the service manager or other parent process.";
 const fn cpus(name: &'static str) -> Parameter {
     fixed(
         name,
@@ -41,30 +41,30 @@ const fn cpus(name: &'static str) -> Parameter {
     )
 }
 
-const EXPIRY: &str = "Without effect: keys past their deadline are gone by the log's time, whoever looks.";
-const LAZY: &str = "Without effect: large values are always freed bit by bit.";
-const SNAPSHOT_FILE: &str = "Without effect: snapshots have a format and checksums of their own.";
-const AOF: &str = "Without effect: the log is not rewritten, snapshots replace its beginning.";
-const REPLICATION: &str = "Without effect: replicas follow the log, see ARCHITECTURE.md.";
-const DEFRAG: &str =
-    "Without effect: there is no defragmentation to tune, the allocator uses its pages again.";
-const EVICTION: &str = "Without effect: the leader evicts, and every node follows.";
-const CLUSTER: &str = "Without effect: every node takes every channel.";
-const QUORUM: &str = "Without effect: each write waits for a majority, see appendfsync.";
-const SCRIPTS: &str = "Without effect: scripts end by themselves, see script-steps-max.";
-const CRASH: &str = "Without effect: a crash is reported by the operating system.";
-const PROCESS: &str = "Fixed: the process is left to whoever starts it, such as a service manager.";
+const EXPIRY: &str = "No effect: keys expire by the time in the replicated log, identically on all nodes.";
+const LAZY: &str = "No effect: large values are always freed incrementally.";
+const SNAPSHOT_FILE: &str = "No effect: snapshots use their own format and checksums.";
+const AOF: &str = "No effect: the write-ahead log is never rewritten, but compacted after snapshots.";
+const REPLICATION: &str = "No effect: nodes replicate through the Raft log. See ARCHITECTURE.md.";
+const DEFRAG: &str = "No effect: there is no active defragmentation, and the allocator reuses its pages.";
+const EVICTION: &str = "No effect: the leader decides evictions, and every node applies them.";
+const CLUSTER: &str =
+    "No effect: Raft decides which nodes serve a slot, and every node serves every channel.";
+const QUORUM: &str = "No effect: every write waits for a majority. See `appendfsync`.";
+const SCRIPTS: &str = "No effect: scripts are stopped by an instruction limit. See `script-steps-max`.";
+const CRASH: &str = "No effect: crashes are reported by the operating system.";
+const PROCESS: &str = "Fixed: process management is left to the service manager or other parent process.";
 const NO_PROCESS: &str = "can't set immutable config: the process is left to whoever starts it";
-const FILES: &str = "Fixed: the files of the data folder have names of their own.";
+const FILES: &str = "Fixed: the file names in the data directory are not configurable.";
 const NO_FILES: &str = "can't set immutable config: the files of the data folder have names of their own";
-const TESTS: &str = "Without effect: for tests of Redis itself.";
+const TESTS: &str = "No effect: only Redis's own tests use this parameter.";
 
-/// How the descriptions of parameters begin that are taken and change nothing.
-pub(in crate::config) const IDLE: &str = "Without effect: ";
-/// How the descriptions of parameters begin that have one value.
+/// The prefix of the description of a parameter that is accepted but has no effect.
+pub(in crate::config) const NO_EFFECT: &str = "No effect: ";
+/// The prefix of the description of a parameter that accepts only its default.
 pub(in crate::config) const FIXED: &str = "Fixed: ";
 
-/// Names that patterns do not find.
+/// Parameters that CONFIG GET returns only by exact name, not by pattern.
 pub(in crate::config) const HIDDEN: &[&str] = &[
     "close-on-replica-write",
     "key-load-delay",
@@ -80,23 +80,23 @@ pub(super) const REDIS: &[Parameter] = &[
         Kind::Text,
         "",
         "can't set immutable config: users are kept in the log of the cluster, ACL SETUSER makes them",
-        "Fixed: users are kept in the log of the cluster, and each ACL SETUSER is durable when it is answered.",
+        "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns.",
     ),
-    idle("active-defrag-cycle-max", count(1, 99), "25", DEFRAG),
-    idle("active-defrag-cycle-min", count(1, 99), "1", DEFRAG),
-    idle("active-defrag-ignore-bytes", bytes(1, i64::MAX), "104857600", DEFRAG),
-    idle("active-defrag-max-scan-fields", count(1, i64::MAX), "1000", DEFRAG),
-    idle("active-defrag-threshold-lower", count(0, 1000), "10", DEFRAG),
-    idle("active-defrag-threshold-upper", count(0, 1000), "100", DEFRAG),
-    idle("active-expire-effort", count(1, 10), "1", EXPIRY),
+    no_effect("active-defrag-cycle-max", count(1, 99), "25", DEFRAG),
+    no_effect("active-defrag-cycle-min", count(1, 99), "1", DEFRAG),
+    no_effect("active-defrag-ignore-bytes", bytes(1, i64::MAX), "104857600", DEFRAG),
+    no_effect("active-defrag-max-scan-fields", count(1, i64::MAX), "1000", DEFRAG),
+    no_effect("active-defrag-threshold-lower", count(0, 1000), "10", DEFRAG),
+    no_effect("active-defrag-threshold-upper", count(0, 1000), "100", DEFRAG),
+    no_effect("active-expire-effort", count(1, 10), "1", EXPIRY),
     fixed(
         "activedefrag",
         Kind::Bool,
         "no",
         "there is no defragmentation, the allocator uses its pages again",
-        "Fixed: there is none, the allocator uses its pages again.",
+        "Fixed: there is no active defragmentation, and the allocator reuses its pages.",
     ),
-    switch("activerehashing", "yes", "Without effect: tables grow in small steps with the writes."),
+    no_effect_bool("activerehashing", "yes", "No effect: hash tables grow incrementally during writes."),
     fixed(
         "always-show-logo",
         Kind::Bool,
@@ -104,32 +104,32 @@ pub(super) const REDIS: &[Parameter] = &[
         "can't set immutable config: there is no logo",
         "Fixed: there is no logo.",
     ),
-    switch("aof-disable-auto-gc", "no", AOF),
-    switch(
+    no_effect_bool("aof-disable-auto-gc", "no", AOF),
+    no_effect_bool(
         "aof-load-truncated",
         "yes",
-        "Without effect: an unfinished tail of the log is cut, other damage stops the node.",
+        "No effect: a torn tail of the log is always truncated, and any other corruption stops the node.",
     ),
-    switch("aof-rewrite-incremental-fsync", "yes", AOF),
-    switch("aof-timestamp-enabled", "no", "Without effect: each entry of the log has its time."),
-    switch("aof-use-rdb-preamble", "yes", AOF),
+    no_effect_bool("aof-rewrite-incremental-fsync", "yes", AOF),
+    no_effect_bool("aof-timestamp-enabled", "no", "No effect: every log entry has a timestamp."),
+    no_effect_bool("aof-use-rdb-preamble", "yes", AOF),
     cpus("aof_rewrite_cpulist"),
     fixed("appenddirname", Kind::Text, "appendonlydir", NO_FILES, FILES),
     fixed("appendfilename", Kind::Text, "appendonly.aof", NO_FILES, FILES),
-    idle("auto-aof-rewrite-min-size", bytes(0, i64::MAX), "67108864", AOF),
-    idle("auto-aof-rewrite-percentage", count(0, INT_MAX), "100", AOF),
+    no_effect("auto-aof-rewrite-min-size", bytes(0, i64::MAX), "67108864", AOF),
+    no_effect("auto-aof-rewrite-percentage", count(0, INT_MAX), "100", AOF),
     cpus("bgsave_cpulist"),
     announced("bind-source-addr", Kind::Text, ""),
     cpus("bio_cpulist"),
-    idle("busy-reply-threshold", milliseconds(0, i64::MAX), "5000", SCRIPTS),
-    idle("close-on-replica-write", Kind::Bool, "yes", TESTS),
-    switch("cluster-allow-pubsubshard-when-down", "yes", CLUSTER),
-    switch(
+    no_effect("busy-reply-threshold", milliseconds(0, i64::MAX), "5000", SCRIPTS),
+    no_effect("close-on-replica-write", Kind::Bool, "yes", TESTS),
+    no_effect_bool("cluster-allow-pubsubshard-when-down", "yes", CLUSTER),
+    no_effect_bool(
         "cluster-allow-reads-when-down",
         "no",
-        "Without effect: READONLY connections read without a quorum.",
+        "No effect: READONLY connections can always read without a quorum.",
     ),
-    switch("cluster-allow-replica-migration", "yes", CLUSTER),
+    no_effect_bool("cluster-allow-replica-migration", "yes", CLUSTER),
     announced("cluster-announce-human-nodename", Kind::Text, ""),
     fixed("cluster-config-file", Kind::Text, "nodes.conf", NO_FILES, FILES),
     fixed(
@@ -137,32 +137,32 @@ pub(super) const REDIS: &[Parameter] = &[
         Kind::Bool,
         "no",
         "can't set immutable config: CLUSTER works all the same",
-        "Fixed: CLUSTER works all the same, and libraries do not change their mode by themselves.",
+        "Fixed: CLUSTER commands work regardless, and `no` keeps client libraries from switching to cluster mode automatically.",
     ),
-    idle("cluster-link-sendbuf-limit", bytes(0, i64::MAX), "0", CLUSTER),
-    idle("cluster-migration-barrier", count(0, INT_MAX), "1", CLUSTER),
-    idle(
+    no_effect("cluster-link-sendbuf-limit", bytes(0, i64::MAX), "0", CLUSTER),
+    no_effect("cluster-migration-barrier", count(0, INT_MAX), "1", CLUSTER),
+    no_effect(
         "cluster-node-timeout",
         milliseconds(0, i64::MAX),
         "15000",
-        "Without effect: see election-timeout-min.",
+        "No effect: see `election-timeout-min`.",
     ),
-    idle(
+    no_effect(
         "cluster-preferred-endpoint-type",
         Kind::Enum(&["ip", "hostname", "unknown-endpoint"]),
         "ip",
-        ANNOUNCE_IDLE,
+        ANNOUNCE_NO_EFFECT,
     ),
-    switch("cluster-replica-no-failover", "no", "Without effect: any voter may become leader."),
-    idle(
+    no_effect_bool("cluster-replica-no-failover", "no", "No effect: any voter may become leader."),
+    no_effect(
         "cluster-replica-validity-factor",
         count(0, INT_MAX),
         "10",
-        "Without effect: only a replica that holds all acknowledged writes may become leader.",
+        "No effect: only a replica that has all acknowledged writes can become leader.",
     ),
-    switch("cluster-require-full-coverage", "yes", CLUSTER),
-    switch("crash-log-enabled", "yes", CRASH),
-    switch("crash-memcheck-enabled", "yes", CRASH),
+    no_effect_bool("cluster-require-full-coverage", "yes", CLUSTER),
+    no_effect_bool("crash-log-enabled", "yes", CRASH),
+    no_effect_bool("crash-memcheck-enabled", "yes", CRASH),
     fixed("daemonize", Kind::Bool, "no", NO_PROCESS, PROCESS),
     fixed("dbfilename", Kind::Text, "dump.rdb", NO_FILES, FILES),
     fixed(
@@ -170,142 +170,146 @@ pub(super) const REDIS: &[Parameter] = &[
         Kind::Bool,
         "yes",
         "can't set immutable config: huge pages are not asked for",
-        "Fixed: huge pages are not asked for.",
+        "Fixed: the node does not request huge pages.",
     ),
-    switch("dynamic-hz", "yes", EXPIRY),
+    no_effect_bool("dynamic-hz", "yes", EXPIRY),
     fixed(
         "enable-module-command",
         Kind::Enum(&["no", "yes", "local"]),
         "no",
         "can't set immutable config: there are no modules",
-        "Fixed: there are no modules.",
+        "Fixed: modules are not supported.",
     ),
     fixed(
         "enable-protected-configs",
         Kind::Enum(&["no", "yes", "local"]),
         "no",
         "can't set immutable config: dir and dbfilename never change while a node runs",
-        "Fixed: `dir` and `dbfilename` never change while a node runs.",
+        "Fixed: `dir` and `dbfilename` cannot be changed while a node is running.",
     ),
-    idle("hz", count(1, 500), "10", EXPIRY),
-    idle("ignore-warnings", Kind::Text, "", "Without effect: there are no such warnings."),
+    no_effect("hz", count(1, 500), "10", EXPIRY),
+    no_effect("ignore-warnings", Kind::Text, "", "No effect: the node does not issue these warnings."),
     fixed(
         "io-threads",
         count(1, 128),
         "1",
         "can't set immutable config: threads are chosen by the node",
-        "Fixed: threads are chosen by the node.",
+        "Fixed: the node manages its own threads. See `cores`.",
     ),
     fixed(
         "io-threads-do-reads",
         Kind::Bool,
         "no",
         "can't set immutable config: threads are chosen by the node",
-        "Fixed: threads are chosen by the node.",
+        "Fixed: the node manages its own threads. See `cores`.",
     ),
-    switch("jemalloc-bg-thread", "yes", DEFRAG),
-    idle("key-load-delay", count(-INT_MAX - 1, INT_MAX), "0", TESTS),
-    switch("lazyfree-lazy-eviction", "no", LAZY),
-    switch("lazyfree-lazy-expire", "no", LAZY),
-    switch("lazyfree-lazy-server-del", "no", LAZY),
-    switch("lazyfree-lazy-user-del", "no", LAZY),
-    switch("lazyfree-lazy-user-flush", "no", LAZY),
-    idle(
-        "list-compress-depth",
-        count(0, INT_MAX),
-        "0",
-        "Without effect: elements of lists are not compressed.",
-    ),
-    idle("loading-process-events-interval-bytes", bytes(1 << 10, INT_MAX), "2097152", TESTS),
-    idle(
+    no_effect_bool("jemalloc-bg-thread", "yes", DEFRAG),
+    no_effect("key-load-delay", count(-INT_MAX - 1, INT_MAX), "0", TESTS),
+    no_effect_bool("lazyfree-lazy-eviction", "no", LAZY),
+    no_effect_bool("lazyfree-lazy-expire", "no", LAZY),
+    no_effect_bool("lazyfree-lazy-server-del", "no", LAZY),
+    no_effect_bool("lazyfree-lazy-user-del", "no", LAZY),
+    no_effect_bool("lazyfree-lazy-user-flush", "no", LAZY),
+    no_effect("list-compress-depth", count(0, INT_MAX), "0", "No effect: list elements are not compressed."),
+    no_effect("loading-process-events-interval-bytes", bytes(1 << 10, INT_MAX), "2097152", TESTS),
+    no_effect(
         "locale-collate",
         Kind::Text,
         "",
-        "Without effect: SORT ALPHA compares bytes, so that all nodes agree.",
+        "No effect: SORT ALPHA compares bytes, so that all nodes agree.",
     ),
     fixed(
         "masterauth",
         Kind::Secret,
         "",
         "nodes know each other by the secret of their cluster",
-        "Fixed: nodes know each other by the secret of their cluster.",
+        "Fixed: nodes authenticate each other with the cluster secret.",
     ),
     fixed(
         "masteruser",
         Kind::Text,
         "",
         "nodes know each other by the secret of their cluster",
-        "Fixed: nodes know each other by the secret of their cluster.",
+        "Fixed: nodes authenticate each other with the cluster secret.",
     ),
-    idle(
+    no_effect(
         "max-new-connections-per-cycle",
         count(1, 1000),
         "10",
-        "Without effect: connections are accepted as they come.",
+        "No effect: connections are accepted as they arrive.",
     ),
-    idle(
+    no_effect(
         "max-new-tls-connections-per-cycle",
         count(1, 1000),
         "1",
-        "Without effect: connections are accepted as they come.",
+        "No effect: connections are accepted as they arrive.",
     ),
-    idle("min-replicas-max-lag", seconds(0, INT_MAX), "10", QUORUM),
-    switch("no-appendfsync-on-rewrite", "no", AOF),
+    no_effect("min-replicas-max-lag", seconds(0, INT_MAX), "10", QUORUM),
+    no_effect_bool("no-appendfsync-on-rewrite", "no", AOF),
     fixed("oom-score-adj", Kind::Enum(&["no", "yes", "relative", "absolute"]), "no", NO_PROCESS, PROCESS),
     fixed("oom-score-adj-values", Kind::Text, "0 200 800", NO_PROCESS, PROCESS),
     fixed("pidfile", Kind::Text, "", NO_PROCESS, PROCESS),
-    idle(
+    no_effect(
         "proc-title-template",
         Kind::Text,
         "{title} {listen-addr} {server-mode}",
-        "Without effect: the process keeps its title.",
+        "No effect: the process title is not changed.",
     ),
-    idle(
+    no_effect(
         "propagation-error-behavior",
         Kind::Enum(&["ignore", "panic", "panic-on-replicas"]),
         "ignore",
         TESTS,
     ),
-    switch("rdb-del-sync-files", "no", SNAPSHOT_FILE),
-    idle("rdb-key-save-delay", count(-INT_MAX - 1, INT_MAX), "0", TESTS),
-    switch(
+    no_effect_bool("rdb-del-sync-files", "no", SNAPSHOT_FILE),
+    no_effect("rdb-key-save-delay", count(-INT_MAX - 1, INT_MAX), "0", TESTS),
+    no_effect_bool(
         "rdb-save-incremental-fsync",
         "yes",
-        "Without effect: snapshots always go to the disk bit by bit.",
+        "No effect: snapshots are always written to disk incrementally.",
     ),
     fixed(
         "rdbchecksum",
         Kind::Bool,
         "yes",
         "can't set immutable config: everything on disk has a checksum",
-        "Fixed: everything on disk has a checksum.",
+        "Fixed: all data on disk is checksummed.",
     ),
-    switch("rdbcompression", "yes", SNAPSHOT_FILE),
-    idle("repl-backlog-size", bytes(1, i64::MAX), "1048576", "Without effect: see log-keep-size."),
-    idle("repl-backlog-ttl", seconds(0, i64::MAX), "3600", "Without effect: see log-keep-size."),
-    switch("repl-disable-tcp-nodelay", "no", REPLICATION),
-    idle("repl-diskless-load", Kind::Enum(&["disabled", "on-empty-db", "swapdb"]), "disabled", REPLICATION),
-    switch("repl-diskless-sync", "yes", REPLICATION),
-    idle("repl-diskless-sync-delay", seconds(0, INT_MAX), "5", REPLICATION),
-    idle("repl-diskless-sync-max-replicas", count(0, INT_MAX), "0", REPLICATION),
-    idle("repl-ping-replica-period", seconds(1, INT_MAX), "10", "Without effect: see heartbeat-interval."),
-    idle("repl-timeout", seconds(1, INT_MAX), "60", "Without effect: see election-timeout-min."),
+    no_effect_bool("rdbcompression", "yes", SNAPSHOT_FILE),
+    no_effect("repl-backlog-size", bytes(1, i64::MAX), "1048576", "No effect: see `log-keep-size`."),
+    no_effect("repl-backlog-ttl", seconds(0, i64::MAX), "3600", "No effect: see `log-keep-size`."),
+    no_effect_bool("repl-disable-tcp-nodelay", "no", REPLICATION),
+    no_effect(
+        "repl-diskless-load",
+        Kind::Enum(&["disabled", "on-empty-db", "swapdb"]),
+        "disabled",
+        REPLICATION,
+    ),
+    no_effect_bool("repl-diskless-sync", "yes", REPLICATION),
+    no_effect("repl-diskless-sync-delay", seconds(0, INT_MAX), "5", REPLICATION),
+    no_effect("repl-diskless-sync-max-replicas", count(0, INT_MAX), "0", REPLICATION),
+    no_effect("repl-ping-replica-period", seconds(1, INT_MAX), "10", "No effect: see `heartbeat-interval`."),
+    no_effect("repl-timeout", seconds(1, INT_MAX), "60", "No effect: see `election-timeout-min`."),
     announced("replica-announce-ip", Kind::Text, ""),
     announced("replica-announce-port", count(0, 65_535), "0"),
-    switch("replica-announced", "yes", REPLICATION),
-    switch("replica-ignore-disk-write-errors", "no", "Without effect: a node that cannot write stops."),
-    switch("replica-ignore-maxmemory", "yes", EVICTION),
-    switch("replica-lazy-flush", "no", LAZY),
-    idle("replica-priority", count(0, INT_MAX), "100", "Without effect: any voter may become leader."),
-    switch(
+    no_effect_bool("replica-announced", "yes", REPLICATION),
+    no_effect_bool(
+        "replica-ignore-disk-write-errors",
+        "no",
+        "No effect: a node that cannot write to disk stops.",
+    ),
+    no_effect_bool("replica-ignore-maxmemory", "yes", EVICTION),
+    no_effect_bool("replica-lazy-flush", "no", LAZY),
+    no_effect("replica-priority", count(0, INT_MAX), "100", "No effect: any voter may become leader."),
+    no_effect_bool(
         "replica-read-only",
         "yes",
-        "Without effect: every node takes writes and hands them to the leader.",
+        "No effect: every node accepts writes and forwards them to the leader.",
     ),
-    switch(
+    no_effect_bool(
         "replica-serve-stale-data",
         "yes",
-        "Without effect: only READONLY connections read what may be old.",
+        "No effect: only READONLY connections can read stale data.",
     ),
     fixed(
         "replicaof",
@@ -314,17 +318,17 @@ pub(super) const REDIS: &[Parameter] = &[
         "can't set immutable config: nodes join a cluster with --join",
         "Fixed: nodes join a cluster with `--join`.",
     ),
-    idle(
+    no_effect(
         "sanitize-dump-payload",
         Kind::Enum(&["no", "yes", "clients"]),
         "yes",
-        "Without effect: what RESTORE takes is always checked wholly.",
+        "No effect: RESTORE always validates the whole payload.",
     ),
     cpus("server_cpulist"),
     fixed("set-proc-title", Kind::Bool, "yes", NO_PROCESS, PROCESS),
-    idle("shutdown-on-sigint", Kind::Text, "default", SHUTDOWN),
-    idle("shutdown-on-sigterm", Kind::Text, "default", SHUTDOWN),
-    idle("shutdown-timeout", seconds(0, INT_MAX), "10", SHUTDOWN),
+    no_effect("shutdown-on-sigint", Kind::Text, "default", SHUTDOWN),
+    no_effect("shutdown-on-sigterm", Kind::Text, "default", SHUTDOWN),
+    no_effect("shutdown-timeout", seconds(0, INT_MAX), "10", SHUTDOWN),
     fixed(
         "socket-mark-id",
         count(0, u32::MAX as i64),
@@ -332,33 +336,36 @@ pub(super) const REDIS: &[Parameter] = &[
         "can't set immutable config: sockets are not marked",
         "Fixed: sockets are not marked.",
     ),
-    switch("stop-writes-on-bgsave-error", "yes", "Without effect: a node that cannot write stops."),
+    no_effect_bool(
+        "stop-writes-on-bgsave-error",
+        "yes",
+        "No effect: a node that cannot write to disk stops.",
+    ),
     fixed("supervised", Kind::Enum(&["no", "upstart", "systemd", "auto"]), "no", NO_PROCESS, PROCESS),
     fixed(
         "syslog-enabled",
         Kind::Bool,
         "no",
         "can't set immutable config: see logfile",
-        "Fixed: see logfile.",
+        "Fixed: syslog is not supported. See `logfile`.",
     ),
     fixed(
         "syslog-facility",
         Kind::Text,
         "local0",
         "can't set immutable config: see logfile",
-        "Fixed: see logfile.",
+        "Fixed: syslog is not supported. See `logfile`.",
     ),
     fixed(
         "syslog-ident",
         Kind::Text,
         "redis",
         "can't set immutable config: see logfile",
-        "Fixed: see logfile.",
+        "Fixed: syslog is not supported. See `logfile`.",
     ),
-    idle("use-exit-on-panic", Kind::Bool, "no", TESTS),
-    idle("watchdog-period", milliseconds(0, INT_MAX), "0", TESTS),
+    no_effect("use-exit-on-panic", Kind::Bool, "no", TESTS),
+    no_effect("watchdog-period", milliseconds(0, INT_MAX), "0", TESTS),
 ];
 
-const ANNOUNCE_IDLE: &str = "Without effect: nodes announce addresses.";
-const SHUTDOWN: &str =
-    "Without effect: a node that is told to stop hands its leadership over and closes its log.";
+const ANNOUNCE_NO_EFFECT: &str = "No effect: nodes announce their addresses.";
+const SHUTDOWN: &str = "No effect: on shutdown, a node always transfers leadership and closes its log.";

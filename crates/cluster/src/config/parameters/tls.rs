@@ -1,29 +1,29 @@
-//! Parameters of encryption (TLS), with the names that Redis has for them.
+//! The TLS parameters, which use Redis's names.
 
-use super::{Changes, INT_MAX, Parameter, Scope, count, seconds};
+use super::{INT_MAX, Mutability, Parameter, Scope, count, seconds};
 use crate::config::kind::Kind;
 
 const fn live(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Parameter {
-    Parameter { name, scope: Scope::Node, kind, default, changes: Changes::Live, doc }
+    Parameter { name, scope: Scope::Node, kind, default, mutability: Mutability::Live, doc }
 }
 
 const fn at_start(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Parameter {
-    Parameter { changes: Changes::AtStart, ..live(name, kind, default, doc) }
+    Parameter { mutability: Mutability::AtStart, ..live(name, kind, default, doc) }
 }
 
-const fn idle(name: &'static str, kind: Kind, default: &'static str) -> Parameter {
-    live(name, kind, default, "Without effect: what is offered is safe, and chosen by the library (rustls).")
+const fn no_effect(name: &'static str, kind: Kind, default: &'static str) -> Parameter {
+    live(name, kind, default, "No effect: the TLS library (rustls) chooses safe settings.")
 }
 
 const NO_PASSWORDS: &str = "keys with a password are not read: openssl pkey writes one without";
 const fn no_password(name: &'static str) -> Parameter {
     Parameter {
-        changes: Changes::Never(NO_PASSWORDS),
+        mutability: Mutability::Never(NO_PASSWORDS),
         ..live(
             name,
             Kind::Secret,
             "",
-            "Fixed: keys with a password are not read. `openssl pkey` writes one without.",
+            "Fixed: password-protected keys are not supported. Use `openssl pkey` to write an unencrypted key.",
         )
     }
 }
@@ -33,67 +33,83 @@ pub(super) const TLS: &[Parameter] = &[
         "tls-port",
         count(0, 65_535),
         "0",
-        "Port for clients that encrypt; 0 is none. It is open beside `port`, which `port 0` closes.",
+        "Sets the TLS port for clients. 0 disables it. The plaintext `port` stays open as well, unless it is set to 0.",
     ),
     live(
         "tls-cert-file",
         Kind::Text,
         "",
-        "This node's certificate, followed by its intermediate CAs unless they are in `tls-ca-cert-file` (PEM). The node reloads the files every 10 seconds and at SIGHUP: a matching pair is used for new connections, any other is logged.",
+        "Specifies the PEM file with this node's certificate, followed by its intermediate CAs unless they are in \
+         `tls-ca-cert-file`. The node reloads the files every 10 seconds and on SIGHUP. A matching certificate and key are used for \
+         new connections, and a mismatch is logged.",
     ),
-    live("tls-key-file", Kind::Text, "", "The key of `tls-cert-file` (PEM, without a password)."),
+    live(
+        "tls-key-file",
+        Kind::Text,
+        "",
+        "Specifies the PEM file with the private key for `tls-cert-file`. The key must not be password-protected.",
+    ),
     live(
         "tls-client-cert-file",
         Kind::Text,
         "",
-        "What this node shows to other nodes when it calls them, if not `tls-cert-file`.",
+        "Specifies the certificate that this node presents when it connects to other nodes. If empty, `tls-cert-file` is used.",
     ),
-    live("tls-client-key-file", Kind::Text, "", "The key of `tls-client-cert-file`."),
+    live("tls-client-key-file", Kind::Text, "", "Specifies the private key for `tls-client-cert-file`."),
     live(
         "tls-ca-cert-file",
         Kind::Text,
         "",
-        "The trusted certificates, for clients and nodes: root CAs, intermediate CAs or self-signed certificates (PEM).",
+        "Specifies the PEM file with the certificates trusted for clients and nodes: root CAs, intermediate CAs or self-signed \
+         certificates.",
     ),
-    live("tls-ca-cert-dir", Kind::Text, "", "A folder with files of further ones."),
+    live(
+        "tls-ca-cert-dir",
+        Kind::Text,
+        "",
+        "Specifies a directory of files with additional trusted certificates.",
+    ),
     live(
         "tls-auth-clients",
         Kind::Enum(&["yes", "no", "optional"]),
         "yes",
-        "Whether clients have to show a certificate; `optional`: one that is shown must be right.",
+        "Determines whether TLS clients must present a certificate. With `optional`, a certificate is not required but must be \
+         valid if presented.",
     ),
     live(
         "tls-auth-clients-user",
         Kind::Enum(&["off", "CN"]),
         "off",
-        "`CN`: whoever shows a certificate with the name of a user (its common name) is logged in as that user.",
+        "With `CN`, a client whose certificate has a user's name as its common name is authenticated as that user.",
     ),
     live(
         "tls-protocols",
         Kind::Text,
         "",
-        "Versions that clients may speak: `TLSv1.2`, `TLSv1.3` or both, which is the default. Nodes speak TLSv1.3.",
+        "Lists the TLS versions allowed for clients: `TLSv1.2`, `TLSv1.3` or both, which is the default. The cluster bus always \
+         uses TLSv1.3.",
     ),
     live(
         "tls-cluster",
         Kind::Enum(&["no", "both", "yes"]),
         "no",
-        "Whether nodes encrypt what they tell each other. `both` takes either, and calls with TLS first: set it on all nodes, one by one, then `yes` on all.",
+        "Enables TLS on the cluster bus. With `both`, a node accepts TLS and plaintext, and tries TLS first when it connects. To \
+         enable TLS in a running cluster, set `both` on each node in turn, then `yes` on each.",
     ),
     at_start(
         "cluster-announce-tls-port",
         count(0, 65_535),
         "0",
-        "The port for clients that encrypt, as others see it; 0 is `tls-port`.",
+        "Sets the TLS port at which clients reach this node. 0 means `tls-port`.",
     ),
-    idle("tls-ciphers", Kind::Text, ""),
-    idle("tls-ciphersuites", Kind::Text, ""),
-    idle("tls-dh-params-file", Kind::Text, ""),
-    idle("tls-prefer-server-ciphers", Kind::Bool, "no"),
-    live("tls-replication", Kind::Bool, "no", "Without effect: see tls-cluster."),
-    idle("tls-session-cache-size", count(0, INT_MAX), "20480"),
-    idle("tls-session-cache-timeout", seconds(0, INT_MAX), "300"),
-    idle("tls-session-caching", Kind::Bool, "yes"),
+    no_effect("tls-ciphers", Kind::Text, ""),
+    no_effect("tls-ciphersuites", Kind::Text, ""),
+    no_effect("tls-dh-params-file", Kind::Text, ""),
+    no_effect("tls-prefer-server-ciphers", Kind::Bool, "no"),
+    live("tls-replication", Kind::Bool, "no", "No effect: see `tls-cluster`."),
+    no_effect("tls-session-cache-size", count(0, INT_MAX), "20480"),
+    no_effect("tls-session-cache-timeout", seconds(0, INT_MAX), "300"),
+    no_effect("tls-session-caching", Kind::Bool, "yes"),
     no_password("tls-key-file-pass"),
     no_password("tls-client-key-file-pass"),
 ];

@@ -8,15 +8,15 @@ use crate::{
     types::sample::{sample, tests::assert_fair},
 };
 
-/// The usual thresholds, with room for `entries` packed fields.
-fn rules(entries: usize) -> Rules {
-    let mut rules = Rules::default();
+/// The default thresholds, but with at most `entries` packed fields.
+fn rules(entries: usize) -> EncodingRules {
+    let mut rules = EncodingRules::default();
     rules.hash_entries_max = entries;
     rules
 }
 
 /// A hash of `n` fields `0`, `1`, ... with the values `v0`, `v1`, ...
-fn filled(rules: &Rules, n: usize) -> Hash {
+fn filled(rules: &EncodingRules, n: usize) -> Hash {
     let mut hash = Hash::new();
     for i in 0..n {
         assert!(hash.set(rules, i.to_string().as_bytes(), format!("v{i}").as_bytes()));
@@ -32,14 +32,14 @@ fn parts(hash: &Hash) -> Vec<Vec<u8>> {
     hash.fields_from(0).map(Cow::into_owned).collect()
 }
 
-fn build(rules: &Rules, parts: &[&[u8]], layout: u8) -> Option<Hash> {
+fn build(rules: &EncodingRules, parts: &[&[u8]], layout: u8) -> Option<Hash> {
     let mut builder = Hash::builder(rules);
     if !parts.iter().all(|part| builder.push(part)) {
         return None;
     }
     builder.finish(layout).map(|value| match value {
         Value::Hash(hash) => hash,
-        other => panic!("no hash: {other:?}"),
+        other => panic!("not a hash: {other:?}"),
     })
 }
 
@@ -85,7 +85,7 @@ fn a_small_hash_keeps_the_order_of_its_history() {
 }
 
 #[test]
-fn hostile_parts_are_refused() {
+fn invalid_snapshot_fields_are_rejected() {
     let rules = rules(10);
     for layout in [LAYOUT_PACKED, LAYOUT_HASHED, 2, 255] {
         assert!(build(&rules, &[], layout).is_none());
@@ -103,7 +103,7 @@ fn hostile_parts_are_refused() {
     assert!(!swapped(&parts));
 }
 
-/// The order of a large hash follows from the cluster's secret and the fields, not from how they came.
+/// The order of a large hash depends on the cluster's secret and the fields, not on the insertion order.
 #[test]
 fn the_order_follows_from_the_contents() {
     let rules = rules(5);

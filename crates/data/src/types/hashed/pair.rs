@@ -1,15 +1,15 @@
-//! A key and a value in one piece.
+//! A key and a value in one buffer.
 
 use std::{fmt, sync::Arc};
 
-/// Most bytes of both together that need no allocation.
+/// The maximum combined length that is stored inline.
 const INLINE_LEN_MAX: usize = 21;
 
-/// Up to so many bytes clones have their own, which saves the counts; more than these are shared, as copying them with a
-/// whole leaf of the tree would take too long.
+/// Up to this length, each clone owns a copy, which saves the reference counts. Longer pairs are shared, because copying a whole leaf of
+/// them would take too long.
 const OWN_LEN_MAX: usize = 256;
 
-/// A key and a value: 24 bytes, and an allocation if they have more than 21 together.
+/// A key and a value. It occupies 24 bytes, plus an allocation if their combined length exceeds 21 bytes.
 #[derive(Clone)]
 pub struct Pair(Repr);
 
@@ -21,7 +21,7 @@ enum Repr {
 }
 
 impl Pair {
-    /// Copies both.
+    /// Copies the key and the value.
     pub fn new(key: &[u8], value: &[u8]) -> Self {
         let len = key.len() + value.len();
         if len <= INLINE_LEN_MAX {
@@ -30,7 +30,7 @@ impl Pair {
             bytes[key.len()..len].copy_from_slice(value);
             return Self(Repr::Inline { key_len: key.len() as u8, len: len as u8, bytes });
         }
-        let key_len = u32::try_from(key.len()).expect("arguments have less than 4 GiB");
+        let key_len = u32::try_from(key.len()).expect("arguments are shorter than 4 GiB");
         let bytes = if value.is_empty() { key.to_vec() } else { [key, value].concat() };
         Self(if len <= OWN_LEN_MAX {
             Repr::Own { key_len, bytes: bytes.into() }
@@ -51,7 +51,7 @@ impl Pair {
         &bytes[key_len..]
     }
 
-    /// Gives it another value: in place, if it is as long as the old one and nobody shares it.
+    /// Replaces the value. This happens in place if the length is unchanged and the buffer is not shared.
     pub fn set_value(&mut self, value: &[u8]) {
         if self.value().len() == value.len()
             && let Some(old) = self.value_mut()
@@ -62,9 +62,9 @@ impl Pair {
         }
     }
 
-    /// Bytes allocated.
+    /// Heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
-        /// The two counts of an `Arc`.
+        /// The two reference counts of an `Arc`.
         const COUNTS_BYTES: usize = 16;
         match &self.0 {
             Repr::Inline { .. } => 0,
@@ -73,7 +73,7 @@ impl Pair {
         }
     }
 
-    /// The bytes of both, and how many of them are the key's.
+    /// The buffer, and the length of the key in it.
     fn parts(&self) -> (&[u8], usize) {
         match &self.0 {
             Repr::Inline { key_len, len, bytes } => (&bytes[..usize::from(*len)], usize::from(*key_len)),

@@ -1,12 +1,11 @@
-//! From registers to an estimate.
+//! The cardinality estimator.
 //!
-//! Nothing but additions, multiplications, divisions and square roots, all of which round in one defined way on every
-//! machine (R12), in the order in which Redis carries them out.
+//! It uses only basic arithmetic and square roots, which round identically on every machine (R12), in the same order as Redis.
 
 use super::{REGISTERS, RUN_BITS};
 
-/// How many registers have each value. Neighbours count in turn in four places, so that equal ones do not wait for each
-/// other.
+/// The number of registers with each value. Adjacent registers use four separate tables, so that increments of the same counter do not
+/// stall the CPU pipeline.
 pub(super) struct Histogram([[u32; 64]; 4]);
 
 impl Default for Histogram {
@@ -16,18 +15,17 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Takes in register `i`.
-    pub(super) fn take(&mut self, i: usize, value: u8) {
+    /// Counts register `i`.
+    pub(super) fn add(&mut self, i: usize, value: u8) {
         self.0[i % 4][usize::from(value % 64)] += 1;
     }
 
-    /// Takes in several equal ones.
-    pub(super) fn take_run(&mut self, value: u8, len: usize) {
+    /// Counts `len` registers with the same value.
+    pub(super) fn add_run(&mut self, value: u8, len: usize) {
         self.0[0][usize::from(value % 64)] += len as u32;
     }
 
-    /// The number of different elements. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches",
-    /// section 4.
+    /// Estimates the cardinality. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", section 4.
     pub(super) fn estimate(&self) -> u64 {
         /// 1 / (2 ln 2).
         const ALPHA: f64 = 0.721_347_520_444_481_7;
@@ -43,7 +41,7 @@ impl Histogram {
     }
 }
 
-/// To the nearest integer, halves up.
+/// Rounds to the nearest integer, with ties rounded up.
 fn round(x: f64) -> u64 {
     let whole = x as u64;
     whole.saturating_add(u64::from(x - whole as f64 >= 0.5))

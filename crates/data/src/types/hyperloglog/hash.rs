@@ -1,4 +1,4 @@
-//! The hash of elements.
+//! The hash function for HyperLogLog elements.
 
 /// Redis's seed.
 const SEED: u64 = 0xadc8_3b19;

@@ -1,4 +1,4 @@
-//! Registers as runs of equal values.
+//! The sparse encoding: run-length encoded registers.
 //!
 //! | bits | run |
 //! |---|---|
@@ -6,44 +6,43 @@
 //! | `01llllll llllllll` | `l` + 1 zeros |
 //! | `1vvvvvll` | `l` + 1 registers of value `v` + 1 |
 //!
-//! The same registers can be written in several ways, and a string shows in which: runs are split and joined by the steps
-//! that Redis takes.
+//! The same registers have several encodings, and clients can read the string. Runs are therefore split and merged exactly as in Redis.
 
 use std::fmt;
 
-use super::{Corrupted, HEADER_LEN, Place, REGISTERS, Result, mark_changed};
+use super::{Corrupted, HEADER_LEN, REGISTERS, RegisterUpdate, Result, invalidate_cache};
 
-/// The runs of registers that are all zero.
+/// The encoding of all-zero registers.
 pub(super) const EMPTY: [u8; 2] = [0x7f, 0xff];
 
 /// Longest run of zeros in one byte.
 const SHORT_ZEROS_MAX: usize = 64;
 
-/// Longest run of another value.
+/// Longest run of a non-zero value.
 const VALUES_MAX: usize = 4;
 
 /// Largest value of a run.
 const VALUE_MAX: u8 = 32;
 
-/// Runs looked at behind a change to join them.
+/// The number of runs checked for merging after a change.
 const JOINED_RUNS_MAX: usize = 5;
 
-/// Some registers of the same value.
+/// Consecutive registers with the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) value: u8,
     pub(super) len: usize,
-    /// Its bytes.
+    /// The encoded size in bytes.
     width: usize,
 }
 
-/// What became of a wish to raise a register.
+/// The result of an attempt to raise a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Raised {
     Yes,
-    /// It was high enough.
+    /// The register was already high enough.
     No,
-    /// The value is too large for a run, or there would be too many runs.
+    /// The value is too large for a run, or the string would become too long.
     DoesNotFit,
 }
 
@@ -56,7 +55,7 @@ impl Run {
         Self { value, len, width: 1 }
     }
 
-    /// The run at the beginning of some bytes; `None` at their end.
+    /// Decodes the first run of `bytes`. `None` if `bytes` is empty.
     fn first(bytes: &[u8]) -> Result<Option<Self>> {
         Ok(Some(match *bytes {
             [] => return Ok(None),
@@ -90,7 +89,7 @@ impl fmt::Display for Run {
     }
 }
 
-/// All runs, or an error if they do not cover the registers.
+/// Iterates over the runs. Ends with an error if they do not add up to the number of registers.
 pub(super) fn runs(bytes: &[u8]) -> impl Iterator<Item = Result<Run>> {
     let (mut rest, mut covered) = (&bytes[HEADER_LEN..], 0);
     std::iter::from_fn(move || match Run::first(rest) {
@@ -101,20 +100,20 @@ pub(super) fn runs(bytes: &[u8]) -> impl Iterator<Item = Result<Run>> {
         }
         Ok(None) if covered == REGISTERS => None,
         _ => {
-            // The error is the last that comes.
+            // End the iteration after the error.
             (rest, covered) = (&[], REGISTERS);
             Some(Err(Corrupted))
         }
     })
 }
 
-/// A run in its place.
+/// A run and its location.
 struct Found {
     run: Run,
-    /// Where its bytes begin, and those of the run before it.
+    /// The byte offsets of this run and of the previous one.
     at: usize,
     before: Option<usize>,
-    /// Its first register.
+    /// The index of its first register.
     first: usize,
 }
 
@@ -132,13 +131,13 @@ fn find(bytes: &[u8], index: usize) -> Result<Found> {
 }
 
 /// Raises a register, if it is lower.
-pub(super) fn raise(bytes: &mut Vec<u8>, place: Place, len_max: usize) -> Result<Raised> {
-    if place.value > VALUE_MAX {
+pub(super) fn raise(bytes: &mut Vec<u8>, update: RegisterUpdate, len_max: usize) -> Result<Raised> {
+    if update.value > VALUE_MAX {
         return Ok(Raised::DoesNotFit);
     }
-    let index = usize::from(place.index);
+    let index = usize::from(update.index);
     let Found { run, at, before, first } = find(bytes, index)?;
-    if run.value >= place.value {
+    if run.value >= update.value {
         return Ok(Raised::No);
     }
     let rest = |len| if run.value == 0 { Run::zeros(len) } else { Run::values(run.value, len) };
@@ -146,7 +145,7 @@ pub(super) fn raise(bytes: &mut Vec<u8>, place: Place, len_max: usize) -> Result
     if index > first {
         rest(index - first).put(&mut split);
     }
-    Run::values(place.value, 1).put(&mut split);
+    Run::values(update.value, 1).put(&mut split);
     if index + 1 < first + run.len {
         rest(first + run.len - index - 1).put(&mut split);
     }
@@ -155,11 +154,11 @@ pub(super) fn raise(bytes: &mut Vec<u8>, place: Place, len_max: usize) -> Result
     }
     bytes.splice(at..at + run.width, split);
     join(bytes, before.unwrap_or(HEADER_LEN));
-    mark_changed(bytes);
+    invalidate_cache(bytes);
     Ok(Raised::Yes)
 }
 
-/// Joins neighbours of the same value, looking at a few from `at` on.
+/// Merges adjacent runs of the same value, checking a few runs from offset `at`.
 fn join(bytes: &mut Vec<u8>, mut at: usize) {
     for _ in 0..JOINED_RUNS_MAX {
         let Ok(Some(run)) = Run::first(&bytes[at..]) else { return };

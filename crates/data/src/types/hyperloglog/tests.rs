@@ -2,33 +2,33 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What Redis allows a sparse string by default.
+/// Redis's default for `hll-sparse-max-bytes`.
 const SPARSE_LEN_MAX: usize = 3000;
 
 fn add(bytes: &mut Vec<u8>, element: &[u8], sparse_len_max: usize) -> bool {
-    raise(bytes, Place::of(element), sparse_len_max).unwrap()
+    raise(bytes, RegisterUpdate::of(element), sparse_len_max).unwrap()
 }
 
-/// Those of elements with these numbers.
+/// A HyperLogLog of the elements with these numbers.
 fn filled(numbers: std::ops::Range<u32>, sparse_len_max: usize) -> Vec<u8> {
     let mut bytes = new();
     for n in numbers {
         add(&mut bytes, format!("element:{n}").as_bytes(), sparse_len_max);
     }
-    mark_changed(&mut bytes);
+    invalidate_cache(&mut bytes);
     bytes
 }
 
 fn registers(bytes: &[u8]) -> [u8; REGISTERS] {
     let mut union = Union::default();
-    union.take(bytes).unwrap();
+    union.merge(bytes).unwrap();
     *union.0
 }
 
 fn sparse_of(runs: &[u8]) -> Vec<u8> {
     let mut bytes = header(SPARSE).to_vec();
     bytes.extend_from_slice(runs);
-    mark_changed(&mut bytes);
+    invalidate_cache(&mut bytes);
     bytes
 }
 
@@ -46,7 +46,7 @@ fn the_hash_is_the_published_one() {
     }
 }
 
-/// Of 100 samples of each size the mean must be right, and hardly any be off by more than three standard errors.
+/// For each size, the mean of 20 or 100 samples must be unbiased, and at most 2 samples may be off by more than 3 standard errors.
 #[test]
 fn estimates_are_as_good_as_promised() {
     const STANDARD_ERROR: f64 = 1.04 / 128.0;
@@ -77,8 +77,8 @@ fn estimates_of_few_elements_are_exact() {
     let mut union = Union::default();
     assert_eq!(union.count(), 0);
     for _ in 0..2 {
-        union.take(&filled(0..10, SPARSE_LEN_MAX)).unwrap();
-        union.take(&filled(5..20, 0)).unwrap();
+        union.merge(&filled(0..10, SPARSE_LEN_MAX)).unwrap();
+        union.merge(&filled(5..20, 0)).unwrap();
         assert_eq!(union.count(), 20);
     }
 }
@@ -88,14 +88,14 @@ fn extreme_registers_are_estimated() {
     let dense = |value: u8| {
         let union = Union(Box::new([value; REGISTERS]));
         let mut bytes = union.to_dense();
-        mark_changed(&mut bytes);
+        invalidate_cache(&mut bytes);
         assert_eq!(registers(&bytes), *union.0);
         count(&bytes).unwrap()
     };
     assert_eq!(dense(0), 0);
     // 2 x 16384 x ALPHA.
     assert_eq!(dense(1), 23_637);
-    // Values that no hash has, up to the highest that fits.
+    // Values that no hash produces, up to the highest that fits in 6 bits.
     assert_eq!(dense(51), u64::MAX);
     assert_eq!(dense(63), u64::MAX);
 }
@@ -113,7 +113,7 @@ fn a_sparse_one_becomes_dense_when_it_is_too_long() {
     assert_eq!(bytes.len(), DENSE_LEN);
     // A value that no run can have.
     let mut bytes = new();
-    assert_eq!(raise(&mut bytes, Place { index: 5, value: 33 }, SPARSE_LEN_MAX), Ok(true));
+    assert_eq!(raise(&mut bytes, RegisterUpdate { index: 5, value: 33 }, SPARSE_LEN_MAX), Ok(true));
     assert!(is_dense(&bytes));
     assert_eq!(registers(&bytes)[4..7], [0, 33, 0]);
 }
@@ -122,7 +122,7 @@ fn a_sparse_one_becomes_dense_when_it_is_too_long() {
 fn runs_are_split_and_joined() {
     let mut bytes = new();
     let mut set = |index, value| {
-        raise(&mut bytes, Place { index, value }, SPARSE_LEN_MAX).unwrap();
+        raise(&mut bytes, RegisterUpdate { index, value }, SPARSE_LEN_MAX).unwrap();
         describe_runs(&bytes).unwrap()
     };
     assert_eq!(set(100, 2), "Z:100 v:2,1 Z:16283");
@@ -142,37 +142,39 @@ fn what_does_not_cover_the_registers_is_corrupted() {
     let cases: [&[u8]; 6] = [b"", b"\x7f", b"\x7f\xfe", b"\x7f\xff\x00", b"\x7f\xff\x7f", b"\x80\x7f\xff"];
     for runs in cases {
         let bytes = sparse_of(runs);
-        assert!(is_one(&bytes));
+        assert!(is_hyperloglog(&bytes));
         assert_eq!(count(&bytes), Err(Corrupted), "{runs:?}");
-        assert_eq!(Union::default().take(&bytes), Err(Corrupted));
+        assert_eq!(Union::default().merge(&bytes), Err(Corrupted));
         assert_eq!(describe_runs(&bytes), Err(Corrupted));
         assert_eq!(make_dense(&mut bytes.clone()), Err(Corrupted));
     }
-    assert_eq!(raise(&mut sparse_of(b"\x00"), Place { index: 1, value: 1 }, 100), Err(Corrupted));
+    assert_eq!(raise(&mut sparse_of(b"\x00"), RegisterUpdate { index: 1, value: 1 }, 100), Err(Corrupted));
 }
 
 #[test]
-fn other_strings_are_none() {
+fn other_strings_are_not_hyperloglogs() {
     let mut dense = new();
     make_dense(&mut dense).unwrap();
-    assert!(is_one(&new()) && is_one(&dense) && !is_dense(&new()) && is_dense(&dense));
-    assert!(!is_one(&dense[..DENSE_LEN - 1]) && !is_one(&[&dense[..], b"x"].concat()));
-    assert!(!is_one(b"") && !is_one(b"HYLL") && !is_one(b"HYLL\x02___________________"));
-    assert!(!is_one(&new()[1..]) && !is_one(&new()[..15]));
+    assert!(is_hyperloglog(&new()) && is_hyperloglog(&dense) && !is_dense(&new()) && is_dense(&dense));
+    assert!(!is_hyperloglog(&dense[..DENSE_LEN - 1]) && !is_hyperloglog(&[&dense[..], b"x"].concat()));
+    assert!(
+        !is_hyperloglog(b"") && !is_hyperloglog(b"HYLL") && !is_hyperloglog(b"HYLL\x02___________________")
+    );
+    assert!(!is_hyperloglog(&new()[1..]) && !is_hyperloglog(&new()[..15]));
 }
 
-/// A valid estimate in the header is believed, as Redis believes it.
+/// As in Redis, a cached estimate that is not marked stale is trusted.
 #[test]
 fn an_estimate_that_is_up_to_date_counts() {
     let mut bytes = filled(0..100, SPARSE_LEN_MAX);
     bytes[ESTIMATE_AT..HEADER_LEN].copy_from_slice(&77_u64.to_le_bytes());
     assert_eq!(count(&bytes), Ok(77));
-    mark_changed(&mut bytes);
+    invalidate_cache(&mut bytes);
     assert_ne!(count(&bytes), Ok(77));
 }
 
 proptest! {
-    /// Both encodings against an array.
+    /// Compares both encodings with a plain array.
     #[test]
     fn registers_keep_the_highest_value(
         places in prop::collection::vec((prop_oneof![0_u16..200, 16_300_u16..16_384, 0_u16..16_384], 1_u8..=51), 0..400),
@@ -182,20 +184,20 @@ proptest! {
         let (mut bytes, mut dense) = (new(), new());
         make_dense(&mut dense).unwrap();
         for (index, value) in places {
-            let place = Place { index, value };
+            let update = RegisterUpdate { index, value };
             let changed = model[usize::from(index)] < value;
             model[usize::from(index)] = value.max(model[usize::from(index)]);
-            prop_assert_eq!(would_raise_dense(&dense, place), changed);
-            prop_assert_eq!(raise_dense(&mut dense, place), changed);
-            prop_assert_eq!(raise(&mut bytes, place, sparse_len_max), Ok(changed));
+            prop_assert_eq!(would_raise_dense(&dense, update), changed);
+            prop_assert_eq!(raise_dense(&mut dense, update), changed);
+            prop_assert_eq!(raise(&mut bytes, update, sparse_len_max), Ok(changed));
         }
         prop_assert_eq!(registers(&bytes), model);
         prop_assert_eq!(registers(&dense), model);
-        mark_changed(&mut bytes);
-        mark_changed(&mut dense);
+        invalidate_cache(&mut bytes);
+        invalidate_cache(&mut dense);
         prop_assert_eq!(count(&bytes), count(&dense));
         let mut union = Union::default();
-        union.take(&bytes).unwrap();
+        union.merge(&bytes).unwrap();
         prop_assert_eq!(Ok(union.count()), count(&dense));
         let mut merged = new();
         union.merge_into(&mut merged, sparse_len_max).unwrap();
@@ -207,10 +209,10 @@ proptest! {
     #[test]
     fn hostile_runs_never_panic(runs in prop::collection::vec(any::<u8>(), 0..60), index in 0_u16..16_384, value in 1_u8..=51) {
         let mut bytes = sparse_of(&runs);
-        let place = Place { index, value };
+        let update = RegisterUpdate { index, value };
         prop_assert_eq!(count(&bytes).is_ok(), describe_runs(&bytes).is_ok());
-        if let Ok(raised) = raise(&mut bytes, place, 70) {
-            prop_assert!(is_one(&bytes) && (raised || !is_dense(&bytes)));
+        if let Ok(raised) = raise(&mut bytes, update, 70) {
+            prop_assert!(is_hyperloglog(&bytes) && (raised || !is_dense(&bytes)));
         }
     }
 }

@@ -1,17 +1,17 @@
-//! A run of neighbouring elements.
+//! A chunk: consecutive elements of a long list in one allocation.
 
 use std::sync::Arc;
 
 use super::End;
 
-/// Most elements packed into one chunk: what finding one by its index may have to walk over.
+/// The maximum number of elements in a chunk. It bounds the cost of a lookup by index.
 const PACKED_ELEMENTS_MAX: usize = 128;
-/// Most bytes packed into one chunk: what a change may have to move, or to copy after a snapshot.
+/// The maximum size of a packed chunk. It bounds the bytes that a change moves, or copies after a snapshot.
 const PACKED_BYTES_MAX: usize = 8 << 10;
 /// Longest element that is packed, in bytes.
 const PACKED_ELEMENT_BYTES_MAX: usize = 4 << 10;
 
-/// One or more elements; a clone shares them.
+/// One or more elements. Clones share the allocation.
 #[derive(Clone)]
 pub(super) enum Chunk {
     Packed(Arc<Packed>),
@@ -19,13 +19,13 @@ pub(super) enum Chunk {
     Large(Arc<[u8]>),
 }
 
-/// Elements one behind the other, each with its length before and behind it.
+/// Consecutive elements, each with its length on both sides, for iteration in both directions.
 ///
-/// A length below 128 is one byte; others are two, of which the outer one is marked and holds the high bits:
-/// both are read from outside inwards.
+/// A length below 128 takes 1 byte. Other lengths take 2 bytes, of which the outer one has its top bit set and holds the high bits. Both
+/// copies are read from the outside inwards.
 #[derive(Clone)]
 pub(super) struct Packed {
-    /// Elements fill it from `head` to its end. What is before is room for growing at the front.
+    /// The elements occupy `bytes[head..]`. The space before `head` is reserved for pushes at the front.
     bytes: Vec<u8>,
     head: usize,
     len: usize,
@@ -48,7 +48,7 @@ impl Chunk {
         }
     }
 
-    /// False if the chunk has no room.
+    /// Returns false if the chunk is full.
     pub(super) fn push(&mut self, end: End, element: &[u8]) -> bool {
         match self {
             Self::Packed(packed) if packed.has_room(element) => {
@@ -59,13 +59,12 @@ impl Chunk {
         }
     }
 
-    /// Gives spare memory back; for a chunk that is not at an end of the list any more.
+    /// Frees spare capacity. Called when the chunk is no longer at an end of the list.
     pub(super) fn seal(&mut self) {
         if let Self::Packed(packed) = self
             && let Some(packed) = Arc::get_mut(packed)
         {
-            // A copy frees the rest with any allocator; shrinking leaves an allocation where it is as long as half of it
-            // is used.
+            // Copy instead of shrinking: an allocator may keep a shrunk allocation in place while half of it is in use.
             if packed.head > 0 || packed.bytes.capacity() > packed.bytes.len() {
                 packed.bytes = packed.bytes[packed.head..].to_vec();
                 packed.head = 0;
@@ -81,11 +80,11 @@ impl Chunk {
         found.expect("no chunk is empty").0
     }
 
-    /// Removes an element that is not the last one.
+    /// Removes the element at an end. The chunk must have more than one element.
     pub(super) fn remove(&mut self, end: End) {
         match self {
             Self::Packed(packed) => Arc::make_mut(packed).remove(end),
-            Self::Large(_) => unreachable!("a large element is the last one of its chunk"),
+            Self::Large(_) => unreachable!("a large element is the only one in its chunk"),
         }
     }
 
@@ -97,7 +96,7 @@ impl Chunk {
         }
     }
 
-    /// The position behind the last element.
+    /// The position after the last element.
     pub(super) fn end(&self) -> usize {
         match self {
             Self::Packed(packed) => packed.bytes.len(),
@@ -105,7 +104,7 @@ impl Chunk {
         }
     }
 
-    /// The element behind `position`, and the position behind it.
+    /// The element after `position`, and the position after that element.
     pub(super) fn next(&self, position: usize) -> Option<(&[u8], usize)> {
         if position == self.end() {
             return None;
@@ -116,7 +115,7 @@ impl Chunk {
         })
     }
 
-    /// The element before `position`, and the position before it.
+    /// The element before `position`, and the position before that element.
     pub(super) fn previous(&self, position: usize) -> Option<(&[u8], usize)> {
         if position == self.start() {
             return None;
@@ -149,7 +148,7 @@ impl Chunk {
         }
     }
 
-    /// Whether it has room for as much again.
+    /// Whether the chunk is at most 25 % full, which makes it a candidate for merging.
     pub(super) fn is_small(&self) -> bool {
         match self {
             Self::Packed(packed) => {
@@ -160,7 +159,7 @@ impl Chunk {
         }
     }
 
-    /// The position before the element at `index`, which may be the number of elements.
+    /// The position before the element at `index`, which may equal the length.
     pub(super) fn position(&self, index: usize) -> usize {
         let len = self.len();
         if index <= len / 2 {
@@ -189,8 +188,8 @@ impl Packed {
     fn push_back(&mut self, element: &[u8]) {
         let needed = packed_bytes(element);
         let used = self.bytes.len() - self.head;
-        // A queue moves through its buffer: rather than growing it, move back once the move pays for as many
-        // pushes.
+        // A list used as a queue drifts through its buffer. Compact instead of growing once the free prefix is larger than the data, so
+        // that the move is amortized.
         if self.bytes.len() + needed > self.bytes.capacity() && self.head > used {
             self.compact();
         }
@@ -214,8 +213,7 @@ impl Packed {
         place[needed - width..].reverse();
     }
 
-    /// Moves the elements so that there is room for `needed` bytes before them, and half as much as they take
-    /// beyond.
+    /// Reallocates with free space at the front: `needed` bytes plus half the size of the elements.
     fn make_front_room(&mut self, needed: usize) {
         let used = self.bytes.len() - self.head;
         let head = needed + used / 2;
@@ -262,13 +260,13 @@ impl Packed {
     }
 }
 
-/// The length's bytes, outer one first, and how many they are.
+/// Encodes a length, outer byte first. Also returns the number of bytes used.
 fn encode_length(len: usize) -> ([u8; 2], usize) {
     debug_assert!(len <= PACKED_ELEMENT_BYTES_MAX, "longer elements are not packed");
     if len < 0x80 { ([len as u8, 0], 1) } else { ([0x80 | (len >> 8) as u8, len as u8], 2) }
 }
 
-/// The length, and how many bytes it took. An empty element still has a second byte: the length behind it.
+/// Decodes a length, and returns it with its encoded size. Even an empty element has a second byte to read: the other copy of its length.
 fn decode_length(outer: u8, inner: u8) -> (usize, usize) {
     if outer < 0x80 {
         (usize::from(outer), 1)

@@ -1,4 +1,4 @@
-//! Changes within a long list: each rebuilds the chunks that it touches.
+//! Changes in the middle of a long list. Each one rebuilds the chunks that it touches.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use super::{
     range::locate,
 };
 
-/// Where an element is.
+/// The location of an element.
 #[derive(Clone, Copy)]
-struct Place {
+struct Location {
     segment: usize,
     chunk: usize,
-    /// Within the chunk.
+    /// The index within the chunk.
     index: usize,
 }
 
 impl Long {
-    /// Replaces the element at `index`, which there must be.
+    /// Replaces the element at `index`, which must exist.
     pub(super) fn set(&mut self, index: usize, element: &[u8]) {
         let old = self.get(index).expect("the index is within the list");
         let is_same_length = old.len() == element.len();
@@ -39,7 +39,7 @@ impl Long {
         self.replace_chunk(place, chunks);
     }
 
-    /// Adds an element before the one at `index`, which may be the number of elements.
+    /// Inserts an element before `index`, which may equal the length.
     pub(super) fn insert(&mut self, index: usize, element: &[u8]) {
         if index >= self.len || index == 0 {
             return self.push(if index == 0 { End::Front } else { End::Back }, element);
@@ -55,12 +55,12 @@ impl Long {
         self.listpack_bytes += listpack_entry_bytes(element);
     }
 
-    /// Drops everything but `count` elements from `start` on.
-    pub(super) fn keep(&mut self, start: usize, count: usize) {
+    /// Trims the list to the `count` elements starting at `start`.
+    pub(super) fn trim(&mut self, start: usize, count: usize) {
         let start = start.min(self.len);
         let count = count.min(self.len - start);
         let dropped = self.len - count;
-        // What takes fewer steps: adding up what goes, or what stays.
+        // Sum the dropped or the kept elements, whichever are fewer.
         let (bytes, listpack_bytes) = if dropped <= count {
             let (front, back) = (self.sums(0, start), self.sums(start + count, dropped - start));
             (self.element_bytes - front.0 - back.0, self.listpack_bytes - front.1 - back.1)
@@ -72,13 +72,13 @@ impl Long {
         (self.len, self.element_bytes, self.listpack_bytes) = (count, bytes, listpack_bytes);
     }
 
-    /// Removes the elements at these indices, which ascend; all of them equal `element`.
+    /// Removes the elements at these ascending indices. All of them must equal `element`.
     pub(super) fn remove_equal(&mut self, element: &[u8], indices: &[usize]) {
         self.element_bytes -= indices.len() * element.len();
         self.listpack_bytes -= indices.len() * listpack_entry_bytes(element);
         let mut left = indices;
         let mut end = self.len;
-        // From behind: what was not looked at yet keeps its place.
+        // Work from the back, so that the remaining indices stay valid.
         for segment in (0..self.segments.len()).rev() {
             let mut chunk_end = end;
             end -= self.segments[segment].len;
@@ -89,7 +89,7 @@ impl Long {
                 let begin = chunk_end - self.segments[segment].chunks[chunk].len();
                 let (before, within) = left.split_at(left.partition_point(|index| *index < begin));
                 if !within.is_empty() {
-                    self.thin_out(Place { segment, chunk, index: 0 }, begin, within);
+                    self.remove_from_chunk(Location { segment, chunk, index: 0 }, begin, within);
                 }
                 (left, chunk_end) = (before, begin);
             }
@@ -100,8 +100,8 @@ impl Long {
         self.len -= indices.len();
     }
 
-    /// Removes elements from a chunk, which begins at index `begin`. An empty segment stays.
-    fn thin_out(&mut self, place: Place, begin: usize, indices: &[usize]) {
+    /// Removes elements from the chunk that starts at list index `begin`. The caller removes the segment if it becomes empty.
+    fn remove_from_chunk(&mut self, place: Location, begin: usize, indices: &[usize]) {
         let segment = Arc::make_mut(&mut self.segments[place.segment]);
         let mut gone = indices.iter().map(|index| index - begin).peekable();
         let old = &segment.chunks[place.chunk];
@@ -116,22 +116,22 @@ impl Long {
         segment.merge_with_next(place.chunk);
     }
 
-    /// The lengths of elements added up, and what they would take in a listpack.
+    /// The total length of a range of elements, and their size in a listpack.
     fn sums(&self, start: usize, count: usize) -> (usize, usize) {
         self.range(start, count).fold((0, 0), |(bytes, listpack_bytes), element| {
             (bytes + element.len(), listpack_bytes + listpack_entry_bytes(element))
         })
     }
 
-    fn place(&self, index: usize) -> Place {
+    fn place(&self, index: usize) -> Location {
         let (segment, index) = locate(self.segments.len(), self.len, index, |at| self.segments[at].len);
         let Segment { chunks, len } = &*self.segments[segment];
         let (chunk, index) = locate(chunks.len(), *len, index, |at| chunks[at].len());
-        Place { segment, chunk, index }
+        Location { segment, chunk, index }
     }
 
-    /// Puts chunks in the place of one.
-    fn replace_chunk(&mut self, place: Place, chunks: Vec<Chunk>) {
+    /// Replaces one chunk with `chunks`, splitting the segment if it overflows.
+    fn replace_chunk(&mut self, place: Location, chunks: Vec<Chunk>) {
         let segment = Arc::make_mut(&mut self.segments[place.segment]);
         segment.len -= segment.chunks[place.chunk].len();
         segment.len += chunks.iter().map(Chunk::len).sum::<usize>();
@@ -147,7 +147,7 @@ impl Long {
         }
     }
 
-    /// Drops `count` elements at an end, and nothing of what the list knows of them.
+    /// Drops `count` elements at an end. The caller updates the length and the byte counts of the list.
     fn cut(&mut self, end: End, mut count: usize) {
         while count > 0
             && let Some(segment) = at_end_mut(&mut self.segments, end)
@@ -164,7 +164,7 @@ impl Long {
 }
 
 impl Segment {
-    /// Drops some elements at an end, but not all.
+    /// Drops `count` elements at an end. At least one must remain.
     fn cut(&mut self, end: End, mut count: usize) {
         self.len -= count;
         while count > 0
@@ -177,8 +177,8 @@ impl Segment {
                     End::Front => &elements[count..],
                     End::Back => &elements[..len - count],
                 };
-                let packed = pack(kept).into_iter().next().expect("something is kept");
-                *at_end_mut(&mut self.chunks, end).expect("it was just there") = packed;
+                let packed = pack(kept).into_iter().next().expect("at least one element is kept");
+                *at_end_mut(&mut self.chunks, end).expect("the chunk was just read") = packed;
                 return;
             }
             count -= len;
@@ -186,7 +186,7 @@ impl Segment {
         }
     }
 
-    /// Unites a chunk with the one behind it if both are small.
+    /// Merges a chunk with the next one if both are small.
     fn merge_with_next(&mut self, at: usize) {
         let (Some(chunk), Some(next)) = (self.chunks.get(at), self.chunks.get(at + 1)) else { return };
         if chunk.is_small() && next.is_small() {
@@ -200,7 +200,7 @@ impl Segment {
     }
 }
 
-/// Chunks of these elements: one, or about equal ones, so that there is room for more at every place.
+/// Packs elements into one chunk if they fit. Otherwise splits them about evenly, to leave space for insertions anywhere.
 fn pack(elements: &[&[u8]]) -> Vec<Chunk> {
     let mut chunks = fill(elements);
     if chunks.len() > 1 {

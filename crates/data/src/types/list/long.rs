@@ -1,8 +1,8 @@
-//! A long list: a deque of segments, a segment a deque of chunks, a chunk up to 128 packed elements.
+//! A long list: a deque of segments. A segment is a deque of chunks, and a chunk packs up to 128 elements.
 //!
-//! Three fixed levels make both ends constant time, an index a walk over counts, and a clone for a snapshot a walk over
-//! segments: 65536 elements and more for each count that is raised. Whoever changes the list afterwards copies one
-//! segment's pointers and one chunk.
+//! With three fixed levels, operations at both ends take constant time, and a lookup by index scans only counts. A clone for a snapshot
+//! increments one reference count per segment, which holds up to 65536 elements. A later change copies the pointers of one segment and one
+//! chunk.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -13,27 +13,27 @@ use super::{
     range::LongRange,
 };
 
-/// Most chunks in a segment.
+/// The maximum number of chunks in a segment.
 pub(super) const SEGMENT_CHUNKS_MAX: usize = 512;
 
-/// See the module.
+/// The chunked representation of a list.
 #[derive(Clone, Default)]
 pub(super) struct Long {
-    /// None is empty.
+    /// No segment is empty.
     pub(super) segments: VecDeque<Arc<Segment>>,
     pub(super) len: usize,
     /// Sum of the elements' lengths.
     pub(super) element_bytes: usize,
-    /// Sum of what each element would take in a listpack.
+    /// Sum of the elements' sizes in a listpack.
     pub(super) listpack_bytes: usize,
-    /// Whether `OBJECT ENCODING` says `quicklist`. It depends on how the list got to its size.
+    /// Whether `OBJECT ENCODING` reports `quicklist`. This depends on the history of the list.
     pub(super) quicklist: bool,
 }
 
-/// Neighbouring chunks, with the number of elements in them.
+/// Consecutive chunks, with their total number of elements.
 #[derive(Clone, Default)]
 pub(super) struct Segment {
-    /// None is empty.
+    /// No chunk is empty.
     pub(super) chunks: VecDeque<Chunk>,
     pub(super) len: usize,
 }
@@ -57,7 +57,7 @@ impl Long {
         at_end(&self.segments, end).map(|segment| segment.peek(end))
     }
 
-    /// Removes the element at an end; false if there is none.
+    /// Removes the element at an end. Returns false if the list is empty.
     pub(super) fn remove(&mut self, end: End) -> bool {
         let Some(segment) = at_end_mut(&mut self.segments, end) else {
             return false;
@@ -79,15 +79,14 @@ impl Long {
         if index < self.len { self.range(index, 1).next() } else { None }
     }
 
-    /// Up to `count` elements from index `start` on; reversible.
+    /// A double-ended iterator over up to `count` elements starting at index `start`.
     pub(super) fn range(&self, start: usize, count: usize) -> LongRange<'_> {
         LongRange::new(self, start, count)
     }
 
-    /// Frees at least one and about `elements_max` elements of a list that is going away; returns how many
-    /// are gone, at most `elements_max`.
+    /// Frees about `elements_max` elements, at least one, of a list that is being dropped. Returns their number, capped at `elements_max`.
     ///
-    /// What a clone shares goes a segment at a time, which costs nothing.
+    /// A segment shared with a clone is dropped whole, at no cost.
     pub(super) fn release(&mut self, elements_max: usize) -> usize {
         let mut gone = 0;
         while gone < elements_max
@@ -103,11 +102,11 @@ impl Long {
         gone.min(elements_max)
     }
 
-    /// Bytes allocated for the elements, about.
+    /// Approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        /// The usual length of an element, twice.
+        /// The two length bytes of a typical element.
         const ELEMENT_OVERHEAD_BYTES: usize = 2;
-        /// The counts of the `Arc`, the fields, the pointer to it, and two allocations.
+        /// The reference counts of the `Arc`, the fields, the pointer, and allocator overhead for two allocations.
         const CHUNK_OVERHEAD_BYTES: usize = 16 + size_of::<chunk::Packed>() + size_of::<Chunk>() + 16;
         const SEGMENT_OVERHEAD_BYTES: usize = 16 + size_of::<Segment>() + 8 + 16;
         let chunks: usize = self.segments.iter().map(|segment| segment.chunks.len()).sum();
@@ -126,7 +125,7 @@ impl Segment {
         Self { chunks, len: 1 }
     }
 
-    /// False if the segment is full.
+    /// Returns false if the segment is full.
     fn push(&mut self, end: End, element: &[u8]) -> bool {
         let full = self.chunks.len() == SEGMENT_CHUNKS_MAX;
         let chunk = at_end_mut(&mut self.chunks, end).expect("no segment is empty");
@@ -145,7 +144,7 @@ impl Segment {
         at_end(&self.chunks, end).expect("no segment is empty").peek(end)
     }
 
-    /// Removes an element that is not the last one.
+    /// Removes the element at an end. The segment must have more than one element.
     fn remove(&mut self, end: End) {
         let chunk = at_end_mut(&mut self.chunks, end).expect("no segment is empty");
         if chunk.len() == 1 {
@@ -156,7 +155,7 @@ impl Segment {
         self.len -= 1;
     }
 
-    /// Drops the last chunk and tells how many elements it had.
+    /// Drops the last chunk and returns its number of elements.
     fn drop_chunk(&mut self) -> usize {
         let released = self.chunks.pop_back().map_or(0, |chunk| chunk.len());
         self.len -= released;

@@ -1,4 +1,4 @@
-//! Walking over a part of a list, in either direction.
+//! Iteration over a range of a list, in either direction.
 
 use super::{
     chunk::Chunk,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::packed;
 
-/// Elements of a list within bounds of indices; from [`super::List::range`].
+/// A double-ended iterator over list elements, returned by [`super::List::range`].
 #[derive(Clone)]
 pub struct Range<'a>(pub(super) Repr<'a>);
 
@@ -45,18 +45,18 @@ impl DoubleEndedIterator for Range<'_> {
 
 impl ExactSizeIterator for Range<'_> {}
 
-/// Elements of a long list within bounds of indices.
+/// A double-ended iterator over a range of a long list.
 #[derive(Clone)]
 pub(super) struct LongRange<'a> {
     list: &'a Long,
-    /// Before the first element that is left.
+    /// Before the first remaining element.
     front: Cursor,
-    /// Behind the last element that is left.
+    /// After the last remaining element.
     back: Cursor,
     remaining: usize,
 }
 
-/// A place between two elements.
+/// A position between two elements.
 #[derive(Clone, Copy, Default)]
 struct Cursor {
     segment: usize,
@@ -108,7 +108,7 @@ impl DoubleEndedIterator for LongRange<'_> {
 }
 
 impl Cursor {
-    /// The place before the element at `index`, which may be the number of elements.
+    /// The position before the element at `index`, which may equal the length.
     fn before(list: &Long, index: usize) -> Self {
         let (segment, index) = locate(list.segments.len(), list.len, index, |at| list.segments[at].len);
         let Segment { chunks, len } = &*list.segments[segment];
@@ -139,9 +139,9 @@ impl Cursor {
     }
 }
 
-/// Which of `parts` parts holds the element at `index`, and its index there; the nearer end is walked from.
+/// Finds the part that contains the element at `index`, and the index within that part. Scans from the nearer end.
 ///
-/// `len` is the sum of the parts' lengths. The index behind the last element is found in the last part.
+/// `len` is the total length of the `parts` parts. The index `len` maps to the end of the last part.
 pub(super) fn locate(
     parts: usize,
     len: usize,

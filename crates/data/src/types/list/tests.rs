@@ -31,12 +31,12 @@ fn element() -> impl Strategy<Value = Vec<u8>> {
 enum Step {
     Push(End, Vec<u8>, usize),
     Remove(End, usize),
-    /// At such a part of the length.
+    /// The index is a fraction of the length.
     Set(f64, Vec<u8>),
     Insert(f64, Vec<u8>, usize),
-    /// From such a part of the length to another.
+    /// The bounds are fractions of the length.
     Keep(f64, f64),
-    /// All that equal the one at this part of the length, but for some at the beginning.
+    /// Removes the elements equal to the one at this fraction of the length, skipping the first few.
     RemoveEqual(f64, usize),
     Snapshot,
 }
@@ -89,7 +89,7 @@ fn run(list: &mut List, model: &mut VecDeque<Vec<u8>>, step: &Step) {
         Step::Keep(start, end) => {
             let (start, end) = (part(model.len(), *start), part(model.len() + 1, *end));
             let count = end.saturating_sub(start);
-            list.keep(start, count);
+            list.trim(start, count);
             *model = model.iter().skip(start).take(count).cloned().collect();
         }
         Step::RemoveEqual(at, skip) => {
@@ -114,7 +114,7 @@ fn as_long(list: &List) -> &Long {
     }
 }
 
-/// No chunk or segment is empty or too large, and what they say of their lengths is true.
+/// Checks that no chunk or segment is empty or too large, and that their stored lengths are correct.
 fn check_shape(list: &List) {
     let list = match &list.0 {
         Repr::Short(packed) => {
@@ -317,12 +317,12 @@ fn changes_in_the_middle_of_a_long_list_stay_local() {
     check_shape(&list);
     assert_eq!((list.len(), list.get(len / 2 + 1999)), (len + 2000, Some(&b"new"[..])));
     let chunks: usize = as_long(&list).segments.iter().map(|segment| segment.chunks.len()).sum();
-    assert!(chunks < len / 128 + 60, "{chunks}: chunks that grow are cut in half");
+    assert!(chunks < len / 128 + 60, "{chunks} chunks: an overfull chunk must be split in half");
     let new: Vec<usize> =
         list.iter_from(0).enumerate().filter(|(_, e)| *e == b"new").map(|(i, _)| i).collect();
     list.remove_equal(b"new", &new);
     assert_eq!((new.len(), list.len()), (2000, len));
-    // One of 200 stays: chunks that have become small unite.
+    // Keep 1 element in 200. The chunks that become small must merge.
     for n in (0..1000).filter(|n| n % 200 != 0) {
         let element = n.to_string().into_bytes();
         let indices: Vec<usize> =
@@ -332,7 +332,7 @@ fn changes_in_the_middle_of_a_long_list_stay_local() {
     check_shape(&list);
     let chunks: usize = as_long(&list).segments.iter().map(|segment| segment.chunks.len()).sum();
     assert!(list.len() < 4000 && chunks < 250, "{} elements in {chunks} chunks", list.len());
-    list.keep(10, 5);
+    list.trim(10, 5);
     assert_eq!(list.len(), 5);
     check_shape(&list);
     assert!(

@@ -1,29 +1,29 @@
-//! The jobs of a queue by their groups: whose turn it is, when some groups have as many taken as they may.
+//! The jobs of a queue by group. This index finds the next job to claim when some groups are at their concurrency limit.
 
-use super::{Order, add, drop_from};
+use super::{JobIndex, add, remove_sorted};
 use crate::tree::Tree;
 
 #[derive(Clone, Debug, Default)]
 struct Group {
     name: Box<[u8]>,
-    /// By when it is their turn.
-    ready: Order,
-    /// By the end of their time.
-    taken: Order,
-    /// The first that may be taken.
+    /// Due jobs, in claim order.
+    ready: JobIndex,
+    /// Claimed jobs, by the end of their visibility timeout.
+    claimed: JobIndex,
+    /// The next job to claim. `None` if no job is ready or the group is at its limit.
     head: Option<(u64, u64)>,
-    /// How many may be.
-    offers: usize,
+    /// The number of jobs that can be claimed now.
+    claimable: usize,
 }
 
-/// See the module. Jobs without a group are one that has no limit.
+/// The ready and claimed jobs of all groups. Jobs without a group form one group that has no limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Groups {
-    /// By name; each has a job.
+    /// Sorted by name. Every group has at least one job.
     list: Tree<Group>,
-    /// The first of each.
-    heads: Order,
-    offers: usize,
+    /// The `head` of each group.
+    heads: JobIndex,
+    claimable: usize,
     limit: usize,
 }
 
@@ -32,23 +32,23 @@ impl Groups {
         Self { limit, ..Self::default() }
     }
 
-    pub(super) fn add_ready(&mut self, name: &[u8], turn: (u64, u64)) {
-        self.change(name, |group| add(&mut group.ready, turn));
+    pub(super) fn add_ready(&mut self, name: &[u8], claim_order: (u64, u64)) {
+        self.change(name, |group| add(&mut group.ready, claim_order));
     }
 
-    pub(super) fn drop_ready(&mut self, name: &[u8], turn: (u64, u64)) {
+    pub(super) fn remove_ready(&mut self, name: &[u8], claim_order: (u64, u64)) {
         self.change(name, |group| {
-            drop_from(&mut group.ready, &turn);
+            remove_sorted(&mut group.ready, &claim_order);
         });
     }
 
-    pub(super) fn add_taken(&mut self, name: &[u8], until: (u64, u64)) {
-        self.change(name, |group| add(&mut group.taken, until));
+    pub(super) fn add_claimed(&mut self, name: &[u8], until: (u64, u64)) {
+        self.change(name, |group| add(&mut group.claimed, until));
     }
 
-    pub(super) fn drop_taken(&mut self, name: &[u8], until: (u64, u64)) {
+    pub(super) fn remove_claimed(&mut self, name: &[u8], until: (u64, u64)) {
         self.change(name, |group| {
-            drop_from(&mut group.taken, &until);
+            remove_sorted(&mut group.claimed, &until);
         });
     }
 
@@ -66,17 +66,17 @@ impl Groups {
         let limit = if name.is_empty() { usize::MAX } else { self.limit };
         let changed = self.list.update(at, |group| {
             change(group);
-            let room = limit.saturating_sub(group.taken.len());
-            let before = (group.head, group.offers);
-            group.offers = group.ready.len().min(room);
+            let room = limit.saturating_sub(group.claimed.len());
+            let before = (group.head, group.claimable);
+            group.claimable = group.ready.len().min(room);
             group.head = group.ready.get(0).copied().filter(|_| room > 0);
-            (before, (group.head, group.offers), group.ready.is_empty() && group.taken.is_empty())
+            (before, (group.head, group.claimable), group.ready.is_empty() && group.claimed.is_empty())
         });
-        let (before, after, is_empty) = changed.expect("it is there");
-        self.offers = self.offers - before.1 + after.1;
+        let (before, after, is_empty) = changed.expect("the group exists or was just inserted");
+        self.claimable = self.claimable - before.1 + after.1;
         if before.0 != after.0 {
             before.0.iter().for_each(|head| {
-                drop_from(&mut self.heads, head);
+                remove_sorted(&mut self.heads, head);
             });
             after.0.into_iter().for_each(|head| add(&mut self.heads, head));
         }
@@ -90,7 +90,7 @@ impl Groups {
         self.list.get(at).filter(|group| *group.name == *name)
     }
 
-    /// Whose turn it is, in a group or in all.
+    /// The next job to claim, in one group or in all.
     pub(super) fn next(&self, name: Option<&[u8]>) -> Option<(u64, u64)> {
         match name {
             Some(name) => self.group(name)?.head,
@@ -98,13 +98,13 @@ impl Groups {
         }
     }
 
-    /// How many may be taken, in a group or in all.
-    pub(super) fn offers(&self, name: Option<&[u8]>) -> usize {
-        name.map_or(self.offers, |name| self.group(name).map_or(0, |group| group.offers))
+    /// The number of jobs that can be claimed now, in one group or in all.
+    pub(super) fn claimable(&self, name: Option<&[u8]>) -> usize {
+        name.map_or(self.claimable, |name| self.group(name).map_or(0, |group| group.claimable))
     }
 
-    /// Those of a group that are taken.
-    pub(super) fn taken(&self, name: &[u8]) -> Option<&Order> {
-        self.group(name).map(|group| &group.taken)
+    /// The claimed jobs of a group.
+    pub(super) fn claimed(&self, name: &[u8]) -> Option<&JobIndex> {
+        self.group(name).map(|group| &group.claimed)
     }
 }

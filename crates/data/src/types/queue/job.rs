@@ -1,54 +1,54 @@
-//! Jobs: what is to be done, and how far it is.
+//! Jobs, their states, and sagas.
 
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
-/// What is to be done.
+/// The work of a job or of a saga step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Task {
-    /// For whoever does it; if the server does, a command line.
+    /// The payload for the worker, or the command line of a job with CALL.
     pub text: Box<[u8]>,
-    /// Whose it is, or what kind of worker it needs; may be nothing.
+    /// The group, such as a tenant or a kind of worker. May be empty.
     pub group: Box<[u8]>,
-    /// The server does it, with the rights of the user who has this number.
+    /// For a job with CALL: the number of the user with whose ACL permissions the server executes the command.
     pub caller: Option<u64>,
 }
 
-/// A job.
+/// A job in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// Its number, from 1 on.
+    /// The job number, starting at 1.
     pub number: u64,
-    /// What somebody has called it; nothing: its number.
+    /// The name given by the client. If it is empty, the number serves as the ID.
     pub name: Box<[u8]>,
-    /// What is to be done; of a saga, now.
+    /// The task. For a saga, this is the current step or compensation.
     pub task: Task,
-    /// When it is done again and again: see [`Schedule`](super::Schedule).
+    /// The text of the [`Schedule`](super::Schedule) of a recurring job. Empty for other jobs.
     pub schedule: Box<[u8]>,
-    /// How often it was taken.
+    /// The number of attempts so far. Each claim counts as one.
     pub tries: u32,
-    /// It goes before others that became ready so much earlier, in milliseconds.
+    /// The priority, as a head start in milliseconds: the job is ordered as if it had been due this much earlier.
     pub head_start_ms: u64,
-    /// When it is, or was, ready.
+    /// The time at which the job is or was due.
     pub due_ms: u64,
-    /// So long after that it has to be done; 0: whenever.
+    /// WITHIN: the time allowed from the due time to completion, or 0 for no limit.
     pub within_ms: u64,
-    /// Until then; 0: whenever.
-    pub end_ms: u64,
-    /// Where it is.
+    /// The deadline that follows from `within_ms`, or 0 for none.
+    pub expires_at_ms: u64,
+    /// The state in the job's life cycle.
     pub state: State,
-    /// Why it failed last.
+    /// The reason for the last failure or pause.
     pub reason: Box<[u8]>,
-    /// What else belongs to it.
+    /// The steps and the progress, if the job is a saga.
     pub saga: Option<Box<Saga>>,
 }
 
-/// Where a job is.
+/// The state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It waits for a worker, or for its time.
+    /// The job waits for its due time or for a worker.
     Waiting,
-    /// It waits for an older one of its name: two never run at once (R71).
-    Behind,
+    /// The job waits for an older job with the same name. Two such jobs never run at the same time (R71).
+    Blocked,
     /// The server is executing its command.
     Running,
     /// Its user is disabled or lacks a permission that its command needs.
@@ -56,65 +56,65 @@ pub enum State {
         /// A fingerprint of the user's permissions at that time. The job is tried again when they change.
         permissions: u64,
     },
-    /// Somebody does it.
-    Taken {
-        /// Who.
+    /// A worker has claimed the job.
+    Claimed {
+        /// The fencing token of the claim.
         token: u64,
-        /// Until then nobody else gets it.
+        /// The end of the visibility timeout. No other worker gets the job before then.
         until_ms: u64,
     },
-    /// It is over.
+    /// The job is finished and kept for inspection.
     Ended {
-        /// Since when.
+        /// The time at which it finished.
         since_ms: u64,
-        /// How.
-        how: End,
+        /// The outcome.
+        how: JobOutcome,
     },
 }
 
-/// How a job ended that is kept to be looked at.
+/// The outcome of a finished job that is kept for inspection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum End {
-    /// It was given up.
-    Dead,
-    /// All steps of a saga are done.
+pub enum JobOutcome {
+    /// The job failed permanently and is a dead-letter job.
+    DeadLetter,
+    /// All steps of the saga succeeded.
     Done,
-    /// Those that were are undone.
-    Undone,
+    /// The saga failed or was cancelled, and its compensations have run.
+    Compensated,
 }
 
-/// Several steps, of which all are done, or none remains.
+/// A sequence of steps. Either all of them succeed, or those that have started are compensated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saga {
-    /// In their order.
+    /// The steps, in execution order.
     pub steps: Vec<Step>,
-    /// Where it is.
+    /// The index of the current step.
     pub at: usize,
-    /// It goes back.
-    pub undoes: bool,
+    /// Whether the saga is running its compensations.
+    pub is_compensating: bool,
 }
 
 /// A step of a saga.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
-    /// What is to be done.
+    /// The work of the step.
     pub task: Task,
-    /// In so many milliseconds; 0: whenever.
+    /// The time limit in milliseconds, or 0 for none.
     pub within_ms: u64,
-    /// What undoes it.
-    pub undo: Option<Task>,
+    /// The compensation that reverses the step.
+    pub compensation: Option<Task>,
 }
 
 impl Saga {
-    /// The last of the first steps that can be undone.
-    pub(super) fn undo_before(&self, end: usize) -> Option<usize> {
-        (0..end).rev().find(|at| self.steps[*at].undo.is_some())
+    /// The last step before index `end` that has a compensation.
+    pub(super) fn compensable_before(&self, end: usize) -> Option<usize> {
+        (0..end).rev().find(|at| self.steps[*at].compensation.is_some())
     }
 }
 
 impl Job {
-    /// One that is to be added to a queue.
+    /// Creates a job. It gets its number when it is added to a queue.
     #[must_use]
     pub fn new(name: &[u8], task: Task, due_ms: u64) -> Self {
         Self {
@@ -126,14 +126,14 @@ impl Job {
             head_start_ms: 0,
             due_ms,
             within_ms: 0,
-            end_ms: 0,
+            expires_at_ms: 0,
             state: State::Waiting,
             reason: Box::default(),
             saga: None,
         }
     }
 
-    /// Its name, or its number; of a saga with the step.
+    /// The ID that clients see: the name, or the number of an unnamed job. For a saga, `/` and the [step](Self::step) follow.
     #[must_use]
     pub fn id(&self) -> Vec<u8> {
         let mut id =
@@ -145,24 +145,24 @@ impl Job {
         id
     }
 
-    /// At which step a saga is; nothing if it is none.
+    /// The current step of a saga, such as `2` or `2/undo`. Empty for other jobs.
     #[must_use]
     pub fn step(&self) -> String {
         match &self.saga {
-            Some(saga) => format!("{}{}", saga.at + 1, if saga.undoes { "/undo" } else { "" }),
+            Some(saga) => format!("{}{}", saga.at + 1, if saga.is_compensating { "/undo" } else { "" }),
             None => String::new(),
         }
     }
 
-    /// Whether it undoes what was done: it is tried until that succeeds (R77).
+    /// Whether the job is a saga that is compensating. A compensation is retried until it succeeds (R77).
     #[must_use]
-    pub fn undoes(&self) -> bool {
-        self.saga.as_ref().is_some_and(|saga| saga.undoes)
+    pub fn is_compensating(&self) -> bool {
+        self.saga.as_ref().is_some_and(|saga| saga.is_compensating)
     }
 
-    /// Whether it is over.
+    /// Whether the job is finished.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(self.state, State::Ended { .. })
     }
 
@@ -176,28 +176,30 @@ impl Job {
     #[must_use]
     pub fn owner(&self) -> Option<u64> {
         let mut steps = self.saga.iter().flat_map(|saga| &saga.steps);
-        steps.find_map(|step| step.task.caller.or_else(|| step.undo.as_ref()?.caller)).or(self.task.caller)
+        steps
+            .find_map(|step| step.task.caller.or_else(|| step.compensation.as_ref()?.caller))
+            .or(self.task.caller)
     }
 
-    /// The end of its WITHIN if it is due at `due_ms`; 0 if it has none.
-    pub(super) fn end_from(&self, due_ms: u64) -> u64 {
+    /// The WITHIN deadline if the job is due at `due_ms`, or 0 if it has no WITHIN.
+    pub(super) fn deadline_from(&self, due_ms: u64) -> u64 {
         if self.within_ms > 0 { due_ms.saturating_add(self.within_ms) } else { 0 }
     }
 
-    /// By when it is its turn.
-    pub(super) fn turn(&self) -> (u64, u64) {
-        if is_planted(Bug::PriorityIsClass) && self.head_start_ms > 0 {
+    /// The sort key for claims: the due time minus the head start, and the job number.
+    pub(super) fn claim_order(&self) -> (u64, u64) {
+        if is_injected(Bug::PriorityStarvesJobs) && self.head_start_ms > 0 {
             return (0, self.number);
         }
         (self.due_ms.saturating_sub(self.head_start_ms), self.number)
     }
 
-    /// By when something happens to it.
+    /// The sort key in the index for the job's state: the relevant time, and the job number.
     pub(super) fn order(&self) -> (u64, u64) {
         let ms = match self.state {
             State::Waiting | State::Running | State::Paused { .. } => self.due_ms,
-            State::Behind => 0,
-            State::Taken { until_ms, .. } => until_ms,
+            State::Blocked => 0,
+            State::Claimed { until_ms, .. } => until_ms,
             State::Ended { since_ms, .. } => since_ms,
         };
         (ms, self.number)

@@ -41,12 +41,12 @@ impl Queue {
     pub fn resume(&mut self, number: u64) -> bool {
         let is_paused = self.job(number).is_some_and(Job::is_paused);
         if is_paused {
-            self.change(number, |job| (job.state, job.reason) = (State::Waiting, Box::default()));
+            self.update_job(number, |job| (job.state, job.reason) = (State::Waiting, Box::default()));
         }
         is_paused
     }
 
-    /// Removes a job in any state. A saga is not undone.
+    /// Removes a job in any state. A saga is not compensated.
     pub fn discard(&mut self, number: u64, now_ms: u64) {
         self.reserve_name(number, now_ms);
         self.remove(number);

@@ -1,27 +1,27 @@
-//! Names of jobs that were given up or removed while a worker had them.
+//! Reserved names: those of jobs that failed permanently or were removed while a worker had claimed them.
 //!
-//! The token of such a worker is no longer valid, but the worker may still be running. No other job of that name starts until the worker
-//! reports or its visibility timeout expires.
+//! The fencing token of such a worker is no longer valid, but the worker may still be running. No other job with that name starts until the
+//! worker reports or its visibility timeout expires.
 
-use super::{Order, add, drop_from};
+use super::{JobIndex, add, remove_sorted};
 use crate::tree::Tree;
 
 /// A name that a worker may still be working on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Reservation {
-    /// The token that the worker was given.
+    /// The fencing token of the worker's claim.
     pub(super) token: u64,
     /// The end of its visibility timeout.
     pub(super) until_ms: u64,
     pub(super) name: Box<[u8]>,
 }
 
-/// See the module.
+/// The name reservations of a queue, indexed by token, expiry time and name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reserved {
     by_token: Tree<Reservation>,
     /// Pairs of a time and a token.
-    by_time: Order,
+    by_time: JobIndex,
     /// Pairs of a name and a token.
     by_name: Tree<(Box<[u8]>, u64)>,
 }
@@ -42,8 +42,8 @@ impl Reserved {
     pub(super) fn remove(&mut self, token: u64) -> Option<Box<[u8]>> {
         let at = self.position(token)?;
         let Reservation { until_ms, name, .. } = self.by_token.remove(at)?;
-        drop_from(&mut self.by_time, &(until_ms, token));
-        drop_from(&mut self.by_name, &(name.clone(), token));
+        remove_sorted(&mut self.by_time, &(until_ms, token));
+        remove_sorted(&mut self.by_name, &(name.clone(), token));
         Some(name)
     }
 

@@ -1,25 +1,26 @@
-//! When a job is due again and again: a function of UTC alone, alike on every replica and in every later version (R73).
+//! Schedules of recurring jobs. The next run depends only on the UTC time, so it is the same on every replica and in every later version
+//! (R73).
 
 const MINUTE_MS: u64 = 60_000;
 const EVERY_MAX_MS: u64 = 366 * 24 * 60 * MINUTE_MS;
 const DAY_MINUTES: u64 = 24 * 60;
-/// Between two of the rarest days: 29 February around a year that ends a century.
+/// The longest gap between two matching days: 29 February around a century year that is not a leap year.
 const DAYS_MAX: u64 = 8 * 366;
 
-/// When a job is due again and again.
+/// The schedule of a recurring job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// At all times that so many milliseconds since 1970 divide, up to a year.
+    /// At every Unix time that is a multiple of this interval in milliseconds. The interval is at most one year.
     Every(u64),
-    /// As cron has it.
+    /// A cron expression.
     Cron(Cron),
 }
 
-/// Bits for each minute, hour, day of the month, month and day of the week.
+/// A parsed cron expression: bitmaps for minute, hour, day of the month, month and day of the week.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cron {
     fields: [u64; 5],
-    /// Either of the two kinds of days will do, if both are told.
+    /// Both day fields are restricted. As in cron, a day then has to match only one of them.
     either_day: bool,
 }
 
@@ -28,8 +29,8 @@ const MONTHS: &str = "janfebmaraprmayjunjulaugsepoctnovdec";
 const DAYS: &str = "sunmontuewedthufrisat";
 
 impl Schedule {
-    /// Milliseconds, or the five fields of cron: minute, hour, day of the month, month, day of the week. `None`: neither, or a time that
-    /// never comes.
+    /// Parses an interval in milliseconds, or the five cron fields: minute, hour, day of the month, month, day of the week. `None` if the
+    /// text is invalid or the schedule never fires.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
@@ -42,14 +43,14 @@ impl Schedule {
         for (field, (word, range)) in fields.iter_mut().zip(words.iter().zip(RANGES)) {
             *field = bits(word, range)?;
         }
-        // Sunday has two numbers.
+        // Sunday is both 0 and 7.
         fields[4] |= fields[4] >> 7 & 1;
         let either_day = !words[2].starts_with('*') && !words[4].starts_with('*');
         let schedule = Self::Cron(Cron { fields, either_day });
         schedule.next(0).map(|_| schedule)
     }
 
-    /// The first time after one.
+    /// The first scheduled time after `after_ms`.
     #[must_use]
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         match self {
@@ -92,7 +93,7 @@ impl Cron {
         self.fields[field] >> n & 1 == 1
     }
 
-    /// The first minute since 1970 from one on.
+    /// The first matching minute at or after `from`. Both count minutes since the Unix epoch.
     fn next(&self, from: u64) -> Option<u64> {
         let first_day = from / DAY_MINUTES;
         for day in (first_day..first_day + DAYS_MAX).filter(|day| self.has_day(*day)) {
@@ -117,7 +118,8 @@ impl Cron {
     }
 }
 
-/// Of a day since 1970. Years begin in March here, so that leap days come last; months from then on have 153 days in five.
+/// Converts days since the Unix epoch to a month and a day of the month. The calculation starts years in March, so that the leap day comes
+/// last and every 5 months have 153 days.
 fn month_and_day(day: u64) -> (u64, u64) {
     const TO_YEAR_0: u64 = 719_468;
     const FOUR_CENTURIES: u64 = 146_097;
@@ -153,7 +155,7 @@ mod tests {
             ("0 0 * * 7", 37 * 60 + 30),
             ("0 0 * * SUN", 37 * 60 + 30),
             ("0 0 1 jan *", 13 * 24 * 60 + 13 * 60 + 30),
-            // Either day.
+            // Either day field may match.
             ("0 0 1 * sat", 13 * 60 + 30),
             ("5,40 10 * * *", 10),
         ] {
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_comes_is_no_schedule() {
+    fn invalid_schedules_are_rejected() {
         for text in [
             "",
             "0",

@@ -1,12 +1,16 @@
-//! Intersections, unions and differences of sets.
+//! Intersection, union and difference of sets.
 //!
-//! How the result is kept, and in which order, follows from the steps that Redis takes: it shows them.
+//! The algorithms follow Redis step by step, because they determine the encoding and the order of the result, which clients can observe.
 
 use super::{Member, Set, View};
-use crate::rules::Rules;
+use crate::encodings::EncodingRules;
 
-/// What is in all of the sets, of which there is at least one: gives each member to `take`, which says whether to go on.
-pub fn intersection<'a>(rules: &Rules, sets: &mut [&'a Set], mut take: impl FnMut(Member<'a>) -> bool) {
+/// Calls `take` for each member of the intersection, until it returns false. There must be at least one set.
+pub fn intersection<'a>(
+    rules: &EncodingRules,
+    sets: &mut [&'a Set],
+    mut take: impl FnMut(Member<'a>) -> bool,
+) {
     sets.sort_by_key(|set| set.len());
     let [first, others @ ..] = sets else { return };
     for member in first.iter() {
@@ -19,7 +23,7 @@ pub fn intersection<'a>(rules: &Rules, sets: &mut [&'a Set], mut take: impl FnMu
 
 impl Set {
     /// The intersection of at least one set, as SINTERSTORE stores it.
-    pub fn intersection(rules: &Rules, sets: &mut [&Self]) -> Self {
+    pub fn intersection(rules: &EncodingRules, sets: &mut [&Self]) -> Self {
         let smallest = sets.iter().min_by_key(|set| set.len());
         let of_ints = smallest.is_some_and(|set| matches!(set.view(), View::Ints(_)));
         let mut result = if of_ints { Self::default() } else { Self::packed() };
@@ -32,8 +36,8 @@ impl Set {
     }
 }
 
-/// What is in any of the sets.
-pub fn union(rules: &Rules, sets: &[&Set]) -> Set {
+/// The union of the sets.
+pub fn union(rules: &EncodingRules, sets: &[&Set]) -> Set {
     let mut result = Set::default();
     for member in sets.iter().flat_map(|set| set.iter()) {
         result.put(rules, member);
@@ -41,8 +45,8 @@ pub fn union(rules: &Rules, sets: &[&Set]) -> Set {
     result
 }
 
-/// What is in the first set and in none of the others; `None` is a set that does not exist.
-pub fn difference(rules: &Rules, sets: &[Option<&Set>]) -> Set {
+/// The members of the first set that are in none of the others. `None` stands for a missing key.
+pub fn difference(rules: &EncodingRules, sets: &[Option<&Set>]) -> Set {
     let Some((Some(first), others)) = sets.split_first() else { return Set::default() };
     let mut others: Vec<&Set> = others.iter().copied().flatten().collect();
     if others.iter().any(|other| std::ptr::eq(*other, *first)) {

@@ -1,25 +1,24 @@
-//! A set from the bytes of a snapshot, which may be hostile.
+//! Restoring a set from a snapshot.
 
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
-use super::{LAYOUT_HASHED, LAYOUT_INTS, LAYOUT_PACKED, Repr, Set, ints::Ints};
-use crate::{
-    collection::Builder,
-    number::parse_i64,
-    packed::Packed,
-    rules::Rules,
-    types::hashed::{Entry, Hashed},
-    value::Value,
-};
+use super::ints::IntSet;
+use super::{LAYOUT_HASHED, LAYOUT_INTS, LAYOUT_PACKED, Repr, Set};
+use crate::collection::Builder;
+use crate::encodings::EncodingRules;
+use crate::number::parse_i64;
+use crate::packed::Packed;
+use crate::types::hashed::{Entry, Hashed};
+use crate::value::Value;
 
-/// See the module.
+/// Rebuilds a set from its snapshot fields, which are untrusted.
 pub(super) struct SetBuilder {
-    rules: Rules,
+    rules: EncodingRules,
     members: Packed,
 }
 
 impl SetBuilder {
-    pub(super) fn new(rules: &Rules) -> Self {
+    pub(super) fn new(rules: &EncodingRules) -> Self {
         Self { rules: *rules, members: Packed::new() }
     }
 }
@@ -40,10 +39,10 @@ impl Builder for SetBuilder {
                 if !ints.is_sorted_by(|a, b| a < b) {
                     return None;
                 }
-                Repr::Ints(Ints::from_sorted(&ints))
+                Repr::Ints(IntSet::from_sorted(&ints))
             }
-            LAYOUT_PACKED if !members.all_differ(1) => return None,
-            LAYOUT_PACKED if is_planted(Bug::OrderByHistory) => Repr::Packed(backwards(&members)),
+            LAYOUT_PACKED if !members.all_distinct(1) => return None,
+            LAYOUT_PACKED if is_injected(Bug::OrderByHistory) => Repr::Packed(backwards(&members)),
             LAYOUT_PACKED => Repr::Packed(members),
             LAYOUT_HASHED => {
                 let entry = |member| Entry::new(rules.hash(member), member, b"");
@@ -55,7 +54,7 @@ impl Builder for SetBuilder {
     }
 }
 
-/// A planted bug: the same members in another order.
+/// An injected bug: the same members in another order.
 fn backwards(members: &Packed) -> Packed {
     let mut other = Packed::new();
     members.iter().rev().for_each(|member| other.push(member));

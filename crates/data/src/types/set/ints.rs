@@ -1,44 +1,44 @@
-//! Integers in ascending order, each in as few bytes as the largest of them needs, in one allocation.
+//! The intset encoding: sorted integers in one allocation, all with the width that the widest one needs.
 //!
-//! The first byte is a mark that says how many those are, and that these are integers: packed strings never begin so.
+//! The first byte is a tag that holds the width. It also identifies an intset, because packed strings never start with such a byte.
 
 use crate::packed;
 
-/// See the module.
+/// An owned intset: the tag, then the little-endian integers.
 #[derive(Clone, Debug)]
-pub(super) struct Ints(Box<[u8]>);
+pub(super) struct IntSet(Box<[u8]>);
 
-/// The same, to be read.
+/// A borrowed intset.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     width: usize,
     bytes: &'a [u8],
 }
 
-/// The widths that there are.
+/// The possible widths in bytes.
 const WIDTHS: [usize; 3] = [2, 4, 8];
 
-/// What the mark is, less the width.
-const MARK: u8 = packed::FIRST_BYTE_MAX;
+/// The tag is this value plus the width.
+const TAG_BASE: u8 = packed::FIRST_BYTE_MAX;
 
-impl Default for Ints {
+impl Default for IntSet {
     fn default() -> Self {
         Self::from_sorted(&[])
     }
 }
 
-impl Ints {
-    /// Of integers that ascend.
+impl IntSet {
+    /// Builds an intset from ascending integers.
     pub(super) fn from_sorted(ints: &[i64]) -> Self {
         let widest = [ints.first(), ints.last()].into_iter().flatten().map(|&int| width_of(int)).max();
         let width = widest.unwrap_or(WIDTHS[0]);
         let mut bytes = Vec::with_capacity(1 + ints.len() * width);
-        bytes.push(MARK + width as u8);
+        bytes.push(TAG_BASE + width as u8);
         ints.iter().for_each(|int| bytes.extend_from_slice(&int.to_le_bytes()[..width]));
         Self(bytes.into())
     }
 
-    /// Those that [`Self::into_bytes`] gave.
+    /// The inverse of [`Self::into_bytes`].
     pub(super) fn from_bytes(bytes: Box<[u8]>) -> Self {
         Self(bytes)
     }
@@ -48,10 +48,10 @@ impl Ints {
     }
 
     pub(super) fn view(&self) -> View<'_> {
-        View { width: usize::from(self.0[0] - MARK), bytes: &self.0[1..] }
+        View { width: usize::from(self.0[0] - TAG_BASE), bytes: &self.0[1..] }
     }
 
-    /// Adds an integer. False if it is there already.
+    /// Adds an integer. Returns false if it already exists.
     pub(super) fn insert(&mut self, int: i64) -> bool {
         let Err(position) = self.view().position(int) else { return false };
         let width = self.view().width;
@@ -72,7 +72,7 @@ impl Ints {
         true
     }
 
-    /// Takes out the integer at a position, which there must be.
+    /// Removes the integer at a position, which must exist.
     pub(super) fn remove(&mut self, position: usize) {
         let width = self.view().width;
         let at = 1 + position * width;
@@ -83,22 +83,22 @@ impl Ints {
 }
 
 impl<'a> View<'a> {
-    /// If these are the bytes of integers.
+    /// Views `bytes` as an intset, if they start with an intset tag.
     pub(super) fn of(bytes: &'a [u8]) -> Option<Self> {
         let (first, bytes) = bytes.split_first()?;
-        (*first > MARK).then(|| Self { width: usize::from(first - MARK), bytes })
+        (*first > TAG_BASE).then(|| Self { width: usize::from(first - TAG_BASE), bytes })
     }
 
     pub(super) fn len(self) -> usize {
         self.bytes.len() / self.width
     }
 
-    /// The integer at a position, which there must be.
+    /// The integer at a position, which must exist.
     pub(super) fn get(self, position: usize) -> i64 {
-        extend(&self.bytes[position * self.width..][..self.width])
+        sign_extend(&self.bytes[position * self.width..][..self.width])
     }
 
-    /// Where an integer is, or where it belongs.
+    /// Binary search: the position of an integer, or its insertion point.
     pub(super) fn position(self, int: i64) -> Result<usize, usize> {
         match self.width {
             2 => search::<2>(self.bytes, int),
@@ -108,10 +108,10 @@ impl<'a> View<'a> {
     }
 
     pub(super) fn iter(self) -> impl Iterator<Item = i64> {
-        self.bytes.chunks_exact(self.width).map(extend)
+        self.bytes.chunks_exact(self.width).map(sign_extend)
     }
 
-    /// Length of the longest of their texts.
+    /// The length of the longest member as text.
     pub(super) fn longest_text_len(self) -> usize {
         let text_len = |position| itoa::Buffer::new().format(self.get(position)).len();
         match self.len() {
@@ -122,11 +122,11 @@ impl<'a> View<'a> {
 }
 
 fn search<const WIDTH: usize>(bytes: &[u8], int: i64) -> Result<usize, usize> {
-    bytes.as_chunks::<WIDTH>().0.binary_search_by(|other| extend(other).cmp(&int))
+    bytes.as_chunks::<WIDTH>().0.binary_search_by(|other| sign_extend(other).cmp(&int))
 }
 
-/// The integer of which these are the low bytes.
-fn extend(bytes: &[u8]) -> i64 {
+/// Sign-extends little-endian bytes.
+fn sign_extend(bytes: &[u8]) -> i64 {
     let mut whole = [0; 8];
     whole[..bytes.len()].copy_from_slice(bytes);
     let unused_bits = 64 - 8 * bytes.len();
@@ -135,6 +135,6 @@ fn extend(bytes: &[u8]) -> i64 {
 
 /// How many bytes an integer needs.
 fn width_of(int: i64) -> usize {
-    let fits = |width: &usize| extend(&int.to_le_bytes()[..*width]) == int;
+    let fits = |width: &usize| sign_extend(&int.to_le_bytes()[..*width]) == int;
     WIDTHS.into_iter().find(fits).expect("an integer has eight bytes")
 }

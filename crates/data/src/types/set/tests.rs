@@ -9,14 +9,14 @@ use crate::{
     value::Value,
 };
 
-/// The usual thresholds, with room for so many members.
-fn rules(ints: usize, packed: usize) -> Rules {
-    let mut rules = Rules::default();
+/// The default thresholds, but with these member limits for intsets and packed sets.
+fn rules(ints: usize, packed: usize) -> EncodingRules {
+    let mut rules = EncodingRules::default();
     (rules.set_ints_max, rules.set_entries_max) = (ints, packed);
     rules
 }
 
-fn set_of(rules: &Rules, members: impl IntoIterator<Item: AsRef<[u8]>>) -> Set {
+fn set_of(rules: &EncodingRules, members: impl IntoIterator<Item: AsRef<[u8]>>) -> Set {
     let mut set = Set::default();
     members.into_iter().for_each(|member| assert!(set.add(rules, member.as_ref())));
     set
@@ -30,12 +30,12 @@ fn sorted(set: &Set) -> BTreeSet<Vec<u8>> {
     members(set).into_iter().collect()
 }
 
-fn build(rules: &Rules, parts: &[Vec<u8>], layout: u8) -> Option<Set> {
+fn build(rules: &EncodingRules, parts: &[Vec<u8>], layout: u8) -> Option<Set> {
     let mut builder = Set::builder(rules);
     assert!(parts.iter().all(|part| builder.push(part)));
     builder.finish(layout).map(|value| match value {
         Value::Set(set) => set,
-        other => panic!("no set: {other:?}"),
+        other => panic!("not a set: {other:?}"),
     })
 }
 
@@ -107,7 +107,7 @@ fn a_set_that_loses_most_of_its_members_is_made_anew() {
 }
 
 #[test]
-fn hostile_parts_are_refused() {
+fn invalid_snapshot_fields_are_rejected() {
     let rules = rules(10, 10);
     let parts = |parts: &[&str]| parts.iter().map(|part| part.as_bytes().to_vec()).collect::<Vec<_>>();
     for layout in [LAYOUT_INTS, LAYOUT_PACKED, LAYOUT_HASHED, 3, 255] {
@@ -140,7 +140,7 @@ fn random_members_are_fair_in_every_encoding() {
             let chosen: BTreeSet<Vec<u8>> =
                 set.at(&positions).map(|member| member.bytes(&mut [0; _]).to_vec()).collect();
             assert_eq!(chosen.len(), 4);
-            // What is taken out is what was chosen.
+            // Removing the same positions removes exactly the chosen members.
             let mut rest = set.clone();
             rest.remove_at(&rules, &positions);
             assert!(sorted(&rest).is_disjoint(&chosen) && rest.len() == 16);
@@ -211,7 +211,7 @@ proptest! {
         let expected: BTreeSet<Vec<u8>> = contents[0].iter().filter(in_all).cloned().collect();
         let both = Set::intersection(&rules, &mut refs.clone());
         prop_assert_eq!(sorted(&both), expected.clone());
-        // A result of nothing but integers is kept as such.
+        // A result that contains only integers is an intset.
         if both.len() <= ints && expected.iter().all(|member| parse_i64(member).is_some()) {
             prop_assert_eq!(both.encoding(), "intset");
         }

@@ -1,25 +1,24 @@
-//! A large sorted set: a tree that knows ranks, and one that knows members.
+//! The large encoding of a sorted set: one tree for ranks, and one for lookups by member.
 
-use std::{cmp::Ordering, ops::Range};
+use std::cmp::Ordering;
+use std::ops::Range;
 
-use super::Scored;
-use crate::{
-    rules::Rules,
-    small_bytes::SmallBytes,
-    tree::{Seek, Tree},
-    types::deadlines::Deadlines,
-};
+use super::ScoredMember;
+use crate::encodings::EncodingRules;
+use crate::small_bytes::SmallBytes;
+use crate::tree::{Seek, Tree};
+use crate::types::expirations::Expirations;
 
-/// Both trees have the same members; clones of a member share its bytes.
+/// Both trees contain the same members, and share the allocations of long members.
 #[derive(Clone, Debug)]
 pub(super) struct Large {
     /// By (score, member).
-    by_rank: Tree<Scored>,
+    by_rank: Tree<ScoredMember>,
     /// By (hash, member).
     by_member: Tree<Hashed>,
-    /// Allocated by the members.
+    /// The heap bytes of the members.
     heap_bytes: usize,
-    pub(super) deadlines: Deadlines,
+    pub(super) expirations: Expirations,
 }
 
 #[derive(Clone, Debug)]
@@ -35,61 +34,61 @@ impl Hashed {
     }
 }
 
-/// A member that is looked for.
-struct Sought<'a> {
+/// The search key for `by_member`.
+struct SearchKey<'a> {
     hash: u64,
     member: &'a [u8],
 }
 
-impl<'a> Sought<'a> {
-    fn new(rules: &Rules, member: &'a [u8]) -> Self {
+impl<'a> SearchKey<'a> {
+    fn new(rules: &EncodingRules, member: &'a [u8]) -> Self {
         Self { hash: rules.hash(member), member }
     }
 }
 
-impl Seek<Hashed> for Sought<'_> {
+impl Seek<Hashed> for SearchKey<'_> {
     fn order(&self, entry: &Hashed) -> Ordering {
         entry.compare(self.hash, self.member)
     }
 
-    fn number(entry: &Hashed) -> u64 {
+    fn hint(entry: &Hashed) -> u64 {
         entry.hash
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         self.hash
     }
 }
 
-/// A member with a score, by which it is looked for.
+/// The search key for `by_rank`.
 struct Ranked<'a> {
     score: f64,
     member: &'a [u8],
 }
 
-/// Scores are spread in any way.
-impl Seek<Scored> for Ranked<'_> {
-    fn order(&self, scored: &Scored) -> Ordering {
+/// Scores can have any distribution, so this uses binary search.
+impl Seek<ScoredMember> for Ranked<'_> {
+    fn order(&self, scored: &ScoredMember) -> Ordering {
         scored.order(self.score, self.member)
     }
 
-    fn number(_: &Scored) -> u64 {
+    fn hint(_: &ScoredMember) -> u64 {
         0
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         0
     }
 }
 
 impl Large {
-    /// Of members in order, no two of which are the same.
-    pub(super) fn from_ordered(rules: &Rules, all: Vec<Scored>) -> Self {
-        Self::from_hostile(rules, all).expect("every member is there once")
+    /// Builds the set from distinct members in rank order.
+    pub(super) fn from_ordered(rules: &EncodingRules, all: Vec<ScoredMember>) -> Self {
+        Self::try_from_ordered(rules, all).expect("the members are distinct")
     }
 
-    /// Of members in order; `None` if one is there twice.
-    pub(super) fn from_hostile(rules: &Rules, all: Vec<Scored>) -> Option<Self> {
+    /// Builds the set from members in rank order. `None` if a member repeats.
+    pub(super) fn try_from_ordered(rules: &EncodingRules, all: Vec<ScoredMember>) -> Option<Self> {
         let mut members: Vec<Hashed> = all.iter().map(|scored| Hashed::new(rules, scored)).collect();
         members.sort_unstable_by(|a, b| a.compare(b.hash, b.member.as_bytes()));
         if !members.is_sorted_by(|a, b| a.compare(b.hash, b.member.as_bytes()) == Ordering::Less) {
@@ -97,10 +96,10 @@ impl Large {
         }
         let heap_bytes = all.iter().map(|scored| scored.member.heap_bytes()).sum();
         let (by_rank, by_member) = (Tree::from_ordered(all), Tree::from_ordered(members));
-        Some(Self { by_rank, by_member, heap_bytes, deadlines: Deadlines::default() })
+        Some(Self { by_rank, by_member, heap_bytes, expirations: Expirations::default() })
     }
 
-    pub(super) fn by_rank(&self) -> &Tree<Scored> {
+    pub(super) fn by_rank(&self) -> &Tree<ScoredMember> {
         &self.by_rank
     }
 
@@ -109,25 +108,25 @@ impl Large {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        /// In both trees, whose leaves have next to no room to spare.
-        const MEMBER_BYTES: usize = (size_of::<Scored>() + size_of::<Hashed>()) * 9 / 8;
-        size_of::<Self>() - size_of::<Deadlines>()
-            + self.deadlines.memory_bytes()
+        /// One entry in each tree, plus the small spare capacity of the leaves.
+        const MEMBER_BYTES: usize = (size_of::<ScoredMember>() + size_of::<Hashed>()) * 9 / 8;
+        size_of::<Self>() - size_of::<Expirations>()
+            + self.expirations.memory_bytes()
             + self.len() * MEMBER_BYTES
             + self.heap_bytes
     }
 
-    pub(super) fn score(&self, rules: &Rules, member: &[u8]) -> Option<f64> {
-        self.by_member.find(&Sought::new(rules, member)).map(|entry| entry.score)
+    pub(super) fn score(&self, rules: &EncodingRules, member: &[u8]) -> Option<f64> {
+        self.by_member.find(&SearchKey::new(rules, member)).map(|entry| entry.score)
     }
 
-    pub(super) fn rank(&self, rules: &Rules, member: &[u8]) -> Option<(usize, f64)> {
+    pub(super) fn rank(&self, rules: &EncodingRules, member: &[u8]) -> Option<(usize, f64)> {
         let score = self.score(rules, member)?;
         Some((self.rank_of(score, member), score))
     }
 
     pub(super) fn get(&self, rank: usize) -> Option<(&[u8], f64)> {
-        self.by_rank.get(rank).map(Scored::pair)
+        self.by_rank.get(rank).map(ScoredMember::pair)
     }
 
     pub(super) fn position(&self, is_before: impl Fn(&[u8], f64) -> bool) -> usize {
@@ -140,29 +139,29 @@ impl Large {
         entries.map(|entry| (entry.hash, (entry.member.as_bytes(), entry.score)))
     }
 
-    /// Gives a member the score that `decide` makes of its old one, if it makes one.
+    /// Calls `decide` with the current score of a member, and stores the score that it returns, if any.
     pub(super) fn update(
         &mut self,
-        rules: &Rules,
+        rules: &EncodingRules,
         member: &[u8],
         decide: impl FnOnce(Option<f64>) -> Option<f64>,
     ) {
-        let sought = Sought::new(rules, member);
-        let old_score = self.by_member.find(&sought).map(|entry| entry.score);
+        let search_key = SearchKey::new(rules, member);
+        let old_score = self.by_member.find(&search_key).map(|entry| entry.score);
         let Some(score) = decide(old_score) else { return };
         if let Some(old_score) = old_score {
-            self.by_member.update_at(&sought, |entry| entry.score = score);
+            self.by_member.update_at(&search_key, |entry| entry.score = score);
             self.move_to(old_score, score, member);
             return;
         }
         let bytes = SmallBytes::new(member);
         self.heap_bytes += bytes.heap_bytes();
-        self.by_rank.insert_at(&Ranked { score, member }, Scored { score, member: bytes.clone() });
-        self.by_member.insert_at(&sought, Hashed { hash: sought.hash, score, member: bytes });
+        self.by_rank.insert_at(&Ranked { score, member }, ScoredMember { score, member: bytes.clone() });
+        self.by_member.insert_at(&search_key, Hashed { hash: search_key.hash, score, member: bytes });
     }
 
-    /// Removes a member. False if it is not there.
-    pub(super) fn remove(&mut self, rules: &Rules, member: &[u8]) -> bool {
+    /// Removes a member. Returns false if it does not exist.
+    pub(super) fn remove(&mut self, rules: &EncodingRules, member: &[u8]) -> bool {
         let Some(score) = self.score(rules, member) else { return false };
         self.by_rank.remove_at(&Ranked { score, member });
         self.remove_member(rules, member);
@@ -170,37 +169,37 @@ impl Large {
     }
 
     /// Removes the members at these ranks.
-    pub(super) fn remove_range(&mut self, rules: &Rules, ranks: Range<usize>) {
+    pub(super) fn remove_range(&mut self, rules: &EncodingRules, ranks: Range<usize>) {
         for _ in ranks.clone() {
-            let scored = self.by_rank.remove(ranks.start).expect("a rank that exists");
+            let scored = self.by_rank.remove(ranks.start).expect("the rank is in range");
             self.remove_member(rules, scored.member.as_bytes());
         }
     }
 
-    pub(super) fn pieces(&self) -> usize {
+    pub(super) fn free_effort(&self) -> usize {
         1 + self.by_rank.len() + self.by_member.len()
     }
 
     pub(super) fn release(&mut self, max: usize) -> usize {
         match self.by_member.release(max) {
-            0 => self.by_rank.release(max) + self.deadlines.release(max),
+            0 => self.by_rank.release(max) + self.expirations.release(max),
             released => released,
         }
     }
 
-    fn remove_member(&mut self, rules: &Rules, member: &[u8]) {
-        let removed = self.by_member.remove_at(&Sought::new(rules, member));
+    fn remove_member(&mut self, rules: &EncodingRules, member: &[u8]) {
+        let removed = self.by_member.remove_at(&SearchKey::new(rules, member));
         assert_eq!(removed.member.as_bytes(), member, "both trees have the same members");
         self.heap_bytes -= removed.member.heap_bytes();
-        self.deadlines.remove(member);
+        self.expirations.remove(member);
     }
 
-    /// How many stand before this place.
+    /// The number of members that sort before (`score`, `member`).
     fn rank_of(&self, score: f64, member: &[u8]) -> usize {
         self.by_rank.position(|scored| scored.order(score, member) == Ordering::Less)
     }
 
-    /// Brings a member to the rank of its new score. Mostly that is the one it has.
+    /// Moves a member to the rank of its new score. Usually the rank is unchanged.
     fn move_to(&mut self, old_score: f64, score: f64, member: &[u8]) {
         let rank = self.rank_of(old_score, member);
         let neighbour = |rank: usize| self.by_rank.get(rank).map(|scored| scored.order(score, member));
@@ -213,12 +212,12 @@ impl Large {
         let moved = self.by_rank.remove(rank).expect("both trees have the same members");
         debug_assert_eq!(moved.order(old_score, member), Ordering::Equal);
         let rank = self.rank_of(score, member);
-        self.by_rank.insert(rank, Scored { score, ..moved });
+        self.by_rank.insert(rank, ScoredMember { score, ..moved });
     }
 }
 
 impl Hashed {
-    fn new(rules: &Rules, scored: &Scored) -> Self {
+    fn new(rules: &EncodingRules, scored: &ScoredMember) -> Self {
         let hash = rules.hash(scored.member.as_bytes());
         Self { hash, score: scored.score, member: scored.member.clone() }
     }

@@ -1,27 +1,27 @@
-//! Going through a sorted set.
+//! Iteration over a sorted set.
 
 use std::{iter::Rev, ops::Range, vec};
 
 use super::{
-    Scored,
+    ScoredMember,
     large::Large,
     small::{PackedPairs, Small},
 };
 use crate::tree;
 
-/// Members with their scores: see [`super::SortedSet::range`].
+/// An iterator over members and their scores, returned by [`super::SortedSet::range`].
 pub struct Pairs<'a>(Repr<'a>);
 
 enum Repr<'a> {
     Packed(std::iter::Take<PackedPairs<'a>>),
     PackedReverse(Rev<vec::IntoIter<(&'a [u8], f64)>>),
-    Tree(tree::Range<'a, Scored>),
-    TreeReverse(Rev<tree::Range<'a, Scored>>),
+    Tree(tree::Range<'a, ScoredMember>),
+    TreeReverse(Rev<tree::Range<'a, ScoredMember>>),
 }
 
 impl<'a> Pairs<'a> {
     pub(super) fn of_small(small: &'a Small, ranks: Range<usize>, reverse: bool) -> Self {
-        assert!(ranks.end <= small.len(), "ranks up to {} of {}", ranks.end, small.len());
+        assert!(ranks.end <= small.len(), "range end {} exceeds the length {}", ranks.end, small.len());
         let mut pairs = small.pairs();
         if ranks.start > 0 {
             pairs.nth(ranks.start - 1);
@@ -46,8 +46,8 @@ impl<'a> Iterator for Pairs<'a> {
         match &mut self.0 {
             Repr::Packed(pairs) => pairs.next(),
             Repr::PackedReverse(pairs) => pairs.next(),
-            Repr::Tree(range) => range.next().map(Scored::pair),
-            Repr::TreeReverse(range) => range.next().map(Scored::pair),
+            Repr::Tree(range) => range.next().map(ScoredMember::pair),
+            Repr::TreeReverse(range) => range.next().map(ScoredMember::pair),
         }
     }
 
@@ -63,7 +63,7 @@ impl<'a> Iterator for Pairs<'a> {
 
 impl ExactSizeIterator for Pairs<'_> {}
 
-impl Scored {
+impl ScoredMember {
     pub(super) fn pair(&self) -> (&[u8], f64) {
         (self.member.as_bytes(), self.score)
     }

@@ -1,12 +1,12 @@
-//! A score as bytes.
+//! The compact encoding of scores.
 //!
-//! Most scores are integers of moderate size: those take as many bytes as they need, little-endian with a sign, and 0
-//! takes none. Any other is the eight bytes of the double.
+//! Most scores are moderately sized integers. They are stored as signed little-endian integers in as few bytes as possible, and 0 takes no
+//! bytes. Any other score takes the 8 bytes of the double.
 
-/// Integers up to here either way are kept as such; a double holds each of them.
+/// The largest magnitude that is stored as an integer. A double represents all such integers exactly.
 const INTEGER_MAX: f64 = (1_u64 << 52) as f64;
 
-/// See the module.
+/// An encoded score of 0 to 8 bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScoreBytes {
     bytes: [u8; 8],
@@ -19,20 +19,21 @@ impl ScoreBytes {
     }
 }
 
-/// The bytes of a score.
+/// Encodes a score.
 pub(super) fn encode(score: f64) -> ScoreBytes {
     let is_negative_zero = score == 0.0 && score.is_sign_negative();
     if score.abs() <= INTEGER_MAX && (score as i64) as f64 == score && !is_negative_zero {
         let integer = score as i64;
-        let len =
-            (1..=7).find(|len| sign_extend(integer, *len) == integer).expect("53 bits and a sign fit into 7");
+        let len = (1..=7)
+            .find(|len| sign_extend(integer, *len) == integer)
+            .expect("53 bits and a sign fit into 7 bytes");
         let len = if integer == 0 { 0 } else { len };
         return ScoreBytes { bytes: integer.to_le_bytes(), len };
     }
     ScoreBytes { bytes: score.to_bits().to_le_bytes(), len: 8 }
 }
 
-/// The score that these bytes are, which may be hostile: not NaN, and written in no other way than [`encode`] would.
+/// Decodes untrusted bytes. Rejects NaN and any encoding that [`encode`] would not produce.
 pub(super) fn decode_strictly(bytes: &[u8]) -> Option<f64> {
     if bytes.len() > 8 {
         return None;
@@ -41,7 +42,7 @@ pub(super) fn decode_strictly(bytes: &[u8]) -> Option<f64> {
     (!score.is_nan() && encode(score).as_bytes() == bytes).then_some(score)
 }
 
-/// The score that these bytes, at most eight, are.
+/// Decodes at most 8 bytes.
 pub(super) fn decode(bytes: &[u8]) -> f64 {
     let mut whole = [0; 8];
     whole[..bytes.len()].copy_from_slice(bytes);
@@ -52,7 +53,7 @@ pub(super) fn decode(bytes: &[u8]) -> f64 {
     }
 }
 
-/// What the lowest `len` bytes (1 to 7) of an integer say.
+/// Sign-extends the lowest `len` bytes (1 to 7) of an integer.
 fn sign_extend(integer: i64, len: u8) -> i64 {
     let shift = 64 - 8 * u32::from(len);
     (integer << shift) >> shift

@@ -1,11 +1,11 @@
-//! A small sorted set: member and score in turn, in order, in one allocation.
+//! The small encoding of a sorted set: alternating members and scores in rank order, in one allocation.
 
 use std::{cmp::Ordering, ops::Range};
 
 use smallvec::SmallVec;
 
 use super::{
-    Scored, compare,
+    ScoredMember, compare,
     score::{self, ScoreBytes},
 };
 use crate::packed::{self, Packed};
@@ -14,8 +14,8 @@ use crate::packed::{self, Packed};
 pub(super) struct Small(Packed);
 
 impl Small {
-    /// Of these, which are in order.
-    pub(super) fn of(all: &[Scored]) -> Self {
+    /// Packs members that are in rank order.
+    pub(super) fn of(all: &[ScoredMember]) -> Self {
         let scores: SmallVec<[_; 16]> = all.iter().map(|scored| packed_score(scored.score)).collect();
         let pairs =
             all.iter().zip(&scores).flat_map(|(scored, score)| [scored.member.as_bytes(), score.as_bytes()]);
@@ -53,22 +53,22 @@ impl Small {
         None
     }
 
-    /// Adds a member behind all others; false if it is too long for any that was packed by us.
+    /// Appends a member from untrusted input. Returns false if it is too long to pack.
     pub(super) fn push_checked(&mut self, member: &[u8], score: f64) -> bool {
         self.0.push_checked(member) && self.0.push_checked(packed_score(score).as_bytes())
     }
 
-    /// Whether no member is there twice.
-    pub(super) fn all_differ(&self) -> bool {
-        self.0.all_differ(2)
+    /// Whether all members are distinct.
+    pub(super) fn all_distinct(&self) -> bool {
+        self.0.all_distinct(2)
     }
 
-    /// Gives a member a score; `found` is where [`Self::find`] has found it.
+    /// Inserts a member or updates its score. `found` is the result of [`Self::find`].
     pub(super) fn insert(&mut self, found: Option<(usize, f64)>, member: &[u8], score: f64) {
         let is_before = |pair: &(&[u8], f64)| compare((pair.1, pair.0), (score, member)) == Ordering::Less;
         let mut rank = self.pairs().take_while(is_before).count();
         if let Some((old_rank, old_score)) = found {
-            // It may stand in front of its new place itself.
+            // Do not count the member itself if it currently precedes its new position.
             rank -= usize::from(compare((old_score, member), (score, member)) == Ordering::Less);
             if rank == old_rank {
                 self.0.replace(2 * rank + 1, packed_score(score).as_bytes());
@@ -89,12 +89,12 @@ impl Small {
     }
 }
 
-/// Redis keeps integers here, which have no -0.
+/// Encodes a score with -0 turned into 0. Redis stores it as a listpack integer, which has no -0.
 fn packed_score(score: f64) -> ScoreBytes {
     score::encode(score + 0.0)
 }
 
-/// See [`Small::pairs`].
+/// The iterator of [`Small::pairs`].
 #[derive(Clone)]
 pub(crate) struct PackedPairs<'a>(packed::Iter<'a>);
 

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::value::Value;
 
-/// Rules under which a small sorted set has at most so many members, of at most 30 bytes.
-fn rules(entries: usize) -> Rules {
-    let mut rules = Rules::default();
+/// Rules under which a small sorted set has at most `entries` members of at most 30 bytes.
+fn rules(entries: usize) -> EncodingRules {
+    let mut rules = EncodingRules::default();
     (rules.zset_entries_max, rules.zset_value_max) = (entries, 30);
     rules
 }
@@ -51,7 +51,7 @@ fn parts(set: &SortedSet) -> Vec<Vec<u8>> {
     set.fields_from(0).map(Cow::into_owned).collect()
 }
 
-fn build(rules: &Rules, parts: &[Vec<u8>], layout: u8) -> Option<SortedSet> {
+fn build(rules: &EncodingRules, parts: &[Vec<u8>], layout: u8) -> Option<SortedSet> {
     let mut builder = SortedSet::builder(rules);
     if !parts.iter().all(|part| builder.push(part)) {
         return None;
@@ -62,7 +62,7 @@ fn build(rules: &Rules, parts: &[Vec<u8>], layout: u8) -> Option<SortedSet> {
     }
 }
 
-fn insert(set: &mut SortedSet, rules: &Rules, member: &[u8], score: f64) {
+fn insert(set: &mut SortedSet, rules: &EncodingRules, member: &[u8], score: f64) {
     set.update(rules, member, |_| None);
     let before = set.score(rules, member);
     set.update(rules, member, |old| {
@@ -71,7 +71,7 @@ fn insert(set: &mut SortedSet, rules: &Rules, member: &[u8], score: f64) {
     });
 }
 
-fn assert_is(set: &SortedSet, rules: &Rules, model: &BTreeMap<Vec<u8>, f64>) {
+fn assert_is(set: &SortedSet, rules: &EncodingRules, model: &BTreeMap<Vec<u8>, f64>) {
     let all = sorted(model);
     assert_eq!(set.len(), all.len());
     assert!(set.iter().eq(all.iter().copied()));
@@ -142,7 +142,7 @@ proptest! {
             prop_assert_eq!(self::parts(&again), parts);
         }
 
-        let scored = |(member, score): (&Vec<u8>, &f64)| Scored { score: *score, member: SmallBytes::new(member) };
+        let scored = |(member, score): (&Vec<u8>, &f64)| ScoredMember { score: *score, member: SmallBytes::new(member) };
         let collected = SortedSet::of(&rules, model.iter().map(scored).collect());
         assert_is(&collected, &rules, &model);
         prop_assert_eq!(collected.is_packed(), model.len() <= entries && model.keys().all(|m| m.len() <= 30));
@@ -173,14 +173,14 @@ fn hints_decide_how_it_begins() {
     assert!(!packed(4, 1));
     assert!(!packed(1, 31));
     let mut set = SortedSet::default();
-    set.expect(&rules, 3);
+    set.prepare_for(&rules, 3);
     assert!(set.is_packed());
-    set.expect(&rules, 4);
+    set.prepare_for(&rules, 4);
     assert!(!set.is_packed());
 }
 
 #[test]
-fn hostile_parts_are_refused() {
+fn invalid_snapshot_fields_are_rejected() {
     let rules = rules(10);
     let one = |score: f64| score::encode(score).as_bytes().to_vec();
     let part = |bytes: &[u8]| bytes.to_vec();

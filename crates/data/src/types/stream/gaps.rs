@@ -1,7 +1,7 @@
-//! Gaps: what the subscriber of a group has missed, and must be told of.
+//! Gaps: entries that the subscriber of a consumer group has missed. Every gap must be reported to the subscriber.
 //!
-//! Trimming removes entries from the front, so one id in the stream records it for all groups. Any other gap can lie between
-//! entries that still exist. Each group that has yet to pass such a gap records it, and the subscriber reads up to it first.
+//! Trimming removes entries from the front, so one ID in the stream records it for all groups. Any other gap can lie between entries that
+//! still exist. Each group that has yet to pass such a gap records it, and the subscriber reads up to it first.
 
 use super::{Group, Stream, StreamId};
 
@@ -23,7 +23,7 @@ impl Group {
         self.gaps.after.filter(|(_, last)| *last >= self.last_id())
     }
 
-    /// Its record with one more gap, which follows `id`.
+    /// The group's record with an additional gap after `id`.
     fn with_gap(&self, id: StreamId) -> Gaps {
         let (first, last) = self.gaps_ahead().unwrap_or((id, id));
         Gaps { after: Some((first.min(id), last.max(id))), ..self.gaps }

@@ -1,4 +1,4 @@
-//! A group of consumers, who share the entries of a stream, and what they have not yet acknowledged.
+//! Consumer groups and their pending entries lists (PEL).
 
 use std::sync::Arc;
 
@@ -8,50 +8,50 @@ use crate::tree::{Range, Tree};
 /// The name of a group or a consumer.
 pub type Name = Arc<[u8]>;
 
-/// See the module.
+/// A consumer group: its position in the stream, its consumers, and its pending entries.
 #[derive(Clone, Debug)]
 pub struct Group {
     name: Name,
-    /// Up to where entries are delivered.
+    /// The last delivered ID.
     last_id: StreamId,
-    /// How many of all entries ever added that are, if known.
+    /// The logical read counter (`entries-read`), if known.
     entries_read: Option<i64>,
-    /// By id: what is delivered and not acknowledged.
+    /// The entries that are delivered but not acknowledged, sorted by ID.
     pending: Tree<Pending>,
-    /// The same by when it was delivered, once somebody has asked for it so.
-    ages: Option<Tree<(u64, StreamId)>>,
-    /// By name.
+    /// The pending entries by delivery time. This index is built on first use.
+    by_delivery_time: Option<Tree<(u64, StreamId)>>,
+    /// Sorted by name.
     consumers: Tree<Arc<Consumer>>,
-    /// What its subscriber has missed.
+    /// The entries that the group's subscriber has missed.
     pub gaps: Gaps,
 }
 
-/// One who reads.
+/// A consumer in a group.
 #[derive(Clone, Debug)]
 pub struct Consumer {
     name: Name,
-    /// When it last tried to get entries.
+    /// The time of its last attempt to read or claim entries.
     pub seen_ms: u64,
-    /// When it last got some.
+    /// The time of its last successful read or claim.
     pub active_ms: Option<u64>,
-    /// The ids of what it has not acknowledged, ascending.
+    /// The IDs of its pending entries, ascending.
     pending: Tree<StreamId>,
 }
 
-/// An entry that is delivered and not acknowledged.
+/// An entry that is delivered but not acknowledged.
 #[derive(Clone, Debug)]
 pub struct Pending {
-    /// Which.
+    /// The ID of the entry.
     pub id: StreamId,
-    /// The consumer it is delivered to; `None`: it was given back.
+    /// The consumer that owns the entry, or `None` if `XNACK` has released it.
     pub owner: Option<Name>,
-    /// When it was delivered last; 0: it was given back.
+    /// The time of the last delivery, or 0 if the entry was released.
     pub delivered_ms: u64,
-    /// How often.
+    /// The delivery count.
     pub deliveries: u64,
 }
 
-/// The place of what `order` calls equal, or where it belongs.
+/// Binary search: the position of the element for which `order` returns `Equal`, or its insertion point.
 pub(super) fn search<E: Clone>(
     tree: &Tree<E>,
     order: impl Fn(&E) -> std::cmp::Ordering,
@@ -60,7 +60,7 @@ pub(super) fn search<E: Clone>(
     if tree.get(at).is_some_and(|element| order(element).is_eq()) { Ok(at) } else { Err(at) }
 }
 
-/// Puts an id into its place. What is delivered mostly belongs to the end.
+/// Inserts an ID in order. Checks the end first, where new deliveries usually belong.
 fn add_id(ids: &mut Tree<StreamId>, id: StreamId) {
     let is_last = ids.len().checked_sub(1).and_then(|last| ids.get(last)).is_none_or(|last| *last < id);
     let place = if is_last { Err(ids.len()) } else { search(ids, |other| other.cmp(&id)) };
@@ -70,21 +70,21 @@ fn add_id(ids: &mut Tree<StreamId>, id: StreamId) {
 }
 
 impl Group {
-    /// A group without consumers.
+    /// Creates a group without consumers.
     pub fn new(name: &[u8], last_id: StreamId, entries_read: Option<i64>) -> Self {
         Self {
             name: name.into(),
             last_id,
             entries_read,
             pending: Tree::new(),
-            ages: None,
+            by_delivery_time: None,
             consumers: Tree::new(),
             gaps: Gaps::default(),
         }
     }
 
-    /// A group of its parts: consumers ascending by name, and what is pending ascending by id, each with the place of
-    /// its consumer if it has one. `None` if they are not so.
+    /// Builds a group from consumers sorted by name and pending entries sorted by ID. Each owned entry comes with the index of its
+    /// consumer. `None` if the order or an index is wrong.
     pub fn from_parts(
         name: &[u8],
         last_id: StreamId,
@@ -109,7 +109,7 @@ impl Group {
             last_id,
             entries_read,
             pending: Tree::from_ordered(pending.into_iter().map(|(pending, _)| pending)),
-            ages: None,
+            by_delivery_time: None,
             consumers: Tree::from_ordered(consumers),
             gaps: Gaps::default(),
         })
@@ -121,47 +121,47 @@ impl Group {
         &self.name
     }
 
-    /// Up to where entries are delivered.
+    /// The last delivered ID.
     #[must_use]
     pub fn last_id(&self) -> StreamId {
         self.last_id
     }
 
-    /// How many of all entries ever added are delivered, if known.
+    /// The logical read counter (`entries-read`), if known.
     #[must_use]
     pub fn entries_read(&self) -> Option<i64> {
         self.entries_read
     }
 
-    /// What follows is delivered from behind `last_id` on.
+    /// Moves the group, so that delivery continues after `last_id`.
     pub fn set_last_id(&mut self, last_id: StreamId, entries_read: Option<i64>) {
         self.last_id = last_id;
         self.entries_read = entries_read;
     }
 
-    /// Number of entries that are not acknowledged.
+    /// The number of pending entries.
     #[must_use]
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    /// What is not acknowledged, from an id on.
+    /// The pending entries with an ID of at least `start`.
     pub fn pending_from(&self, start: StreamId) -> Range<'_, Pending> {
         let begin = self.pending.position(|pending| pending.id < start);
         self.pending.range(begin..self.pending.len())
     }
 
-    /// What is not acknowledged, from a place on.
+    /// The pending entries starting at an index.
     pub(super) fn pending_at(&self, place: usize) -> Range<'_, Pending> {
         self.pending.range(place.min(self.pending.len())..self.pending.len())
     }
 
-    /// The last of it.
+    /// The pending entry with the highest ID.
     pub fn last_pending(&self) -> Option<&Pending> {
         self.pending.get(self.pending.len().checked_sub(1)?)
     }
 
-    /// That of this id.
+    /// The pending entry with this ID.
     pub fn pending(&self, id: StreamId) -> Option<&Pending> {
         self.pending.get(self.find_pending(id).ok()?)
     }
@@ -170,7 +170,7 @@ impl Group {
         search(&self.pending, |pending| pending.id.cmp(&id))
     }
 
-    /// Its consumers, by name.
+    /// The consumers, sorted by name.
     pub fn consumers(&self) -> impl ExactSizeIterator<Item = &Consumer> {
         self.consumers.iter().map(|consumer| &**consumer)
     }
@@ -186,12 +186,12 @@ impl Group {
         self.consumers.get(place).map(|consumer| &**consumer)
     }
 
-    /// The place of a consumer among all.
+    /// The index of a consumer, or its insertion point.
     pub(super) fn find_consumer(&self, name: &[u8]) -> Result<usize, usize> {
         search(&self.consumers, |consumer| (*consumer.name).cmp(name))
     }
 
-    /// Adds a consumer. False if there is one of this name.
+    /// Adds a consumer. Returns false if the name is in use.
     pub fn create_consumer(&mut self, name: &[u8], now_ms: u64) -> bool {
         match self.find_consumer(name) {
             Ok(_) => false,
@@ -202,8 +202,8 @@ impl Group {
         }
     }
 
-    /// Notes that a consumer wants entries; it is made if there is none of this name. Whether it was made.
-    pub fn see_consumer(&mut self, name: &[u8], now_ms: u64) -> bool {
+    /// Updates the seen time of a consumer, creating it if necessary. Returns whether it was created.
+    pub fn touch_consumer(&mut self, name: &[u8], now_ms: u64) -> bool {
         let is_new = self.create_consumer(name, now_ms);
         if !is_new {
             self.modify_consumer(name, |consumer| consumer.seen_ms = now_ms);
@@ -216,7 +216,7 @@ impl Group {
         self.consumers.update(place, |consumer| change(Arc::make_mut(consumer)))
     }
 
-    /// Removes a consumer, and tells how many entries it has not acknowledged: nobody has them then.
+    /// Removes a consumer together with its pending entries, and returns their number.
     pub fn delete_consumer(&mut self, name: &[u8]) -> Option<usize> {
         let place = self.find_consumer(name).ok()?;
         let consumer = self.consumers.remove(place)?;
@@ -229,7 +229,7 @@ impl Group {
         Some(consumer.pending.len())
     }
 
-    /// Notes that these entries, ascending, are delivered to a consumer that exists, whoever had them.
+    /// Records the delivery of these ascending IDs to an existing consumer, replacing any previous owner.
     pub fn deliver(&mut self, consumer: &[u8], ids: &[StreamId], now_ms: u64) {
         let Some(owner) = self.consumer(consumer).map(|consumer| consumer.name.clone()) else { return };
         if ids.is_empty() {
@@ -256,7 +256,7 @@ impl Group {
         });
     }
 
-    /// Notes that entries that a consumer has already are delivered to it once more.
+    /// Records the redelivery of pending entries to their current owner.
     pub fn deliver_again(&mut self, ids: &[StreamId], now_ms: u64, deliveries_max: u64) {
         for &id in ids {
             self.modify_pending(id, |pending| {
@@ -273,7 +273,7 @@ impl Group {
     }
 
     fn change_at<R>(&mut self, place: usize, change: impl FnOnce(&mut Pending) -> R) -> Option<R> {
-        if self.ages.is_none() {
+        if self.by_delivery_time.is_none() {
             return self.pending.update(place, change);
         }
         let before = self.pending.get(place)?.clone();
@@ -285,14 +285,14 @@ impl Group {
     }
 
     fn add_age(&mut self, pending: &Pending) {
-        if let Some(ages) = &mut self.ages {
+        if let Some(ages) = &mut self.by_delivery_time {
             let age = (pending.delivered_ms, pending.id);
             ages.insert(ages.position(|other| *other < age), age);
         }
     }
 
     fn drop_age(&mut self, pending: &Pending) {
-        if let Some(ages) = &mut self.ages {
+        if let Some(ages) = &mut self.by_delivery_time {
             let age = (pending.delivered_ms, pending.id);
             let place = ages.position(|other| *other < age);
             assert_eq!(ages.get(place), Some(&age), "both trees have the same entries");
@@ -300,19 +300,19 @@ impl Group {
         }
     }
 
-    /// From now on, what is pending can be found by when it was delivered.
-    pub fn order_by_age(&mut self) {
-        if self.ages.is_none() {
+    /// Builds the index of pending entries by delivery time, which is maintained from then on.
+    pub fn index_by_delivery_time(&mut self) {
+        if self.by_delivery_time.is_none() {
             let mut ages: Vec<_> =
                 self.pending.iter().map(|pending| (pending.delivered_ms, pending.id)).collect();
             ages.sort_unstable();
-            self.ages = Some(Tree::from_ordered(ages));
+            self.by_delivery_time = Some(Tree::from_ordered(ages));
         }
     }
 
-    /// What is pending, the longest first, with when it was delivered.
+    /// The delivery times and IDs of the pending entries, oldest first.
     pub fn oldest(&self) -> Box<dyn Iterator<Item = (u64, StreamId)> + '_> {
-        if let Some(ages) = &self.ages {
+        if let Some(ages) = &self.by_delivery_time {
             return Box::new(ages.iter().copied());
         }
         let mut ages: Vec<_> =
@@ -321,19 +321,19 @@ impl Group {
         Box::new(ages.into_iter())
     }
 
-    /// When the next one will have been delivered so long ago that has not been yet.
+    /// The next time after `now_ms` at which a pending entry has been idle for `idle_ms`.
     #[must_use]
     pub fn next_idle(&self, idle_ms: u64, now_ms: u64) -> Option<u64> {
         let ends = |delivered_ms: u64| delivered_ms.saturating_add(idle_ms);
-        match &self.ages {
+        match &self.by_delivery_time {
             Some(ages) => ages.get(ages.position(|(ms, _)| ends(*ms) <= now_ms)).map(|(ms, _)| ends(*ms)),
             None => self.oldest().map(|(ms, _)| ends(ms)).find(|ms| *ms > now_ms),
         }
     }
 
-    /// Takes an entry from whoever has it; with `known` it is pending afterwards also if nobody had it. Anybody may claim it at
-    /// once. False if it is not pending.
-    pub fn give_back(&mut self, id: StreamId, known: bool, deliveries: impl Fn(u64) -> u64) -> bool {
+    /// Releases an entry from its consumer (`XNACK`), so that any consumer can claim it at once. If the entry is not pending, `known` makes
+    /// it pending, and without `known` this returns false.
+    pub fn nack(&mut self, id: StreamId, known: bool, deliveries: impl Fn(u64) -> u64) -> bool {
         let place = match self.find_pending(id) {
             Ok(place) => place,
             Err(_) if !known => return false,
@@ -355,7 +355,7 @@ impl Group {
         true
     }
 
-    /// Gives an entry to a consumer that exists. If nobody has it yet, it counts as delivered once before.
+    /// Transfers an entry to an existing consumer. An entry that was not pending starts with a delivery count of 1.
     pub fn claim(&mut self, consumer: &[u8], id: StreamId, change: impl FnOnce(&mut Pending)) {
         let Some(owner) = self.consumer(consumer).map(|consumer| consumer.name.clone()) else { return };
         let old_owner = match self.find_pending(id) {
@@ -381,15 +381,15 @@ impl Group {
         self.modify_consumer(&owner, |consumer| add_id(&mut consumer.pending, id));
     }
 
-    /// Notes that a consumer got entries by claiming them.
+    /// Updates the active time of a consumer after a successful claim.
     pub fn mark_active(&mut self, consumer: &[u8], now_ms: u64) {
         self.modify_consumer(consumer, |consumer| consumer.active_ms = Some(now_ms));
     }
 
-    /// Takes an entry from the pending ones. False if it is none.
+    /// Removes an entry from the pending entries list. Returns false if it is not pending.
     pub fn acknowledge(&mut self, id: StreamId) -> bool {
         let Ok(place) = self.find_pending(id) else { return false };
-        let pending = self.pending.remove(place).expect("found just now");
+        let pending = self.pending.remove(place).expect("the entry was just found");
         self.drop_age(&pending);
         if let Some(owner) = &pending.owner {
             self.modify_consumer(owner, |consumer| consumer.forget(id));
@@ -397,9 +397,9 @@ impl Group {
         true
     }
 
-    /// Bytes allocated, about.
+    /// Approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        /// Allocations, and the nodes of the trees.
+        /// Allocator overhead and tree nodes.
         const OVERHEAD_BYTES: usize = 200;
         const CONSUMER_BYTES: usize = size_of::<Consumer>() + 150;
         let pending_bytes = self.pending.len() * (size_of::<Pending>() + size_of::<StreamId>());
@@ -412,9 +412,9 @@ impl Group {
             + self.consumers.len() * CONSUMER_BYTES
     }
 
-    /// Drops about `max` pending entries; tells how many. Only for a group that is going away.
+    /// Frees about `max` pending entries or consumers of a group that is being dropped, and returns their number.
     pub(super) fn release(&mut self, max: usize) -> usize {
-        self.ages = None;
+        self.by_delivery_time = None;
         match self.pending.release(max) {
             0 => self.consumers.release(max),
             gone => gone,
@@ -423,7 +423,7 @@ impl Group {
 }
 
 impl Consumer {
-    /// A consumer that has nothing yet.
+    /// Creates a consumer without pending entries.
     pub fn new(name: &[u8], seen_ms: u64) -> Self {
         Self { name: name.into(), seen_ms, active_ms: None, pending: Tree::new() }
     }
@@ -434,18 +434,18 @@ impl Consumer {
         &self.name
     }
 
-    /// The name, to be shared.
+    /// A shared reference to the name.
     pub fn shared_name(&self) -> Name {
         self.name.clone()
     }
 
-    /// Number of entries that it has not acknowledged.
+    /// The number of its pending entries.
     #[must_use]
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    /// Their ids, from one on.
+    /// The IDs of its pending entries, starting at `start`.
     pub fn pending_from(&self, start: StreamId) -> Range<'_, StreamId> {
         let begin = self.pending.position(|id| *id < start);
         self.pending.range(begin..self.pending.len())

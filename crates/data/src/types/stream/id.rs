@@ -1,32 +1,32 @@
-//! When an entry was added: what orders a stream.
+//! Stream entry IDs.
 
 use std::fmt;
 
-/// Longest text of an id, in bytes.
+/// The maximum text length of an ID, in bytes.
 const TEXT_LEN_MAX: usize = 127;
 
-/// Milliseconds, and a number among the entries of the same millisecond.
+/// An entry ID, `ms-seq`: a timestamp and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
-    /// Milliseconds since 1970, or whatever the client takes for that.
+    /// Unix time in milliseconds, unless the client has chosen the ID.
     pub ms: u64,
-    /// Counts the entries of this millisecond.
+    /// The sequence number within the millisecond.
     pub seq: u64,
 }
 
 impl StreamId {
-    /// Below all entries: no entry has it.
+    /// `0-0`, which is lower than the ID of any entry.
     pub const MIN: Self = Self { ms: 0, seq: 0 };
-    /// The last one possible.
+    /// The highest possible ID.
     pub const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
-    /// An id of its two parts.
+    /// Creates an ID.
     #[must_use]
     pub const fn new(ms: u64, seq: u64) -> Self {
         Self { ms, seq }
     }
 
-    /// The next one.
+    /// The next higher ID, if there is one.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         match self.seq.checked_add(1) {
@@ -35,7 +35,7 @@ impl StreamId {
         }
     }
 
-    /// The one before.
+    /// The next lower ID, if there is one.
     #[must_use]
     pub fn previous(self) -> Option<Self> {
         match self.seq.checked_sub(1) {
@@ -44,13 +44,13 @@ impl StreamId {
         }
     }
 
-    /// The id of an entry that is added at `now_ms` behind this one; `None` behind the last one possible.
+    /// The ID to generate after this one at `now_ms`. `None` if the IDs are exhausted.
     #[must_use]
     pub fn following(self, now_ms: u64) -> Option<Self> {
         if now_ms > self.ms { Some(Self::new(now_ms, 0)) } else { self.next() }
     }
 
-    /// Reads `ms` or `ms-seq`; without a number the entry is `missing_seq`.
+    /// Parses `ms` or `ms-seq`. The sequence number defaults to `missing_seq`.
     #[must_use]
     pub fn parse(text: &[u8], missing_seq: u64) -> Option<Self> {
         match parse_parts(text)? {
@@ -59,16 +59,16 @@ impl StreamId {
         }
     }
 
-    /// Reads what `XADD` takes beside `*`: an id, or `ms-*` for one of which only the milliseconds are given.
+    /// Parses an `XADD` ID other than `*`: an explicit ID, or `ms-*` for a generated sequence number.
     #[must_use]
-    pub fn parse_wanted(text: &[u8]) -> Option<WantedId> {
+    pub fn parse_requested(text: &[u8]) -> Option<RequestedId> {
         match parse_parts(text)? {
-            (ms, Some(b"*")) => Some(WantedId::InMs(ms)),
-            _ => Self::parse(text, 0).map(WantedId::Exactly),
+            (ms, Some(b"*")) => Some(RequestedId::InMs(ms)),
+            _ => Self::parse(text, 0).map(RequestedId::Exactly),
         }
     }
 
-    /// `ms` before `seq`, high bytes first, as a stream's tree of nodes has it.
+    /// `ms` and `seq` in big-endian order, as in the keys of Redis's radix tree.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         (u128::from(self.ms) << 64 | u128::from(self.seq)).to_be_bytes()
@@ -98,23 +98,23 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The id that an entry is to get.
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WantedId {
-    /// The next one, by the time.
+pub enum RequestedId {
+    /// `*`: generated from the current time.
     Next,
-    /// The next one in this millisecond.
+    /// `ms-*`: the next sequence number in this millisecond.
     InMs(u64),
-    /// This one.
+    /// An explicit ID.
     Exactly(StreamId),
 }
 
-/// The milliseconds, and the text behind the first dash.
+/// Splits an ID into the milliseconds and the text after the first dash.
 fn parse_parts(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     if text.len() > TEXT_LEN_MAX {
         return None;
     }
-    // What reads it in Redis ends at a NUL.
+    // Redis parses a C string, which ends at a NUL.
     let text = text.split(|&byte| byte == 0).next()?;
     Some(match text.iter().position(|&byte| byte == b'-') {
         None => (parse_u64(text)?, None),
@@ -122,8 +122,8 @@ fn parse_parts(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     })
 }
 
-/// Reads a number as C's `strtoull` does, which Redis uses here: blanks and a `+` may stand in front of it, and zeros.
-/// A number below zero wraps, unless it is written in its canonical form.
+/// Parses a number like C's `strtoull`, which Redis uses here: leading whitespace, `+` and zeros are allowed. A negative number is rejected
+/// in canonical form, and wraps around in any other form.
 fn parse_u64(text: &[u8]) -> Option<u64> {
     if crate::number::parse_i64(text).is_some_and(|number| number < 0) {
         return None;
@@ -166,9 +166,9 @@ mod tests {
         }
         assert_eq!(parse(&"0".repeat(127)), Some(StreamId::new(0, 7)));
         assert_eq!(parse(&"0".repeat(128)), None);
-        assert_eq!(StreamId::parse_wanted(b"9-*"), Some(WantedId::InMs(9)));
-        assert_eq!(StreamId::parse_wanted(b"9"), Some(WantedId::Exactly(StreamId::new(9, 0))));
-        assert_eq!(StreamId::parse_wanted(b"9-**"), None);
+        assert_eq!(StreamId::parse_requested(b"9-*"), Some(RequestedId::InMs(9)));
+        assert_eq!(StreamId::parse_requested(b"9"), Some(RequestedId::Exactly(StreamId::new(9, 0))));
+        assert_eq!(StreamId::parse_requested(b"9-**"), None);
     }
 
     #[test]

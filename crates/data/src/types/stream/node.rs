@@ -1,9 +1,12 @@
-//! A run of neighbouring entries in one allocation.
+//! A stream node: consecutive entries in one listpack, with the same layout as in Redis.
 //!
-//! It is a listpack laid out as Redis does: first how many entries are there and how many are deleted, then the names of
-//! the fields of its first entry, and a zero. Then entry by entry: flags, the difference of its id to that of the first,
-//! the fields (their number and names only if they are not those of the first entry), the values, and the number of all
-//! these elements, to walk backwards.
+//! The node starts with the counts of live and deleted entries, the number and the names of the first entry's fields, and a zero. Each
+//! entry then has:
+//!
+//! - flags, and its ID as a delta from the first ID;
+//! - the number and the names of its fields, only if they differ from those of the first entry;
+//! - its values;
+//! - its number of listpack elements, for backward iteration.
 
 use std::sync::Arc;
 
@@ -13,13 +16,13 @@ use crate::listpack::{self, Appender, Element, Text};
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 
-/// Flags and the two halves of the id.
+/// The flags and the two parts of the ID.
 const HEAD_ELEMENTS: i64 = 3;
 
-/// Most bytes of entries that a node may have, whatever is configured.
+/// The hard limit on the size of a node, regardless of the configuration.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
-/// See the module.
+/// A listpack of consecutive entries, shared between clones.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The id of the first entry, which may be deleted.
@@ -27,38 +30,38 @@ pub struct Node {
     pack: Arc<Vec<u8>>,
 }
 
-/// What all entries of a node have in common.
+/// The parsed header of a node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Head<'a> {
     first: StreamId,
     pack: &'a [u8],
-    /// Where the names of the first entry's fields begin, and how many they are.
+    /// The offset and the number of the first entry's field names.
     fields_at: usize,
     fields: usize,
-    /// Where the first entry begins.
+    /// The offset of the first entry.
     pub(super) begin: usize,
 }
 
 /// An entry of a stream.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
-    /// When it was added.
+    /// The entry ID.
     pub id: StreamId,
     pack: &'a [u8],
-    /// Where it begins.
+    /// The offset of the entry in the listpack.
     at: usize,
     is_deleted: bool,
     /// Number of pairs.
     fields: usize,
-    /// Where the names begin, if they are not in turn with the values.
+    /// The offset of the node's shared field names, or `None` if the entry's names alternate with its values.
     names_at: Option<usize>,
     values_at: usize,
 }
 
 impl Node {
-    /// A node of one entry, whose fields and values stand in turn.
+    /// Creates a node with one entry, given as alternating fields and values.
     pub(super) fn new(id: StreamId, pairs: &[&[u8]]) -> Self {
-        /// Most texts have a head of one byte and a length behind of one; the numbers take some more.
+        /// Space for the integer elements. Most strings need 2 more bytes each, for the header and the backlen.
         const NUMBERS_BYTES: usize = 32;
         let bytes: usize = pairs.iter().map(|text| text.len() + 2).sum();
         let mut pack = listpack::new(bytes + NUMBERS_BYTES);
@@ -78,11 +81,11 @@ impl Node {
         Self { first: id, pack: Arc::new(pack) }
     }
 
-    /// A node of these bytes, if they are one whose first entry has this id.
+    /// Validates `pack` as a node whose IDs are relative to `first`.
     pub fn from_listpack(first: StreamId, pack: Vec<u8>) -> Option<Self> {
         listpack::validate(&pack)?;
         let node = Self { first, pack: Arc::new(pack) };
-        node.is_sound().then_some(node)
+        node.is_valid().then_some(node)
     }
 
     /// The id of its first entry.
@@ -90,14 +93,14 @@ impl Node {
         self.first
     }
 
-    /// Its bytes.
+    /// The raw listpack.
     pub fn listpack(&self) -> &[u8] {
         &self.pack
     }
 
-    /// Bytes allocated.
+    /// Memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        /// The counts of the `Arc`, the vector, and two allocations.
+        /// The reference counts of the `Arc`, the vector, and allocator overhead for two allocations.
         const OVERHEAD_BYTES: usize = 16 + 24 + 16;
         self.pack.capacity() + OVERHEAD_BYTES
     }
@@ -116,16 +119,16 @@ impl Node {
     }
 
     fn number_at(&self, at: usize) -> i64 {
-        listpack::get(&self.pack, at).int().expect("a sound node has a number here")
+        listpack::get(&self.pack, at).int().expect("a valid node has an integer here")
     }
 
-    /// Whether an entry of so many bytes belongs into it. Deleted ones count.
+    /// Whether an entry of `bytes` bytes fits within the limits. Deleted entries count towards them.
     pub(super) fn has_room(&self, bytes: usize, bytes_max: usize, entries_max: usize) -> bool {
         let bytes_max = if bytes_max == 0 { BYTES_MAX } else { bytes_max.min(BYTES_MAX) };
         self.pack.len() + bytes < bytes_max && (entries_max == 0 || self.len() + self.deleted() < entries_max)
     }
 
-    /// Adds an entry behind the last one.
+    /// Appends an entry.
     pub(super) fn append(&mut self, id: StreamId, pairs: &[&[u8]]) {
         let len = self.len();
         let head = self.head();
@@ -148,8 +151,8 @@ impl Node {
         appender.finish();
     }
 
-    /// Gives spare memory back: nothing will be added. A copy does so with any allocator; shrinking leaves an allocation
-    /// where it is as long as half of it is used.
+    /// Frees the spare capacity of a full node. It copies instead of shrinking, because an allocator may keep a shrunk allocation in place
+    /// while half of it is in use.
     pub(super) fn seal(&mut self) {
         if let Some(pack) = Arc::get_mut(&mut self.pack)
             && pack.capacity() > pack.len()
@@ -158,20 +161,20 @@ impl Node {
         }
     }
 
-    /// Marks the entries at these places, which ascend, as deleted.
+    /// Marks the entries at these ascending offsets as deleted.
     pub(super) fn delete(&mut self, places: &[usize]) {
         let (len, deleted, deleted_at) = (self.len(), self.deleted(), self.deleted_at());
         let pack = Arc::make_mut(&mut self.pack);
-        // From behind: flags that a client has written with more bytes than they need become shorter.
+        // Work from the back: flags that a RESTORE payload encoded with extra bytes shrink, which moves the later entries.
         for &at in places.iter().rev() {
-            let flags = listpack::get(pack, at).int().expect("a sound node has flags here");
+            let flags = listpack::get(pack, at).int().expect("a valid node has flags here");
             listpack::replace_int(pack, at, flags | DELETED);
         }
         listpack::replace_int(pack, deleted_at, (deleted + places.len()) as i64);
         listpack::replace_int(pack, listpack::HEADER_LEN, (len - places.len()) as i64);
     }
 
-    /// What is needed to read its entries.
+    /// Parses the header, which is needed to read entries.
     pub(super) fn head(&self) -> Head<'_> {
         let pack = &self.pack[..];
         let fields_count_at = listpack::next(pack, self.deleted_at());
@@ -181,7 +184,7 @@ impl Node {
         Head { first: self.first, pack, fields_at, fields, begin: listpack::next(pack, zero_at) }
     }
 
-    /// All entries, deleted ones too.
+    /// All entries, including deleted ones.
     pub(super) fn all_entries(&self) -> impl Iterator<Item = Entry<'_>> {
         let head = self.head();
         let mut at = head.begin;
@@ -198,14 +201,14 @@ impl Node {
         entry.map_or(self.first, |entry| entry.id)
     }
 
-    /// Whether the elements of the listpack make a node: see [`Self::from_listpack`].
-    fn is_sound(&self) -> bool {
-        let mut check = Check { pack: &self.pack, at: listpack::HEADER_LEN };
+    /// Whether the elements of the listpack form a valid node.
+    fn is_valid(&self) -> bool {
+        let mut check = Validator { pack: &self.pack, at: listpack::HEADER_LEN };
         check.node(self.first).is_some()
     }
 }
 
-/// Where the element `count` places behind that at `at` begins.
+/// Returns the offset `count` elements after `at`.
 fn skip(pack: &[u8], mut at: usize, count: usize) -> usize {
     for _ in 0..count {
         at = listpack::next(pack, at);
@@ -221,17 +224,17 @@ impl<'a> Head<'a> {
             && pairs.iter().step_by(2).all(|field| {
                 let element = listpack::get(self.pack, at);
                 at = listpack::next(self.pack, at);
-                element.is(field)
+                element.equals(field)
             })
     }
 
-    /// The entry that begins at `at`, and where the next one does. `None` at the end.
+    /// The entry at offset `at`, and the offset of the next one. `None` at the end.
     pub(super) fn entry_at(&self, at: usize) -> Option<(Entry<'a>, usize)> {
         let pack = self.pack;
         if listpack::is_end(pack, at) {
             return None;
         }
-        let number = |at| listpack::get(pack, at).int().expect("a sound node has a number here");
+        let number = |at| listpack::get(pack, at).int().expect("a valid node has an integer here");
         let flags = number(at);
         let ms_at = listpack::next(pack, at);
         let seq_at = listpack::next(pack, ms_at);
@@ -252,25 +255,25 @@ impl<'a> Head<'a> {
         Some((entry, listpack::next(pack, count_at)))
     }
 
-    /// The entry that ends at `at`. `None` at the beginning.
+    /// The entry that ends at offset `at`. `None` at the start.
     pub(super) fn entry_before(&self, at: usize) -> Option<Entry<'a>> {
         if at <= self.begin {
             return None;
         }
         let count_at = listpack::previous(self.pack, at);
-        let count = listpack::get(self.pack, count_at).int().expect("a sound node has a number here");
+        let count = listpack::get(self.pack, count_at).int().expect("a valid node has an integer here");
         let begin = (0..count).fold(count_at, |at, _| listpack::previous(self.pack, at));
         self.entry_at(begin).map(|(entry, _)| entry)
     }
 }
 
 impl<'a> Entry<'a> {
-    /// Where it stands in its node.
-    pub(super) fn place(&self) -> usize {
+    /// The offset of the entry in its node.
+    pub(super) fn offset(&self) -> usize {
         self.at
     }
 
-    /// Whether only its place is left.
+    /// Whether the entry is a tombstone.
     pub(super) fn is_deleted(&self) -> bool {
         self.is_deleted
     }
@@ -281,7 +284,7 @@ impl<'a> Entry<'a> {
         self.fields
     }
 
-    /// Whether it has none: never.
+    /// Always false: an entry has at least one field.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.fields == 0
@@ -305,13 +308,13 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Goes through a sound listpack that may be no node.
-struct Check<'a> {
+/// Checks that a valid listpack has the structure of a node.
+struct Validator<'a> {
     pack: &'a [u8],
     at: usize,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     fn element(&mut self) -> Option<Element<'_>> {
         let at = self.at;
         if listpack::is_end(self.pack, at) {
@@ -325,7 +328,7 @@ impl Check<'_> {
         self.element()?.int()
     }
 
-    /// A number of elements, which cannot be more than the bytes.
+    /// Reads a count, which cannot exceed the size of the listpack.
     fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.number()?).ok()?;
         (count <= self.pack.len()).then_some(count)

@@ -1,4 +1,4 @@
-//! Going through the entries of a stream, from either end.
+//! Iteration over the entries of a stream, in either direction.
 
 use super::{
     Stream, StreamId,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::listpack;
 
-/// The entries between two ids.
+/// A double-ended iterator over the entries in a range of IDs.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     stream: &'a Stream,
@@ -16,10 +16,10 @@ pub struct Entries<'a> {
     back: Cursor<'a>,
 }
 
-/// A place between two entries.
+/// A position between two entries.
 #[derive(Clone, Debug)]
 struct Cursor<'a> {
-    /// The node, and where in it; not looked at yet if there is none.
+    /// The index of the node. `at` is the offset in it, or `None` until the node has been opened.
     node: usize,
     at: Option<(Head<'a>, usize)>,
 }
@@ -29,12 +29,12 @@ impl<'a> Entries<'a> {
         let cursor = |node| Cursor { node, at: None };
         let front = cursor(stream.node_for(start).unwrap_or(0));
         let last = stream.node_for(end);
-        // Without a node that begins up to `end` there is nothing.
+        // The range is empty if no node starts at or before `end`.
         let (start, end) = if last.is_some() { (start, end) } else { (StreamId::MAX, StreamId::MIN) };
         Self { stream, start, end, front, back: cursor(last.unwrap_or(0)) }
     }
 
-    /// What lies between `start` and `end` is left; they close in on each other.
+    /// `start` and `end` bound the remaining entries, and move towards each other.
     fn is_done(&self) -> bool {
         self.start > self.end
     }
@@ -94,7 +94,7 @@ impl DoubleEndedIterator for Entries<'_> {
                 *cursor = Cursor { node, at: None };
                 continue;
             };
-            cursor.at = Some((head, entry.place()));
+            cursor.at = Some((head, entry.offset()));
             if entry.id < self.start {
                 break;
             }

@@ -1,12 +1,12 @@
-//! How far the groups of a stream have got, as far as that can be told.
+//! The read progress of consumer groups: `entries-read`, lag, and idle entries.
 //!
-//! A group counts the entries it was given. The count is sure as long as no entry that it has yet to get was deleted;
-//! otherwise it can still be told at the two ends of the stream.
+//! A group counts the entries delivered to it. The count is exact as long as no entry ahead of the group has been deleted. Otherwise it can
+//! be derived only at the two ends of the stream.
 
 use super::{Group, Node, Stream, StreamId};
 
 impl Stream {
-    /// What a group has delivered so long ago without having it acknowledged, the longest first: when, and which.
+    /// The delivery times and IDs of the pending entries that still exist and have been idle for at least `idle_ms`, oldest first.
     pub fn idle_entries(
         &self,
         group: &Group,
@@ -17,7 +17,7 @@ impl Stream {
         group.oldest().take_while(is_idle).filter(|(_, id)| self.contains(*id))
     }
 
-    /// How many entries a group has yet to get: counted, from the end that is nearer.
+    /// Counts the entries not yet delivered to a group, starting from the nearer end of the stream.
     pub fn unread(&self, group: &Group) -> usize {
         let last = group.last_id();
         let Some(at) = self.node_for(last) else { return self.len() };
@@ -32,7 +32,7 @@ impl Stream {
         here + count(&mut self.nodes_from(at + 1))
     }
 
-    /// The lag as it was told before it was counted: if it can be worked out, but not always rightly.
+    /// The lag as cluster version 5 reports it. It is derived from counters, and can be unknown or wrong.
     pub fn lag(&self, group: &Group) -> Option<i64> {
         let added = self.entries_added as i64;
         if self.entries_added == 0 {
@@ -45,7 +45,7 @@ impl Stream {
         read.map(|read| added.wrapping_sub(read))
     }
 
-    /// The count of a group that is given the entry `id` next.
+    /// The `entries-read` counter of a group after the entry `id` is delivered to it.
     pub fn count_read(&self, read: Option<i64>, id: StreamId) -> Option<i64> {
         match read {
             Some(read) if !self.may_have_gaps_from(id) => Some(read.wrapping_add(1)),
@@ -54,7 +54,7 @@ impl Stream {
         }
     }
 
-    /// Whether an entry that is not before `start` has been deleted one by one.
+    /// Whether an entry at or after `start` may have been deleted individually.
     fn may_have_gaps_from(&self, start: StreamId) -> bool {
         self.len > 0
             && self.max_deleted_id != StreamId::MIN
@@ -62,7 +62,7 @@ impl Stream {
             && start <= self.max_deleted_id
     }
 
-    /// How many of all entries ever added were not behind `id`, if that can be told.
+    /// The number of entries ever added with an ID of at most `id`, if it can be derived.
     pub fn entries_up_to(&self, id: StreamId) -> Option<i64> {
         let added = self.entries_added as i64;
         if self.entries_added == 0 {

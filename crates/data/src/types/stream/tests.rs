@@ -10,18 +10,18 @@ use crate::{
 
 type Pairs = Vec<Vec<u8>>;
 
-fn rules(entries_max: usize, bytes_max: usize) -> Rules {
-    let mut rules = Rules::default();
+fn rules(entries_max: usize, bytes_max: usize) -> EncodingRules {
+    let mut rules = EncodingRules::default();
     (rules.stream_node_entries_max, rules.stream_node_bytes_max) = (entries_max, bytes_max);
     rules
 }
 
-fn add(stream: &mut Stream, ms: u64, pairs: &[&str], rules: &Rules) {
+fn add(stream: &mut Stream, ms: u64, pairs: &[&str], rules: &EncodingRules) {
     let pairs: Vec<&[u8]> = pairs.iter().map(|text| text.as_bytes()).collect();
     stream.append(StreamId::new(ms, 0), &pairs, rules);
 }
 
-fn numbered(count: u64, rules: &Rules) -> Stream {
+fn numbered(count: u64, rules: &EncodingRules) -> Stream {
     let mut stream = Stream::new();
     (1..=count).for_each(|ms| add(&mut stream, ms, &["f", &ms.to_string()], rules));
     stream
@@ -40,7 +40,7 @@ fn all(stream: &Stream) -> Vec<(StreamId, Pairs)> {
     contents(stream.entries(StreamId::MIN, StreamId::MAX).map(|entry| owned(&entry)))
 }
 
-/// The same stream, out of the byte strings of a snapshot.
+/// Round-trips a stream through its snapshot fields.
 fn restored(stream: &Stream) -> Stream {
     let mut builder = collection::builder(kind::STREAM, &rules(100, 4096)).unwrap();
     assert_eq!(stream.fields_from(0).count(), stream.field_count());
@@ -99,20 +99,20 @@ fn approximate_trimming_takes_whole_nodes() {
 }
 
 #[test]
-fn a_node_goes_with_its_last_entry_and_the_one_before_grows_again() {
+fn an_emptied_tail_node_is_removed() {
     let rules = rules(10, 0);
     let mut stream = numbered(11, &rules);
     assert_eq!(stream.node_count(), 2);
     assert_eq!(stream.delete(&[StreamId::new(11, 0), StreamId::new(3, 0), StreamId::new(3, 0)]), 2);
     assert_eq!((stream.node_count(), stream.max_deleted_id()), (1, StreamId::new(11, 0)));
-    // A deleted entry still takes its place.
+    // A deleted entry still counts towards the node's limit.
     add(&mut stream, 12, &["f", "v"], &rules);
     assert_eq!((stream.node_count(), stream.len()), (2, 10));
 }
 
 #[test]
 fn the_radix_tree_of_redis_has_as_many_nodes() {
-    // As XINFO of redis-server 7.0.15 tells, with nodes of one entry.
+    // The values that XINFO of redis-server 7.0.15 reports, with one entry per node.
     let rules = rules(1, 0);
     let count = |ids: &[(u64, u64)]| {
         let mut stream = Stream::new();
@@ -126,11 +126,11 @@ fn the_radix_tree_of_redis_has_as_many_nodes() {
 }
 
 #[test]
-fn bytes_that_are_no_stream_are_refused() {
+fn invalid_snapshot_fields_are_rejected() {
     let mut stream = numbered(30, &rules(10, 0));
     stream.delete(&[StreamId::new(15, 0)]);
     let mut group = Group::new(b"g", StreamId::new(9, 0), Some(9));
-    group.see_consumer(b"alice", 5);
+    group.touch_consumer(b"alice", 5);
     group.deliver(b"alice", &[StreamId::new(1, 0), StreamId::new(9, 0)], 5);
     stream.create_group(group);
     let good = fields(&stream);
@@ -168,7 +168,7 @@ fn a_clone_keeps_what_the_other_changes() {
     let clone = stream.clone();
     stream.delete(&[StreamId::new(12, 0)]);
     add(&mut stream, 99, &["f", "v"], &rules);
-    stream.modify_group(b"g", |group| group.see_consumer(b"c", 1));
+    stream.modify_group(b"g", |group| group.touch_consumer(b"c", 1));
     assert_eq!(fields(&clone), before);
     assert_ne!(fields(&stream), before);
 }
@@ -177,7 +177,7 @@ fn a_clone_keeps_what_the_other_changes() {
 fn everything_is_released() {
     let mut stream = numbered(35, &rules(10, 0));
     let mut group = Group::new(b"g", StreamId::MIN, None);
-    group.see_consumer(b"c", 1);
+    group.touch_consumer(b"c", 1);
     group.deliver(b"c", &(1..=200).map(|ms| StreamId::new(ms, 0)).collect::<Vec<_>>(), 1);
     stream.create_group(group);
     let clone = stream.clone();
@@ -212,8 +212,8 @@ fn flags_that_a_client_wrote_too_long_are_found_again() {
 fn a_pending_entry_has_one_owner() {
     let ids: Vec<StreamId> = (1..=5).map(|ms| StreamId::new(ms, 0)).collect();
     let mut group = Group::new(b"g", StreamId::MIN, None);
-    group.see_consumer(b"a", 1);
-    group.see_consumer(b"b", 1);
+    group.touch_consumer(b"a", 1);
+    group.touch_consumer(b"b", 1);
     group.deliver(b"a", &ids, 10);
     group.deliver(b"b", &ids[1..3], 20);
     let owned = |group: &Group, name: &[u8]| group.consumer(name).unwrap().pending_len();

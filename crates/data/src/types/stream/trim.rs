@@ -1,44 +1,44 @@
-//! Taking entries away from the beginning of a stream.
+//! Trimming: removing entries from the start of a stream.
 
 use super::{Stream, StreamId};
 
-/// What is to be left.
+/// The trimming strategy and its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrimTo {
-    /// So many entries.
+    /// `MAXLEN`: keep this many entries.
     Len(u64),
-    /// Those from this id on.
+    /// `MINID`: keep the entries from this ID on.
     MinId(StreamId),
 }
 
-/// How a stream is to be trimmed.
+/// The arguments of a trim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trim {
-    /// What is to be left.
+    /// The entries to keep.
     pub to: TrimTo,
-    /// Only whole nodes go.
+    /// `~`: remove only whole nodes.
     pub approximate: bool,
-    /// At most so many entries go; 0 is any number.
+    /// `LIMIT`: the maximum number of entries to remove, or 0 for no limit.
     pub limit: u64,
 }
 
-/// What comes next.
+/// The next action of a trim.
 enum Step {
     Done,
-    /// The first node goes with this many entries.
+    /// Remove the first node, which has this many entries.
     Node(u64),
-    /// Some entries of the first node go.
+    /// Remove some entries of the first node.
     Entries,
 }
 
 impl Stream {
-    /// Takes entries away, and returns how many.
+    /// Trims the stream and returns the number of entries removed.
     pub fn trim(&mut self, trim: &Trim) -> u64 {
         self.trim_up_to(trim).0
     }
 
-    /// The same, and notes the last one that went, for subscribers who have not read so far.
-    pub fn trim_and_note(&mut self, trim: &Trim) -> u64 {
+    /// Like [`Self::trim`], but records the last removed ID, so that lagging subscribers can detect the gap.
+    pub fn trim_and_record(&mut self, trim: &Trim) -> u64 {
         let (gone, last) = self.trim_up_to(trim);
         self.trimmed_id = self.trimmed_id.max(last);
         gone
@@ -68,13 +68,13 @@ impl Stream {
         (gone, last)
     }
 
-    /// Whether a group has yet to read an entry, or to acknowledge it.
+    /// Whether some group has not yet read or acknowledged an entry.
     #[must_use]
     pub fn is_needed(&self, id: StreamId) -> bool {
         self.groups().any(|group| group.last_id() < id || group.pending(id).is_some())
     }
 
-    /// Of the entries that are not to be left, those that no group needs: ACKED at level 6. See [`Self::plan_trim`].
+    /// The entries beyond the threshold that no group needs: ACKED at cluster version 6. Later versions use [`Self::plan_trim`].
     #[must_use]
     pub fn surplus_not_needed(&self, trim: &Trim) -> Vec<StreamId> {
         let read_to = self.groups().map(super::Group::last_id).min().unwrap_or(StreamId::MAX);
@@ -88,7 +88,7 @@ impl Stream {
         ids.take_while(is_surplus).filter(|id| !self.is_needed(*id)).collect()
     }
 
-    /// Groups forget what they have not acknowledged of entries that were trimmed away: DELREF at level 6.
+    /// Removes trimmed entries from the pending entries lists of all groups: DELREF at cluster version 6.
     pub fn forget_trimmed(&mut self) {
         let first = if self.is_empty() { StreamId::MAX } else { self.first_id };
         let names: Vec<Vec<u8>> = self.groups().map(|group| group.name().to_vec()).collect();
@@ -135,17 +135,17 @@ impl Stream {
         }
     }
 
-    /// The places of those entries of the first node that are not to be left.
+    /// The offsets and IDs of the entries in the first node that are beyond the threshold.
     fn surplus(&self, to: TrimTo) -> Vec<(usize, StreamId)> {
         let Some(node) = self.node(0) else { return Vec::new() };
         let entries = node.all_entries().filter(|entry| !entry.is_deleted());
         match to {
             TrimTo::Len(len) => {
                 let surplus = self.len.saturating_sub(len) as usize;
-                entries.take(surplus).map(|entry| (entry.place(), entry.id)).collect()
+                entries.take(surplus).map(|entry| (entry.offset(), entry.id)).collect()
             }
             TrimTo::MinId(id) => {
-                entries.take_while(|entry| entry.id < id).map(|entry| (entry.place(), entry.id)).collect()
+                entries.take_while(|entry| entry.id < id).map(|entry| (entry.offset(), entry.id)).collect()
             }
         }
     }

@@ -73,7 +73,7 @@ impl Stream {
                 if read_to.is_some() && self.is_needed(entry.id) {
                     skips_left -= 1;
                 } else {
-                    places.push(entry.place());
+                    places.push(entry.offset());
                     ids.push(entry.id);
                     len -= 1;
                 }
@@ -90,7 +90,7 @@ impl Stream {
     }
 
     /// Removes the entries of a plan that was made for this state, and returns their number. Records the last one as
-    /// [`Self::trim_and_note`] does.
+    /// [`Self::trim_and_record`] does.
     pub fn execute_trim(&mut self, plan: &TrimPlan) -> u64 {
         let mut gone = 0;
         // From the back, so that the removal of a node leaves the remaining indexes valid.

@@ -1,4 +1,4 @@
-//! Looks after a socket for a session on another loop.
+//! The task that does a socket's I/O on an I/O loop, for a session on the main loop.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,15 +15,15 @@ use super::link::{AHEAD_BYTES, Link, Waiting};
 use crate::clock::timeout;
 use crate::net::Stream;
 
-/// So long a client may take for its last answers when its session is gone.
+/// How long a client may take to read its last replies after its session has ended.
 const LAST_WORDS: Duration = Duration::from_secs(60);
 
 pub(super) struct Carrier {
     stream: Option<Stream>,
     link: Arc<Link>,
-    /// Leads to the session.
+    /// Wakes the session on the main loop.
     line: Arc<Line>,
-    /// What is being written.
+    /// The bytes being written.
     goes: Waiting,
     is_shut: bool,
 }
@@ -33,24 +33,24 @@ impl Carrier {
         Self { stream: Some(stream), link, line, goes: Waiting::default(), is_shut: false }
     }
 
-    /// Until the socket is closed or goes home.
+    /// Runs until the socket is closed or returns to the main loop.
     pub(super) async fn run(mut self) {
         if let Some(stream) = &mut self.stream {
-            // If the system refuses, the first loop still tells this one what happens.
-            let _ = stream.settle_here();
+            // If this fails, the main loop keeps delivering the socket's readiness events.
+            let _ = stream.reregister();
         }
         poll_fn(|cx| self.poll(cx)).await;
-        // The session is gone, or has its socket back.
+        // The session has ended or has taken its socket back.
         let _ = timeout(LAST_WORDS, poll_fn(|cx| self.poll_write(cx))).await;
     }
 
-    /// Ready when the session wants no more of this.
+    /// Ready when the session no longer needs this task.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let mut state = self.link.state();
             let (wishes, has_failed) = (state.wishes, state.failed.is_some());
             let waits = state.came.rest().len();
-            // Not by drops: from a half on it waits until the session has taken all.
+            // Avoid tiny reads: once the buffer is half full, wait until the session has drained it.
             let room = if state.ended.is_some() || waits > AHEAD_BYTES / 2 { 0 } else { AHEAD_BYTES - waits };
             state.is_full = room == 0 && state.ended.is_none();
             state.carrier = Some(cx.waker().clone());
@@ -84,7 +84,7 @@ impl Carrier {
                 self.line.tell(state.writer.take());
                 return Poll::Ready(());
             }
-            // There may be more than there was room for.
+            // The buffer filled up, so the socket may have more data.
             let reads_on = room > 0 && came.remaining() == 0;
             if !has_more && !reads_on && state.wishes == wishes {
                 return Poll::Pending;
@@ -92,7 +92,7 @@ impl Carrier {
         }
     }
 
-    /// Ready when everything is with the system, and the end of it if the session wants to write no more.
+    /// Ready when all bytes are written to the socket and, if the session asked for it, the write side is shut down.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
         let shuts = loop {
@@ -118,7 +118,7 @@ impl Carrier {
     }
 }
 
-/// Reads until there is nothing more, or no more room. The answer is the end of what comes.
+/// Reads until the socket would block or the buffer is full. Returns `Some` on end of stream or an error.
 fn poll_read(stream: &mut Stream, came: &mut ReadBuf<'_>, cx: &mut Context<'_>) -> Option<io::Result<()>> {
     while came.remaining() > 0 {
         let before = came.filled().len();

@@ -1,22 +1,22 @@
-//! One direction between two event loops.
+//! Batched wake-ups from one event loop to another.
 
 use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
 
 use tokio::sync::Notify;
 
-/// Gathers whom to wake on the other loop. That is woken once, at the end of a turn, for all of them.
+/// Collects wakers of tasks on the other loop, and wakes that loop once for all of them at the end of an iteration.
 #[derive(Default)]
 pub(super) struct Line {
     news: Mutex<Vec<Waker>>,
-    /// On the loop that has news.
+    /// Awaited on the sending loop.
     bell: Notify,
-    /// On the loop that is told.
+    /// Awaited on the receiving loop.
     door: Notify,
 }
 
 impl Line {
-    /// Has the other loop wake a task of its own.
+    /// Queues a waker for the receiving loop to call.
     pub(super) fn tell(&self, waker: Option<Waker>) {
         let Some(waker) = waker else { return };
         let mut news = self.news.lock().unwrap_or_else(PoisonError::into_inner);
@@ -27,7 +27,7 @@ impl Line {
         }
     }
 
-    /// A task of the loop that has news: its turn comes behind all that are ready.
+    /// The task that signals the receiving loop. It runs on the sending loop, after all tasks that are already ready.
     pub(super) async fn ring(&self) {
         loop {
             self.bell.notified().await;
@@ -35,7 +35,7 @@ impl Line {
         }
     }
 
-    /// Waits for news, on the loop that is told.
+    /// Waits for a batch and calls its wakers. Runs on the receiving loop.
     pub(super) async fn answer(&self) {
         self.door.notified().await;
         let news = std::mem::take(&mut *self.news.lock().unwrap_or_else(PoisonError::into_inner));

@@ -1,4 +1,4 @@
-//! The bytes between a session and a socket on another loop.
+//! The buffers between a session and its socket on an I/O loop.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,12 +10,12 @@ use tokio::io::ReadBuf;
 use super::line::Line;
 use crate::net::Stream;
 
-/// So much waits in each direction at the most: less than the budget of a node counts.
+/// The most bytes buffered in each direction. This is below the smallest amount that the memory budget counts.
 pub(super) const AHEAD_BYTES: usize = 32 << 10;
-/// A larger buffer is given back once it is empty.
+/// A buffer with a larger capacity is freed once it is empty.
 const KEEP_BYTES: usize = 2 << 10;
 
-/// Bytes that are taken from the front.
+/// A FIFO byte buffer.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     bytes: Vec<u8>,
@@ -46,7 +46,7 @@ impl Waiting {
         }
     }
 
-    /// Hands out what fits.
+    /// Moves as many bytes as fit into `buf`.
     pub(super) fn read(&mut self, buf: &mut ReadBuf<'_>) {
         let n = self.rest().len().min(buf.remaining());
         buf.put_slice(&self.rest()[..n]);
@@ -54,18 +54,18 @@ impl Waiting {
     }
 }
 
-/// What the session wants of its socket.
+/// The session's requests to the task that owns its socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Wishes {
-    /// It takes it back.
+    /// Return the socket to the main loop.
     pub(super) home: bool,
-    /// It writes nothing more.
+    /// Shut down the write side.
     pub(super) shut: bool,
-    /// It is gone.
+    /// Close the socket: the session has ended.
     pub(super) close: bool,
 }
 
-/// See the module.
+/// The state that a session shares with the `Carrier` of its socket.
 #[derive(Default)]
 pub(super) struct Link {
     pub(super) state: Mutex<State>,
@@ -75,30 +75,30 @@ pub(super) struct Link {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// What the client has sent.
+    /// Bytes received from the client.
     pub(super) came: Waiting,
-    /// There is no room for more of it.
+    /// The receive buffer is full.
     pub(super) is_full: bool,
-    /// Nothing more comes, by the client's will or by this error.
+    /// The input has ended, by end of stream or with this error.
     pub(super) ended: Option<io::Result<()>>,
-    /// What is to be written.
+    /// Bytes to send to the client.
     pub(super) goes: Waiting,
-    /// The socket takes no more at present.
+    /// A write to the socket would block.
     pub(super) is_stuck: bool,
-    /// Why nothing can be written any more.
+    /// The error that ended writing.
     pub(super) failed: Option<io::Error>,
     pub(super) wishes: Wishes,
-    /// Nothing more is written, or what is left takes time and goes on without the session.
+    /// The shutdown is complete, or continues without the session.
     pub(super) is_shut: bool,
     pub(super) home: Option<Stream>,
-    /// The session, as far as it waits for bytes, and for room to write.
+    /// The session's wakers for reading and for writing.
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
-    /// Whoever looks after the socket.
+    /// The waker of the task that owns the socket.
     pub(super) carrier: Option<Waker>,
 }
 
-/// An error that is told more than once.
+/// Clones an error that is reported more than once.
 fn again(error: &io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(code) => io::Error::from_raw_os_error(code),
@@ -107,7 +107,7 @@ fn again(error: &io::Error) -> io::Error {
 }
 
 impl Link {
-    /// For a session that waits for both; `came` was read before and not taken yet.
+    /// Creates a link that wakes `session` for both reading and writing. `came` holds bytes already read but not yet consumed.
     pub(super) fn new(came: Waiting, session: &Waker) -> Self {
         let waiting = || Some(session.clone());
         let state = State { came, is_stuck: true, reader: waiting(), writer: waiting(), ..State::default() };
@@ -118,26 +118,26 @@ impl Link {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts the socket where its session finds it.
+    /// Stores the socket for its session to take back.
     pub(super) fn bring_home(&self, state: &mut State, stream: Option<Stream>) {
         state.home = stream;
         self.is_home.store(true, Ordering::Release);
     }
 
-    /// The socket if it has come back, with what was read and not taken.
+    /// Takes the socket and its unconsumed input, if the socket has been returned.
     pub(super) fn take_home(&self) -> Option<(Stream, Waiting)> {
         if !self.is_home.load(Ordering::Acquire) {
             return None;
         }
         let mut state = self.state();
-        // It may wait for what only the socket itself can tell from now on.
+        // The session may be waiting for events that only the socket itself delivers from now on.
         for waker in [state.reader.take(), state.writer.take()].into_iter().flatten() {
             waker.wake();
         }
         Some((state.home.take()?, std::mem::take(&mut state.came)))
     }
 
-    /// The state, unless the socket has come back this moment: then the session is woken again.
+    /// Locks the state. If the socket has just been returned, wakes the session again and returns `None`.
     fn enter(&self, cx: &Context<'_>) -> Option<MutexGuard<'_, State>> {
         let state = self.state();
         if state.home.is_some() {
@@ -147,7 +147,7 @@ impl Link {
         Some(state)
     }
 
-    /// Asks for the socket.
+    /// Asks for the socket to be returned to the main loop.
     pub(super) fn call_home(&self, line: &Line) {
         let mut state = self.state();
         if !state.wishes.home {
@@ -156,7 +156,7 @@ impl Link {
         }
     }
 
-    /// The session is gone.
+    /// Reports that the session has ended.
     pub(super) fn close(&self, line: &Line) {
         let mut state = self.state();
         state.wishes.close = true;
@@ -209,7 +209,7 @@ impl Link {
         Poll::Ready(Ok(n))
     }
 
-    /// What was handed over counts as written, as with the buffer of a socket, unless the socket takes no more.
+    /// Buffered bytes count as written, like those in a socket's send buffer, unless the socket is blocked.
     pub(super) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(mut state) = self.enter(cx) else { return Poll::Pending };
         if let Some(error) = &state.failed {

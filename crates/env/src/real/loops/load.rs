@@ -1,13 +1,13 @@
-//! How busy an event loop is.
+//! Measures the CPU load of an event loop.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// So long is looked at at a time, in nanoseconds.
+/// The length of a sampling window, in nanoseconds.
 const WINDOW_NS: u64 = 50_000_000;
 
-/// What a thread notes of itself while it has something to do.
+/// The CPU statistics that a thread records about itself while it is active.
 #[derive(Default)]
 pub(super) struct Load {
     since: AtomicU64,
@@ -17,12 +17,12 @@ pub(super) struct Load {
     percent_waited: AtomicU64,
 }
 
-/// Percent of the time, lately.
+/// The load in the last window, in percent of elapsed time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Busy {
-    /// On a processor.
+    /// Running on a CPU.
     pub(super) works: u64,
-    /// Ready, while others have all processors.
+    /// Runnable but waiting for a CPU.
     pub(super) waits: u64,
 }
 
@@ -31,14 +31,14 @@ fn read(clock: ClockId) -> u64 {
     time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned()
 }
 
-/// How long this thread was ready and had no processor; 0 where the system does not count that.
+/// This thread's total run-queue wait in nanoseconds, or 0 if the kernel does not record it.
 fn waited() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     stat.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
 impl Load {
-    /// Called now and then by the thread. Whether there is something new.
+    /// Takes a sample if a window has passed, and returns whether it did. The measured thread calls this periodically.
     pub(super) fn look(&self) -> bool {
         let now = read(ClockId::Monotonic);
         let past = now - self.since.load(Ordering::Relaxed);
@@ -55,7 +55,7 @@ impl Load {
         true
     }
 
-    /// A thread that has not looked for long had nothing to do.
+    /// The last sample. A thread that has not sampled for two windows counts as idle.
     pub(super) fn busy(&self) -> Busy {
         let age = read(ClockId::Monotonic).saturating_sub(self.since.load(Ordering::Relaxed));
         if age > 2 * WINDOW_NS {

@@ -1,17 +1,17 @@
-//! Several event loops for the sockets of clients.
+//! I/O threads: additional event loops for client sockets.
 //!
-//! Sessions, and all that they share, stay on one loop, the first. While that is busy, other loops take over sockets: they read, write and
-//! encrypt, and hand over only bytes. A connection moves in the middle of its stream, and nobody above notices.
+//! Sessions and all their shared state stay on the main loop. While it is busy, I/O loops take over sockets. They read, write and encrypt,
+//! and exchange only bytes with the main loop. A connection can move in mid-stream, invisibly to its session.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | `roaming` | a connection as its session sees it, wherever its socket is |
-//! | `link` | the bytes between a session and a socket on another loop |
-//! | `carrier` | what looks after that socket there |
-//! | `line` | wakes the other loop once for all connections that have news |
-//! | `pool` | the other loops |
-//! | `plan` | who moves, by how busy they are |
-//! | `load` | how busy that is |
+//! | `roaming` | a session's view of its connection, whichever loop has the socket |
+//! | `link` | the buffers between a session and its socket on an I/O loop |
+//! | `carrier` | the task that does that socket's I/O |
+//! | `line` | batched wake-ups between loops |
+//! | `pool` | the I/O loops |
+//! | `plan` | the policy for moving connections |
+//! | `load` | the CPU load of a loop |
 
 mod carrier;
 mod line;
@@ -28,19 +28,20 @@ use std::sync::Arc;
 
 use self::pool::{Moves, Pool};
 use self::roaming::Roaming;
-use crate::net::{BoxFuture, Listener, Listening, Liveness, Network, Stream};
+use crate::net::{BoxFuture, Keepalive, ListenOptions, Listener, Network, Stream};
 
-/// A variable of the process, for tests and measurements: `yes` makes connections move all the time, `away` once and for good.
+/// An environment variable for tests and benchmarks. `yes` moves connections between loops constantly, and `away` moves each to an I/O loop
+/// permanently.
 pub const RESTLESS: &str = "QUORATE_RESTLESS";
 
-/// A network whose clients are served by several event loops. Its own calls belong to the first of them.
+/// A network whose client sockets are served by several event loops. Call its methods only on the main loop.
 pub struct Loops {
     net: Arc<dyn Network>,
     pool: Arc<Pool>,
 }
 
 impl Loops {
-    /// `count` loops, with the first one. The others start when they are needed.
+    /// Uses up to `count` loops, including the main loop. The I/O loops start on demand.
     #[must_use]
     pub fn new(net: Arc<dyn Network>, count: usize) -> Self {
         Self { net, pool: Arc::new(Pool::new(count, Moves::told())) }
@@ -53,7 +54,7 @@ impl Loops {
 
 impl Network for Loops {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        self.listen_with(addr, Listening::default())
+        self.listen_with(addr, ListenOptions::default())
     }
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
@@ -63,43 +64,43 @@ impl Network for Loops {
     fn listen_with(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move { self.shared(self.net.listen_with(addr, options).await) })
     }
 
-    fn listen_local(
+    fn listen_unix(
         &self,
         path: &Path,
         mode: u32,
         backlog: u32,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         let path = path.to_path_buf();
-        Box::pin(async move { self.shared(self.net.listen_local(&path, mode, backlog).await) })
+        Box::pin(async move { self.shared(self.net.listen_unix(&path, mode, backlog).await) })
     }
 
-    fn listen_secured(
+    fn listen_tls(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Box::pin(async move { self.shared(self.net.listen_secured(addr, options).await) })
+        Box::pin(async move { self.shared(self.net.listen_tls(addr, options).await) })
     }
 
     fn listen_nodes(
         &self,
         addr: SocketAddr,
-        options: Listening,
+        options: ListenOptions,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         self.net.listen_nodes(addr, options)
     }
 
-    fn connect_node<'a>(&'a self, addr: &'a str, watch: Liveness) -> BoxFuture<'a, io::Result<Stream>> {
-        self.net.connect_node(addr, watch)
+    fn connect_node<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
+        self.net.connect_node(addr, keepalive)
     }
 
-    fn connect_with<'a>(&'a self, addr: &'a str, watch: Liveness) -> BoxFuture<'a, io::Result<Stream>> {
-        self.net.connect_with(addr, watch)
+    fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
+        self.net.connect_with(addr, keepalive)
     }
 }
 

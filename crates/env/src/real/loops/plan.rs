@@ -1,39 +1,39 @@
-//! Who moves, by how busy the loops are.
+//! The policy for moving connections between event loops, based on CPU load.
 
 use super::load::Busy;
 
-/// From so many percent of a processor on the first loop gives connections away.
+/// At this CPU percentage or above, the main loop offloads connections.
 const BUSY: u64 = 85;
-/// Below this it has time for some that another loop can't keep up with.
+/// Below this percentage, the main loop takes connections back from an overloaded I/O loop.
 const FREE: u64 = 65;
-/// If all loops together take less, the first one does all of it again.
+/// If all loops together use less than this percentage, all connections return to the main loop.
 const QUIET: u64 = 50;
-/// Who waits for a processor for so long is not helped by further threads.
+/// A loop that waits for a CPU this percentage of the time gains nothing from more threads.
 const CROWDED: u64 = 20;
-/// Of the connections that may move, one in so many does at a time.
+/// One in this many eligible connections moves per sample.
 const PART: usize = 4;
 
-/// What connections that have something to do should do until the next look.
+/// Where active connections should move until the next sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Advice {
     Stay,
-    /// Those of the first loop: move to the other one of this number.
+    /// Connections on the main loop move to the I/O loop with this index.
     Leave(usize),
-    /// Those of this one, or of any: move to the first one.
+    /// Connections on this I/O loop, or on any if `None`, move to the main loop.
     Return(Option<usize>),
 }
 
-/// What is known of the loops.
+/// The current load of all loops.
 pub(super) struct Seen<'a> {
     pub(super) first: Busy,
-    /// None: it has not been started.
+    /// `None` for a loop that has not been started.
     pub(super) others: &'a [Option<Busy>],
-    /// Connections of the first loop, and of all others.
+    /// The number of connections on the main loop (`here`) and on all I/O loops (`away`).
     pub(super) here: usize,
     pub(super) away: usize,
 }
 
-/// The advice, for how many it is, and whether others need the processors more.
+/// Returns the advice, the number of connections it applies to, and whether the CPUs are contended.
 pub(super) fn plan(seen: &Seen<'_>) -> (Advice, usize, bool) {
     let Seen { first, others, here, away } = *seen;
     let started = || others.iter().flatten().chain([&first]);
@@ -45,10 +45,10 @@ pub(super) fn plan(seen: &Seen<'_>) -> (Advice, usize, bool) {
         return (Advice::Stay, 0, true);
     }
     let late = others.iter().position(|other| other.is_some_and(|one| one.works >= BUSY));
-    // One after the other: the fewer loops, the more each wake-up is for.
+    // Fill one loop before the next: with fewer loops, each wake-up serves more connections.
     let free = others.iter().position(|other| other.is_none_or(|one| one.works < BUSY));
     match (free, late) {
-        // One alone is served no faster by two loops.
+        // A single connection is no faster on two loops.
         (Some(free), _) if first.works >= BUSY && here > 1 => {
             (Advice::Leave(free), here.div_ceil(PART), false)
         }
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn where_processors_are_short_one_loop_does_it() {
+    fn cpu_contention_returns_sockets_to_the_main_loop() {
         let first = Busy { works: 90, waits: 5 };
         let others = [Some(Busy { works: 60, waits: 30 })];
         let seen = Seen { first, others: &others, here: 10, away: 40 };

@@ -1,4 +1,4 @@
-//! The other event loops.
+//! The pool of I/O loops.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,10 +16,10 @@ use super::plan::{self, Advice, Seen};
 use crate::clock::Instant;
 use crate::net::Stream;
 
-/// If the processors were short, nothing leaves for so long.
+/// After CPU contention, no connection leaves the main loop for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// What makes connections move.
+/// When connections move between loops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Moves {
     ByLoad,
@@ -28,7 +28,7 @@ pub(super) enum Moves {
 }
 
 impl Moves {
-    /// What the process was told.
+    /// Reads the mode from the environment.
     pub(super) fn told() -> Self {
         match std::env::var(RESTLESS).as_deref() {
             Ok("yes") => Self::AllTheTime,
@@ -38,40 +38,40 @@ impl Moves {
     }
 }
 
-/// See the module.
+/// The I/O loops, and the current plan for moving connections.
 pub(super) struct Pool {
     loops: Vec<OnceLock<Option<Arc<Loop>>>>,
     pub(super) moves: Moves,
-    /// Of the first loop.
+    /// The load of the main loop.
     load: Load,
-    /// Connections there.
+    /// The number of connections on the main loop.
     pub(super) here: AtomicUsize,
     plan: Mutex<Plan>,
 }
 
-/// What the last look has led to.
+/// The decision made at the last sample.
 struct Plan {
     advice: Advice,
-    /// So many may follow it.
+    /// How many more connections may follow the advice.
     left: usize,
-    /// Nothing leaves before.
+    /// No connection leaves the main loop before this time.
     not_before: Instant,
 }
 
-/// Another event loop.
+/// An I/O loop.
 pub(super) struct Loop {
     pub(super) number: usize,
     handle: Handle,
-    /// From the first loop to this one.
+    /// Wake-ups from the main loop to this one.
     pub(super) there: Arc<Line>,
-    /// And back.
+    /// Wake-ups from this loop to the main loop.
     back: Arc<Line>,
     load: Load,
     connections: AtomicUsize,
 }
 
 impl Pool {
-    /// `count` loops, with the first one.
+    /// `count` includes the main loop.
     pub(super) fn new(count: usize, moves: Moves) -> Self {
         Self {
             loops: (1..count).map(|_| OnceLock::new()).collect(),
@@ -82,7 +82,7 @@ impl Pool {
         }
     }
 
-    /// What a connection of this other loop, or of the first, should do. Asked on the first.
+    /// Advises a connection on I/O loop `at`, or on the main loop if `None`. Called on the main loop.
     pub(super) fn advise(&self, at: Option<usize>) -> Advice {
         let mut plan = self.plan.lock().unwrap_or_else(PoisonError::into_inner);
         if self.load.look() {
@@ -117,7 +117,7 @@ impl Pool {
         (plan.advice, plan.left) = (advice, if may_move { left } else { 0 });
     }
 
-    /// The other loop of this number, started if it must be. None: the system refuses another thread.
+    /// Returns the I/O loop with this index, starting it if necessary. `None` if its thread cannot be created.
     pub(super) fn other(&self, number: usize) -> Option<Arc<Loop>> {
         let place = self.loops.get(number)?;
         place.get_or_init(|| Loop::start(number).ok()).clone()
@@ -125,8 +125,8 @@ impl Pool {
 }
 
 impl Loop {
-    /// A thread that does nothing but this.
-    #[allow(clippy::disallowed_methods, reason = "the real half of env makes threads")]
+    /// Starts the loop on a dedicated thread.
+    #[allow(clippy::disallowed_methods, reason = "the real env creates threads")]
     fn start(number: usize) -> io::Result<Arc<Self>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (there, back) = (Arc::<Line>::default(), Arc::<Line>::default());

@@ -1,4 +1,4 @@
-//! A connection as its session sees it, wherever its socket is.
+//! A session's view of its connection, whichever event loop has the socket.
 
 use std::io;
 use std::pin::Pin;
@@ -11,21 +11,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::link::{Link, Waiting};
 use super::plan::Advice;
 use super::pool::{Loop, Moves, Pool};
-use crate::net::{Duplex, Secured, Stream};
+use crate::net::{Duplex, Stream, TlsPeer};
 
-/// A connection asks whether it should move each time that it has read so often.
+/// A connection checks whether it should move once per this many reads.
 const ASKS_EVERY: u32 = 8;
 
-/// See the module.
+/// A stream whose socket can move between event loops.
 pub(super) struct Roaming {
     place: Place,
     pool: Arc<Pool>,
-    secured: Option<Secured>,
+    secured: Option<TlsPeer>,
     reads: u32,
 }
 
 enum Place {
-    /// `came` was read on another loop and comes first.
+    /// On the main loop. `came` holds input read on an I/O loop, which is consumed first.
     Here {
         stream: Stream,
         came: Waiting,
@@ -34,18 +34,18 @@ enum Place {
         link: Arc<Link>,
         to: Arc<Loop>,
     },
-    /// Between the two.
+    /// In transition.
     Nowhere,
 }
 
 impl Roaming {
     pub(super) fn new(stream: Stream, pool: Arc<Pool>) -> Self {
         pool.here.fetch_add(1, Ordering::Relaxed);
-        let secured = stream.secured().cloned();
+        let secured = stream.tls_peer().cloned();
         Self { place: Place::Here { stream, came: Waiting::default() }, pool, secured, reads: 0 }
     }
 
-    /// Moves to where it is served best.
+    /// Moves the socket to another loop if the pool advises it.
     fn consider(&mut self, cx: &Context<'_>) {
         self.reads = self.reads.wrapping_add(1);
         let at = match &self.place {
@@ -54,7 +54,7 @@ impl Roaming {
         };
         let advice = match self.pool.moves {
             Moves::ByLoad if self.reads.is_multiple_of(ASKS_EVERY) => self.pool.advise(at),
-            // Some stay for one read, some for several.
+            // Pseudo-random, so that a socket stays for one read or for several.
             Moves::AllTheTime if self.reads.wrapping_mul(0x9E37_79B9) >> 30 == 0 => {
                 if at.is_none() {
                     Advice::Leave(0)
@@ -85,13 +85,13 @@ impl Roaming {
         }
     }
 
-    /// Where it is now.
+    /// The socket's current location. Takes the socket back if it has been returned.
     fn place(&mut self) -> &mut Place {
         if let Place::Away { link, .. } = &self.place
             && let Some((mut stream, came)) = link.take_home()
         {
-            // If the system refuses, the other loop still tells this one what happens.
-            let _ = stream.settle_here();
+            // If this fails, the I/O loop keeps delivering the socket's readiness events.
+            let _ = stream.reregister();
             self.pool.here.fetch_add(1, Ordering::Relaxed);
             self.place = Place::Here { stream, came };
         }
@@ -112,7 +112,7 @@ impl Drop for Roaming {
 }
 
 impl Duplex for Roaming {
-    fn secured(&self) -> Option<&Secured> {
+    fn tls_peer(&self) -> Option<&TlsPeer> {
         self.secured.as_ref()
     }
 }

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
 use super::*;
 use crate::real::RealNetwork;
 
-/// Another number each time.
+/// The next pseudo-random number.
 fn next(seed: &mut u64) -> usize {
     *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     (*seed >> 33) as usize
@@ -23,10 +23,10 @@ async fn pair(network: &Loops) -> (Stream, Stream) {
 }
 
 async fn within<T>(what: impl Future<Output = T>) -> T {
-    crate::timeout(Duration::from_secs(30), what).await.expect("it does not stand still")
+    crate::timeout(Duration::from_secs(30), what).await.expect("the test should finish within 30 s")
 }
 
-/// The byte at this place of a stream.
+/// The expected byte at offset `at` of a stream.
 fn byte(seed: u64, at: usize) -> u8 {
     (at as u64).wrapping_mul(seed | 1).to_le_bytes()[2]
 }
@@ -100,7 +100,7 @@ async fn questions_and_answers_go_on_by_moving() {
             client.write_all(&n.to_le_bytes()).await.unwrap();
             assert_eq!(client.read_u32_le().await.unwrap(), n);
         }
-        // Half-closed, it still answers.
+        // The server still replies on a half-closed connection.
         client.write_all(b"last").await.unwrap();
         client.shutdown().await.unwrap();
         let mut rest = Vec::new();
@@ -112,7 +112,7 @@ async fn questions_and_answers_go_on_by_moving() {
 }
 
 #[tokio::test]
-async fn who_does_not_read_holds_the_session_up_and_not_its_end() {
+async fn a_slow_reader_blocks_writes_but_not_shutdown() {
     let network = restless(2);
     let (client, mut server) = pair(&network).await;
     let part = [7; 10_000];
@@ -120,7 +120,7 @@ async fn who_does_not_read_holds_the_session_up_and_not_its_end() {
     while let Ok(written) = crate::timeout(Duration::from_millis(200), server.write(&part)).await {
         sent += written.unwrap();
         assert!(sent < 50 << 20);
-        // Reading is when it moves.
+        // A socket moves only on reads.
         let mut buf = [0; 1];
         let _ = crate::timeout(Duration::ZERO, server.read(&mut buf)).await;
     }
@@ -129,5 +129,5 @@ async fn who_does_not_read_holds_the_session_up_and_not_its_end() {
     let mut client = client;
     let mut rest = Vec::new();
     within(client.read_to_end(&mut rest)).await.unwrap();
-    assert_eq!(rest.len(), sent, "what was taken arrives");
+    assert_eq!(rest.len(), sent, "all accepted bytes arrive");
 }

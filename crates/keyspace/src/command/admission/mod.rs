@@ -1,42 +1,45 @@
 //! Admission: whether a client's command line may run.
 //!
-//! A command can arrive directly, in a transaction, from a script, behind ONCE, or as a job. [`admit`] decides for all of them. The gateway
-//! node calls it before a command enters the log, always at the newest level. Apply calls it again on every replica, because users may
-//! have changed in between, and because only apply sees what scripts and jobs call.
+//! A command can arrive directly, in a transaction, from a script, wrapped in ONCE, or as a job. [`admit`] decides for all of them. The
+//! gateway node calls it before a command enters the log, always with the newest cluster version. Apply calls it again on every replica,
+//! because users may have changed in between, and because only apply sees what scripts and jobs call.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | `nested` | where a command line contains other command lines |
+//! | `nested` | finding the command lines inside a command line |
 //! | `renames` | `rename-command` |
-//! | `secrets` | which commands the audit log reports, and which arguments no report shows |
-//! | `applying` | admission during apply, including the refusals for lack of memory |
+//! | `secrets` | audited commands, and redaction of secret arguments |
+//! | `applying` | admission during apply, including out-of-memory rejections |
 
 pub(crate) mod applying;
 mod nested;
 mod renames;
 mod secrets;
 
-use quorate_data::{error::CommandError, level::Behaviour};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_inject::{Bug, is_injected};
+
+use super::node_queries;
+use super::permissions::Denied;
+use crate::command::context::check_blocking_size;
+use crate::command::lookup::resolve_at;
+use crate::command::{Categories, Command, Flags, Handler, ScriptPolicy};
 
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
-    nested::behind_once,
-    secrets::{audit_line, is_audited, shown},
-};
-use crate::command::{
-    Categories, Command, Flags, Handler, ScriptPolicy, asked, context::check_size_of_waiter,
-    lookup::resolve_at, rights::Denied,
+    nested::once_inner,
+    secrets::{audit_line, is_audited, redacted_args},
 };
 pub use crate::state::renames::{RENAMES_PREFIX, Renames};
 
-/// The refusal of DEBUG.
+/// The error for DEBUG when `enable-debug-command` forbids it.
 pub const DEBUG_NOT_ALLOWED: CommandError = CommandError::fixed(
     "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
      connection, otherwise you need to set this option in the configuration file, and then restart the server.",
 );
 /// Only a session can execute the command.
-pub(crate) const NOT_HERE: CommandError = CommandError::fixed("ERR this command cannot be used here");
+pub(crate) const SESSION_ONLY: CommandError = CommandError::fixed("ERR this command cannot be used here");
 pub(crate) const NOT_FROM_SCRIPTS: CommandError =
     CommandError::fixed("ERR This Redis command is not allowed from script");
 pub(crate) const ONCE_IN_ONCE: CommandError = CommandError::fixed("ERR ONCE names one command");
@@ -47,7 +50,7 @@ const PASSWORD_IN_JOB: CommandError =
     CommandError::fixed("ERR a job is stored as it is, so it cannot contain a password: use its #hash");
 const TOO_DEEP: CommandError = CommandError::fixed("ERR jobs that add jobs can be nested 8 levels deep");
 
-/// How deep jobs that add jobs may be nested in one command line.
+/// The maximum nesting of jobs that add jobs in one command line.
 const DEPTH_MAX: u8 = 8;
 
 /// How a command arrives.
@@ -59,7 +62,7 @@ pub enum Route {
     Transaction,
     /// From a script or a function.
     Script,
-    /// As a job or a saga step with CALL that is due.
+    /// As a due job or saga step with CALL.
     Job,
     /// As such a job that is being added, at this depth. Its permissions are checked when it is due.
     NewJob(u8),
@@ -67,10 +70,10 @@ pub enum Route {
 
 /// What admission needs to know about the sender of a command.
 pub trait Caller {
-    /// The level whose rules apply.
+    /// The cluster version whose rules apply.
     fn level(&self) -> &'static Behaviour;
 
-    /// The commands that are renamed.
+    /// The `rename-command` table.
     fn renames(&self) -> &Renames;
 
     /// Whether DEBUG is enabled for a command that arrives in this way.
@@ -86,7 +89,7 @@ pub trait Caller {
 /// Why a command line may not run.
 #[derive(Clone, Debug)]
 pub enum Refusal {
-    /// The user lacks a permission for this command, which may be nested. Positions count from the start of the whole line.
+    /// The user lacks a permission for this command, which may be nested. Argument indexes count from the start of the whole line.
     Denied(&'static Command, Denied),
     /// Any other reason.
     Error(CommandError),
@@ -98,11 +101,11 @@ impl From<CommandError> for Refusal {
     }
 }
 
-/// Decides whether a command may run, and every command that it contains. `args` has the right arity, and [`Renames::line`] was applied to
-/// it. Nested names are looked up among the clients' commands only.
+/// Decides whether a command, and every command nested in it, may run. `args` has the right arity, and [`Renames::line`] was applied to it.
+/// Nested names are looked up among client commands only.
 ///
 /// # Errors
-/// The first reason to refuse it.
+/// The first reason to reject the command.
 #[inline]
 pub fn admit(
     caller: &impl Caller,
@@ -113,7 +116,7 @@ pub fn admit(
     match route {
         Route::Direct | Route::Transaction => {}
         Route::Script => check_in_script(caller, command)?,
-        Route::Job | Route::NewJob(_) if !is_for_jobs(command) => return Err(NOT_A_JOB.into()),
+        Route::Job | Route::NewJob(_) if !is_allowed_in_jobs(command) => return Err(NOT_A_JOB.into()),
         Route::Job | Route::NewJob(_) => {}
     }
     admit_by_arguments(caller, route, command, args)
@@ -137,7 +140,7 @@ fn admit_by_arguments(
     admit_special(caller, route, command, args)
 }
 
-/// The commands that are protected, have a limit, or contain other commands.
+/// Checks the commands that are protected, have a limit, or contain other commands.
 #[inline(never)]
 fn admit_special(
     caller: &impl Caller,
@@ -146,7 +149,7 @@ fn admit_special(
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
     match command.name {
-        "once" => admit_behind_once(caller, route, args),
+        "once" => admit_once_inner(caller, route, args),
         "qadd" | "qsaga" => {
             let depth = if let Route::NewJob(depth) = route { depth + 1 } else { 1 };
             nested::calls(command, args).try_for_each(|text| admit_new_job(caller, depth, text))
@@ -160,8 +163,8 @@ fn admit_special(
     }
 }
 
-fn admit_behind_once(caller: &impl Caller, route: Route, args: &[&[u8]]) -> Result<(), Refusal> {
-    let Some(line) = behind_once(args).filter(|_| !is_planted(Bug::NestedCommandUnchecked)) else {
+fn admit_once_inner(caller: &impl Caller, route: Route, args: &[&[u8]]) -> Result<(), Refusal> {
+    let Some(line) = once_inner(args).filter(|_| !is_injected(Bug::NestedCommandUnchecked)) else {
         return Ok(());
     };
     if line[0].eq_ignore_ascii_case(b"once") {
@@ -170,12 +173,12 @@ fn admit_behind_once(caller: &impl Caller, route: Route, args: &[&[u8]]) -> Resu
     let command = resolve_at(caller.level(), line)?;
     let offset = args.len() - line.len();
     admit_by_arguments(caller, route, command, line).map_err(|refusal| match refusal {
-        Refusal::Denied(command, denied) => Refusal::Denied(command, denied.behind(offset)),
+        Refusal::Denied(command, denied) => Refusal::Denied(command, denied.shifted(offset)),
         refusal => refusal,
     })?;
-    // SELECT would answer OK and select nothing.
+    // SELECT would reply OK without selecting anything.
     if !runs_in_apply(command) || command.name == "select" {
-        return Err(NOT_HERE.into());
+        return Err(SESSION_ONLY.into());
     }
     Ok(check_blocking_read(route, command, line, args)?)
 }
@@ -187,7 +190,7 @@ fn admit_new_job(caller: &impl Caller, depth: u8, text: &[u8]) -> Result<(), Ref
     admit_job(caller, Route::NewJob(depth), text).map(drop)
 }
 
-/// Admits the text of a job, and returns its words with the real names of its commands.
+/// Admits the text of a job, and returns its arguments with the real names of its commands.
 fn admit_job(caller: &impl Caller, route: Route, text: &[u8]) -> Result<Vec<Vec<u8>>, Refusal> {
     let words = quorate_resp::words(text).ok_or(NOT_A_JOB)?;
     let typed: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
@@ -200,20 +203,20 @@ fn admit_job(caller: &impl Caller, route: Route, text: &[u8]) -> Result<Vec<Vec<
     Ok(line.iter().map(|word| word.to_vec()).collect())
 }
 
-/// XREADGROUP creates its consumer before it blocks, and e05e00e panics if the command is then too large to block. Such a command must
-/// never enter a log that a replica of that version applies. `whole` is the line that would block.
+/// XREADGROUP creates its consumer before it blocks, and release e05e00e panics if the command is then too large to block. Such a command
+/// must never enter a log that a replica of that release applies. `whole` is the line that would block.
 fn check_blocking_read(
     route: Route,
     command: &Command,
     args: &[&[u8]],
     whole: &[&[u8]],
 ) -> Result<(), CommandError> {
-    let may_block = route == Route::Direct && command.name == "xreadgroup" && command.may_wait(args);
-    if may_block { check_size_of_waiter(whole) } else { Ok(()) }
+    let may_block = route == Route::Direct && command.name == "xreadgroup" && command.may_block(args);
+    if may_block { check_blocking_size(whole) } else { Ok(()) }
 }
 
 fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), CommandError> {
-    let is_answered = caller.level().scripts_may_ask && asked::has_answer(command);
+    let is_answered = caller.level().scripts_may_call_info && node_queries::is_supported(command);
     let is_forbidden = command.script == ScriptPolicy::Refused || command.flags.contains(Flags::NOSCRIPT);
     let is_excepted = || is_debug(command) && caller.may_debug(Route::Script);
     let may_run = is_answered || runs_in_apply(command) && (!is_forbidden || is_excepted());
@@ -221,7 +224,7 @@ fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), Comman
 }
 
 /// Whether a command can be the CALL of a job.
-fn is_for_jobs(command: &Command) -> bool {
+fn is_allowed_in_jobs(command: &Command) -> bool {
     command.is_write() && !command.flags.contains(Flags::NO_MULTI)
 }
 

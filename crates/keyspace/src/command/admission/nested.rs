@@ -1,10 +1,10 @@
-//! Where a command line contains other command lines.
+//! Finds the command lines that are nested in a command line.
 
 use crate::command::Command;
 
-/// The command line that `ONCE session n` covers, if `args` is such a line.
+/// The command line that `ONCE session n` wraps, if `args` is such a line.
 #[must_use]
-pub fn behind_once<'a, 'b>(args: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
+pub fn once_inner<'a, 'b>(args: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
     match args {
         [name, _, _, line @ ..] if !line.is_empty() && name.eq_ignore_ascii_case(b"ONCE") => Some(line),
         _ => None,

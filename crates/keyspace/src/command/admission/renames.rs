@@ -7,11 +7,12 @@ use std::borrow::Cow;
 
 use quorate_data::error::CommandError;
 
-use super::{Renames, behind_once};
+use super::once_inner;
 use crate::command::unknown_command;
+use crate::state::renames::Renames;
 
 impl Renames {
-    /// A command line with the real name of its command, and of the command behind ONCE.
+    /// The command line with the real name of its command, and of the command that ONCE wraps.
     ///
     /// # Errors
     /// "unknown command", if the line uses a name that was replaced.
@@ -20,14 +21,14 @@ impl Renames {
         let mut line = Cow::Borrowed(args);
         if !self.is_empty() && !args.is_empty() {
             self.restore_name(&mut line, 0)?;
-            if let Some(at) = behind_once(&line).map(|inner| args.len() - inner.len()) {
+            if let Some(at) = once_inner(&line).map(|inner| args.len() - inner.len()) {
                 self.restore_name(&mut line, at)?;
             }
         }
         Ok(line)
     }
 
-    /// The same for a job that is stored already. It keeps running under the real name, which was valid when it was added.
+    /// Like [`Self::line`], for a stored job. The job keeps running under the real name, which was valid when it was added.
     pub(super) fn stored_line<'a>(&'a self, args: &'a [&'a [u8]]) -> Cow<'a, [&'a [u8]]> {
         self.line(args).unwrap_or(Cow::Borrowed(args))
     }
@@ -48,7 +49,8 @@ impl Renames {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::{super::RENAMES_PREFIX, *};
+    use super::*;
+    use crate::state::renames::RENAMES_PREFIX;
 
     fn table(pairs: &[(&str, &str)]) -> Renames {
         Renames::new(pairs.iter().map(|(old, new)| ((*old).into(), (*new).into())).collect())

@@ -1,15 +1,15 @@
-//! Which commands the audit log reports, and which arguments never appear in it, in MONITOR or in SLOWLOG.
+//! Selects the commands for the audit log, and redacts secret arguments for the audit log, MONITOR and SLOWLOG.
 
 use crate::command::{Command, named};
 
-/// What stands in the place of a secret.
+/// Replaces a secret.
 const REDACTED: &[u8] = b"(redacted)";
 
 /// Parameters of CONFIG SET that are secrets.
 const SECRET_PARAMETERS: &[&str] =
     &["requirepass", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
 
-/// The commands that change users, settings or members, or remove much at once.
+/// The commands that change users, settings or cluster members, or delete data in bulk.
 const AUDITED: [&str; 19] = [
     "acl|deluser",
     "acl|load",
@@ -44,7 +44,7 @@ pub fn is_audited(command: &Command) -> bool {
 
 /// The arguments of a command with its secrets redacted, also if the command is malformed.
 #[must_use]
-pub fn shown<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let (mut shown, mut command, mut at) = (args.to_vec(), command, 0);
     while let Some(offset) = offset_of_inner_line(command).filter(|offset| args.len() > at + offset) {
         at += offset;
@@ -55,7 +55,7 @@ pub fn shown<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     shown
 }
 
-/// Where the command line begins that a command takes as its arguments.
+/// The index at which the nested command line starts, for a command that takes one.
 fn offset_of_inner_line(command: &Command) -> Option<usize> {
     match command.name {
         "once" | "acl|dryrun" => Some(3),
@@ -64,11 +64,11 @@ fn offset_of_inner_line(command: &Command) -> Option<usize> {
     }
 }
 
-/// The command line and its outcome for the audit log. It shows the rules of an ACL SETUSER that has succeeded, except for passwords. Of one
-/// that was refused, any word may be a mistyped password, and the error repeats that word.
+/// The command line and its outcome for the audit log. The rules of a successful ACL SETUSER are shown, except for passwords. If it failed,
+/// all rules are redacted: any of them may be a mistyped password, and the error repeats it.
 #[must_use]
 pub fn audit_line(command: &Command, args: &[&[u8]], error: Option<&[u8]>) -> (String, String) {
-    let mut words = shown(command, args);
+    let mut words = redacted_args(command, args);
     let mut outcome = error.map_or("done".into(), String::from_utf8_lossy).into_owned();
     if command.name == "acl|setuser" {
         for (at, arg) in args.iter().enumerate().skip(2) {
@@ -91,7 +91,7 @@ pub fn audit_line(command: &Command, args: &[&[u8]], error: Option<&[u8]>) -> (S
 pub(super) fn has_password(command: &Command, args: &[&[u8]]) -> bool {
     match command.name {
         "acl|setuser" => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
-        _ => shown(command, args) != args,
+        _ => redacted_args(command, args) != args,
     }
 }
 
@@ -99,14 +99,14 @@ fn redact(command: &Command, args: &mut [&[u8]]) {
     match command.name {
         "auth" => hide(args, 1, usize::MAX),
         "acl|setuser" => hide(args, 2, usize::MAX),
-        "hello" => hide_behind(args, 1, "auth", 2),
+        "hello" => hide_after(args, 1, "auth", 2),
         "migrate" => {
-            hide_behind(args, 6, "auth", 1);
-            hide_behind(args, 6, "auth2", 2);
+            hide_after(args, 6, "auth", 1);
+            hide_after(args, 6, "auth2", 2);
         }
         "config|set" => {
             // At any position: a missing word shifts the pairs.
-            SECRET_PARAMETERS.iter().for_each(|name| hide_behind(args, 2, name, 1));
+            SECRET_PARAMETERS.iter().for_each(|name| hide_after(args, 2, name, 1));
         }
         _ => {}
     }
@@ -116,8 +116,8 @@ fn hide(args: &mut [&[u8]], from: usize, most: usize) {
     args.iter_mut().skip(from).take(most).for_each(|arg| *arg = REDACTED);
 }
 
-/// Hides what follows a word.
-fn hide_behind(args: &mut [&[u8]], from: usize, word: &str, count: usize) {
+/// Redacts the `count` arguments after each occurrence of `word`.
+fn hide_after(args: &mut [&[u8]], from: usize, word: &str, count: usize) {
     let found: Vec<usize> = (from..args.len()).filter(|i| is(args[*i], word)).collect();
     found.into_iter().for_each(|i| hide(args, i + 1, count));
 }
@@ -128,7 +128,7 @@ mod tests {
 
     fn shown_line(line: &str) -> String {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let shown = shown(named(&args).expect("it is a command"), &args);
+        let shown = redacted_args(named(&args).expect("it is a command"), &args);
         String::from_utf8(shown.join(&b' ')).expect("text")
     }
 

@@ -1,27 +1,24 @@
-//! BITFIELD: integers of any width at any bit of a string.
+//! BITFIELD: integers of any width at any bit offset in a string.
 
-use quorate_data::{error::CommandError, number::parse_i64};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
 
 use super::{BIT_OFFSET, Outcome, STRING_BYTES_MAX, bytes_of, change};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::news::Events,
-};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
 
-/// An integer's kind and its place.
+/// The type and position of an integer.
 #[derive(Clone, Copy, Debug)]
 struct Field {
     signed: bool,
     /// 1 to 64, or to 63 if unsigned.
     bits: u32,
-    /// Of its first bit.
+    /// The offset of the first bit.
     offset: u64,
 }
 
-/// What becomes of a number that does not fit.
+/// The overflow behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -53,14 +50,14 @@ impl Field {
             [b'#', digits @ ..] => (bits, digits),
             digits => (1, digits),
         };
-        // As in Redis, a product that overflows may be another offset.
+        // As in Redis, a product that overflows wraps around to another offset.
         let offset = parse_i64(digits).map(|offset| offset.wrapping_mul(scale));
         let offset = offset.and_then(|offset| u64::try_from(offset).ok());
         let offset = offset.filter(|offset| offset / 8 < STRING_BYTES_MAX).ok_or(BIT_OFFSET)?;
         Ok(Self { signed, bits: bits as u32, offset })
     }
 
-    /// Bytes of a string that holds all of it.
+    /// The minimum length in bytes of a string that contains the field.
     fn string_len(self) -> usize {
         ((self.offset + u64::from(self.bits) - 1) / 8 + 1) as usize
     }
@@ -74,26 +71,26 @@ impl Field {
         }
     }
 
-    /// What of the sum is stored; `None` if nothing is.
+    /// The value to store for `value + by`; `None` if it overflows with FAIL.
     fn fit(self, value: i128, by: i64, overflow: Overflow) -> Option<i128> {
         let ((min, max), sum) = (self.limits(), value + i128::from(by));
         match overflow {
             _ if (min..=max).contains(&sum) => Some(sum),
             Overflow::Fail => None,
-            Overflow::Saturate if sum > max || self.is_too_high(value, by) => Some(max),
+            Overflow::Saturate if sum > max || self.underflow_saturates_to_max(value, by) => Some(max),
             Overflow::Saturate => Some(min),
             Overflow::Wrap => Some(self.number((sum as u64) & (u64::MAX >> (64 - self.bits)))),
         }
     }
 
-    /// Whether Redis takes a sum below the limits for one above them: it computes with 64 bits how much there is to the
-    /// upper limit, which for the lowest numbers is too much.
-    fn is_too_high(self, value: i128, by: i64) -> bool {
+    /// Whether Redis mistakes an underflow for an overflow. It computes the distance to the upper limit in 64 bits, which wraps around for
+    /// the lowest values.
+    fn underflow_saturates_to_max(self, value: i128, by: i64) -> bool {
         let room = (self.limits().1 - value) as i64;
         self.signed && self.bits < 64 && by > room
     }
 
-    /// The number that these bits are.
+    /// Interprets raw bits as a signed or unsigned number.
     fn number(self, bits: u64) -> i128 {
         if self.signed {
             let unused = 64 - self.bits;
@@ -103,7 +100,7 @@ impl Field {
         }
     }
 
-    /// The number in a string; what is behind its end is zero.
+    /// Reads the field. Bits past the end of the string are zero.
     fn read(self, bytes: &[u8]) -> i128 {
         let first = (self.offset / 8) as usize;
         let mut window = [0; 16];
@@ -114,7 +111,7 @@ impl Field {
         self.number((u128::from_be_bytes(window) << (self.offset % 8) >> unused) as u64)
     }
 
-    /// Puts a number that fits into a string that is long enough.
+    /// Writes the field. The number must fit, and the string must be long enough.
     fn write(self, bytes: &mut [u8], number: i128) {
         let first = (self.offset / 8) as usize;
         let rest = &mut bytes[first..];
@@ -128,7 +125,7 @@ impl Field {
     }
 }
 
-/// The parts of `[GET encoding offset | [OVERFLOW how] SET encoding offset value | INCRBY encoding offset increment ...]`.
+/// Parses `[GET encoding offset | [OVERFLOW how] SET encoding offset value | INCRBY encoding offset increment ...]`.
 fn parse(mut args: &[&[u8]]) -> Result<Vec<(Field, Action)>, CommandError> {
     const OVERFLOW: CommandError = CommandError::fixed("ERR Invalid OVERFLOW type specified");
     let mut steps = Vec::new();
@@ -169,7 +166,7 @@ fn parse(mut args: &[&[u8]]) -> Result<Vec<(Field, Action)>, CommandError> {
     }
 }
 
-/// What a step leaves in its field, if it changes it, and what it answers.
+/// Returns the new value of the field, if the operation writes one, and the reply to the operation.
 fn evaluate(field: Field, action: Action, bytes: &[u8]) -> (Option<i128>, Option<i128>) {
     let old = field.read(bytes);
     match action {
@@ -203,7 +200,7 @@ pub(in super::super) fn bitfield(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         ctx.count_as_read(key);
     }
     reply.array(steps.len());
-    // Steps see what those before them have changed, so from the first change on they work on the string itself.
+    // Each operation sees the changes of earlier ones, so from the first change on they work on the stored string.
     let mut done = 0;
     let string = ctx.get_string(key)?;
     if string.map_or(0, |string| string.len()) >= len {
@@ -232,9 +229,9 @@ pub(in super::super) fn bitfield(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
             reply_number(answer, reply);
         }
     })?;
-    // A string that has only become longer, because all overflows failed, is not told.
+    // No keyspace notification if the string only grew because every write overflowed with FAIL.
     if has_written {
-        ctx.notify(Events::STRING, "setbit", key);
+        ctx.notify(NotifyFlags::STRING, "setbit", key);
     }
     Ok(())
 }
@@ -269,7 +266,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against the definition, bit by bit.
+        /// Compares with the definition, bit by bit.
         #[test]
         fn fields_are_read_and_written(field in field(), number in any::<i64>(), bytes in prop::collection::vec(any::<u8>(), 0..24)) {
             let bit = |bytes: &[u8], i: u64| bytes.get((i / 8) as usize).map_or(0, |byte| byte >> (7 - i % 8) & 1);
@@ -293,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit() {
+    fn overflow_modes() {
         let i8 = Field { signed: true, bits: 8, offset: 0 };
         let u8 = Field { signed: false, bits: 8, offset: 0 };
         let all = |field: Field, n| {

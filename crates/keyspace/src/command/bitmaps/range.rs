@@ -1,10 +1,10 @@
-//! Ranges of bits, and what is in them.
+//! Bit ranges, for BITCOUNT and BITPOS.
 
 use std::ops::Range;
 
 use quorate_data::error::CommandError;
 
-/// What the ends of a range count.
+/// The unit of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Byte,
@@ -12,7 +12,7 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// Reads a unit that may be left out.
+    /// Parses an optional unit.
     pub(super) fn parse(text: Option<&[u8]>) -> Result<Self, CommandError> {
         match text {
             None => Ok(Self::Byte),
@@ -23,7 +23,7 @@ impl Unit {
     }
 }
 
-/// From `start` to `end` inclusive; negative ones count from the end of the string, where a range without end ends.
+/// From `start` to `end` inclusive. Negative indexes count from the end of the string. Without `end`, the range extends to the end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BitRange {
     pub(super) start: i64,
@@ -34,13 +34,13 @@ pub(super) struct BitRange {
 impl BitRange {
     pub(super) const ALL: Self = Self { start: 0, end: None, unit: Unit::Byte };
 
-    /// Whether it ends before it begins, counted from the end of the string: BITCOUNT then finds nothing, also where both
-    /// are before the string, which else stands for its first bit or byte.
+    /// Whether both indexes are negative and `start > end`. BITCOUNT then returns 0, even if both lie before the string, where they would
+    /// otherwise be clamped to its first bit or byte.
     pub(super) fn is_backwards(self) -> bool {
         self.start < 0 && self.end.is_some_and(|end| end < 0 && self.start > end)
     }
 
-    /// The bits of a string of `len` bytes; `None` if there are none.
+    /// The bit offsets in a string of `len` bytes; `None` if the range is empty.
     pub(super) fn resolve(self, len: usize) -> Option<Range<usize>> {
         let scale = match self.unit {
             Unit::Byte => 8,
@@ -54,7 +54,7 @@ impl BitRange {
     }
 }
 
-/// The number of ones.
+/// The number of set bits.
 pub(super) fn count_ones(bytes: &[u8], bits: Range<usize>) -> usize {
     let (first, inner, last) = split(bytes, bits);
     let (words, rest) = inner.as_chunks::<8>();
@@ -63,9 +63,9 @@ pub(super) fn count_ones(bytes: &[u8], bits: Range<usize>) -> usize {
     words + edges.map(|byte| byte.count_ones() as usize).sum::<usize>()
 }
 
-/// The position of the first bit like this one.
+/// The position of the first bit that equals `bit`.
 pub(super) fn find(bytes: &[u8], bits: Range<usize>, bit: bool) -> Option<usize> {
-    // Looking for a one among the bytes, or among their opposites where only bits of the range count.
+    // Always search for a 1: to find a 0, invert the bytes and mask out the bits outside the range.
     let (first, inner, last) = split(bytes, bits.clone());
     let wanted = |byte: u8, mask: u8| if bit { byte } else { !byte & mask };
     let position = |i: usize, byte: u8| i * 8 + byte.leading_zeros() as usize;
@@ -84,10 +84,10 @@ pub(super) fn find(bytes: &[u8], bits: Range<usize>, bit: bool) -> Option<usize>
         .or_else(|| edge((bits.end.max(1) - 1) / 8, last))
 }
 
-/// A mask, and what it leaves of a byte.
+/// A mask, and the masked byte.
 type Edge = (u8, u8);
 
-/// The bits of the first byte if it is not wholly in the range, whole bytes, and the bits of the last byte.
+/// Splits a range into a partial first byte, whole bytes, and a partial last byte.
 fn split(bytes: &[u8], bits: Range<usize>) -> (Edge, &[u8], Edge) {
     let (begin, end) = (bits.start / 8, bits.end / 8);
     let from_start = 0xff >> (bits.start % 8);

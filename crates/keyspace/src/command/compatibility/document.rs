@@ -1,28 +1,28 @@
-//! docs/COMPATIBILITY.md.
+//! Generates `docs/reference/redis-commands.md`.
 
 use std::fmt::Write;
 
-use super::{Entry, REDIS_7_2, State, entries};
+use super::{Entry, REDIS_7_2, Support, entries};
 use crate::command::{Group, table};
 
-/// What stands in front of the tables.
+/// The text before the tables.
 const INTRODUCTION: &str = concat!(include_str!("introduction.md"), include_str!("newer.md"));
 
-/// docs/COMPATIBILITY.md as it should be.
+/// The expected contents of `docs/reference/redis-commands.md`.
 #[must_use]
 pub fn markdown() -> String {
     let mut out = INTRODUCTION.to_owned();
     overview(&mut out);
     for (group, entries) in REDIS_7_2 {
-        family(&mut out, *group, entries);
+        group_table(&mut out, *group, entries);
     }
-    own(&mut out);
+    extra_subcommands(&mut out);
     out
 }
 
 fn overview(out: &mut String) {
-    out.push_str("\n## Commands\n\nAll commands and subcommands of Redis 7.2, by family, and newer ones that are here:\n\n");
-    out.push_str("| family | complete | partial | absent |\n|---|---|---|---|\n");
+    out.push_str("\n## Commands\n\nAll commands and subcommands of Redis 7.2, and the newer ones that Quorate supports, by group:\n\n");
+    out.push_str("| group | complete | partial | absent |\n|---|---|---|---|\n");
     for (group, entries) in REDIS_7_2 {
         row(out, &format!("[{}](#{})", title(*group), anchor(*group)), entries.iter());
     }
@@ -33,43 +33,43 @@ fn row<'a>(out: &mut String, name: &str, entries: impl Iterator<Item = &'a Entry
     let (mut complete, mut partial, mut absent) = (0, 0, 0);
     for entry in entries {
         match entry.state {
-            State::Complete => complete += 1,
-            State::Partial => partial += 1,
-            State::Absent => absent += 1,
+            Support::Complete => complete += 1,
+            Support::Partial => partial += 1,
+            Support::Absent => absent += 1,
         }
     }
     // Writing to a String cannot fail.
     let _ = writeln!(out, "| {name} | {complete} | {partial} | {absent} |");
 }
 
-fn family(out: &mut String, group: Group, entries: &[Entry]) {
+fn group_table(out: &mut String, group: Group, entries: &[Entry]) {
     let _ = write!(out, "\n### {}\n\n| command | | |\n|---|---|---|\n", title(group));
     for entry in entries {
         let state = match entry.state {
-            State::Complete => "complete",
-            State::Partial => "partial",
-            State::Absent => "absent",
+            Support::Complete => "complete",
+            Support::Partial => "partial",
+            Support::Absent => "absent",
         };
-        let _ = writeln!(out, "| `{}` | {state} | {} |", shown(entry.name), sentence(entry.note));
+        let _ = writeln!(out, "| `{}` | {state} | {} |", display_name(entry.name), sentence(entry.note));
     }
 }
 
-/// What Redis does not have, or has without telling of it.
-fn own(out: &mut String) {
-    for (title, container) in [("What may follow DEBUG", "debug"), ("Quorate's own", "quorate")] {
+/// Lists the subcommands that Redis lacks (QUORATE) or does not report (DEBUG).
+fn extra_subcommands(out: &mut String) {
+    for (title, container) in [("DEBUG subcommands", "debug"), ("QUORATE subcommands", "quorate")] {
         let _ = write!(out, "\n### {title}\n\n| command | |\n|---|---|\n");
         let containers = table::all().filter(|command| command.name == container);
         for sub in containers.flat_map(|command| command.subcommands) {
-            let _ = writeln!(out, "| `{}` | {} |", shown(sub.name), sub.summary);
+            let _ = writeln!(out, "| `{}` | {} |", display_name(sub.name), sub.summary);
         }
     }
 }
 
-fn shown(name: &str) -> String {
+fn display_name(name: &str) -> String {
     name.to_ascii_uppercase().replace('|', " ")
 }
 
-/// Notes of what is absent are parts of errors, and do not begin as a sentence.
+/// Turns a note into a sentence. The notes of absent commands are error fragments, without a capital letter or a full stop.
 fn sentence(note: &str) -> String {
     let Some(first) = note.chars().next() else { return String::new() };
     let end = if note.ends_with('.') { "" } else { "." };
@@ -82,7 +82,7 @@ fn title(group: Group) -> &'static str {
         Group::Cluster => "Cluster",
         Group::Connection => "Connections",
         Group::Generic => "Keys",
-        Group::Geo => "Places",
+        Group::Geo => "Geospatial",
         Group::Hash => "Hashes",
         Group::Hyperloglog => "HyperLogLog",
         Group::List => "Lists",

@@ -1,11 +1,12 @@
-//! Commands on keys, connections and the server.
+//! The status of the commands on keys, scripts, transactions, connections, the server and the cluster.
 
 use super::{Entry, absent, complete, partial, with_note};
 
-const NO_ACL_FILE: &str = "It fails as in a Redis without an ACL file: users are in the log, and durable when ACL SETUSER is answered.";
-const OWN_LOCKS: &str = "Of Quorate: see [locks](patterns.md#locks).";
-const OWN_QUEUES: &str = "Of Quorate: see [work queues](patterns.md#work-queues).";
-const OF_ALL: &str = "Subscribers of all nodes. Its node hears of those elsewhere a moment later.";
+const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are durable when ACL SETUSER replies.";
+const OWN_LOCKS: &str = "Quorate extension: see [distributed locks](../guides/distributed-locks.md).";
+const OWN_QUEUES: &str = "Quorate extension: see [job queues](../guides/job-queues.md).";
+const ALL_NODES_NOTE: &str =
+    "Covers the subscribers of all nodes. A node learns of subscriptions on other nodes after a short delay.";
 const MODULES: &str = "there are no modules: no JSON, search, time series or Bloom filters";
 const SLOTS: &str = "slots move with QUORATE SLOTS MOVE and QUORATE REBALANCE, and nodes join with `--join`";
 pub(super) const REPLICATION: &str =
@@ -20,27 +21,27 @@ pub(super) static GENERIC: &[Entry] = &[
     complete("expireat"),
     complete("expiretime"),
     with_note("extend", OWN_LOCKS),
-    with_note("keys", "Keys come in the order of keyed hashes, alike on every node."),
+    with_note("keys", "Keys are returned in the order of a keyed hash, which is the same on every node."),
     with_note("lock", OWN_LOCKS),
     with_note(
         "migrate",
-        "It does not stop the server: what is written to a key while it is sent is kept here, and the \
-         command sends the key again (with REPLACE) or says so. Not within MULTI or scripts.",
+        "Does not block the server. If a key is written while it is being sent, the write is kept on the source, and the command \
+         sends the key again (with REPLACE) or reports it. Not allowed in MULTI or scripts.",
     ),
     complete("move"),
     complete("object"),
     complete("object|encoding"),
     with_note(
         "object|freq",
-        "As the node that executes it has noted (an LFU policy must be chosen); 5 within transactions and scripts.",
+        "Tracked by the node that executes the command; needs an LFU policy. Always 5 in transactions and scripts.",
     ),
     complete("object|help"),
     with_note(
         "object|idletime",
-        "As the node that executes it has noted: writes count on every node, reads on the node that executes them. 0 within \
-         transactions and scripts.",
+        "Tracked by the node that executes the command: writes count on every node, reads only on the node that executes them. \
+         Always 0 in transactions and scripts.",
     ),
-    with_note("object|refcount", "As Redis answers; nothing is shared."),
+    with_note("object|refcount", "Returns what Redis would return, although no objects are shared."),
     complete("persist"),
     complete("pexpire"),
     complete("pexpireat"),
@@ -53,46 +54,48 @@ pub(super) static GENERIC: &[Entry] = &[
     with_note("qpop", OWN_QUEUES),
     with_note("qsaga", OWN_QUEUES),
     with_note("qset", OWN_QUEUES),
-    with_note("randomkey", "Expired keys are never picked."),
+    with_note("randomkey", "Never returns an expired key."),
     with_note("release", OWN_LOCKS),
     complete("rename"),
     complete("renamenx"),
     with_note(
         "restore",
-        "Each node notes IDLETIME and FREQ by its own clock. Values of modules and zipmaps (before Redis 2.6) \
-         are refused.",
+        "Each node records IDLETIME and FREQ by its own clock. Module values and zipmaps (before Redis 2.6) are rejected.",
     ),
     with_note(
         "scan",
-        "Keys come in the order of keyed hashes, alike on every node: a cursor goes on at another node and \
-         after a failover.",
+        "Keys are returned in the order of a keyed hash, which is the same on every node. A cursor remains valid on another node \
+         and after a failover.",
     ),
     with_note(
         "sort",
-        "The order of equal weights, and of what is not sorted, is each server's own; Redis promises none.",
+        "The order of elements with equal weights, and of unsorted results, may differ from Redis, which guarantees none.",
     ),
-    with_note("sort_ro", "As SORT."),
-    with_note("touch", "A use on the node that executes it; within transactions and scripts on every node."),
+    with_note("sort_ro", "Like SORT."),
+    with_note(
+        "touch",
+        "Counts as an access on the node that executes it; in transactions and scripts, on every node.",
+    ),
     complete("ttl"),
     complete("type"),
-    with_note("unlink", "DEL and UNLINK are the same: what was held is freed bit by bit."),
+    with_note("unlink", "The same as DEL: both free memory incrementally."),
     with_note(
         "wait",
-        "A write is acknowledged only when a majority has it: WAIT is not needed for that. It tells how \
-         many further nodes have the connection's last write.",
+        "Not needed for durability: a write is acknowledged only when a majority has it. Returns the number of other nodes that \
+         have the connection's last write.",
     ),
     with_note(
         "waitaof",
-        "The first number tells whether this node has synced its log, the second how many others have.",
+        "The first number is whether this node has fsynced its log, the second is how many other nodes have.",
     ),
 ];
 
 pub(super) static SCRIPTING: &[Entry] = &[
     with_note(
         "eval",
-        "A run may spend `script-steps-max` instructions and hold `script-memory-max` bytes, the same on \
-         every node, and fails when that is used up. Its time stands still, its random numbers follow from \
-         the log, and addresses never show.",
+        "A script fails when it exceeds `script-steps-max` instructions or `script-memory-max` bytes; the limits are the same on \
+         every node. Time is frozen while it runs, random numbers are seeded from the Raft log, and memory addresses are never \
+         visible.",
     ),
     complete("eval_ro"),
     complete("evalsha"),
@@ -102,91 +105,111 @@ pub(super) static SCRIPTING: &[Entry] = &[
     complete("function"),
     complete("function|delete"),
     complete("function|dump"),
-    with_note("function|flush", "ASYNC and SYNC are the same."),
+    with_note("function|flush", "ASYNC and SYNC behave the same."),
     complete("function|help"),
-    with_note("function|kill", "Always NOTBUSY: a function ends by itself, when its budget is used up."),
-    with_note("function|list", "Libraries come in the order of their names."),
+    with_note(
+        "function|kill",
+        "Always fails with NOTBUSY: a function stops by itself when it reaches its limits.",
+    ),
+    with_note("function|list", "Libraries are sorted by name."),
     complete("function|load"),
     complete("function|restore"),
     complete("function|stats"),
     complete("script"),
     absent("script|debug", "there is no debugger of scripts"),
     complete("script|exists"),
-    with_note("script|flush", "ASYNC and SYNC are the same."),
+    with_note("script|flush", "ASYNC and SYNC behave the same."),
     complete("script|help"),
-    with_note("script|kill", "Always NOTBUSY: a script ends by itself, when its budget is used up."),
+    with_note(
+        "script|kill",
+        "Always fails with NOTBUSY: a script stops by itself when it reaches its limits.",
+    ),
     complete("script|load"),
 ];
 
 pub(super) static TRANSACTIONS: &[Entry] = &[
     complete("discard"),
-    with_note("exec", "It takes effect as a whole, or UNKNOWN says that this is not known."),
+    with_note(
+        "exec",
+        "The transaction takes effect atomically. An UNKNOWN error means that its outcome is not known.",
+    ),
     complete("multi"),
-    with_note("once", "Of Quorate: see [retries](patterns.md#retries-that-count-once)."),
+    with_note("once", "Quorate extension: see [idempotent retries](../guides/idempotent-retries.md)."),
     complete("unwatch"),
     with_note(
         "watch",
-        "It holds across failovers and restarts. Rarely (two keys share a trace of what was deleted) a \
-         transaction is aborted without need.",
+        "Remains valid across failovers and restarts. In rare cases (two keys share a deletion marker) a transaction is aborted \
+         unnecessarily.",
     ),
 ];
 
 pub(super) static CONNECTION: &[Entry] = &[
-    with_note("auth", "On a node that has not caught up it answers LOADING."),
+    with_note("auth", "Fails with LOADING on a node that has not caught up."),
     complete("client"),
     complete("client|caching"),
     complete("client|getname"),
     complete("client|getredir"),
     complete("client|help"),
     complete("client|id"),
-    with_note("client|info", "As CLIENT LIST."),
-    with_note("client|kill", "Connections of this node, of the types `normal` and `pubsub`."),
+    with_note("client|info", "Like CLIENT LIST."),
+    with_note("client|kill", "Affects connections to this node, of the types `normal` and `pubsub`."),
     with_note(
         "client|list",
-        "Connections of this node. Ids are unique in the cluster. What Quorate does not have is 0, as `fd`. `rbs` and `rbp` are the \
-         answers that wait. A buffer that held a large command is given back at once, all of them after two silent seconds.",
+        "Lists connections to this node. Ids are unique in the cluster. Fields that do not apply, such as `fd`, are 0. `rbs` and \
+         `rbp` describe the pending replies. A buffer that held a large command is freed at once, and all buffers are freed after 2 \
+         idle seconds.",
     ),
-    with_note("client|maint_notifications", "See [maintenance](operate/maintenance.md)."),
+    with_note("client|maint_notifications", "See [maintenance](../operations/maintenance.md)."),
     complete("client|no-evict"),
-    with_note("client|no-touch", "Of reads outside of transactions. What writes is a use on every node."),
-    with_note("client|pause", "Clients of this node. Keys expire meanwhile: other nodes have clients, too."),
+    with_note(
+        "client|no-touch",
+        "Applies to reads outside transactions. A write counts as an access on every node.",
+    ),
+    with_note(
+        "client|pause",
+        "Pauses the clients of this node. Keys still expire, because other nodes keep serving clients.",
+    ),
     complete("client|reply"),
     complete("client|setinfo"),
     complete("client|setname"),
     with_note(
         "client|tracking",
-        "After a change of leader, and when a node takes over a snapshot, clients \
-         are told to drop everything. Who turns tracking off and on again begins anew.",
+        "After a leader change, and when a node installs a snapshot, clients are told to invalidate their whole cache. Turning \
+         tracking off and on again resets it.",
     ),
     complete("client|trackinginfo"),
-    with_note("client|unblock", "Connections of this node. What it would have waited for may come first."),
-    with_note("client|unpause", "Clients of this node."),
+    with_note(
+        "client|unblock",
+        "Affects connections to this node. The blocked command may still be served first.",
+    ),
+    with_note("client|unpause", "Affects the clients of this node."),
     complete("echo"),
-    with_note("hello", "It tells the version of Redis that the replies follow."),
+    with_note("hello", "Reports the Redis version whose replies Quorate follows."),
     complete("ping"),
     complete("quit"),
     complete("reset"),
-    with_note("select", "There are as many databases as the first node was started with (`databases`)."),
+    with_note("select", "The number of databases is set by `databases` when the first node starts."),
 ];
 
 pub(super) static PUBSUB: &[Entry] = &[
     complete("psubscribe"),
     with_note(
         "publish",
-        "Answers how many subscribers of all nodes get the message, as far as its node knows then: it hears of a subscription \
-         elsewhere a moment later. Within a transaction or a script each node delivers it when it carries the entry out; there it \
-         counts channels that the command names, and others while all clients listen to at most 64 names.",
+        "Returns the number of receiving subscribers on all nodes, as far as this node knows: it learns of subscriptions on other \
+         nodes after a short delay. In a transaction or script, each node delivers the message when it applies the log entry. There, \
+         the count covers channels that appear in the command's arguments, and other channels as long as all clients together \
+         subscribe to at most 64 names.",
     ),
     complete("pubsub"),
-    with_note("pubsub|channels", OF_ALL),
+    with_note("pubsub|channels", ALL_NODES_NOTE),
     complete("pubsub|help"),
-    with_note("pubsub|numpat", OF_ALL),
-    with_note("pubsub|numsub", OF_ALL),
-    with_note("pubsub|shardchannels", OF_ALL),
-    with_note("pubsub|shardnumsub", OF_ALL),
+    with_note("pubsub|numpat", ALL_NODES_NOTE),
+    with_note("pubsub|numsub", ALL_NODES_NOTE),
+    with_note("pubsub|shardchannels", ALL_NODES_NOTE),
+    with_note("pubsub|shardnumsub", ALL_NODES_NOTE),
     complete("punsubscribe"),
-    with_note("spublish", "As PUBLISH. Every node takes every channel."),
-    with_note("ssubscribe", "Every node takes every channel."),
+    with_note("spublish", "Like PUBLISH. Every node accepts every channel."),
+    with_note("ssubscribe", "Every node accepts every channel."),
     complete("subscribe"),
     complete("sunsubscribe"),
     complete("unsubscribe"),
@@ -194,27 +217,27 @@ pub(super) static PUBSUB: &[Entry] = &[
 
 pub(super) static SERVER: &[Entry] = &[
     complete("acl"),
-    with_note("acl|cat", "Commands come in the order of the table."),
-    with_note("acl|deluser", "The user is out on every node as soon as the node applies this."),
+    with_note("acl|cat", "Commands are listed in the order of the command table."),
+    with_note("acl|deluser", "Takes effect on each node as soon as that node applies the command."),
     complete("acl|dryrun"),
     complete("acl|genpass"),
     complete("acl|getuser"),
     complete("acl|help"),
     complete("acl|list"),
     with_note("acl|load", NO_ACL_FILE),
-    with_note("acl|log", "What this node has refused. Names and keys are cut at 1024 bytes."),
+    with_note("acl|log", "Shows the denials on this node. Names and keys are truncated to 1024 bytes."),
     with_note("acl|save", NO_ACL_FILE),
     with_note(
         "acl|setuser",
-        "In force on every node from one entry of the log on, in which passwords stand as SHA-256 only. The rules of a user \
-         may have 1 MiB; rules may name commands of Redis that are not there yet.",
+        "Takes effect on every node at the same Raft log entry, which contains passwords only as SHA-256 hashes. A user's rules may \
+         take up to 1 MiB. Rules may name Redis commands that Quorate does not implement.",
     ),
     complete("acl|users"),
     complete("acl|whoami"),
-    with_note("bgrewriteaof", "As BGSAVE: a snapshot replaces the beginning of the log."),
+    with_note("bgrewriteaof", "Like BGSAVE: takes a snapshot and compacts the Raft log."),
     with_note(
         "bgsave",
-        "A snapshot of this node, as it makes them by itself; `LASTSAVE` tells when it is done.",
+        "Takes a snapshot on this node, like those that it takes automatically. `LASTSAVE` shows when it is done.",
     ),
     complete("command"),
     complete("command|count"),
@@ -227,63 +250,67 @@ pub(super) static SERVER: &[Entry] = &[
     complete("config"),
     with_note(
         "config|get",
-        "Every parameter of Redis 7.2 is there. Those whose subject does not exist here are shown and have \
-         no effect, or are fixed: [CONFIGURATION.md](CONFIGURATION.md) says which.",
+        "Every Redis 7.2 parameter exists. Those that do not apply to Quorate have no effect or are fixed: see \
+         [Parameters](parameters.md).",
     ),
     complete("config|help"),
     complete("config|resetstat"),
     with_note(
         "config|rewrite",
-        "Users are written into the file, too: `user` lines, which count when a cluster is founded. Without \
-         a file it fails, as in Redis.",
+        "Also writes users to the file, as `user` lines, which are used when a cluster is bootstrapped. Fails without a \
+         configuration file, as in Redis.",
     ),
     with_note(
         "config|set",
-        "Parameters of the cluster are changed by an entry of the log, on all nodes. What is fixed here is \
-         refused with the reason.",
+        "Cluster parameters are changed on all nodes through the Raft log. Setting a fixed parameter fails with an error that gives \
+         the reason.",
     ),
-    with_note("dbsize", "A key whose deadline has come is not counted."),
+    with_note("dbsize", "Expired keys are not counted."),
     partial(
         "debug",
-        "The words in the list [below](#what-may-follow-debug), for tests of clients and servers; those \
-         that make a server fail are refused. `enable-debug-command` must allow it.",
+        "Supports the subcommands listed [below](#debug-subcommands), for testing clients and servers. Those that crash a server \
+         are rejected. `enable-debug-command` must allow it.",
     ),
     with_note(
         "failover",
-        "As QUORATE FAILOVER. It answers when it is done; TIMEOUT and FORCE make no difference.",
+        "Like QUORATE FAILOVER. Replies when the failover is complete. TIMEOUT and FORCE are ignored.",
     ),
-    with_note("flushall", "ASYNC and SYNC are the same: what was held is freed bit by bit."),
-    with_note("flushdb", "ASYNC and SYNC are the same: what was held is freed bit by bit."),
+    with_note("flushall", "ASYNC and SYNC behave the same: memory is freed incrementally."),
+    with_note("flushdb", "ASYNC and SYNC behave the same: memory is freed incrementally."),
     with_note(
         "info",
-        "The sections and fields of Redis 7.2; what Quorate does not have is 0. Fields of its own begin with \
-         `quorate_`. `used_memory` includes what the log has in memory (most of `mem_not_counted_for_evict`); \
+        "Has the sections and fields of Redis 7.2; fields that do not apply are 0. Quorate's own fields start with `quorate_`. \
+         `used_memory` includes the in-memory part of the Raft log (most of `mem_not_counted_for_evict`). \
          `rdb_changes_since_last_save` counts commands.",
     ),
-    with_note("lastsave", "When this node has last written a snapshot, or was started."),
+    with_note("lastsave", "The time of this node's last snapshot, or of its start."),
     complete("latency"),
-    with_note("latency|doctor", "In words of its own."),
+    with_note("latency|doctor", "The text differs from Redis's."),
     complete("latency|graph"),
     complete("latency|help"),
     with_note(
         "latency|histogram",
-        "The time of a command is its execution at the node that its client is connected to: the log is not in it.",
+        "Measures the execution of a command on the node that the client is connected to. Replication and log writes are not \
+         included.",
     ),
     complete("latency|history"),
     with_note(
         "latency|latest",
-        "Events: `command`, `fast-command`, `apply` (an entry of the log), `expire-cycle`, `fsync` (from a second on). Large values \
-         that expire are freed bit by bit, which delays nothing.",
+        "Events: `command`, `fast-command`, `apply` (one log entry), `expire-cycle` and `fsync` (1 second or longer). Large expired \
+         values are freed incrementally and cause no delay.",
     ),
     complete("latency|reset"),
-    with_note("lolwut", "A picture of its own, whatever the version."),
+    with_note("lolwut", "Shows Quorate's own picture for every version."),
     complete("memory"),
-    with_note("memory|doctor", "In words of its own."),
+    with_note("memory|doctor", "The text differs from Redis's."),
     complete("memory|help"),
-    with_note("memory|malloc-stats", "In words of its own."),
-    with_note("memory|purge", "Accepted: the allocator gives pages back by itself."),
-    with_note("memory|stats", "What is not counted is 0."),
-    with_note("memory|usage", "An estimate that follows from the contents, alike on every node."),
+    with_note("memory|malloc-stats", "The text differs from Redis's."),
+    with_note("memory|purge", "Does nothing: the allocator returns pages to the operating system by itself."),
+    with_note("memory|stats", "Fields that Quorate does not measure are 0."),
+    with_note(
+        "memory|usage",
+        "An estimate that depends only on the contents, so it is the same on every node.",
+    ),
     complete("module"),
     complete("module|help"),
     complete("module|list"),
@@ -292,52 +319,65 @@ pub(super) static SERVER: &[Entry] = &[
     absent("module|unload", MODULES),
     with_note(
         "monitor",
-        "Clients of this node. Of an argument of more than 1 MiB the beginning is shown. A connection in MONITOR takes no \
-         commands on data.",
+        "Shows the clients of this node. Arguments larger than 1 MiB are truncated. A connection in MONITOR mode cannot run data \
+         commands.",
     ),
     with_note(
         "psync",
-        "Always begins with a full copy: see [leaving](operate/redis.md#leave-without-downtime). COMMAND does not list it.",
+        "Always starts with a full resynchronization: see [migrating back to \
+         Redis](../guides/migrating-from-redis.md). COMMAND does not list it.",
     ),
-    with_note("replconf", "What replicas and redis-cli say before and after PSYNC."),
-    with_note("replicaof", "NO ONE; anything else is refused with the way to go."),
-    with_note("restore-asking", "As RESTORE."),
-    with_note("role", "The leader is the master; others are its slaves. Offsets are indexes of the log."),
-    with_note("save", "As BGSAVE, and waits for the end."),
+    with_note("replconf", "Accepts what Redis replicas and redis-cli send before and after PSYNC."),
+    with_note(
+        "replicaof",
+        "Accepts only NO ONE. Anything else fails with an error that explains the alternative.",
+    ),
+    with_note("restore-asking", "Like RESTORE."),
+    with_note(
+        "role",
+        "The leader reports `master`, other nodes report `slave`. Offsets are Raft log indexes.",
+    ),
+    with_note("save", "Like BGSAVE, but waits until the snapshot is complete."),
     with_note(
         "shutdown",
-        "Leadership is handed over first. SAVE, NOSAVE, NOW and FORCE make no difference; there is nothing \
-         to ABORT. Not within MULTI.",
+        "Transfers leadership first. SAVE, NOSAVE, NOW and FORCE are ignored, and there is never a shutdown to ABORT. Not allowed \
+         in MULTI.",
     ),
-    with_note("slaveof", "As REPLICAOF."),
+    with_note("slaveof", "Like REPLICAOF."),
     complete("slowlog"),
-    with_note("slowlog|get", "Commands of this node's clients; as LATENCY HISTOGRAM, without the log."),
+    with_note(
+        "slowlog|get",
+        "Shows the commands of this node's clients. As for LATENCY HISTOGRAM, replication and log writes are not included.",
+    ),
     complete("slowlog|help"),
     complete("slowlog|len"),
     complete("slowlog|reset"),
     complete("swapdb"),
-    with_note("sync", "As PSYNC."),
-    with_note("time", "The clock of the node. Within a transaction or a script it is the log's time."),
+    with_note("sync", "Like PSYNC."),
+    with_note(
+        "time",
+        "Returns the node's clock. In a transaction or script, returns the time of the Raft log entry.",
+    ),
 ];
 
 pub(super) static CLUSTER: &[Entry] = &[
-    with_note("asking", "Accepted: there is no ASK."),
+    with_note("asking", "Does nothing: Quorate never sends ASK redirections."),
     complete("cluster"),
     absent("cluster|addslots", SLOTS),
     absent("cluster|addslotsrange", SLOTS),
     absent("cluster|bumpepoch", SLOTS),
     absent("cluster|count-failure-reports", SLOTS),
-    with_note("cluster|countkeysinslot", "It goes through all keys."),
+    with_note("cluster|countkeysinslot", "Scans all keys."),
     absent("cluster|delslots", SLOTS),
     absent("cluster|delslotsrange", SLOTS),
     with_note(
         "cluster|failover",
-        "Leadership is handed over to the node that is asked. FORCE and TAKEOVER make no difference: nobody leads without a \
+        "Transfers leadership to the node that receives the command. FORCE and TAKEOVER are ignored: a leader always needs a \
          majority.",
     ),
     absent("cluster|flushslots", SLOTS),
     absent("cluster|forget", "QUORATE NODE REMOVE removes a member"),
-    with_note("cluster|getkeysinslot", "It goes through all keys."),
+    with_note("cluster|getkeysinslot", "Scans all keys."),
     complete("cluster|help"),
     with_note("cluster|info", "`cluster_size` is the number of shards."),
     complete("cluster|keyslot"),
@@ -350,7 +390,8 @@ pub(super) static CLUSTER: &[Entry] = &[
     complete("cluster|myshardid"),
     with_note(
         "cluster|nodes",
-        "Leaders have the slots of their shards. Every node takes every command: MOVED comes only after QUORATE REDIRECT ON.",
+        "The slots of a shard are listed under its leader. Every node accepts every command; MOVED is sent only after QUORATE \
+         REDIRECT ON.",
     ),
     complete("cluster|replicas"),
     absent("cluster|replicate", REPLICATION),
@@ -358,22 +399,24 @@ pub(super) static CLUSTER: &[Entry] = &[
     absent("cluster|saveconfig", SLOTS),
     absent("cluster|set-config-epoch", SLOTS),
     absent("cluster|setslot", SLOTS),
-    with_note("cluster|shards", "Shards without slots are left out. Their leaders change."),
+    with_note("cluster|shards", "Shards without slots are omitted. A shard's leader can change."),
     complete("cluster|slaves"),
     with_note(
         "cluster|slots",
-        "Leaders have the slots of their shards. Every node takes every command: MOVED comes only after QUORATE REDIRECT ON.",
+        "The slots of a shard are listed under its leader. Every node accepts every command; MOVED is sent only after QUORATE \
+         REDIRECT ON.",
     ),
     with_note(
         "readonly",
-        "This node answers reads itself, without asking the leader: never older than what the connection \
-         has already written or read.",
+        "The node serves reads locally, without contacting the leader. A read is never older than what the connection has already \
+         written or read.",
     ),
     complete("readwrite"),
 ];
 
 pub(super) static SENTINEL: &[Entry] = &[partial(
     "sentinel",
-    "Every node answers as a Sentinel that watches one master, this cluster: CKQUORUM, FAILOVER, GET-MASTER-ADDR-BY-NAME, \
-     IS-MASTER-DOWN-BY-ADDR, MASTER, MASTERS, MYID, REPLICAS, SENTINELS, SLAVES. As on a server of Redis, COMMAND and scripts do not know it.",
+    "Every node acts as a Sentinel that monitors one master, this cluster. Supports CKQUORUM, FAILOVER, GET-MASTER-ADDR-BY-NAME, \
+     IS-MASTER-DOWN-BY-ADDR, MASTER, MASTERS, MYID, REPLICAS, SENTINELS and SLAVES. As on a Redis server, COMMAND does not list it \
+     and scripts cannot call it.",
 )];

@@ -1,4 +1,4 @@
-//! The digests of `DEBUG`: the same as Redis makes of the same data, however it is kept.
+//! The digests of `DEBUG DIGEST` and `DIGEST-VALUE`. They equal those of Redis for the same data, in any encoding.
 
 use quorate_data::{
     collection::Collection,
@@ -12,35 +12,35 @@ use crate::state::table::Record;
 
 const BYTES: usize = 20;
 
-/// A digest being made.
+/// A digest in progress.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Digest([u8; BYTES]);
 
 impl Digest {
-    /// Of a database's number, with which the digest of its contents begins.
+    /// Adds a database index, which precedes the keys of that database.
     pub(super) fn database(&mut self, db: usize) {
         self.mix(&u32::try_from(db).unwrap_or(u32::MAX).to_be_bytes());
     }
 
-    /// Takes a key and its value in: the order of the keys does not matter.
+    /// Adds a key and its value. The order of keys does not matter.
     pub(super) fn record(&mut self, record: &Record) {
         let mut digest = Self::default();
         digest.mix(record.key.as_bytes());
         digest.value(record);
-        self.toggle(&digest.0);
+        self.xor(&digest.0);
     }
 
-    /// Takes a value in, and whether it has a deadline.
+    /// Adds a value, and whether it has a TTL.
     pub(super) fn value(&mut self, record: &Record) {
         self.mix(&type_number(&record.value).to_be_bytes());
-        let is_timed = |member: &[u8]| record.value.deadline_of(member).is_some();
+        let is_timed = |member: &[u8]| record.value.expiry_of(member).is_some();
         match &record.value {
             Value::String(string) => self.mix(string.bytes(&mut [0; I64_TEXT_BYTES_MAX])),
             Value::Lock(lock) => self.mix(lock.as_string().bytes(&mut [0; I64_TEXT_BYTES_MAX])),
             Value::List(list) => list.iter_from(0).for_each(|element| self.mix(element)),
             Value::Set(set) => set.fields_from(0).for_each(|member| match is_timed(&member) {
                 true => self.pair(&member, b"", true),
-                false => self.toggle(&member),
+                false => self.xor(&member),
             }),
             Value::Hash(hash) => {
                 let mut fields = hash.fields_from(0);
@@ -57,7 +57,7 @@ impl Digest {
             Value::Queue(queue) => queue.fields_from(0).for_each(|field| self.mix(&field)),
         }
         if record.expire_at_ms() != 0 {
-            self.toggle(b"!!expire!!");
+            self.xor(b"!!expire!!");
         }
     }
 
@@ -71,36 +71,36 @@ impl Digest {
         }
     }
 
-    /// Two things that belong together, in no order with other such pairs.
+    /// Adds a pair, such as a field and its value. The order of pairs does not matter.
     fn pair(&mut self, first: &[u8], second: &[u8], has_deadline: bool) {
         let mut digest = Self::default();
         digest.mix(first);
         digest.mix(second);
         if has_deadline {
-            digest.toggle(b"!!hexpire!!");
+            digest.xor(b"!!hexpire!!");
         }
-        self.toggle(&digest.0);
+        self.xor(&digest.0);
     }
 
-    /// Takes something in whose place among others matters.
+    /// Adds bytes whose order among the inputs matters.
     fn mix(&mut self, bytes: &[u8]) {
-        self.toggle(bytes);
+        self.xor(bytes);
         self.0 = Sha1::digest(self.0).into();
     }
 
-    /// Takes something in whose place does not matter.
-    fn toggle(&mut self, bytes: &[u8]) {
+    /// Adds bytes whose order among the inputs does not matter.
+    fn xor(&mut self, bytes: &[u8]) {
         let hash: [u8; BYTES] = Sha1::digest(bytes).into();
         self.0.iter_mut().zip(hash).for_each(|(byte, other)| *byte ^= other);
     }
 
     /// In hexadecimal.
     pub(super) fn text(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 }
 
-/// Redis's number of a type.
+/// The object type code that Redis uses.
 fn type_number(value: &Value) -> u32 {
     match value {
         Value::String(_) => 0,
@@ -109,7 +109,7 @@ fn type_number(value: &Value) -> u32 {
         Value::SortedSet(_) => 3,
         Value::Hash(_) => 4,
         Value::Stream(_) => 6,
-        // Behind those that Redis has.
+        // Above the codes that Redis uses.
         Value::Lock(_) => 100,
         Value::Queue(_) => 101,
     }

@@ -10,18 +10,16 @@
 //! | another user | may run `ACL SETUSER`, and can therefore act as any user | the jobs belong to the user of that name; refused if there is none |
 //! | a deleted user | may run `ACL SETUSER` | the jobs are removed, as `ACL DELUSER` removes them |
 
-use quorate_data::{
-    error::CommandError,
-    types::queue::{Owner, PortableQueue},
-    value::Value,
-};
+use quorate_data::error::CommandError;
+use quorate_data::types::queue::{Owner, PortableQueue};
+use quorate_data::value::Value;
 
-use crate::{
-    command::{self, context::WriteCtx, queues::TOO_MANY_CALLS},
-    state::users::Acl,
-};
+use crate::command;
+use crate::command::context::WriteCtx;
+use crate::command::job_queues::TOO_MANY_CALLS;
+use crate::state::users::Acl;
 
-/// A user number that is never assigned.
+/// A user id that is never assigned.
 const DELETED_USER: u64 = u64::MAX - 1;
 
 const OTHER_OWNER: CommandError = CommandError::fixed(
@@ -39,7 +37,7 @@ pub(super) fn admit(ctx: &mut WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<
         return Err(TOO_MANY_CALLS);
     }
     for (user, count) in queue.owners() {
-        *ctx.keyspace.alarms.owners.added.entry(user).or_default() += count;
+        *ctx.keyspace.timers.owners.added.entry(user).or_default() += count;
     }
     Ok(Value::Queue(Box::new(queue)))
 }
@@ -51,7 +49,7 @@ fn user_number(users: &Acl, caller: u64, owner: Owner<'_>) -> Result<u64, Comman
         return Ok(caller);
     }
     let line: [&[u8]; 3] = [b"ACL", b"SETUSER", owner.unwrap_or_default()];
-    users.judge(caller, command::resolve(&line)?, &line).map_err(|_| OTHER_OWNER)?;
+    users.check(caller, command::resolve(&line)?, &line).map_err(|_| OTHER_OWNER)?;
     let Some(name) = owner else { return Ok(DELETED_USER) };
     number.ok_or_else(|| {
         let name = name[..name.len().min(SHOWN_BYTES_MAX)].escape_ascii();

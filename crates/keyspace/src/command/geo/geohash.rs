@@ -1,21 +1,21 @@
-//! Places as numbers: 26 bits of latitude and 26 of longitude, interleaved.
+//! Geohashes: 26 bits of latitude and 26 bits of longitude, interleaved.
 //!
-//! The top bits say in which cell of a grid a place is, so a cell is a range of numbers. Morton, "A Computer Oriented
-//! Geodetic Data Base", 1966; the grid and the order of bits are Redis's, because scores show them.
+//! The top bits identify the grid cell of a point, so a cell is a range of numbers (Morton, "A Computer Oriented Geodetic Data Base",
+//! 1966). The grid and the bit order are Redis's, because clients can see the scores.
 
 /// Bits for each of the two coordinates.
 pub(super) const STEP_MAX: u32 = 26;
 
-/// Longitudes go from minus this to this.
+/// The largest absolute longitude.
 pub(super) const LONGITUDE_MAX: f64 = 180.0;
 
-/// Latitudes too: where Mercator's map is a square.
+/// The largest absolute latitude, at which the Mercator map is square.
 pub(super) const LATITUDE_MAX: f64 = 85.05112878;
 
-/// Latitudes of a geohash as the world knows it.
+/// The largest absolute latitude of a standard geohash.
 const LATITUDE_MAX_STANDARD: f64 = 90.0;
 
-/// A place, in degrees.
+/// A location, in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Point {
     pub(super) longitude: f64,
@@ -29,7 +29,7 @@ pub(super) struct Cell {
     step: u32,
 }
 
-/// What a cell covers, in degrees.
+/// The bounds of a cell, in degrees.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Area {
     pub(super) longitude_min: f64,
@@ -39,7 +39,7 @@ pub(super) struct Area {
 }
 
 impl Point {
-    /// The place that a score stands for: the middle of its cell.
+    /// Decodes a score to the center of its cell.
     pub(super) fn of_score(score: f64) -> Self {
         let area = Cell { bits: bits_of_score(score), step: STEP_MAX }.area();
         let longitude = (area.longitude_min + area.longitude_max) / 2.0;
@@ -50,16 +50,16 @@ impl Point {
         }
     }
 
-    /// The score that stands for this place.
+    /// Encodes the point as a score.
     pub(super) fn score(self) -> u64 {
         Cell::around(self, STEP_MAX).bits
     }
 
-    /// The eleven letters by which the world knows this place.
+    /// The standard 11-character geohash of the point.
     pub(super) fn geohash(self) -> [u8; 11] {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = encode(self, LATITUDE_MAX_STANDARD, STEP_MAX);
-        // 52 bits are ten letters and a rest that Redis does not show.
+        // 52 bits make 10 characters, and a remainder that Redis does not show.
         std::array::from_fn(|i| match i {
             10 => LETTERS[0],
             _ => LETTERS[(bits >> (52 - 5 * (i + 1))) as usize & 31],
@@ -68,14 +68,14 @@ impl Point {
 }
 
 impl Cell {
-    /// The cell of a grid in which a place is.
+    /// The cell that contains a point.
     pub(super) fn around(point: Point, step: u32) -> Self {
         Self { bits: encode(point, LATITUDE_MAX, step), step }
     }
 
-    /// The cell so many cells to the east and to the north; beyond the edge the world begins anew.
+    /// The cell `east` cells to the east and `north` cells to the north, wrapping around at the edges.
     ///
-    /// The very edge (180 degrees) is the first place of a cell behind the last one, and stays there until it is moved.
+    /// A point exactly on the edge (180 degrees) lies in a cell past the last one. Such a coordinate wraps only when it is moved.
     pub(super) fn moved(self, east: i64, north: i64) -> Self {
         let mask = (1 << self.step) - 1;
         let moved = |coordinate: u32, by: i64| match by {
@@ -99,7 +99,7 @@ impl Cell {
         }
     }
 
-    /// The scores in this cell: from the first, below the second.
+    /// The half-open range of scores in this cell.
     pub(super) fn scores(self) -> (f64, f64) {
         let shift = 52 - 2 * self.step;
         ((self.bits << shift) as f64, ((self.bits + 1) << shift) as f64)
@@ -112,15 +112,14 @@ fn encode(point: Point, latitude_max: f64, step: u32) -> u64 {
     interleave(cell(point.latitude, latitude_max), cell(point.longitude, LONGITUDE_MAX))
 }
 
-/// The bits of a score, which may be any number: what a conversion to 64 bits without a sign yields on the machines that
-/// Redis runs on.
+/// The bits of an arbitrary score: the result of C's cast to an unsigned 64-bit integer on the platforms that Redis runs on.
 fn bits_of_score(score: f64) -> u64 {
     const TWO_TO_63: f64 = (1_u64 << 63) as f64;
     let truncate = |x: f64| if (-TWO_TO_63..TWO_TO_63).contains(&x) { x as i64 } else { i64::MIN };
     if score < TWO_TO_63 { truncate(score) as u64 } else { truncate(score - TWO_TO_63) as u64 ^ 1 << 63 }
 }
 
-/// The bits of `even` at even places, those of `odd` between them.
+/// The bits of `even` at even positions, and those of `odd` at odd positions.
 fn interleave(even: u32, odd: u32) -> u64 {
     spread(even) | spread(odd) << 1
 }
@@ -140,7 +139,7 @@ fn spread(bits: u32) -> u64 {
     bits
 }
 
-/// The bits at even places.
+/// Extracts the bits at even positions.
 fn squash(bits: u64) -> u32 {
     let mut bits = bits & 0x5555_5555_5555_5555;
     for (shift, mask) in [
@@ -162,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_known_place_has_its_known_names() {
+    fn palermo_has_the_score_and_geohash_of_redis() {
         let palermo = Point { longitude: 13.361389, latitude: 38.115556 };
         assert_eq!(palermo.score(), 3_479_099_956_230_698);
         let found = Point::of_score(palermo.score() as f64);
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_world_is_round() {
+    fn cells_wrap_around() {
         let cell = Cell::around(Point { longitude: 179.9, latitude: 0.0 }, 10);
         assert!(cell.moved(1, 0).area().longitude_min == -180.0);
         assert_eq!(cell.moved(1, 1).moved(-1, -1), cell);

@@ -1,13 +1,13 @@
-//! Distances on the globe, and the cells that a search has to look into.
+//! Distances on the globe, and the cells that a search must scan.
 //!
-//! Everything is computed in the order in which Redis computes it, with `libm` written in Rust instead of the platform's
-//! (R12): distances agree to the last digit that is shown, and what is found comes in the same order.
+//! Operations follow the same order as in Redis, with the pure Rust `libm` instead of the platform's, so that all replicas agree (R12).
+//! Distances match Redis to the last digit shown, and results come in the same order.
 
 use smallvec::SmallVec;
 
 use super::geohash::{Cell, Point, STEP_MAX};
 
-/// Redis's idea of the earth, in meters.
+/// The earth radius that Redis uses, in meters.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
 /// Half the length of the equator on Mercator's map, in meters.
@@ -15,14 +15,14 @@ const MERCATOR_MAX: f64 = 20_037_726.37;
 
 const RADIANS: f64 = std::f64::consts::PI / 180.0;
 
-/// What is looked for around a place. Lengths are in meters.
+/// The search area around a point. Lengths are in meters.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     Circle { radius: f64 },
     Rectangle { width: f64, height: f64 },
 }
 
-/// The distance of two places in meters, by the haversine formula.
+/// The distance between two points in meters, by the haversine formula.
 pub(super) fn distance(a: Point, b: Point) -> f64 {
     let v = libm::sin((b.longitude * RADIANS - a.longitude * RADIANS) / 2.0);
     if v == 0.0 {
@@ -34,18 +34,18 @@ pub(super) fn distance(a: Point, b: Point) -> f64 {
     2.0 * EARTH_RADIUS * libm::asin(libm::sqrt(square))
 }
 
-/// The same for places of the same longitude.
+/// The distance between two points of the same longitude.
 fn latitude_distance(a: f64, b: f64) -> f64 {
     EARTH_RADIUS * (b * RADIANS - a * RADIANS).abs()
 }
 
 impl Shape {
-    /// The distance of a place from the center, if it lies within.
+    /// The distance of a point from the center, if it lies within the shape.
     pub(super) fn distance_within(&self, center: Point, place: Point) -> Option<f64> {
         match *self {
             Self::Circle { radius } => {
                 let distance = distance(center, place);
-                // In this order, as a distance that is not a number counts as within.
+                // Compared this way round so that a NaN distance counts as within.
                 if distance > radius { None } else { Some(distance) }
             }
             Self::Rectangle { width, height } => {
@@ -59,7 +59,7 @@ impl Shape {
         }
     }
 
-    /// The farthest that something within can be from the center.
+    /// The largest distance from the center of any point in the shape.
     fn reach(&self) -> f64 {
         match *self {
             Self::Circle { radius } => radius,
@@ -69,7 +69,7 @@ impl Shape {
         }
     }
 
-    /// How far it goes, in degrees.
+    /// The bounding box, in degrees.
     fn bounds(&self, center: Point) -> Bounds {
         let (width, height) = match *self {
             Self::Circle { radius } => (radius, radius),
@@ -77,7 +77,7 @@ impl Shape {
         };
         let latitude_delta = height / EARTH_RADIUS / RADIANS;
         let longitude_delta = |latitude: f64| width / EARTH_RADIUS / libm::cos(latitude * RADIANS) / RADIANS;
-        // Of the two edges, that nearer to the pole spans more degrees.
+        // The edge nearer to the pole spans more degrees.
         let longitude_delta = if center.latitude < 0.0 {
             longitude_delta(center.latitude - latitude_delta)
         } else {
@@ -91,7 +91,7 @@ impl Shape {
         }
     }
 
-    /// The cells that hold everything within, in the order in which Redis looks into them.
+    /// The cells that cover the shape, in the order in which Redis scans them.
     pub(super) fn cells(&self, center: Point) -> SmallVec<[Cell; 9]> {
         let bounds = self.bounds(center);
         let mut step = estimate_step(self.reach(), center.latitude);
@@ -110,7 +110,7 @@ impl Shape {
                     || (east > 0 && area.longitude_max > bounds.east))
         };
         let mut cells: SmallVec<[Cell; 9]> = SmallVec::new();
-        // The place of the last cell taken, counted from 0; Redis compares with none as long as that is 0.
+        // The index of the last cell added. Redis skips the duplicate check while it is 0.
         let mut last = 0;
         for (i, (east, north)) in NEIGHBOURS.into_iter().enumerate() {
             let neighbour = cell.moved(east, north);
@@ -124,7 +124,7 @@ impl Shape {
     }
 }
 
-/// The cell itself and its neighbours: how far to the east and to the north.
+/// The offsets (east, north) of a cell and its neighbours.
 const NEIGHBOURS: [(i64, i64); 9] =
     [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
 
@@ -136,7 +136,7 @@ struct Bounds {
 }
 
 impl Bounds {
-    /// Whether the cell and its neighbours are too small to hold all.
+    /// Whether the bounds extend beyond the cell and its neighbours.
     fn exceed_neighbours_of(&self, cell: Cell) -> bool {
         cell.moved(0, 1).area().latitude_max < self.north
             || cell.moved(0, -1).area().latitude_min > self.south
@@ -145,7 +145,7 @@ impl Bounds {
     }
 }
 
-/// How often to halve the world so that a cell and its neighbours hold a circle of this radius, mostly.
+/// Estimates the grid step at which a cell and its neighbours cover a circle of this radius.
 fn estimate_step(radius: f64, latitude: f64) -> u32 {
     if radius == 0.0 {
         return STEP_MAX;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     proptest! {
-        /// The method is Redis's, which misses places near the poles and across the 180th meridian.
+        /// Redis's method misses points near the poles and across the 180th meridian, so the test avoids both.
         #[test]
         fn the_cells_hold_what_is_within(
             longitude in -150.0..150.0,

@@ -1,20 +1,18 @@
-//! What lies within a circle or a rectangle: GEOSEARCH, and GEORADIUS, which came before it.
+//! Searches within a circle or a rectangle: GEOSEARCH, and its predecessor GEORADIUS.
 
-use quorate_data::{
-    error::CommandError,
-    number::{parse_f64, parse_i64},
-    rules::Rules,
-    types::sorted_set::{Scored, SortedSet},
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::{parse_f64, parse_i64};
+use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
 
-use super::{Outcome, geohash::Point, geometry::Shape, parse_point, parse_unit, reply_distance, reply_point};
-use crate::command::{
-    context::{ReadCtx, WriteCtx},
-    reply::Reply,
-    sorted_sets,
-};
+use super::geohash::Point;
+use super::geometry::Shape;
+use super::{Outcome, parse_point, parse_unit, reply_distance, reply_point};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::command::sorted_sets;
 
-/// One of the commands.
+/// Which search command was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Radius { may_store: bool },
@@ -33,7 +31,7 @@ impl Form {
         matches!(self, Self::Radius { may_store: true } | Self::RadiusByMember { may_store: true })
     }
 
-    /// Where the key is.
+    /// The argument index of the source key.
     fn source(self) -> usize {
         if self == Self::SearchStore { 2 } else { 1 }
     }
@@ -52,29 +50,29 @@ enum Order {
     Descending,
 }
 
-/// What is asked for.
+/// A parsed search.
 struct Query<'a> {
     form: Form,
     center: Option<Point>,
     shape: Option<Shape>,
-    /// How the center of a GEOSEARCH was named; there may be no key to find it in.
+    /// How the center of a GEOSEARCH was given. `center` stays unset if the key is missing.
     center_is: Option<CenterIs>,
     meters_per_unit: f64,
     with_distance: bool,
     with_hash: bool,
     with_point: bool,
     order: Order,
-    /// Most places to find; 0 is any number.
+    /// The maximum number of results; 0 is unlimited.
     count: usize,
-    /// As many as were asked for are enough, be they the nearest or not.
+    /// ANY: stop at `count` matches, even if they are not the nearest.
     any: bool,
-    /// Where to store what is found.
+    /// The destination key.
     store: Option<&'a [u8]>,
-    /// With distances for scores.
+    /// STOREDIST: store distances as scores.
     store_distances: bool,
 }
 
-/// A place that was found.
+/// A search result.
 struct Found<'a> {
     member: &'a [u8],
     score: f64,
@@ -83,10 +81,10 @@ struct Found<'a> {
     distance: f64,
 }
 
-/// The arguments of a search, and where it looks.
+/// The arguments of a search, and the sorted set that it scans.
 struct Source<'a, 's> {
     args: &'s [&'a [u8]],
-    rules: &'s Rules,
+    rules: &'s EncodingRules,
     set: Option<&'s SortedSet>,
 }
 
@@ -141,7 +139,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    /// Reads one option, and tells how many arguments belong to it.
+    /// Parses one option, and returns the number of arguments that it consumed.
     fn parse_option(
         &mut self,
         option: &[u8],
@@ -167,14 +165,14 @@ impl<'a> Query<'a> {
                 return Ok(1);
             }
             (b"storedist", _) if self.form == Form::SearchStore => self.store_distances = true,
-            _ if self.form.is_search() => return self.parse_place(option, after, source),
+            _ if self.form.is_search() => return self.parse_area(option, after, source),
             _ => return Err(CommandError::SYNTAX),
         }
         Ok(0)
     }
 
-    /// Reads where a GEOSEARCH looks, and how far.
-    fn parse_place(
+    /// Parses the center or the shape of a GEOSEARCH.
+    fn parse_area(
         &mut self,
         option: &[u8],
         after: &[&'a [u8]],
@@ -232,7 +230,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    /// Judges the options together; `name` is the command's as it was sent.
+    /// Validates the combination of options. `name` is the command name as the client sent it.
     fn check(&self, name: &[u8]) -> Outcome {
         const ANY_WITHOUT_COUNT: CommandError =
             CommandError::fixed("ERR the ANY argument requires COUNT argument");
@@ -257,7 +255,7 @@ impl<'a> Query<'a> {
         if self.any && self.count == 0 { Err(ANY_WITHOUT_COUNT) } else { Ok(()) }
     }
 
-    /// What lies within, as many and in the order as asked for.
+    /// The members within the shape, sorted and limited as requested.
     fn run<'s>(&self, set: &'s SortedSet) -> Vec<Found<'s>> {
         let (Some(center), Some(shape)) = (self.center, self.shape) else { return Vec::new() };
         let enough = if self.any { self.count } else { usize::MAX };
@@ -274,7 +272,7 @@ impl<'a> Query<'a> {
             all.extend(found.take(enough - all.len()));
         }
         let order = match self.order {
-            // The nearest, if only some are wanted.
+            // COUNT without ANY returns the nearest.
             Order::Any if self.count > 0 && !self.any => Order::Ascending,
             order => order,
         };
@@ -310,16 +308,16 @@ impl<'a> Query<'a> {
         }
     }
 
-    fn scored(&self, found: &[Found<'_>]) -> Vec<Scored> {
+    fn scored(&self, found: &[Found<'_>]) -> Vec<ScoredMember> {
         let score = |place: &Found<'_>| {
             if self.store_distances { place.distance / self.meters_per_unit } else { place.score }
         };
-        found.iter().map(|place| Scored::from((place.member, score(place)))).collect()
+        found.iter().map(|place| ScoredMember::from((place.member, score(place)))).collect()
     }
 }
 
 impl Source<'_, '_> {
-    /// The place of a member. Without a key there is none, and that is no error.
+    /// The location of a member. `None`, not an error, if the key is missing.
     fn find(&self, member: &[u8]) -> Result<Option<Point>, CommandError> {
         const NO_MEMBER: CommandError = CommandError::fixed("ERR could not decode requested zset member");
         let Some(set) = self.set else { return Ok(None) };
@@ -356,7 +354,7 @@ pub(in crate::command) fn geosearch(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) ->
     read(ctx, reply, Form::Search)
 }
 
-/// `GEOSEARCHSTORE destination source ... [STOREDIST]`, else as GEOSEARCH.
+/// `GEOSEARCHSTORE destination source ... [STOREDIST]`, otherwise like GEOSEARCH.
 pub(in crate::command) fn geosearchstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     write(ctx, reply, Form::SearchStore)
 }
@@ -372,7 +370,7 @@ pub(in crate::command) fn georadius_ro(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>)
     read(ctx, reply, Form::Radius { may_store: false })
 }
 
-/// `GEORADIUSBYMEMBER key member radius unit ...`, else as GEORADIUS.
+/// `GEORADIUSBYMEMBER key member radius unit ...`, otherwise like GEORADIUS.
 pub(in crate::command) fn georadiusbymember(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     write(ctx, reply, Form::RadiusByMember { may_store: true })
 }
@@ -382,7 +380,8 @@ pub(in crate::command) fn georadiusbymember_ro(ctx: &ReadCtx<'_>, reply: &mut Re
     read(ctx, reply, Form::RadiusByMember { may_store: false })
 }
 
-/// Where the key is that GEORADIUS and its kin store in: behind the last STORE or STOREDIST. `None` if that is the other one.
+/// The index of the destination key of GEORADIUS or GEORADIUSBYMEMBER, which follows the last STORE or STOREDIST. `None` if that option is
+/// not the one that `DISTANCES` selects.
 pub(in crate::command) fn stored_position<const OPTIONS: usize, const DISTANCES: bool>(
     args: &[&[u8]],
 ) -> Option<usize> {

@@ -1,4 +1,4 @@
-//! The key flags of a command at a level, and for given arguments. ACL checks and `COMMAND` both use them.
+//! The key flags of a command at a cluster version, and for given arguments. ACL checks and `COMMAND` both use them.
 
 use quorate_data::level::Behaviour;
 
@@ -8,7 +8,7 @@ const READS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
 const UPDATES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
 const READS_AND_UPDATES: KeyFlags = UPDATES.union(KeyFlags::ACCESS);
 
-/// The flags of key specification `index` of a command. The table has those of the newest level.
+/// The flags of key specification `index` of a command. The table has those of the newest cluster version.
 pub(crate) fn declared_flags(command: &Command, index: usize, level: &Behaviour) -> KeyFlags {
     let newest = command.keys[index].flags;
     if level.follows_redis_8_8 {

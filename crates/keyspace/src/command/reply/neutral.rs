@@ -1,5 +1,5 @@
-//! Replies for a client of another node, whose protocol is not known here. They are in RESP3, with a line of its own wherever that does not
-//! tell what RESP2 would be.
+//! Protocol-neutral replies, for a client of another node whose protocol is not known here. The encoding is RESP3, with a marker line
+//! wherever RESP3 does not determine the RESP2 form.
 
 use quorate_resp::{Protocol, Writer, parse_integer};
 
@@ -21,20 +21,20 @@ pub(super) fn put(writer: &mut Writer<'_>, kind: u8, n: usize) {
 }
 
 impl<'a> Reply<'a> {
-    /// A reply appended to `buf`, to be [played](Self::play) in either protocol.
+    /// A reply appended to `buf`, to be [replayed](Self::replay) in either protocol.
     #[must_use]
     pub fn neutral(buf: &'a mut Vec<u8>) -> Self {
         Self { is_neutral: true, ..Self::new(buf, Protocol::Resp3) }
     }
 
-    /// Writes a line of this kind if it is neutral, and otherwise what `write` does.
+    /// Writes a marker line of this kind if the reply is neutral, and otherwise calls `write`.
     #[inline]
     pub(super) fn write_or(&mut self, kind: u8, n: usize, write: impl FnOnce(&mut Writer<'_>)) {
         if self.is_neutral { self.write(|w| put(w, kind, n)) } else { self.write(write) }
     }
 
-    /// Writes what a [neutral](Self::neutral) one was given.
-    pub fn play(&mut self, mut bytes: &[u8]) {
+    /// Replays the bytes of a [neutral](Self::neutral) reply in this reply's protocol.
+    pub fn replay(&mut self, mut bytes: &[u8]) {
         while let Some(end) = memchr::memchr(b'\n', bytes).filter(|end| *end >= 2) {
             let (kind, text) = (bytes[0], &bytes[1..end - 1]);
             let n = parse_integer(text).unwrap_or(0).unsigned_abs() as usize;
@@ -101,12 +101,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_played_is_what_would_have_been_written() {
+    fn a_replayed_reply_equals_a_direct_one() {
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
             let [mut neutral, mut played, mut written] = Default::default();
             everything(&mut Reply::neutral(&mut neutral));
             everything(&mut Reply::new(&mut written, protocol));
-            Reply::new(&mut played, protocol).play(&neutral);
+            Reply::new(&mut played, protocol).replay(&neutral);
             assert_eq!(played, written);
         }
     }

@@ -1,132 +1,131 @@
-//! What a command did on a [`Bench`](crate::Bench), as command lines that one shard each carries out with the same effect.
+//! Rewrites a command that ran in a [`Workspace`](crate::Workspace) as steps: command lines that each shard executes alone, with the same
+//! effect.
 //!
-//! | what the command did | steps |
+//! | the command | its steps |
 //! |---|---|
-//! | all in one shard | its own line |
-//! | without keys (FLUSHALL, SCRIPT LOAD, ACL SETUSER, …) | its own line for every shard; PUBLISH for one |
-//! | to elements, in several shards (LMOVE, SMOVE, LMPOP, …) | `lines`: one for each shard, whatever the size of the values |
-//! | new values out of others (RENAME, SUNIONSTORE, …) | `values`: the keys that it changed, as they are now |
+//! | touches one shard | the command itself |
+//! | has no keys (FLUSHALL, SCRIPT LOAD, ACL SETUSER, …) | the command itself on every shard; PUBLISH on one |
+//! | changes elements in several shards (LMOVE, SMOVE, LMPOP, …) | `lines`: one command per shard, regardless of the size of the values |
+//! | derives values from others (RENAME, SUNIONSTORE, …) | `values`: the new values of the changed keys |
 //!
-//! A script has no step of its own: what it calls has.
+//! A script has no step of its own. The commands that it calls have.
 
 mod lines;
 mod values;
 
 use std::collections::BTreeSet;
 
-use quorate_planted::{Bug, is_planted};
+use quorate_inject::{Bug, is_injected};
 
-pub(super) use values::{gone, put, script, take_value};
+use super::idempotent_retries::put_result_step;
+use super::participant::put_step;
+use crate::command::{self, Command, Flags, Handler};
+use crate::state::access_set::{AllKeys, CommandMark};
+use crate::state::cache_leases::DbKey;
+use crate::state::change_capture::Capture;
+use crate::state::events::{KeyspaceEvent, NotifyFlags};
+use crate::state::keyspace::Keyspace;
+use crate::state::once_sessions;
 
-use crate::{
-    command::{self, Command, Flags, Handler, once::put_done_step, steps::put_step},
-    state::{
-        captures::Capture,
-        keyspace::Keyspace,
-        leases::Place,
-        news::{Events, News},
-        notebook::{All, Begun},
-        sessions,
-    },
-};
+pub(super) use values::{put, remove, script, take_value};
 
-/// The shard that knows all scripts that EVAL has brought.
-const HOME: usize = 0;
+/// The shard that has every script that EVAL has cached.
+const SCRIPT_SHARD: usize = 0;
 
-/// A command that has run on a bench.
-struct Done<'a> {
+/// A command that has run in a workspace.
+struct ExecutedCommand<'a> {
     command: &'static Command,
     db: usize,
     args: &'a [&'a [u8]],
     /// See [`Step`](crate::Step).
     token: u64,
     seed: u64,
-    /// What it has told.
-    news: &'a [News],
+    /// The events that it emitted.
+    events: &'a [KeyspaceEvent],
 }
 
 impl Keyspace {
-    /// Notes on a bench that the command at hand depends on all keys.
-    pub(crate) fn needs_all(&self, need: All) {
-        if let Some(notebook) = &self.notebook {
-            notebook.look_at_all(need);
+    /// In a workspace, records that the current command depends on all keys.
+    pub(crate) fn needs_all(&self, need: AllKeys) {
+        if let Some(access_set) = &self.access_set {
+            access_set.require_all(need);
         }
     }
 
-    /// Notes on a bench that a command begins.
+    /// In a workspace, records that a command starts.
     #[inline]
     pub(crate) fn begin_step(&mut self) {
-        if self.notebook.is_some() {
-            self.note_begin();
+        if self.access_set.is_some() {
+            self.record_step_start();
         }
     }
 
-    /// Notes on a bench what the command that began last has done.
+    /// In a workspace, writes the steps of the command that started last.
     #[inline]
     pub(crate) fn end_step(&mut self, db: usize, args: &[&[u8]], seed: u64) {
-        if self.notebook.is_some() {
-            self.note_end(db, args, seed);
+        if self.access_set.is_some() {
+            self.record_step_end(db, args, seed);
         }
     }
 
     #[cold]
-    fn note_begin(&mut self) {
-        // Everything is told here, whatever the settings say.
-        self.gazette.events = Events::all() - Events::SUBKEYS;
+    fn record_step_start(&mut self) {
+        // The steps are derived from events, so enable them regardless of `notify-keyspace-events`.
+        self.events.notify_flags = NotifyFlags::all() - NotifyFlags::SUBKEYS;
 
-        self.gazette.take_on_bench();
-        let begun = Begun {
+        self.events.take_on_workspace();
+        let begun = CommandMark {
             effects: self.effects,
             token: self.meta.last_token,
             scripts: self.scripts.sources_len(),
             leases: self.meta.leases.mark(),
         };
-        if let Some(notebook) = &mut self.notebook {
-            notebook.take_shards();
-            notebook.lines.clear();
-            notebook.begun.push(begun);
+        if let Some(access_set) = &mut self.access_set {
+            access_set.take_shards();
+            access_set.lines.clear();
+            access_set.running.push(begun);
         }
     }
 
     #[cold]
-    fn note_end(&mut self, db: usize, args: &[&[u8]], seed: u64) {
-        let news = self.gazette.take_on_bench();
-        let Ok(command) = command::resolve_logged(args, self.level()) else { return self.forget_begin() };
+    fn record_step_end(&mut self, db: usize, args: &[&[u8]], seed: u64) {
+        let news = self.events.take_on_workspace();
+        let Ok(command) = command::resolve_logged(args, self.level()) else { return self.discard_step() };
         if command.flags.contains(Flags::WRITE) {
-            // What it names as written loses its lease, whether it has looked there or not.
+            // A write ends the cache leases of all its keys, so touch even those that it did not look up.
             let positions = command.key_positions(args).unwrap_or_default();
             positions.iter().for_each(|at| _ = self.hash(args[*at]));
         }
-        let Some(notebook) = &mut self.notebook else { return };
-        let (touched, Some(begun)) = (notebook.take_shards(), notebook.begun.pop()) else { return };
-        let teller = notebook.teller;
-        let done = Done { command, db, args, token: begun.token, seed, news: &news };
+        let Some(access_set) = &mut self.access_set else { return };
+        let (touched, Some(begun)) = (access_set.take_shards(), access_set.running.pop()) else { return };
+        let teller = access_set.publisher;
+        let done = ExecutedCommand { command, db, args, token: begun.token, seed, events: &news };
         match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => {
                 if self.scripts.sources_len() > begun.scripts {
-                    self.put_line(HOME, &done, &[b"\0script", args[1]]);
+                    self.put_line(SCRIPT_SHARD, &done, &[b"\0script", args[1]]);
                 }
                 return;
             }
-            // What it names has steps.
+            // The wrapped command has its own steps.
             "once" if args.len() > 1 => return,
             "\0call" => return,
-            // What they change is not here.
+            // These change keys that are not loaded in the workspace.
             "flushall" | "flushdb" | "swapdb" | "script|flush" | "debug|populate" | "\0capture" => {
-                self.needs_all(All::Held)
+                self.needs_all(AllKeys::Locked)
             }
             _ => {}
         }
-        if matches!(command.handler, Handler::Aside(_)) {
-            if is_planted(Bug::ToldByEachShard) {
+        if matches!(command.handler, Handler::SessionOrWrite(_)) {
+            if is_injected(Bug::PublishedByEachShard) {
                 (0..3).filter(|shard| *shard != teller).for_each(|shard| self.put_line(shard, &done, args));
             }
             return self.put_line(teller, &done, args);
         }
-        // LTRIM tells of itself even when it has nothing to do.
+        // LTRIM emits an event even if it changes nothing.
         let has_acted =
             self.effects != begun.effects || self.meta.last_token != begun.token || !news.is_empty();
-        // Other shards may have scripts that the first one has dropped.
+        // Other shards may still have scripts that shard 0 has dropped.
         let is_elsewhere = matches!(command.name, "debug|populate" | "\0capture")
             || command.name == "script|flush" && args.len() == 2;
         let leases = self.meta.leases.changed_since(begun.leases);
@@ -135,24 +134,30 @@ impl Keyspace {
         }
     }
 
-    fn forget_begin(&mut self) {
-        if let Some(notebook) = &mut self.notebook {
-            notebook.begun.pop();
+    fn discard_step(&mut self) {
+        if let Some(access_set) = &mut self.access_set {
+            access_set.running.pop();
         }
     }
 
-    fn put_steps(&mut self, done: &Done<'_>, touched: &BTreeSet<usize>, leases: &[Place], has_acted: bool) {
-        let all = 0..self.notebook.as_ref().map_or(0, |notebook| notebook.division.count());
+    fn put_steps(
+        &mut self,
+        done: &ExecutedCommand<'_>,
+        touched: &BTreeSet<usize>,
+        leases: &[DbKey],
+        has_acted: bool,
+    ) {
+        let all = 0..self.access_set.as_ref().map_or(0, |access_set| access_set.slot_map.count());
         match touched.len() {
-            0 if is_planted(Bug::CommonInOneShard) => self.put_line(HOME, done, done.args),
+            0 if is_injected(Bug::SharedStateInOneShard) => self.put_line(SCRIPT_SHARD, done, done.args),
             0 => {
-                self.needs_all(All::Held);
+                self.needs_all(AllKeys::Locked);
                 for shard in all {
                     self.put_caller(shard, done);
                     self.put_line(shard, done, done.args);
                 }
             }
-            // Its own line would pass over what is held.
+            // `\0evict` itself would skip locked keys.
             1 if done.command.name == "\0evict" => self.put_values(done),
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
@@ -162,13 +167,13 @@ impl Keyspace {
                 if has_acted && !self.put_lines(done) {
                     self.put_values(done);
                 }
-                self.put_ends_of_leases(done, leases);
+                self.put_lease_ends(done, leases);
             }
         }
     }
 
-    /// Says whose command follows, if it keeps that or asks for it, or an operator may (`restore --deletions`).
-    fn put_caller(&mut self, shard: usize, done: &Done<'_>) {
+    /// Emits `\0by` before a command that stores or checks its user, or whose user an operator may ask for (`restore --deletions`).
+    fn put_caller(&mut self, shard: usize, done: &ExecutedCommand<'_>) {
         let name = done.command.name;
         let is_owned = self.level().owns_sessions && ["qjob", "once", "getlease"].contains(&name);
         if is_owned || ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb"].contains(&name) {
@@ -177,59 +182,62 @@ impl Keyspace {
         }
     }
 
-    /// Has a shard carry out a command line.
-    fn put_line(&mut self, shard: usize, done: &Done<'_>, args: &[&[u8]]) {
+    /// Adds a step for a shard.
+    fn put_line(&mut self, shard: usize, done: &ExecutedCommand<'_>, args: &[&[u8]]) {
         self.put_line_in(shard, done.db, done, args);
     }
 
-    fn put_line_in(&mut self, shard: usize, db: usize, done: &Done<'_>, args: &[&[u8]]) {
-        if let Some(notebook) = &mut self.notebook {
-            put_step(notebook.steps.entry(shard).or_default(), db, done.token, done.seed, args);
+    fn put_line_in(&mut self, shard: usize, db: usize, done: &ExecutedCommand<'_>, args: &[&[u8]]) {
+        if let Some(access_set) = &mut self.access_set {
+            put_step(access_set.steps.entry(shard).or_default(), db, done.token, done.seed, args);
         }
     }
 
-    /// Has a shard remember on a bench what was carried out once.
-    pub(super) fn put_done(&mut self, number: (u64, u64), done: &sessions::Done) {
-        let Some(notebook) = &mut self.notebook else { return };
-        let steps = notebook.steps.entry(notebook.numbers.get(&number).copied().unwrap_or(HOME)).or_default();
-        put_done_step(steps, self.meta.last_token, number, done);
+    /// In a workspace, adds the step that records the result of a ONCE request.
+    pub(super) fn put_once_result(&mut self, number: (u64, u64), done: &once_sessions::OnceResult) {
+        let Some(access_set) = &mut self.access_set else { return };
+        let steps = access_set
+            .steps
+            .entry(access_set.once_shards.get(&number).copied().unwrap_or(SCRIPT_SHARD))
+            .or_default();
+        put_result_step(steps, self.meta.last_token, number, done);
     }
 
-    /// Has a change that a command has made on a bench written down where it is captured, unless its own shard does that.
-    pub(crate) fn put_note(&mut self, capture: &Capture, of_key: &[u8], words: &[&[u8]]) {
+    /// In a workspace, adds the step that appends a change to its capture target. None is needed if the key and the target share a shard.
+    pub(crate) fn put_captured_change(&mut self, capture: &Capture, of_key: &[u8], words: &[&[u8]]) {
         let (from, to) = (self.shard_of(of_key), self.shard_of(&capture.key));
-        let Some(notebook) = &mut self.notebook else { return };
-        notebook.require(&capture.key);
-        let (shard, line): (_, Vec<&[u8]>) = match notebook.captures.contains(capture) {
+        let Some(access_set) = &mut self.access_set else { return };
+        access_set.require(&capture.key);
+        let (shard, line): (_, Vec<&[u8]>) = match access_set.captures.contains(capture) {
             true => (to, [b"\0note", &*capture.key].into_iter().chain(words.iter().copied()).collect()),
-            // It has ended with its stream, of which other shards hear in this way.
+            // The capture ended with its stream. This is how other shards learn of it.
             false => (from, vec![b"\0capture", &capture.key, b""]),
         };
         if from != to {
-            put_step(notebook.steps.entry(shard).or_default(), capture.db, 0, 0, &line);
+            put_step(access_set.steps.entry(shard).or_default(), capture.db, 0, 0, &line);
         }
     }
 
-    /// Has all shards know on a bench what is captured into a key.
+    /// In a workspace, adds steps that tell all shards about a new or ended capture.
     pub(crate) fn put_capture(&mut self, name: &str, value: Option<&[u8]>) {
-        self.needs_all(All::Held);
-        let Some(notebook) = &mut self.notebook else { return };
+        self.needs_all(AllKeys::Locked);
+        let Some(access_set) = &mut self.access_set else { return };
         let line: &[&[u8]] = match value {
             Some(value) => &[b"\0directory.set", name.as_bytes(), value],
             None => &[b"\0directory.remove", name.as_bytes()],
         };
-        for shard in 0..notebook.division.count() {
-            put_step(notebook.steps.entry(shard).or_default(), 0, 0, 0, line);
+        for shard in 0..access_set.slot_map.count() {
+            put_step(access_set.steps.entry(shard).or_default(), 0, 0, 0, line);
         }
     }
 
-    /// The shard of a key, on a bench.
+    /// The shard of a key, in a workspace.
     fn shard_of(&self, key: &[u8]) -> usize {
-        self.notebook.as_ref().map_or(0, |notebook| notebook.division.shard_of(key))
+        self.access_set.as_ref().map_or(0, |access_set| access_set.slot_map.shard_of(key))
     }
 
-    /// Ends the leases of keys that a command has named and not changed: by lines that name them, too, and change nothing.
-    fn put_ends_of_leases(&mut self, done: &Done<'_>, changed: &[Place]) {
+    /// Ends the cache leases of keys that a command named but did not change, with steps that name them and change nothing either.
+    fn put_lease_ends(&mut self, done: &ExecutedCommand<'_>, changed: &[DbKey]) {
         for (db, key) in changed {
             if self.meta.leases.get(*db, key).is_none() {
                 let exists = self.live(*db, self.hash(key), key).is_some();

@@ -1,69 +1,69 @@
-//! Keys as a command has left them: `\0put` and `\0gone`, with what was told of them.
+//! Rewrites a command as the final values of its keys (`\0put` and `\0gone`), with their keyspace notifications.
 
 use std::collections::BTreeMap;
 
-use quorate_data::{
-    collection::{self, kind},
-    error::CommandError,
-    number::parse_i64,
-    rules::Rules,
-    types::{lock::Lock, string::Str},
-    value::Value,
-    varint::{take_array, take_bytes, take_varint},
-};
+use quorate_data::collection::{self, kind};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::lock::Lock;
+use quorate_data::types::string::Str;
+use quorate_data::value::Value;
+use quorate_data::varint::{take_array, take_bytes, take_varint};
 use quorate_script::Sha;
 
-use super::Done;
-use crate::{
-    command::{context::WriteCtx, keys::tell_replaced, reply::Reply},
-    state::{
-        contents::put_whole,
-        keyspace::{Expiry, Keyspace},
-        news::{Events, News},
-    },
-};
+use super::ExecutedCommand;
+use crate::command::context::WriteCtx;
+use crate::command::keys::notify_replaced;
+use crate::command::reply::Reply;
+use crate::state::contents::put_whole;
+use crate::state::events::{KeyspaceEvent, NotifyFlags};
+use crate::state::keyspace::{Expiry, Keyspace};
 
 type Outcome = Result<(), CommandError>;
 
 const NO_VALUE: CommandError = CommandError::fixed("ERR these bytes are no value");
 
-/// What commands tell that make new values out of others.
-const TOLD: [(&str, Events); 21] = [
-    ("append", Events::STRING),
-    ("copy_to", Events::GENERIC),
-    ("del", Events::GENERIC),
-    ("evicted", Events::EVICTED),
-    ("expire", Events::GENERIC),
-    ("georadiusstore", Events::SORTED_SET),
-    ("geosearchstore", Events::SORTED_SET),
-    ("new", Events::NEW),
-    ("pfadd", Events::STRING),
-    ("rename_from", Events::GENERIC),
-    ("rename_to", Events::GENERIC),
-    ("sdiffstore", Events::SET),
-    ("set", Events::STRING),
-    ("setbit", Events::STRING),
-    ("sinterstore", Events::SET),
-    ("sortstore", Events::LIST),
-    ("sunionstore", Events::SET),
-    ("zdiffstore", Events::SORTED_SET),
-    ("zinterstore", Events::SORTED_SET),
-    ("zrangestore", Events::SORTED_SET),
-    ("zunionstore", Events::SORTED_SET),
+/// The notifications of the commands that derive values from others.
+const NOTIFICATIONS: [(&str, NotifyFlags); 21] = [
+    ("append", NotifyFlags::STRING),
+    ("copy_to", NotifyFlags::GENERIC),
+    ("del", NotifyFlags::GENERIC),
+    ("evicted", NotifyFlags::EVICTED),
+    ("expire", NotifyFlags::GENERIC),
+    ("georadiusstore", NotifyFlags::SORTED_SET),
+    ("geosearchstore", NotifyFlags::SORTED_SET),
+    ("new", NotifyFlags::NEW),
+    ("pfadd", NotifyFlags::STRING),
+    ("rename_from", NotifyFlags::GENERIC),
+    ("rename_to", NotifyFlags::GENERIC),
+    ("sdiffstore", NotifyFlags::SET),
+    ("set", NotifyFlags::STRING),
+    ("setbit", NotifyFlags::STRING),
+    ("sinterstore", NotifyFlags::SET),
+    ("sortstore", NotifyFlags::LIST),
+    ("sunionstore", NotifyFlags::SET),
+    ("zdiffstore", NotifyFlags::SORTED_SET),
+    ("zinterstore", NotifyFlags::SORTED_SET),
+    ("zrangestore", NotifyFlags::SORTED_SET),
+    ("zunionstore", NotifyFlags::SORTED_SET),
 ];
 
-/// A key that a command has changed, and what was told of it.
+/// A key that a command changed, and its notifications.
 struct Changed<'a> {
     db: usize,
     key: &'a [u8],
-    told: Vec<&'static str>,
+    notifications: Vec<&'static str>,
 }
 
 impl Keyspace {
-    /// Puts down the keys that a command has changed, as they are now.
-    pub(super) fn put_values(&mut self, done: &Done<'_>) {
-        for Changed { db, key, told } in changed(done) {
-            debug_assert!(told.iter().all(|word| TOLD.iter().any(|(event, _)| event == word)), "{told:?}");
+    /// Adds a step with the current value of each key that the command changed.
+    pub(super) fn put_values(&mut self, done: &ExecutedCommand<'_>) {
+        for Changed { db, key, notifications } in changed(done) {
+            debug_assert!(
+                notifications.iter().all(|word| NOTIFICATIONS.iter().any(|(event, _)| event == word)),
+                "{notifications:?}"
+            );
             let record = self.live(db, self.hash(key), key);
             let (deadline, mut payload) = (record.map_or(0, |record| record.expire_at_ms()), Vec::new());
             let deadline = deadline.to_string();
@@ -74,28 +74,30 @@ impl Keyspace {
                 }
                 None => vec![b"\0gone", key],
             };
-            line.extend(told.iter().map(|word| word.as_bytes()));
+            line.extend(notifications.iter().map(|word| word.as_bytes()));
             self.put_line_in(self.shard_of(key), db, done, &line);
         }
     }
 }
 
-/// Each key once.
-fn changed<'a>(done: &Done<'a>) -> Vec<Changed<'a>> {
+/// The changed keys, each once.
+fn changed<'a>(done: &ExecutedCommand<'a>) -> Vec<Changed<'a>> {
     let (mut all, mut places) = (Vec::<Changed<'a>>::new(), BTreeMap::new());
     let mut note = |db: usize, key: &'a [u8], word: Option<&'static str>| {
         let place = *places.entry((db, key)).or_insert_with(|| {
-            all.push(Changed { db, key, told: Vec::new() });
+            all.push(Changed { db, key, notifications: Vec::new() });
             all.len() - 1
         });
-        all[place].told.extend(word);
+        all[place].notifications.extend(word);
     };
-    for news in done.news {
+    for news in done.events {
         match news {
-            News::Changed { db, key, .. } => note(*db, key, None),
-            News::Event { db, event, key, .. } if *event != "expired" => note(*db, key, Some(event)),
-            // There were too many to be told.
-            News::AnyChanged => {
+            KeyspaceEvent::Changed { db, key, .. } => note(*db, key, None),
+            KeyspaceEvent::Notification { db, event, key, .. } if *event != "expired" => {
+                note(*db, key, Some(event))
+            }
+            // Too many keys changed to be listed, so assume that all keys of the command did.
+            KeyspaceEvent::AnyChanged => {
                 let positions = done.command.key_positions(done.args).unwrap_or_default();
                 positions.iter().for_each(|at| note(done.db, done.args[*at], None));
             }
@@ -105,42 +107,43 @@ fn changed<'a>(done: &Done<'a>) -> Vec<Changed<'a>> {
     all
 }
 
-/// `\0put key deadline value [event ...]`: a key gets a value, with its deadline in milliseconds since 1970 or 0, as a command has
-/// left it that needed keys of several shards.
+/// `\0put key deadline value [event ...]`: stores the value that a cross-shard command produced, with its expiry time in Unix milliseconds
+/// or 0, and publishes the events.
 pub(in crate::command) fn put(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let (key, told) = (ctx.arg(1), &ctx.args[4..]);
+    let (key, notifications) = (ctx.arg(1), &ctx.args[4..]);
     let deadline = parse_i64(ctx.arg(2)).and_then(|ms| u64::try_from(ms).ok());
     let deadline = deadline.ok_or(CommandError::NOT_AN_INTEGER)?;
     let value = take_value(ctx.arg(3), &ctx.rules()).ok_or(NO_VALUE)?;
-    if told.contains(&&b"new"[..]) {
-        tell_replaced(ctx, ctx.db(), key);
+    if notifications.contains(&&b"new"[..]) {
+        notify_replaced(ctx, ctx.db(), key);
     }
     ctx.set(key, value, if deadline == 0 { Expiry::Clear } else { Expiry::At(deadline) });
-    tell(ctx, key, told);
+    notify_all(ctx, key, notifications);
     reply.ok();
     Ok(())
 }
 
-/// `\0gone key [event ...]`: likewise, a key is gone.
-pub(in crate::command) fn gone(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let (key, told) = (ctx.arg(1), &ctx.args[2..]);
+/// `\0gone key [event ...]`: removes a key that a cross-shard command deleted, and publishes the events.
+pub(in crate::command) fn remove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let (key, notifications) = (ctx.arg(1), &ctx.args[2..]);
     ctx.remove(key);
-    tell(ctx, key, told);
+    notify_all(ctx, key, notifications);
     reply.ok();
     Ok(())
 }
 
-/// `\0script source`: EVAL has brought a script.
+/// `\0script source`: caches a script that EVAL ran in a workspace.
 pub(in crate::command) fn script(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let source = ctx.arg(1);
-    ctx.keyspace.remember_script(Sha::of(source), source, false);
+    ctx.keyspace.cache_script(Sha::of(source), source, false);
     reply.ok();
     Ok(())
 }
 
-fn tell(ctx: &mut WriteCtx<'_>, key: &[u8], told: &[&[u8]]) {
-    for (event, class) in
-        told.iter().filter_map(|word| TOLD.iter().find(|(event, _)| event.as_bytes() == *word))
+fn notify_all(ctx: &mut WriteCtx<'_>, key: &[u8], notifications: &[&[u8]]) {
+    for (event, class) in notifications
+        .iter()
+        .filter_map(|word| NOTIFICATIONS.iter().find(|(event, _)| event.as_bytes() == *word))
     {
         if *event != "new" {
             ctx.notify(*class, event, key);
@@ -148,8 +151,8 @@ fn tell(ctx: &mut WriteCtx<'_>, key: &[u8], told: &[&[u8]]) {
     }
 }
 
-/// The value that [`put_whole`] has written.
-pub(in crate::command) fn take_value(mut bytes: &[u8], rules: &Rules) -> Option<Value> {
+/// Decodes a value that [`put_whole`] wrote.
+pub(in crate::command) fn take_value(mut bytes: &[u8], rules: &EncodingRules) -> Option<Value> {
     let [kind, layout] = take_array(&mut bytes).ok()?;
     let len = take_varint(&mut bytes).ok()?;
     if [kind::STRING, kind::LOCK].contains(&kind) {

@@ -1,4 +1,4 @@
-//! Where BY and GET look: `weight_*`, `object_*->field`, `#`.
+//! The patterns of BY and GET: `weight_*`, `object_*->field`, `#`.
 
 use std::borrow::Cow;
 
@@ -6,13 +6,13 @@ use quorate_data::{number::I64_TEXT_BYTES_MAX, value::Value};
 
 use super::{Bytes, View};
 
-/// A key, and perhaps a field of the hash there, in whose name an element takes the place of a `*`.
+/// A key name in which the element replaces a `*`, optionally with a hash field.
 pub(super) enum Pattern<'a> {
     /// `#`: the element itself.
     Itself,
     /// No `*`: no key at all.
     Constant,
-    /// The first `*` between two parts.
+    /// The parts before and after the first `*`.
     Key { prefix: &'a [u8], suffix: &'a [u8], field: Option<&'a [u8]> },
 }
 
@@ -32,12 +32,12 @@ impl<'a> Pattern<'a> {
         }
     }
 
-    /// Whether it names nothing that depends on the element, as far as the order goes.
+    /// Whether a BY with this pattern gives all elements the same weight.
     pub(super) fn is_constant(&self) -> bool {
         !matches!(self, Self::Key { .. })
     }
 
-    /// What is there for an element.
+    /// Looks up the value for an element.
     pub(super) fn find<'e, 'v: 'e>(&self, view: &View<'v>, element: &'e [u8]) -> Option<Bytes<'e>> {
         let Self::Key { prefix, suffix, field } = self else {
             return matches!(self, Self::Itself).then_some(Cow::Borrowed(element));

@@ -1,13 +1,16 @@
 //! Adding members and changing scores.
 
-use quorate_data::{error::CommandError, number::parse_f64, rules::Rules, types::sorted_set::SortedSet};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_f64;
+use quorate_data::types::sorted_set::SortedSet;
 use smallvec::SmallVec;
 
 use super::Outcome;
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::{keyspace::Expiry, news::Events},
-};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]`
 pub(in crate::command) fn zadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
@@ -15,13 +18,13 @@ pub(in crate::command) fn zadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) ->
     add(ctx, reply, args, false)
 }
 
-/// `ZINCRBY key increment member`: in Redis it is a ZADD with INCR, down to taking options for what they are.
+/// `ZINCRBY key increment member`. As in Redis it is ZADD with INCR, and even parses ZADD's options.
 pub(in crate::command) fn zincrby(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let args = ctx.args;
     add(ctx, reply, args, true)
 }
 
-/// What the options say.
+/// The options of ZADD.
 #[derive(Clone, Copy, Debug, Default)]
 struct Options {
     nx: bool,
@@ -32,18 +35,18 @@ struct Options {
     incr: bool,
 }
 
-/// What becomes of a member.
-enum Verdict {
-    /// An option leaves it as it is.
-    Left,
-    /// It has this score, as before.
+/// The effect on one member.
+enum Decision {
+    /// An option prevents the change.
+    Skipped,
+    /// It already has this score.
     Same(f64),
     /// It gets this score.
     New(f64),
 }
 
 impl Options {
-    /// Reads options as long as there are any, and tells where the scores begin.
+    /// Parses the leading options, and also returns the index of the first score.
     fn parse(args: &[&[u8]]) -> (Self, usize) {
         let mut options = Self::default();
         for (i, arg) in args.iter().enumerate().skip(2) {
@@ -83,40 +86,40 @@ impl Options {
         if self.incr && pairs > 1 { Err(INCR) } else { Ok(()) }
     }
 
-    fn judge(&self, old: Option<f64>, score: f64) -> Result<Verdict, CommandError> {
+    fn decide(&self, old: Option<f64>, score: f64) -> Result<Decision, CommandError> {
         const NAN: CommandError = CommandError::fixed("ERR resulting score is not a number (NaN)");
         let Some(old) = old else {
-            return Ok(if self.xx { Verdict::Left } else { Verdict::New(score) });
+            return Ok(if self.xx { Decision::Skipped } else { Decision::New(score) });
         };
         if self.nx {
-            return Ok(Verdict::Left);
+            return Ok(Decision::Skipped);
         }
         let score = if self.incr { old + score } else { score };
         if score.is_nan() {
             return Err(NAN);
         }
         if (self.lt && score >= old) || (self.gt && score <= old) {
-            return Ok(Verdict::Left);
+            return Ok(Decision::Skipped);
         }
-        Ok(if score == old { Verdict::Same(score) } else { Verdict::New(score) })
+        Ok(if score == old { Decision::Same(score) } else { Decision::New(score) })
     }
 }
 
-/// What has become of all members.
+/// The combined effect on all members.
 #[derive(Default)]
 struct Summary {
     added: usize,
     updated: usize,
-    /// The score of the last one that no option left as it was.
+    /// The score of the last member that was not skipped.
     score: Option<f64>,
 }
 
 impl Summary {
-    fn note(&mut self, old: Option<f64>, verdict: &Verdict) {
-        match verdict {
-            Verdict::Left => {}
-            Verdict::Same(score) => self.score = Some(*score),
-            Verdict::New(score) => {
+    fn record(&mut self, old: Option<f64>, decision: &Decision) {
+        match decision {
+            Decision::Skipped => {}
+            Decision::Same(score) => self.score = Some(*score),
+            Decision::New(score) => {
                 self.score = Some(*score);
                 match old {
                     Some(_) => self.updated += 1,
@@ -135,7 +138,7 @@ impl Summary {
     }
 }
 
-/// ZADD with these arguments, which GEOADD makes up.
+/// Executes ZADD with these arguments. GEOADD builds its own.
 pub(in crate::command) fn add(
     ctx: &mut WriteCtx<'_>,
     reply: &mut Reply<'_>,
@@ -165,21 +168,21 @@ pub(in crate::command) fn add(
             ctx.set(key, set, Expiry::Clear);
         }
         Some(set) => {
-            // Up to the first that changes something, the set is as it was.
+            // Only read the set until the first real change, so that a no-op does not count as a write.
             let mut unchanged = 0;
             for (member, score) in all() {
                 let old = set.score(&rules, member);
-                let verdict = options.judge(old, score)?;
-                if matches!(verdict, Verdict::New(_)) {
+                let decision = options.decide(old, score)?;
+                if matches!(decision, Decision::New(_)) {
                     break;
                 }
-                summary.note(old, &verdict);
+                summary.record(old, &decision);
                 unchanged += 1;
             }
             if unchanged < pairs.len()
                 && let Some(set) = ctx.modify_sorted_set(key)?
             {
-                set.expect(&rules, pairs.len());
+                set.prepare_for(&rules, pairs.len());
                 for (member, score) in all().skip(unchanged) {
                     put(set, &options, &rules, member, score, &mut summary);
                 }
@@ -187,28 +190,27 @@ pub(in crate::command) fn add(
         }
     }
     if summary.added + summary.updated > 0 {
-        ctx.notify(Events::SORTED_SET, if options.incr { "zincr" } else { "zadd" }, key);
+        ctx.notify(NotifyFlags::SORTED_SET, if options.incr { "zincr" } else { "zadd" }, key);
     }
     summary.reply(reply, &options);
     Ok(())
 }
 
-/// Carries out the verdict on one member. It cannot be an error: only INCR makes one, which takes a single member, and
-/// that is judged before anything changes.
+/// Adds or updates one member. It cannot fail: only INCR can produce NaN, and its single member is checked before anything changes.
 fn put(
     set: &mut SortedSet,
     options: &Options,
-    rules: &Rules,
+    rules: &EncodingRules,
     member: &[u8],
     score: f64,
     summary: &mut Summary,
 ) {
     set.update(rules, member, |old| {
-        let verdict = options.judge(old, score).expect("what is not a number is refused before");
-        summary.note(old, &verdict);
-        match verdict {
-            Verdict::New(score) => Some(score),
-            Verdict::Left | Verdict::Same(_) => None,
+        let decision = options.decide(old, score).expect("a NaN score was rejected earlier");
+        summary.record(old, &decision);
+        match decision {
+            Decision::New(score) => Some(score),
+            Decision::Skipped | Decision::Same(_) => None,
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Ranges of ranks, of scores and of members.
+//! Ranges by rank, by score and in lexicographic order.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use quorate_data::{
     types::sorted_set::SortedSet,
 };
 
-/// By what members are chosen.
+/// The kind of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -16,10 +16,10 @@ pub(super) enum By {
     Lex,
 }
 
-/// Which members are chosen.
+/// The bounds of a range.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Bounds<'a> {
-    /// From and to a rank, both included; negative ones count from the end.
+    /// Inclusive ranks. Negative ones count from the end.
     Rank(i64, i64),
     Score(ScoreBound, ScoreBound),
     Lex(LexBound<'a>, LexBound<'a>),
@@ -42,7 +42,7 @@ pub(super) enum LexBound<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    /// Reads the two ends.
+    /// Parses both bounds.
     pub(super) fn parse(by: By, min: &'a [u8], max: &'a [u8]) -> Result<Self, CommandError> {
         const NOT_A_SCORE: CommandError = CommandError::fixed("ERR min or max is not a float");
         const NOT_LEX: CommandError = CommandError::fixed("ERR min or max not valid string range item");
@@ -62,8 +62,8 @@ impl<'a> Bounds<'a> {
         }
     }
 
-    /// The ranks of what is chosen. `reverse` says from which end Redis would look: it matters to ranks, and to ranges of
-    /// members of different scores, which stand in no order.
+    /// The ranks of the members in the range. `reverse` is the direction in which Redis would iterate. It matters for rank ranges, and for
+    /// lexicographic ranges over different scores, where members are not sorted.
     pub(super) fn ranks(&self, set: &SortedSet, reverse: bool) -> Range<usize> {
         match *self {
             Self::Rank(start, stop) => rank_range(start, stop, set.len(), reverse),
@@ -85,19 +85,18 @@ impl ScoreBound {
         }
     }
 
-    /// Whether this lower end leaves a score out.
+    /// Whether this lower bound excludes a score.
     fn is_above(self, score: f64) -> bool {
         if self.excluded { score <= self.score } else { score < self.score }
     }
 
-    /// Whether this upper end takes a score in.
+    /// Whether this upper bound includes a score.
     fn admits_below(self, score: f64) -> bool {
         if self.excluded { score < self.score } else { score <= self.score }
     }
 }
 
-/// A number as C's `strtod` reads it at the beginning of a string that ends with it: what is too large or too small is fine
-/// here, unlike in other arguments.
+/// Parses a whole string as C's `strtod` does. Unlike in other arguments, overflow and underflow are accepted.
 fn parse_as_strtod(text: &[u8]) -> Option<f64> {
     number_as_c(text, |text| {
         parse_f64(text).or_else(|| {
@@ -107,7 +106,7 @@ fn parse_as_strtod(text: &[u8]) -> Option<f64> {
     })
 }
 
-/// Lets `parse` read a number where C reads one: a NUL ends it, blanks may be in front, and nothing at all is 0.
+/// Calls `parse` with C's conventions: a NUL ends the text, leading whitespace is skipped, and an empty string is 0.
 pub(in crate::command) fn number_as_c(text: &[u8], parse: impl Fn(&[u8]) -> Option<f64>) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
@@ -128,7 +127,7 @@ impl<'a> LexBound<'a> {
         }
     }
 
-    /// Whether this lower end leaves a member out.
+    /// Whether this lower bound excludes a member.
     fn is_above(self, member: &[u8]) -> bool {
         match self {
             Self::Lowest => false,
@@ -138,7 +137,7 @@ impl<'a> LexBound<'a> {
         }
     }
 
-    /// Whether this upper end takes a member in.
+    /// Whether this upper bound includes a member.
     fn admits_below(self, member: &[u8]) -> bool {
         match self {
             Self::Lowest => false,
@@ -168,7 +167,7 @@ fn lex_range(set: &SortedSet, min: LexBound<'_>, max: LexBound<'_>, reverse: boo
         let end = set.position(|member, _| max.admits_below(member));
         return begin..end.max(begin);
     }
-    // Members of different scores are in no order: what Redis finds in a small set, going through it.
+    // With different scores the members are not sorted. Imitate Redis's linear scan of a small set.
     if min.is_above(last.0) || !max.admits_below(first.0) {
         return 0..0;
     }

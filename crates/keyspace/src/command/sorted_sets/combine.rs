@@ -2,22 +2,20 @@
 
 use std::borrow::Cow;
 
-use quorate_data::{
-    error::CommandError,
-    level::Behaviour,
-    number::{parse_f64, parse_i64},
-    rules::Rules,
-    types::sorted_set::{Scored, compare},
-    value::Value,
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_data::number::{parse_f64, parse_i64};
+use quorate_data::types::sorted_set::{ScoredMember, compare};
+use quorate_data::value::Value;
 
-use super::{Outcome, range::store, reply_pairs, source::Source};
-use crate::command::{
-    context::{ReadCtx, WriteCtx},
-    reply::Reply,
-};
+use super::range::store;
+use super::source::Source;
+use super::{Outcome, reply_pairs};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
 
-/// What is made of several sets.
+/// The set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     Union,
@@ -25,7 +23,7 @@ enum Operation {
     Difference,
 }
 
-/// How the scores that a member has in several sets become one.
+/// How the scores of a member in several sets are combined.
 #[derive(Clone, Copy, Debug)]
 enum Aggregate {
     Sum,
@@ -36,7 +34,7 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    /// What a score counts as.
+    /// The weighted score.
     fn weigh(self, weight: f64, score: f64) -> f64 {
         if matches!(self, Self::Count) { weight } else { weight * score }
     }
@@ -51,14 +49,14 @@ impl Aggregate {
     }
 }
 
-/// Infinities that meet make 0, as in Redis.
+/// As in Redis, NaN (such as the sum of opposite infinities) becomes 0.
 fn zero_if_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
 type Member<'a> = (Cow<'a, [u8]>, f64);
 
-/// One of the sets, and what its scores are multiplied by.
+/// An input set and its weight.
 struct Input<'a> {
     source: Source<'a>,
     weight: f64,
@@ -69,11 +67,11 @@ struct Combination<'a> {
     inputs: Vec<Input<'a>>,
     aggregate: Aggregate,
     with_scores: bool,
-    /// Most members to count; 0 is any number.
+    /// The LIMIT of ZINTERCARD; 0 is unlimited.
     limit: usize,
 }
 
-/// What a command allows beside the keys.
+/// What the command does with the result, which determines its options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Reply,
@@ -82,7 +80,7 @@ enum Kind {
 }
 
 impl<'a> Combination<'a> {
-    /// Reads what begins with the number of keys.
+    /// Parses the arguments from `numkeys` on.
     fn parse(
         command: &str,
         operation: Operation,
@@ -104,7 +102,7 @@ impl<'a> Combination<'a> {
             Self { operation, inputs, aggregate: Aggregate::Sum, with_scores: false, limit: 0 };
         combination.parse_options(kind, options, level)?;
         if operation != Operation::Difference {
-            // As Redis does; the order shows where sums are rounded.
+            // Smallest first, as in Redis. The order affects the rounding of sums.
             combination.inputs.sort_by_key(|input| input.source.len());
         }
         Ok(combination)
@@ -151,8 +149,8 @@ impl<'a> Combination<'a> {
         Ok(())
     }
 
-    /// What comes of it, in no particular order.
-    fn members(&self, rules: &Rules) -> Vec<Member<'a>> {
+    /// The resulting members, in no particular order.
+    fn members(&self, rules: &EncodingRules) -> Vec<Member<'a>> {
         match self.operation {
             Operation::Union => self.union(),
             Operation::Intersection => self.intersection(rules).collect(),
@@ -169,7 +167,7 @@ impl<'a> Combination<'a> {
                     .map(|(member, score)| (member, zero_if_nan(self.aggregate.weigh(*weight, score)))),
             );
         }
-        // Those of one member stay in the order of the sets, which is that of the sum.
+        // The sort is stable, so the scores of one member are summed in the order of the sets.
         all.sort_by(|a, b| a.0.cmp(&b.0));
         all.dedup_by(|next, first| {
             let is_same = next.0 == first.0;
@@ -181,7 +179,7 @@ impl<'a> Combination<'a> {
         all
     }
 
-    fn intersection<'s>(&'s self, rules: &'s Rules) -> impl Iterator<Item = Member<'a>> + 's {
+    fn intersection<'s>(&'s self, rules: &'s EncodingRules) -> impl Iterator<Item = Member<'a>> + 's {
         let (first, others) = self.inputs.split_first().expect("at least one key");
         first.source.iter().filter_map(move |(member, score)| {
             let mut score = zero_if_nan(self.aggregate.weigh(first.weight, score));
@@ -193,7 +191,7 @@ impl<'a> Combination<'a> {
         })
     }
 
-    fn difference(&self, rules: &Rules) -> Vec<Member<'a>> {
+    fn difference(&self, rules: &EncodingRules) -> Vec<Member<'a>> {
         let (first, others) = self.inputs.split_first().expect("at least one key");
         let is_left =
             |(member, _): &Member<'_>| others.iter().all(|other| other.source.score(rules, member).is_none());
@@ -226,7 +224,7 @@ fn store_combination(
     let combination =
         Combination::parse(command, operation, Kind::Store, &ctx.args[2..], get, ctx.keyspace.level())?;
     let members = combination.members(&ctx.rules());
-    let all = members.iter().map(|(member, score)| Scored::from((&**member, *score))).collect();
+    let all = members.iter().map(|(member, score)| ScoredMember::from((&**member, *score))).collect();
     store(ctx, reply, command, ctx.arg(1), all);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Taking members from an end.
+//! Popping the members with the lowest or highest scores.
 
 use quorate_data::{error::CommandError, number::parse_i64, types::sorted_set::SortedSet};
 
@@ -14,8 +14,8 @@ pub(in crate::command) enum End {
     Max,
 }
 
-/// Takes up to `count` members from an end: tells each, the outermost first, and removes them. A key without any is
-/// removed. Nothing happens to a missing key.
+/// Pops up to `count` members from an end, passing each to the callback, outermost first. Deletes the key if it becomes empty. Does nothing
+/// for a missing key.
 ///
 /// # Errors
 /// WRONGTYPE.
@@ -24,12 +24,12 @@ pub(in crate::command) fn pop(
     key: &[u8],
     end: End,
     count: usize,
-    mut tell: impl FnMut(&[u8], f64),
+    mut visit: impl FnMut(&[u8], f64),
 ) -> Outcome {
     let Some(set) = ctx.get_sorted_set(key)? else { return Ok(()) };
     let (len, taken) = (set.len(), count.min(set.len()));
     let ranks = if end == End::Min { 0..taken } else { len - taken..len };
-    set.range(ranks.clone(), end == End::Max).for_each(|(member, score)| tell(member, score));
+    set.range(ranks.clone(), end == End::Max).for_each(|(member, score)| visit(member, score));
     remove_ranks(ctx, if end == End::Min { "zpopmin" } else { "zpopmax" }, key, ranks, len)
 }
 
@@ -50,7 +50,7 @@ fn pop_one(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, end: End) -> Outcome {
         _ => return Err(CommandError::SYNTAX),
     };
     let taken = ctx.get_sorted_set(ctx.arg(1))?.map_or(0, SortedSet::len).min(count.unwrap_or(1));
-    // Without a count, member and score are not a pair of their own in RESP3 either.
+    // Without a count, the member and the score are not nested in a pair, even in RESP3.
     let is_pair = count.is_some() && taken > 0;
     match is_pair {
         true => reply.pairs(taken),
@@ -77,18 +77,18 @@ pub(in crate::command) fn zmpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
     Ok(())
 }
 
-/// What ZMPOP and BZMPOP ask for.
+/// The arguments of ZMPOP and BZMPOP.
 pub(in crate::command) struct MultiPop<'a> {
-    /// To be looked at in this order.
+    /// Tried in this order.
     pub(in crate::command) keys: Vec<&'a [u8]>,
-    /// Where to take from.
+    /// The end to pop from.
     pub(in crate::command) end: End,
-    /// Most members to take.
+    /// The maximum number of members to pop.
     pub(in crate::command) count: usize,
 }
 
 impl<'a> MultiPop<'a> {
-    /// Reads what begins with the number of keys.
+    /// Parses the arguments from `numkeys` on.
     pub(in crate::command) fn parse(args: &[&'a [u8]]) -> Result<Self, CommandError> {
         const NUMKEYS: CommandError = CommandError::fixed("ERR numkeys should be greater than 0");
         const COUNT: CommandError = CommandError::fixed("ERR count should be greater than 0");
@@ -113,7 +113,7 @@ impl<'a> MultiPop<'a> {
     }
 }
 
-/// Takes members from a key that holds a sorted set, and answers as ZMPOP does: the key, and pairs.
+/// Pops from an existing sorted set, and replies as ZMPOP does: the key, then member-score pairs.
 ///
 /// # Errors
 /// WRONGTYPE.
@@ -135,7 +135,7 @@ pub(in crate::command) fn reply_popped(
     })
 }
 
-/// A number of at least `min`; `error` if it is something else.
+/// Parses an integer of at least `min`, or returns `error`.
 pub(super) fn parse_count(text: &[u8], min: usize, error: CommandError) -> Result<usize, CommandError> {
     let count = parse_i64(text).and_then(|count| usize::try_from(count).ok());
     count.filter(|&count| count >= min).ok_or(error)

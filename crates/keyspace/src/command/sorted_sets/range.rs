@@ -1,26 +1,18 @@
-//! Reading, counting, storing and removing what is in a range.
+//! Reading, counting, storing and removing a range of members.
 
-use quorate_data::{
-    error::CommandError,
-    number::parse_i64,
-    rules::Rules,
-    types::sorted_set::{Scored, SortedSet},
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
 
-use super::{
-    Outcome,
-    bounds::{Bounds, By},
-    reply_pairs,
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
-};
+use super::bounds::{Bounds, By};
+use super::{Outcome, reply_pairs};
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
-/// A range of a sorted set and the order in which it is wanted.
+/// A range of a sorted set, with its direction and output options.
 struct Selection<'a> {
     bounds: Bounds<'a>,
     reverse: bool,
@@ -34,7 +26,7 @@ struct Limit {
     count: i64,
 }
 
-/// What a command fixes of the options; `None` leaves it to them.
+/// The options that a command implies. `None` leaves the choice to its arguments.
 struct Form {
     by: Option<By>,
     reverse: Option<bool>,
@@ -42,7 +34,7 @@ struct Form {
 }
 
 impl<'a> Selection<'a> {
-    /// Reads the two ends and the options behind them.
+    /// Parses both bounds and the options after them.
     fn parse(args: &[&'a [u8]], form: Form) -> Result<Self, CommandError> {
         const LIMIT_OF_RANKS: CommandError = CommandError::fixed(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
@@ -85,7 +77,7 @@ impl<'a> Selection<'a> {
         Ok(Self { bounds, reverse, with_scores, limit })
     }
 
-    /// The ranks of what is wanted.
+    /// The selected ranks, after LIMIT.
     fn ranks(&self, set: &SortedSet) -> std::ops::Range<usize> {
         let all = self.bounds.ranks(set, self.reverse);
         let Some(Limit { offset, count }) = self.limit else { return all };
@@ -146,8 +138,8 @@ pub(in crate::command) fn zrevrangebylex(ctx: &ReadCtx<'_>, reply: &mut Reply<'_
 pub(in crate::command) fn zrangestore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let form = Form { by: None, reverse: None, may_have_scores: false };
     let selection = Selection::parse(&ctx.args[3..], form)?;
-    let mut all: Vec<Scored> = match ctx.get_sorted_set(ctx.arg(2))? {
-        Some(set) => set.range(selection.ranks(set), selection.reverse).map(Scored::from).collect(),
+    let mut all: Vec<ScoredMember> = match ctx.get_sorted_set(ctx.arg(2))? {
+        Some(set) => set.range(selection.ranks(set), selection.reverse).map(ScoredMember::from).collect(),
         None => Vec::new(),
     };
     lose_negative_zeros(&ctx.rules(), &mut all, matches!(selection.bounds, Bounds::Rank(..)));
@@ -155,25 +147,25 @@ pub(in crate::command) fn zrangestore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<
     Ok(())
 }
 
-/// Redis fills the new set one by one, and as long as it is a small one it cannot hold a -0. It begins as a large one if
-/// the number of members is known and too large.
-fn lose_negative_zeros(rules: &Rules, all: &mut [Scored], is_number_known: bool) {
+/// Redis fills the destination member by member, and its small encoding turns -0 into 0. It starts with the large encoding if the number of
+/// members is known and too large.
+fn lose_negative_zeros(rules: &EncodingRules, all: &mut [ScoredMember], is_number_known: bool) {
     if is_number_known && all.len() > rules.zset_entries_max {
         return;
     }
-    let fits = |scored: &&mut Scored| scored.member.as_bytes().len() <= rules.zset_value_max;
+    let fits = |scored: &&mut ScoredMember| scored.member.as_bytes().len() <= rules.zset_value_max;
     for scored in all.iter_mut().take(rules.zset_entries_max).take_while(fits) {
         scored.score += 0.0;
     }
 }
 
-/// Puts these in the place of what a key holds, nothing if there are none, tells so, and answers their number.
+/// Replaces a key with these members, or deletes it if there are none. Publishes the notification and replies with their number.
 pub(in crate::command) fn store(
     ctx: &mut WriteCtx<'_>,
     reply: &mut Reply<'_>,
     event: &'static str,
     key: &[u8],
-    all: Vec<Scored>,
+    all: Vec<ScoredMember>,
 ) {
     reply.count(all.len());
     if all.is_empty() {
@@ -181,7 +173,7 @@ pub(in crate::command) fn store(
     } else {
         let set = SortedSet::of(&ctx.rules(), all);
         ctx.set(key, set, Expiry::Clear);
-        ctx.notify(Events::SORTED_SET, event, key);
+        ctx.notify(NotifyFlags::SORTED_SET, event, key);
     }
 }
 
@@ -213,7 +205,7 @@ fn remove_range(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, event: &'static s
     remove_ranks(ctx, event, ctx.arg(1), ranks, len)
 }
 
-/// Removes the members at these ranks, of `len` altogether, and the key with the last one, and tells so.
+/// Removes the members at these ranks from a set of `len`, and publishes `event`. Deletes the key if it becomes empty.
 pub(super) fn remove_ranks(
     ctx: &mut WriteCtx<'_>,
     event: &'static str,
@@ -225,7 +217,7 @@ pub(super) fn remove_ranks(
     if ranks.is_empty() {
         return Ok(());
     }
-    ctx.notify(Events::SORTED_SET, event, key);
+    ctx.notify(NotifyFlags::SORTED_SET, event, key);
     if ranks.len() == len {
         ctx.delete(key);
     } else if let Some(set) = ctx.modify_sorted_set(key)? {

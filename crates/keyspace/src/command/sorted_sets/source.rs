@@ -1,18 +1,14 @@
-//! What union, intersection and difference read: sorted sets, and sets, whose members all have the score 1.
+//! The inputs of union, intersection and difference: sorted sets, and plain sets, whose members all have the score 1.
 
 use std::borrow::Cow;
 
-use quorate_data::{
-    error::CommandError,
-    rules::Rules,
-    types::{
-        set::{Member, Set},
-        sorted_set::SortedSet,
-    },
-    value::Value,
-};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::types::set::{Member, Set};
+use quorate_data::types::sorted_set::SortedSet;
+use quorate_data::value::Value;
 
-/// What one of the keys holds.
+/// The value at one input key.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     Missing,
@@ -41,7 +37,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    pub(super) fn score(&self, rules: &Rules, member: &[u8]) -> Option<f64> {
+    pub(super) fn score(&self, rules: &EncodingRules, member: &[u8]) -> Option<f64> {
         match self {
             Self::Missing => None,
             Self::Set(set) => set.contains(rules, member).then_some(SCORE_OF_A_SET),

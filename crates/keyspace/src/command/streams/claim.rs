@@ -1,4 +1,4 @@
-//! `XCLAIM` and `XAUTOCLAIM`: entries change hands whose consumer seems to be gone.
+//! `XCLAIM`, `XAUTOCLAIM` and `XNACK`: changing the owner of pending entries.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use quorate_data::{
 use super::{
     Outcome,
     delete::{parse_ids, take_ids},
-    exact_id, exact_ids,
-    groups::{idle_ms, no_such_key_or_group, tell_consumer},
-    integer, interval_start, reply_entry, reply_id, shown,
+    error_name, exact_id, exact_ids,
+    groups::{idle_ms, no_such_key_or_group, notify_new_consumer},
+    integer, interval_start, reply_entry, reply_id,
 };
 use crate::command::{context::WriteCtx, reply::Reply};
 
 /// The delivery count with which XNACK FATAL marks an entry.
 const FATAL: u64 = i64::MAX as u64;
 
-/// What `XCLAIM` is asked for.
+/// The arguments of `XCLAIM`.
 struct ClaimArgs {
     min_idle_ms: i64,
     ids: Vec<StreamId>,
@@ -59,10 +59,10 @@ impl ClaimArgs {
             let value = options.next().filter(|_| is_known).ok_or_else(|| unrecognized(option))?;
             if is("idle") {
                 let idle_ms = number(value, "ERR Invalid IDLE option argument for XCLAIM")?;
-                parsed.delivered_ms = past((now_ms as i64).wrapping_sub(idle_ms), now_ms);
+                parsed.delivered_ms = clamp_to_now((now_ms as i64).wrapping_sub(idle_ms), now_ms);
             } else if is("time") {
                 let at_ms = number(value, "ERR Invalid TIME option argument for XCLAIM")?;
-                parsed.delivered_ms = past(at_ms, now_ms);
+                parsed.delivered_ms = clamp_to_now(at_ms, now_ms);
             } else if is("retrycount") {
                 let deliveries = number(value, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
                 parsed.deliveries = u64::try_from(deliveries).ok();
@@ -79,11 +79,11 @@ fn number(text: &[u8], error: &'static str) -> Result<i64, CommandError> {
 }
 
 fn unrecognized(option: &[u8]) -> CommandError {
-    CommandError::new(format!("ERR Unrecognized XCLAIM option '{}'", shown(option)))
+    CommandError::new(format!("ERR Unrecognized XCLAIM option '{}'", error_name(option)))
 }
 
-/// A time that is not to come, else now.
-fn past(at_ms: i64, now_ms: u64) -> u64 {
+/// `at_ms`, or the current time if it is negative or in the future.
+fn clamp_to_now(at_ms: i64, now_ms: u64) -> u64 {
     u64::try_from(at_ms).ok().filter(|&at_ms| at_ms <= now_ms).unwrap_or(now_ms)
 }
 
@@ -95,25 +95,19 @@ fn group_of<'a>(ctx: &'a WriteCtx<'_>) -> Result<(&'a Stream, &'a Group), Comman
     found.ok_or_else(|| no_such_key_or_group(key, name))
 }
 
-/// What a claim changes.
+/// The changes that a claim will make.
 #[derive(Default)]
 struct Plan {
     claimed: Vec<StreamId>,
-    /// Pending entries that are in the stream no more.
-    gone: Vec<StreamId>,
+    /// Pending entries that are no longer in the stream.
+    deleted: Vec<StreamId>,
 }
 
 impl Plan {
-    /// Whether the consumer is new.
-    fn carry_out(
-        &self,
-        group: &mut Group,
-        consumer: &[u8],
-        now_ms: u64,
-        change: impl Fn(&mut Pending),
-    ) -> bool {
-        let is_new = group.see_consumer(consumer, now_ms);
-        for &id in &self.gone {
+    /// Applies the changes to the group. Returns whether the consumer is new.
+    fn apply(&self, group: &mut Group, consumer: &[u8], now_ms: u64, change: impl Fn(&mut Pending)) -> bool {
+        let is_new = group.touch_consumer(consumer, now_ms);
+        for &id in &self.deleted {
             group.acknowledge(id);
         }
         for &id in &self.claimed {
@@ -126,7 +120,7 @@ impl Plan {
     }
 }
 
-/// The delivery count after a claim. JUSTID is no delivery.
+/// The delivery count after a claim. JUSTID does not count as a delivery.
 fn count_delivery(deliveries: u64, just_id: bool, level: &Behaviour) -> u64 {
     deliveries.wrapping_add(u64::from(!just_id)).min(deliveries_max(level))
 }
@@ -136,7 +130,7 @@ pub(super) fn deliveries_max(level: &Behaviour) -> u64 {
     if level.follows_redis_8_8 { FATAL } else { u64::MAX }
 }
 
-/// One claimed entry in a reply.
+/// Writes one claimed entry.
 fn reply_claimed(reply: &mut Reply<'_>, stream: &Stream, id: StreamId, just_id: bool) {
     match stream.entry(id) {
         Some(entry) if !just_id => reply_entry(reply, &entry),
@@ -166,15 +160,15 @@ pub(in crate::command) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         if args.last_id > group.last_id() {
             group.set_last_id(args.last_id, group.entries_read());
         }
-        plan.carry_out(group, consumer, now_ms, change)
+        plan.apply(group, consumer, now_ms, change)
     });
     if is_new == Some(true) {
-        tell_consumer(ctx, key);
+        notify_new_consumer(ctx, key);
     }
     Ok(())
 }
 
-/// Which of the entries are claimed. An entry named twice is claimed twice, if its new idle time allows it.
+/// Decides which entries are claimed. An entry named twice is claimed twice, if its new idle time allows it.
 fn plan_claim(stream: &Stream, group: &Group, args: &ClaimArgs, now_ms: u64) -> Plan {
     let mut plan = Plan::default();
     let mut seen = BTreeMap::new();
@@ -183,7 +177,7 @@ fn plan_claim(stream: &Stream, group: &Group, args: &ClaimArgs, now_ms: u64) -> 
             *seen.entry(id).or_insert_with(|| group.pending(id).map(|pending| pending.delivered_ms));
         if !stream.contains(id) {
             if delivered_ms.is_some() {
-                plan.gone.push(id);
+                plan.deleted.push(id);
                 seen.insert(id, None);
             }
             continue;
@@ -198,7 +192,7 @@ fn plan_claim(stream: &Stream, group: &Group, args: &ClaimArgs, now_ms: u64) -> 
     plan
 }
 
-/// What `XAUTOCLAIM` is asked for.
+/// The arguments of `XAUTOCLAIM`.
 struct AutoclaimArgs {
     min_idle_ms: i64,
     start: StreamId,
@@ -208,7 +202,7 @@ struct AutoclaimArgs {
 
 impl AutoclaimArgs {
     fn parse(args: &[&[u8]]) -> Result<Self, CommandError> {
-        /// So many pending entries are looked at for each one wanted.
+        /// Redis's limit, which keeps the number of examined entries from overflowing.
         const COUNT_MAX: i64 = i64::MAX / 16;
         const BAD_COUNT: CommandError = CommandError::fixed("ERR COUNT must be > 0");
         let min_idle_ms = number(args[4], "ERR Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
@@ -241,33 +235,33 @@ pub(in crate::command) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'
     reply_id(reply, next);
     reply.array(plan.claimed.len());
     plan.claimed.iter().for_each(|&id| reply_claimed(reply, stream, id, args.just_id));
-    reply.array(plan.gone.len());
-    plan.gone.iter().for_each(|&id| reply_id(reply, id));
+    reply.array(plan.deleted.len());
+    plan.deleted.iter().for_each(|&id| reply_id(reply, id));
     let change = |pending: &mut Pending| {
         pending.delivered_ms = now_ms;
         pending.deliveries = count_delivery(pending.deliveries, args.just_id, level);
     };
     let Some(stream) = ctx.modify_groups(key) else { return Ok(()) };
-    let is_new = stream.modify_group(name, |group| plan.carry_out(group, consumer, now_ms, change));
+    let is_new = stream.modify_group(name, |group| plan.apply(group, consumer, now_ms, change));
     if is_new == Some(true) {
-        tell_consumer(ctx, key);
+        notify_new_consumer(ctx, key);
     }
     Ok(())
 }
 
-/// What is claimed, and where the next call goes on; zero at the end.
+/// Decides which entries are claimed. Also returns the cursor for the next call, which is `0-0` at the end.
 fn plan_autoclaim(stream: &Stream, group: &Group, args: &AutoclaimArgs, now_ms: u64) -> (Plan, StreamId) {
-    /// So many pending entries are looked at for each one wanted.
+    /// The number of pending entries examined for each one requested.
     const ATTEMPTS: usize = 10;
     let mut plan = Plan::default();
     let mut attempts = args.count.saturating_mul(ATTEMPTS);
     for pending in group.pending_from(args.start) {
-        if attempts == 0 || plan.claimed.len() + plan.gone.len() == args.count {
+        if attempts == 0 || plan.claimed.len() + plan.deleted.len() == args.count {
             return (plan, pending.id);
         }
         attempts -= 1;
         if !stream.contains(pending.id) {
-            plan.gone.push(pending.id);
+            plan.deleted.push(pending.id);
         } else if args.min_idle_ms == 0 || idle_ms(now_ms, pending.delivered_ms) >= args.min_idle_ms {
             plan.claimed.push(pending.id);
         }
@@ -313,7 +307,10 @@ impl NackArgs {
             {
                 retry_count = Some(u64::try_from(integer(count)?).map_err(|_| BAD_COUNT)?);
             } else {
-                return Err(CommandError::new(format!("ERR Unrecognized XNACK option '{}'", shown(option))));
+                return Err(CommandError::new(format!(
+                    "ERR Unrecognized XNACK option '{}'",
+                    error_name(option)
+                )));
             }
         }
         Ok(Self { mode, ids: exact_ids(ids.ok_or(NO_IDS)?)?, retry_count, force })
@@ -340,7 +337,7 @@ impl NackArgs {
     }
 }
 
-/// `XNACK key group SILENT | FAIL | FATAL IDS numids id [id …] [RETRYCOUNT count] [FORCE]`: entries go back to the group.
+/// `XNACK key group SILENT | FAIL | FATAL IDS numids id [id …] [RETRYCOUNT count] [FORCE]`: returns entries to the group.
 pub(in crate::command) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, name) = (ctx.arg(1), ctx.arg(2));
     let NackArgs { mode, ids, retry_count, force } = if ctx.keyspace.level().follows_redis_8_8 {
@@ -354,10 +351,10 @@ pub(in crate::command) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
     let known: Vec<bool> = ids.iter().map(|id| force && stream.contains(*id)).collect();
     let mut given_back = 0;
     if ids.iter().zip(&known).any(|(id, known)| *known || group.pending(*id).is_some())
-        && let Some(stream) = ctx.modify_groups_and_tell(key)
+        && let Some(stream) = ctx.modify_groups_and_signal(key)
     {
         stream.modify_group(name, |group| {
-            let done = ids.iter().zip(&known).filter(|(id, known)| group.give_back(**id, **known, count));
+            let done = ids.iter().zip(&known).filter(|(id, known)| group.nack(**id, **known, count));
             given_back = done.count();
         });
     }

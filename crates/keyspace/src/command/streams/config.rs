@@ -1,26 +1,21 @@
-//! `XCFGSET`: how a stream is kept, and which changes of keys are written into it.
+//! `XCFGSET`: the retention settings of a stream, and change data capture (CDC) into it.
 
-use quorate_data::{
-    error::CommandError,
-    glob::{self, TooHard},
-    number::parse_i64,
-    types::stream::{Made, Stream},
-};
+use quorate_data::error::CommandError;
+use quorate_data::glob::{self, TooComplex};
+use quorate_data::number::parse_i64;
+use quorate_data::types::stream::{IdempotencyIndex, Stream};
 
 use super::Outcome;
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::{
-        captures::{CHANGES_KEPT, Capture, Into},
-        keyspace::Expiry,
-        news::Events,
-    },
-};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::change_capture::{Capture, CaptureTarget, DEFAULT_STREAM_LEN};
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
-/// The most captures that one user may have. Below level 7 it bounds those of all users together.
+/// The maximum number of captures per user. Below cluster version 7 it limits those of all users together.
 const CAPTURES_PER_USER_MAX: usize = 64;
 
-/// Each change of a key is compared with so many patterns at the most.
+/// The maximum number of captures in a cluster. Every key change is matched against each pattern.
 const CAPTURES_MAX: usize = 256;
 
 fn number(text: &[u8], least: u64, most: u64, error: &'static str) -> Result<u64, CommandError> {
@@ -28,7 +23,7 @@ fn number(text: &[u8], least: u64, most: u64, error: &'static str) -> Result<u64
     number.filter(|number| (least..=most).contains(number)).ok_or(CommandError::fixed(error))
 }
 
-/// Checks that the caller may have a capture into `key`, in place of the one that is there.
+/// Checks that the user may have a capture into `key`, replacing the existing one.
 fn check_limits(ctx: &mut WriteCtx<'_>, key: &[u8]) -> Outcome {
     const TOO_MANY_BELOW_7: CommandError =
         CommandError::fixed("OVERLOADED 64 streams and queues hear of changes already: there can be no more");
@@ -38,7 +33,8 @@ fn check_limits(ctx: &mut WriteCtx<'_>, key: &[u8]) -> Outcome {
     let db = ctx.db();
     let keyspace = &mut *ctx.keyspace;
     if !keyspace.level().owns_captures {
-        let is_full = keyspace.capture_at(db, key).is_none() && keyspace.captures() >= CAPTURES_PER_USER_MAX;
+        let is_full =
+            keyspace.capture_at(db, key).is_none() && keyspace.capture_count() >= CAPTURES_PER_USER_MAX;
         return if is_full { Err(TOO_MANY_BELOW_7) } else { Ok(()) };
     }
     let caller = Some(keyspace.caller);
@@ -52,7 +48,7 @@ fn check_limits(ctx: &mut WriteCtx<'_>, key: &[u8]) -> Outcome {
         }
         if others.count() >= CAPTURES_MAX { Err(TOO_MANY) } else { Ok(()) }
     };
-    check(&keyspace.gazette.notes.captures).or_else(|_| check(&keyspace.prune_captures()))
+    check(&keyspace.events.cdc.captures).or_else(|_| check(&keyspace.prune_captures()))
 }
 
 /// `XCFGSET key [IDMP-DURATION seconds] [IDMP-MAXSIZE n] [MAXLEN n] [MAXAGE ms] [CAPTURE pattern [VALUES]]`
@@ -67,27 +63,29 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     let keeps_if_same = ctx.keyspace.level().follows_redis_8_8;
     let old = ctx.get_stream(key)?.map(|stream| stream.extra().map(|extra| extra.config).unwrap_or_default());
     let mut config = old.unwrap_or_default();
-    let (mut forgets, mut is_limited, mut capture) = (false, config.most > 0 || config.age_ms > 0, None);
+    let (mut forgets, mut is_limited, mut capture) =
+        (false, config.max_len > 0 || config.max_age_ms > 0, None);
     let mut options = ctx.args[2..].iter().peekable();
     while let Some(option) = options.next() {
         let value = *options.next().ok_or(CommandError::SYNTAX)?;
         match option.to_ascii_uppercase().as_slice() {
             b"IDMP-DURATION" => {
-                config.number_seconds =
+                config.idmp_duration_s =
                     number(value, 1, 86_400, "ERR IDMP-DURATION must be between 1 and 86400 seconds")?;
                 forgets = true;
             }
             b"IDMP-MAXSIZE" => {
-                config.numbers =
+                config.idmp_max_size =
                     number(value, 1, 10_000, "ERR IDMP-MAXSIZE must be between 1 and 10000 entries")?;
                 forgets = true;
             }
             b"MAXLEN" => {
-                config.most = number(value, 0, MOST, "ERR MAXLEN is a number of entries; 0: any")?;
+                config.max_len = number(value, 0, MOST, "ERR MAXLEN is a number of entries; 0: any")?;
                 is_limited = true;
             }
             b"MAXAGE" => {
-                config.age_ms = number(value, 0, YEARS_MS, "ERR MAXAGE is a time in milliseconds; 0: any")?;
+                config.max_age_ms =
+                    number(value, 0, YEARS_MS, "ERR MAXAGE is a time in milliseconds; 0: any")?;
                 is_limited = true;
             }
             b"CAPTURE" => {
@@ -101,13 +99,13 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
         if !ctx.may_read_all_keys() {
             return Err(ALL_KEYS);
         }
-        // A change that is too hard to compare would be missed.
+        // A change would be missed if matching its key exceeded the glob work limit.
         if capture.is_some_and(|(pattern, _)| !glob::is_bounded(pattern)) {
-            return Err(TooHard.into());
+            return Err(TooComplex.into());
         }
         check_limits(ctx, key)?;
         if !is_limited {
-            config.most = CHANGES_KEPT;
+            config.max_len = DEFAULT_STREAM_LEN;
         }
     } else if old.is_none() {
         return Err(CommandError::NO_SUCH_KEY);
@@ -123,25 +121,32 @@ pub(in crate::command) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
             None => {}
         }
         let extra = stream.extra_mut();
-        let is_same =
-            (extra.config.numbers, extra.config.number_seconds) == (config.numbers, config.number_seconds);
+        let is_same = (extra.config.idmp_max_size, extra.config.idmp_duration_s)
+            == (config.idmp_max_size, config.idmp_duration_s);
         extra.config = config;
         if forgets && !(keeps_if_same && is_same) {
-            extra.made = Made::default();
+            extra.idempotency = IdempotencyIndex::default();
         }
     }
     match capture {
         Some((b"", _)) => drop(ctx.keyspace.end_capture(db, key)),
         Some((pattern, values)) => {
-            let (into, owner) = (Into::Stream { values }, level.owns_captures.then_some(ctx.keyspace.caller));
-            ctx.keyspace.capture(&Capture { db, key: key.into(), pattern: pattern.into(), into, owner });
+            let (into, owner) =
+                (CaptureTarget::Stream { values }, level.owns_captures.then_some(ctx.keyspace.caller));
+            ctx.keyspace.start_capture(&Capture {
+                db,
+                key: key.into(),
+                pattern: pattern.into(),
+                into,
+                owner,
+            });
         }
         None => {}
     }
     if capture.is_some() {
         ctx.keyspace.share_capture(db, key);
     }
-    ctx.notify(Events::STREAM, "xcfgset", key);
+    ctx.notify(NotifyFlags::STREAM, "xcfgset", key);
     reply.ok();
     Ok(())
 }

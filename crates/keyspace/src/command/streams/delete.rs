@@ -1,33 +1,30 @@
-//! `XDELEX` and `XACKDEL`: deleting entries with regard to groups that may need them.
+//! `XDELEX` and `XACKDEL`: deleting entries while taking consumer groups into account.
 
-use quorate_data::{
-    error::CommandError,
-    types::stream::{Stream, StreamId},
-};
+use quorate_data::error::CommandError;
+use quorate_data::types::stream::{Stream, StreamId};
 
 use super::{Outcome, exact_ids, integer};
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::news::Events,
-};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
 
 const NOT_POSITIVE: CommandError = CommandError::fixed("ERR Number of IDs must be a positive integer");
 const OTHER_NUMBER: CommandError =
     CommandError::fixed("ERR The `numids` parameter must match the number of arguments");
 
-/// The replies for one id.
+/// The reply codes for one id.
 const NO_ENTRY: i64 = -1;
 const DELETED: i64 = 1;
 const NEEDED: i64 = 2;
 
-/// What becomes of what groups keep of an entry.
+/// What happens to the references that consumer groups have to a deleted entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// It stays.
+    /// They stay.
     KeepRef,
-    /// It goes, too.
+    /// They are deleted too.
     DelRef,
-    /// No entry is deleted that a group has not read and acknowledged.
+    /// An entry is deleted only if every group has read and acknowledged it.
     Acked,
 }
 
@@ -42,7 +39,7 @@ impl Mode {
     }
 }
 
-/// `IDS numids id [id …]`, and the options before and behind it, at level 6.
+/// Parses `IDS numids id [id …]` and the options around it, at cluster version 6.
 pub(super) fn parse_ids<'a>(
     mut args: &'a [&'a [u8]],
     mut option: impl FnMut(&'a [u8], &mut &'a [&'a [u8]]) -> Outcome,
@@ -64,7 +61,7 @@ pub(super) fn parse_ids<'a>(
     ids.ok_or(CommandError::SYNTAX)
 }
 
-/// `[KEEPREF|DELREF|ACKED] IDS numids id [id …]`, in either order, at level 6.
+/// Parses `[KEEPREF|DELREF|ACKED] IDS numids id [id …]`, in either order, at cluster version 6.
 fn parse_at_level_6(args: &[&[u8]]) -> Result<(Mode, Vec<StreamId>), CommandError> {
     let mut mode = None;
     let ids = parse_ids(args, |word, _| match Mode::parse(word) {
@@ -107,7 +104,7 @@ fn parse(
     Ok(None)
 }
 
-/// Takes `numids id [id …]` off the arguments.
+/// Consumes `numids id [id …]` from the arguments.
 pub(super) fn take_ids<'a>(
     args: &mut &'a [&'a [u8]],
     count_max: i64,
@@ -161,7 +158,7 @@ pub(in crate::command) fn xdelex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         stream.remove_references(&ids);
     }
     if outcomes.contains(&DELETED) {
-        ctx.notify(Events::STREAM, "xdel", key);
+        ctx.notify(NotifyFlags::STREAM, "xdel", key);
     }
     reply_outcomes(&outcomes, reply);
     Ok(())
@@ -188,7 +185,7 @@ pub(in crate::command) fn xackdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
         let has_deleted =
             if level.follows_redis_8_8 { stream.len() < len } else { outcomes.contains(&DELETED) };
         if has_deleted {
-            ctx.notify(Events::STREAM, "xdel", key);
+            ctx.notify(NotifyFlags::STREAM, "xdel", key);
         }
     }
     reply_outcomes(&outcomes, reply);

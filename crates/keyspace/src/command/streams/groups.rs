@@ -1,19 +1,16 @@
-//! `XGROUP`, `XACK`, `XPENDING`.
+//! Consumer groups: `XGROUP`, `XACK` and `XPENDING`.
 
-use quorate_data::{
-    error::CommandError,
-    types::stream::{Gaps, Group, Pending, Stream, StreamId},
-};
+use quorate_data::error::CommandError;
+use quorate_data::types::stream::{Gaps, Group, Pending, Stream, StreamId};
 
-use super::{Outcome, any_id, exact_id, exact_ids, integer, interval_end, interval_start, reply_id, shown};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        introspect,
-        reply::Reply,
-    },
-    state::{keyspace::Expiry, news::Events},
+use super::{
+    Outcome, any_id, error_name, exact_id, exact_ids, integer, interval_end, interval_start, reply_id,
 };
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::introspect;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 /// The options of `XGROUP CREATE` and `XGROUP SETID`.
 #[derive(Default)]
@@ -48,10 +45,10 @@ impl Options {
     }
 }
 
-/// What a subcommand answers whose arguments are none of those it takes.
+/// The error for a subcommand with invalid arguments.
 pub(super) fn wrong_subcommand(name: &[u8], command: &str) -> CommandError {
     const NAME_LEN_MAX: usize = 128;
-    let name = shown(&name[..name.len().min(NAME_LEN_MAX)]);
+    let name = error_name(&name[..name.len().min(NAME_LEN_MAX)]);
     CommandError::new(format!(
         "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."
     ))
@@ -71,15 +68,15 @@ fn group_of<'a>(ctx: &'a WriteCtx<'_>) -> Result<&'a Group, CommandError> {
     stream_of(ctx)?.group(ctx.arg(3)).ok_or_else(|| no_such_group(ctx.arg(2), ctx.arg(3)))
 }
 
-/// No group of this name in an existing stream.
+/// The error for a missing group in an existing stream.
 pub(super) fn no_such_group(key: &[u8], group: &[u8]) -> CommandError {
-    let (key, group) = (shown(key), shown(group));
+    let (key, group) = (error_name(key), error_name(group));
     CommandError::new(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// No such stream, or no such group in it.
+/// The error for a missing stream or group.
 pub(super) fn no_such_key_or_group(key: &[u8], group: &[u8]) -> CommandError {
-    let (key, group) = (shown(key), shown(group));
+    let (key, group) = (error_name(key), error_name(group));
     CommandError::new(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
 }
 
@@ -122,7 +119,7 @@ pub(in crate::command) fn create(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
             ctx.set(key, stream, Expiry::Clear);
         }
     }
-    ctx.notify(Events::STREAM, "xgroup-create", key);
+    ctx.notify(NotifyFlags::STREAM, "xgroup-create", key);
     reply.ok();
     Ok(())
 }
@@ -141,13 +138,13 @@ pub(in crate::command) fn set_id(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         id => any_id(id, 0)?,
     };
     let gaps = if ctx.keyspace.level().bounds_captures { stream.gaps_from(id) } else { Gaps::default() };
-    if let Some(stream) = ctx.modify_groups_and_tell(key) {
+    if let Some(stream) = ctx.modify_groups_and_signal(key) {
         stream.modify_group(name, |group| {
             group.set_last_id(id, options.entries_read);
             group.gaps = gaps;
         });
     }
-    ctx.notify(Events::STREAM, "xgroup-setid", key);
+    ctx.notify(NotifyFlags::STREAM, "xgroup-setid", key);
     reply.ok();
     Ok(())
 }
@@ -157,17 +154,17 @@ pub(in crate::command) fn destroy(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>)
     let (key, name) = (ctx.arg(2), ctx.arg(3));
     let exists = stream_of(ctx)?.group(name).is_some();
     let destroyed =
-        exists && ctx.modify_groups_and_tell(key).is_some_and(|stream| stream.destroy_group(name));
+        exists && ctx.modify_groups_and_signal(key).is_some_and(|stream| stream.destroy_group(name));
     if destroyed {
-        ctx.notify(Events::STREAM, "xgroup-destroy", key);
+        ctx.notify(NotifyFlags::STREAM, "xgroup-destroy", key);
     }
     reply.int(i64::from(destroyed));
     Ok(())
 }
 
-/// Tells that a group has a consumer more.
-pub(super) fn tell_consumer(ctx: &mut WriteCtx<'_>, key: &[u8]) {
-    ctx.notify(Events::STREAM, "xgroup-createconsumer", key);
+/// Publishes the notification for a new consumer.
+pub(super) fn notify_new_consumer(ctx: &mut WriteCtx<'_>, key: &[u8]) {
+    ctx.notify(NotifyFlags::STREAM, "xgroup-createconsumer", key);
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`
@@ -176,7 +173,7 @@ pub(in crate::command) fn create_consumer(ctx: &mut WriteCtx<'_>, reply: &mut Re
     let is_new = group_of(ctx)?.consumer(consumer).is_none();
     if is_new {
         modify_group(ctx, key, name, |group| group.create_consumer(consumer, now_ms));
-        tell_consumer(ctx, key);
+        notify_new_consumer(ctx, key);
     }
     reply.int(i64::from(is_new));
     Ok(())
@@ -191,7 +188,7 @@ pub(in crate::command) fn delete_consumer(ctx: &mut WriteCtx<'_>, reply: &mut Re
         false => None,
     };
     if exists {
-        ctx.notify(Events::STREAM, "xgroup-delconsumer", key);
+        ctx.notify(NotifyFlags::STREAM, "xgroup-delconsumer", key);
     }
     reply.count(pending.unwrap_or(0));
     Ok(())
@@ -218,7 +215,7 @@ pub(in crate::command) fn xack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) ->
     Ok(())
 }
 
-/// Which pending entries are asked for.
+/// The filter of XPENDING's extended form.
 struct Filter<'a> {
     min_idle_ms: i64,
     start: StreamId,
@@ -228,7 +225,7 @@ struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    /// What stands behind key and group; `None` if nothing does.
+    /// Parses the arguments after the key and the group; `None` if there are none.
     fn parse(args: &[&'a [u8]]) -> Result<Option<Self>, CommandError> {
         let (min_idle_ms, rest) = match args {
             [] => return Ok(None),
@@ -236,7 +233,7 @@ impl<'a> Filter<'a> {
             [idle, ms, rest @ ..] if idle.eq_ignore_ascii_case(b"idle") => (integer(ms)?, rest),
             rest => (0, rest),
         };
-        // With more than a consumer behind the count, the rest is left alone, as in Redis.
+        // As in Redis, arguments after the consumer are ignored.
         let [start, end, count, consumer @ ..] = rest else { return Err(CommandError::SYNTAX) };
         let count = usize::try_from(integer(count)?).unwrap_or(0);
         let (start, end) = (interval_start(start)?, interval_end(end)?);
@@ -307,7 +304,7 @@ fn pending_entries(group: &Group, filter: &Filter<'_>, now_ms: u64, reply: &mut 
     reply.close_array(open, found);
 }
 
-/// Milliseconds since a time, which RESTORE may have set to one to come.
+/// The milliseconds since `since_ms`. Negative if RESTORE has set that time in the future.
 pub(super) fn idle_ms(now_ms: u64, since_ms: u64) -> i64 {
     (now_ms as i64).saturating_sub(since_ms as i64)
 }

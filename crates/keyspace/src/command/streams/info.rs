@@ -13,7 +13,6 @@ use super::{
 };
 use crate::command::{context::ReadCtx, introspect, reply::Reply};
 
-/// The stream that is asked about.
 fn stream_of<'a>(ctx: &ReadCtx<'a>) -> Result<&'a Stream, CommandError> {
     ctx.get_stream(ctx.arg(2))?.ok_or(CommandError::NO_SUCH_KEY)
 }
@@ -74,7 +73,7 @@ pub(in crate::command) fn stream(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Ou
     Ok(())
 }
 
-/// How much of everything is asked for; `None` without `FULL`.
+/// The COUNT of `FULL`; `None` without `FULL`.
 fn parse_full(ctx: &ReadCtx<'_>) -> Result<Option<usize>, CommandError> {
     const COUNT_DEFAULT: usize = 10;
     let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
@@ -99,19 +98,19 @@ fn reply_head(reply: &mut Reply<'_>, stream: &Stream) {
     named_id(reply, "recorded-first-entry-id", stream.first_id());
 }
 
-/// What Redis 7.2 does not know is said only of streams that have it.
+/// The number of fields beyond those of Redis 7.2. They are reported only for streams that use these features.
 fn extra_len(stream: &Stream) -> usize {
     if stream.extra().is_some() { 7 } else { 0 }
 }
 
 fn reply_extra(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, stream: &Stream) {
-    let Some(Extra { config, made }) = stream.extra() else { return };
-    named_int(reply, "idmp-duration", config.number_seconds as i64);
-    named_int(reply, "idmp-maxsize", config.numbers as i64);
+    let Some(Extra { config, idempotency: made }) = stream.extra() else { return };
+    named_int(reply, "idmp-duration", config.idmp_duration_s as i64);
+    named_int(reply, "idmp-maxsize", config.idmp_max_size as i64);
     named_count(reply, "pids-tracked", made.producers());
     named_count(reply, "iids-tracked", made.len());
-    named_int(reply, "maxlen", config.most as i64);
-    named_int(reply, "maxage", config.age_ms as i64);
+    named_int(reply, "maxlen", config.max_len as i64);
+    named_int(reply, "maxage", config.max_age_ms as i64);
     let capture = ctx.keyspace.capture_at(ctx.db(), ctx.arg(2));
     named_text(reply, "capture", capture.map_or(b"", |capture| &capture.pattern));
 }
@@ -124,7 +123,7 @@ fn named_entry(reply: &mut Reply<'_>, name: &str, entry: Option<Entry<'_>>) {
     }
 }
 
-/// How many entries a group has yet to get.
+/// The number of entries not yet delivered to a group.
 fn lag(level: &Behaviour, stream: &Stream, group: &Group) -> Option<i64> {
     if level.counts_lag { i64::try_from(stream.unread(group)).ok() } else { stream.lag(group) }
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use quorate_data::{
     error::CommandError,
     level::Behaviour,
-    types::stream::{Numbered, Stream, StreamId, WantedId},
+    types::stream::{IdempotencyRecord, RequestedId, Stream, StreamId},
     varint::put_bytes,
 };
 use xxhash_rust::xxh3::xxh3_128;
@@ -25,7 +25,7 @@ pub(super) struct Producer<'a> {
 pub(super) struct Message<'a> {
     producer: &'a [u8],
     number: Cow<'a, [u8]>,
-    /// The id that level 6 derived for the same message, if it differs. A stream may still hold it after the level was raised.
+    /// The id that cluster version 6 derived for the same message, if it differs. A stream may still hold it after the version was raised.
     number_of_level_6: Option<Vec<u8>>,
 }
 
@@ -34,7 +34,7 @@ fn syntax_error(text: &str) -> CommandError {
 }
 
 impl<'a> Producer<'a> {
-    /// Validates the option where it stands among the arguments, from level 7 on.
+    /// Validates the option as soon as it is parsed, from cluster version 7 on.
     pub(super) fn check(self, is_repeated: bool) -> Outcome {
         Err(syntax_error(match (self.name, self.number) {
             _ if is_repeated => "IDMP/IDMPAUTO specified multiple times",
@@ -45,15 +45,15 @@ impl<'a> Producer<'a> {
         }))
     }
 
-    /// The error for an entry id other than `*`, from level 7 on.
+    /// The error for an entry id other than `*`, from cluster version 7 on.
     pub(super) fn explicit_id() -> CommandError {
         syntax_error("IDMP/IDMPAUTO can be used only with auto-generated IDs")
     }
 
-    /// The message with these fields and values. Only level 6 gets here with invalid arguments.
+    /// The message with these fields and values. Only cluster version 6 gets here with invalid arguments.
     pub(super) fn message(
         self,
-        id: WantedId,
+        id: RequestedId,
         pairs: &[&[u8]],
         level: &Behaviour,
     ) -> Result<Message<'a>, CommandError> {
@@ -61,7 +61,7 @@ impl<'a> Producer<'a> {
             CommandError::fixed("ERR IDMP and IDMPAUTO can only be used with the ID *");
         const EMPTY: CommandError =
             CommandError::fixed("ERR IDMP needs a producer and a number that are not empty");
-        if id != WantedId::Next {
+        if id != RequestedId::Next {
             return Err(ONLY_NEXT);
         }
         if self.name.is_empty() || self.number.is_some_and(<[u8]>::is_empty) {
@@ -90,18 +90,20 @@ fn hash(pairs: &[[&[u8]; 2]]) -> Vec<u8> {
 impl Message<'_> {
     /// The entry that an earlier delivery of this message added.
     pub(super) fn find(&self, stream: &Stream, now_ms: u64) -> Option<StreamId> {
-        let find = |number: &[u8]| stream.numbered(self.producer, number, now_ms);
+        let find = |number: &[u8]| stream.find_idempotent_entry(self.producer, number, now_ms);
         find(&self.number).or_else(|| find(self.number_of_level_6.as_deref()?))
     }
 
     /// Records that this message added the entry `id`.
     pub(super) fn record(&self, stream: &mut Stream, id: StreamId, now_ms: u64) {
-        stream
-            .number(Numbered { producer: self.producer.into(), number: self.number[..].into(), id }, now_ms);
+        stream.record_idempotency_id(
+            IdempotencyRecord { producer: self.producer.into(), idempotency_id: self.number[..].into(), id },
+            now_ms,
+        );
     }
 }
 
-/// Refuses what Redis refuses of an `XCFGSET` that has only Redis's options, in Redis's order: the key first, then option by option.
+/// Validates an `XCFGSET` that has only Redis's options, in Redis's order: the key first, then option by option.
 pub(super) fn check_settings(ctx: &WriteCtx<'_>) -> Outcome {
     const OWN: [&str; 3] = ["MAXLEN", "MAXAGE", "CAPTURE"];
     let mut options = &ctx.args[2..];

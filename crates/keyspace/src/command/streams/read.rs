@@ -1,30 +1,24 @@
 //! `XREAD` and `XREADGROUP`.
 
-use quorate_data::{
-    error::CommandError,
-    level::Behaviour,
-    number::parse_i64,
-    types::stream::{Entry, Stream, StreamId},
-};
+use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
+use quorate_data::number::parse_i64;
+use quorate_data::types::stream::{Entry, Stream, StreamId};
 use smallvec::SmallVec;
 
-use super::{
-    Outcome, exact_id, groups::tell_consumer, integer, reply_entries, reply_entry, reply_id, reply_pairs,
-    shown,
-};
-use crate::command::{
-    context::{ReadCtx, WriteCtx},
-    reply::Reply,
-    waiting,
-};
+use super::groups::notify_new_consumer;
+use super::{Outcome, error_name, exact_id, integer, reply_entries, reply_entry, reply_id, reply_pairs};
+use crate::command::blocking;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
 
-/// Where streams are looked up.
+/// Stream lookup, from either a read or a write context.
 pub(in crate::command) trait Streams {
     /// The stream that a key holds, or WRONGTYPE.
     fn stream(&self, key: &[u8]) -> Result<Option<&Stream>, CommandError>;
-    /// What commands mean now.
+    /// The current cluster version.
     fn level(&self) -> &'static Behaviour;
-    /// By the log.
+    /// The log time.
     fn now_ms(&self) -> u64;
 }
 
@@ -60,33 +54,33 @@ impl Streams for WriteCtx<'_> {
 pub(in crate::command) struct ReadArgs<'a> {
     /// The streams.
     pub(in crate::command) keys: &'a [&'a [u8]],
-    /// From where on, each.
+    /// The start position in each stream.
     pub(in crate::command) from: SmallVec<[From; 2]>,
-    /// At most so many entries of each.
+    /// The maximum number of entries per stream.
     count: usize,
-    room: Room,
-    /// How long to wait if there is nothing; 0 is for ever.
+    budget: Budget,
+    /// How long to block if there is nothing to read; 0 is forever.
     pub(in crate::command) block_ms: Option<u64>,
-    /// In whose name.
+    /// The group and consumer of an XREADGROUP.
     pub(in crate::command) group: Option<GroupArgs<'a>>,
 }
 
-/// What MAXCOUNT and MAXSIZE leave for all streams together.
+/// The remaining MAXCOUNT and MAXSIZE budget for all streams together.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Room {
+struct Budget {
     entries: Option<usize>,
     bytes: Option<usize>,
 }
 
-impl Room {
+impl Budget {
     fn is_used_up(self) -> bool {
         self.entries == Some(0) || self.bytes == Some(0)
     }
 
-    /// Counts an entry, unless no room is left: the last one may be too large. Its size follows from the entry and not from the protocol,
-    /// which only one replica knows.
+    /// Charges an entry to the budget, or returns false if it is used up. The last entry may exceed it. The size does not depend on the
+    /// protocol, which only the gateway node knows.
     fn take(&mut self, entry: Option<&Entry<'_>>) -> bool {
-        /// Id and heads of arrays; lengths and line ends.
+        /// The overhead of an entry (id and array headers) and of a pair (lengths and line ends).
         const ENTRY_BYTES: usize = 30;
         const PAIR_BYTES: usize = 12;
         if self.is_used_up() {
@@ -106,36 +100,36 @@ fn bound(text: &[u8], option: &str) -> Result<usize, CommandError> {
     bound.ok_or_else(|| CommandError::new(format!("ERR {option} must be a positive integer")))
 }
 
-/// From where on a stream is read.
+/// The position from which a stream is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::command) enum From {
-    /// What is behind this id; for a consumer, of what it has not acknowledged.
-    Behind(StreamId),
-    /// What the group has not been given yet.
+    /// The entries after this id. For a consumer, only its pending ones.
+    After(StreamId),
+    /// `>`: the entries not yet delivered to the group.
     New,
 }
 
-/// Who reads, if not for itself.
+/// The consumer group options of a read.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::command) struct GroupArgs<'a> {
     group: &'a [u8],
     consumer: &'a [u8],
-    /// Nobody is going to acknowledge.
+    /// NOACK: entries do not become pending.
     no_ack: bool,
-    /// First comes what others have had for so many milliseconds.
+    /// CLAIM: first deliver pending entries that have been idle for this many milliseconds.
     claim_ms: Option<u64>,
 }
 
-/// What stands before the streams.
+/// The options before `STREAMS`.
 #[derive(Default)]
 struct Options<'a> {
     count: Option<usize>,
-    room: Room,
+    budget: Budget,
     block_ms: Option<u64>,
     group: Option<(&'a [u8], &'a [u8])>,
     no_ack: bool,
     claim_ms: Option<u64>,
-    /// The first argument behind `STREAMS`.
+    /// The index of the first argument after `STREAMS`.
     streams: Option<usize>,
 }
 
@@ -167,17 +161,17 @@ impl<'a> Options<'a> {
                 let count = usize::try_from(integer(args[i + 1])?).unwrap_or(0);
                 options.count = Some(count).filter(|&count| count > 0);
                 i += 2;
-            } else if is("claim") && more > 0 && level.knows_once {
+            } else if is("claim") && more > 0 && level.supports_once {
                 if !in_group {
                     return Err(NO_CLAIM_HERE);
                 }
                 options.claim_ms = Some(idle_time(args[i + 1])?);
                 i += 2;
             } else if is("maxcount") && more > 0 && level.follows_later_redis {
-                options.room.entries = Some(bound(args[i + 1], "MAXCOUNT")?);
+                options.budget.entries = Some(bound(args[i + 1], "MAXCOUNT")?);
                 i += 2;
             } else if is("maxsize") && more > 0 && level.follows_later_redis {
-                options.room.bytes = Some(bound(args[i + 1], "MAXSIZE")?);
+                options.budget.bytes = Some(bound(args[i + 1], "MAXSIZE")?);
                 i += 2;
             } else if is("streams") && more > 0 {
                 options.streams = Some(i + 1);
@@ -197,14 +191,14 @@ impl<'a> Options<'a> {
                 return Err(CommandError::SYNTAX);
             }
         }
-        if options.room.entries.is_some_and(|all| Some(all) < options.count) {
+        if options.budget.entries.is_some_and(|all| Some(all) < options.count) {
             return Err(CommandError::fixed("ERR MAXCOUNT must be greater than or equal to COUNT"));
         }
         Ok(options)
     }
 }
 
-/// Where the streams begin: behind the first `STREAMS` that is no value of an option.
+/// The index of the first key: after the first `STREAMS` that is not the value of an option.
 pub(in crate::command) fn streams_position(args: &[&[u8]]) -> Option<usize> {
     let mut i = 1;
     while let Some(option) = args.get(i) {
@@ -225,15 +219,15 @@ fn idle_time(text: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(parse_i64(text).ok_or(NO_NUMBER)?).map_err(|_| NEGATIVE)
 }
 
-/// Milliseconds to wait, up to a time that can be told.
+/// Parses a timeout in milliseconds, whose deadline must fit in an `i64`.
 fn timeout_ms(text: &[u8], now_ms: u64) -> Result<u64, CommandError> {
     const TOO_LONG: CommandError = CommandError::fixed("ERR timeout is out of range");
-    let ms = waiting::milliseconds(text)?;
+    let ms = blocking::parse_timeout_ms(text)?;
     if ms > (i64::MAX as u64).saturating_sub(now_ms) { Err(TOO_LONG) } else { Ok(ms) }
 }
 
 impl<'a> ReadArgs<'a> {
-    /// Reads the arguments of `XREAD`, or of `XREADGROUP`, and judges the streams: an answer cannot fail afterwards.
+    /// Parses the arguments of `XREAD` or `XREADGROUP` and validates the streams, so that the read itself cannot fail.
     pub(in crate::command) fn parse(
         args: &'a [&'a [u8]],
         in_group: bool,
@@ -264,26 +258,26 @@ impl<'a> ReadArgs<'a> {
             keys,
             from,
             count: options.count.unwrap_or(usize::MAX),
-            room: options.room,
+            budget: options.budget,
             block_ms: options.block_ms,
             group,
         })
     }
 
-    /// Whether the command would be answered now.
+    /// Whether the command can reply without blocking.
     pub(in crate::command) fn is_ready(&self, streams: &impl Streams) -> bool {
         self.keys.iter().zip(&self.from).any(|(key, &from)| {
             let now_ms = streams.now_ms();
-            streams.stream(key).ok().flatten().is_some_and(|stream| self.has_something(stream, from, now_ms))
+            streams.stream(key).ok().flatten().is_some_and(|stream| self.has_entries(stream, from, now_ms))
         })
     }
 
-    fn has_something(&self, stream: &Stream, from: From, now_ms: u64) -> bool {
+    fn has_entries(&self, stream: &Stream, from: From, now_ms: u64) -> bool {
         let group = self.group.map(|args| stream.group(args.group));
         let id = match (group, from) {
-            (None, From::Behind(id)) => id,
+            (None, From::After(id)) => id,
             // A consumer gets its history even if that is empty.
-            (Some(Some(_)), From::Behind(_)) => return true,
+            (Some(Some(_)), From::After(_)) => return true,
             (Some(Some(group)), From::New) => {
                 let claim_ms = self.group.and_then(|args| args.claim_ms);
                 if claim_ms.is_some_and(|ms| stream.idle_entries(group, ms, now_ms).next().is_some()) {
@@ -297,7 +291,7 @@ impl<'a> ReadArgs<'a> {
     }
 }
 
-/// What one stream is read from.
+/// Parses the start position for one stream.
 fn parse_from(
     key: &[u8],
     id: &[u8],
@@ -319,18 +313,18 @@ fn parse_from(
     }
     match id {
         b"$" if group.is_some() => Err(LAST_IN_GROUP),
-        b"$" => Ok(From::Behind(stream.map_or(StreamId::MIN, Stream::last_id))),
+        b"$" => Ok(From::After(stream.map_or(StreamId::MIN, Stream::last_id))),
         b"+" if group.is_none() && streams.level().follows_later_redis => {
             let before_last = |stream: &Stream| {
                 stream.last_entry().and_then(|last| last.id.previous()).unwrap_or(stream.last_id())
             };
-            Ok(From::Behind(stream.map_or(StreamId::MIN, before_last)))
+            Ok(From::After(stream.map_or(StreamId::MIN, before_last)))
         }
         b">" if group.is_none() => Err(NEW_WITHOUT_GROUP),
         b">" => Ok(From::New),
         _ => match exact_id(id)? {
             StreamId::MAX if group.is_some() => Ok(From::New),
-            id => Ok(From::Behind(id)),
+            id => Ok(From::After(id)),
         },
     }
 }
@@ -343,47 +337,47 @@ fn unbalanced(in_group: bool) -> CommandError {
 }
 
 fn no_such_group(key: &[u8], group: &[u8]) -> CommandError {
-    let (key, group) = (shown(key), shown(group));
+    let (key, group) = (error_name(key), error_name(group));
     CommandError::new(format!(
         "NOGROUP No such key '{key}' or consumer group '{group}' in XREADGROUP with GROUP option"
     ))
 }
 
-/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]`, without waiting.
+/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]`, without blocking.
 pub(in crate::command) fn xread(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let args = ReadArgs::parse(ctx.args, false, ctx.time_ms(), ctx)?;
     read(ctx, &args, reply);
     Ok(())
 }
 
-/// Answers an `XREAD` with what there is: null if there is nothing.
+/// Replies to an `XREAD` with the available entries, or null.
 pub(in crate::command) fn read(streams: &impl Streams, args: &ReadArgs<'_>, reply: &mut Reply<'_>) {
     if !args.is_ready(streams) {
         reply.null_array();
         return;
     }
     let open = reply.open();
-    let (mut served, mut room) = (0, args.room);
+    let (mut served, mut budget) = (0, args.budget);
     for (key, &from) in args.keys.iter().zip(&args.from) {
-        if let (From::Behind(id), Ok(Some(stream))) = (from, streams.stream(key))
-            && args.has_something(stream, from, streams.now_ms())
-            && !room.is_used_up()
+        if let (From::After(id), Ok(Some(stream))) = (from, streams.stream(key))
+            && args.has_entries(stream, from, streams.now_ms())
+            && !budget.is_used_up()
         {
             served += 1;
             reply.name(key);
-            let entries = stream.entries(behind(id), StreamId::MAX).take(args.count);
-            reply_entries(reply, entries.take_while(|entry| room.take(Some(entry))), usize::MAX);
+            let entries = stream.entries(id_after(id), StreamId::MAX).take(args.count);
+            reply_entries(reply, entries.take_while(|entry| budget.take(Some(entry))), usize::MAX);
         }
     }
     reply.close_named(open, served);
 }
 
-/// The first id behind `id`; there is one if there are entries.
-fn behind(id: StreamId) -> StreamId {
+/// The first id after `id`. It exists whenever there are entries to read.
+fn id_after(id: StreamId) -> StreamId {
     id.next().unwrap_or(StreamId::MAX)
 }
 
-/// Answers an `XREADGROUP` with what there is: null if there is nothing. The consumer is there afterwards in any case.
+/// Replies to an `XREADGROUP` with the available entries, or null. Creates the consumer in either case.
 pub(in crate::command) fn read_in_group(
     ctx: &mut WriteCtx<'_>,
     args: &ReadArgs<'_>,
@@ -393,26 +387,26 @@ pub(in crate::command) fn read_in_group(
     let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
     let most = super::claim::deliveries_max(ctx.keyspace.level());
     let open = reply.open();
-    let (mut served, mut room) = (0, args.room);
+    let (mut served, mut budget) = (0, args.budget);
     for (n, (key, &from)) in args.keys.iter().zip(&args.from).enumerate() {
-        let Some(stream) = ctx.get_stream(key)?.filter(|_| !room.is_used_up()) else { continue };
-        if room != Room::default() && ctx.keyspace.notebook.is_some() {
-            shares.push((n, room));
+        let Some(stream) = ctx.get_stream(key)?.filter(|_| !budget.is_used_up()) else { continue };
+        if budget != Budget::default() && ctx.keyspace.access_set.is_some() {
+            shares.push((n, budget));
         }
-        let mut given = Given::default();
-        if args.has_something(stream, from, now_ms) {
+        let mut delivery = Delivery::default();
+        if args.has_entries(stream, from, now_ms) {
             served += 1;
             reply.name(key);
-            given = match from {
-                From::New => give_new(stream, group, args.count, &mut room, now_ms, reply),
-                From::Behind(id) => give_history(stream, group, id, args.count, &mut room, reply),
+            delivery = match from {
+                From::New => deliver_new(stream, group, args.count, &mut budget, now_ms, reply),
+                From::After(id) => deliver_history(stream, group, id, args.count, &mut budget, reply),
             };
         }
-        if ctx.modify_groups(key).is_some_and(|stream| given.note(stream, group, now_ms, most)) {
-            tell_consumer(ctx, key);
+        if ctx.modify_groups(key).is_some_and(|stream| delivery.record(stream, group, now_ms, most)) {
+            notify_new_consumer(ctx, key);
         }
     }
-    shares.into_iter().for_each(|(n, room)| note_share(ctx, args, n, room));
+    shares.into_iter().for_each(|(n, budget)| record_stream_step(ctx, args, n, budget));
     match served {
         0 => reply.null_array(),
         _ => reply.close_named(open, served),
@@ -420,36 +414,37 @@ pub(in crate::command) fn read_in_group(
     Ok(())
 }
 
-/// The shard of stream `n` does not know what the others have given: its line says how much room they have left.
-fn note_share(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, n: usize, room: Room) {
+/// Records the step for stream `n` of a cross-shard read. Its shard does not know what the others delivered, so the step carries the
+/// remaining budget.
+fn record_stream_step(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, n: usize, budget: Budget) {
     let (front, ids) = ctx.args.split_at(ctx.args.len() - args.keys.len());
     let options = &front[..front.len() - args.keys.len() - 1];
-    let count = room.entries.map_or(args.count, |left| left.min(args.count));
+    let count = budget.entries.map_or(args.count, |left| left.min(args.count));
     let [count, bytes] =
-        [count, room.bytes.unwrap_or(usize::MAX)].map(|n| i64::try_from(n).unwrap_or(i64::MAX).to_string());
+        [count, budget.bytes.unwrap_or(usize::MAX)].map(|n| i64::try_from(n).unwrap_or(i64::MAX).to_string());
     let own = [b"COUNT", count.as_bytes(), b"MAXSIZE", bytes.as_bytes(), b"STREAMS", args.keys[n], ids[n]];
-    ctx.note_line(args.keys[n], &[options, &own].concat());
+    ctx.record_part(args.keys[n], &[options, &own].concat());
 }
 
-/// What a consumer was given.
+/// The entries delivered to a consumer.
 #[derive(Default)]
-struct Given {
-    /// What others had.
+struct Delivery {
+    /// Claimed from other consumers.
     claimed: Vec<StreamId>,
     new: Vec<StreamId>,
-    /// How many entries the group has been given then.
+    /// The group's `entries-read` after the delivery.
     entries_read: Option<i64>,
     again: Vec<StreamId>,
 }
 
-impl Given {
-    /// Notes it in the group. Whether the consumer is new.
-    fn note(&self, stream: &mut Stream, args: GroupArgs<'_>, now_ms: u64, deliveries_max: u64) -> bool {
+impl Delivery {
+    /// Records the delivery in the group. Returns whether the consumer is new.
+    fn record(&self, stream: &mut Stream, args: GroupArgs<'_>, now_ms: u64, deliveries_max: u64) -> bool {
         let is_new = stream.modify_group(args.group, |group| {
-            let is_new = group.see_consumer(args.consumer, now_ms);
+            let is_new = group.touch_consumer(args.consumer, now_ms);
             group.deliver_again(&self.again, now_ms, deliveries_max);
             if args.claim_ms.is_some() {
-                group.order_by_age();
+                group.index_by_delivery_time();
             }
             for id in &self.claimed {
                 group.claim(args.consumer, *id, |pending| {
@@ -472,50 +467,50 @@ impl Given {
     }
 }
 
-/// Writes what others have had for too long, if that is wanted, and what the group has not been given yet.
-fn give_new(
+/// Writes the idle pending entries, if CLAIM is given, and then the entries not yet delivered to the group.
+fn deliver_new(
     stream: &Stream,
     args: GroupArgs<'_>,
     count: usize,
-    room: &mut Room,
+    budget: &mut Budget,
     now_ms: u64,
     reply: &mut Reply<'_>,
-) -> Given {
-    let mut given = Given::default();
-    let Some(group) = stream.group(args.group) else { return given };
-    given.entries_read = group.entries_read();
+) -> Delivery {
+    let mut delivery = Delivery::default();
+    let Some(group) = stream.group(args.group) else { return delivery };
+    delivery.entries_read = group.entries_read();
     let open = reply.open();
     let claims = args.claim_ms.is_some();
     if let Some(idle_ms) = args.claim_ms {
         for (delivered_ms, id) in stream.idle_entries(group, idle_ms, now_ms).take(count) {
             let (Some(entry), Some(pending)) = (stream.entry(id), group.pending(id)) else { continue };
-            if !room.take(Some(&entry)) {
+            if !budget.take(Some(&entry)) {
                 break;
             }
-            // What was given back was idle from then on.
+            // An entry that XNACK returned has no delivery time, and reports an idle time of 0.
             let idle_ms = if delivered_ms == 0 { 0 } else { now_ms - delivered_ms };
             reply_delivered(reply, &entry, idle_ms, pending.deliveries);
-            given.claimed.push(id);
+            delivery.claimed.push(id);
         }
     }
-    let left = count - given.claimed.len();
+    let left = count - delivery.claimed.len();
     for entry in stream
-        .entries(behind(group.last_id()), StreamId::MAX)
+        .entries(id_after(group.last_id()), StreamId::MAX)
         .take(left)
-        .take_while(|entry| room.take(Some(entry)))
+        .take_while(|entry| budget.take(Some(entry)))
     {
         match claims {
             true => reply_delivered(reply, &entry, 0, 0),
             false => reply_entry(reply, &entry),
         }
-        given.entries_read = stream.count_read(given.entries_read, entry.id);
-        given.new.push(entry.id);
+        delivery.entries_read = stream.count_read(delivery.entries_read, entry.id);
+        delivery.new.push(entry.id);
     }
-    reply.close_array(open, given.claimed.len() + given.new.len());
-    given
+    reply.close_array(open, delivery.claimed.len() + delivery.new.len());
+    delivery
 }
 
-/// An entry, for how long others have had it, and how often it was delivered.
+/// Writes an entry with its idle time and delivery count.
 fn reply_delivered(reply: &mut Reply<'_>, entry: &Entry<'_>, idle_ms: u64, deliveries: u64) {
     reply.array(4);
     reply_id(reply, entry.id);
@@ -524,29 +519,29 @@ fn reply_delivered(reply: &mut Reply<'_>, entry: &Entry<'_>, idle_ms: u64, deliv
     reply.int(deliveries as i64);
 }
 
-/// Writes what the consumer has been given and has not acknowledged.
-fn give_history(
+/// Writes the consumer's pending entries.
+fn deliver_history(
     stream: &Stream,
     args: GroupArgs<'_>,
     from: StreamId,
     count: usize,
-    room: &mut Room,
+    budget: &mut Budget,
     reply: &mut Reply<'_>,
-) -> Given {
-    let mut given = Given::default();
+) -> Delivery {
+    let mut delivery = Delivery::default();
     let consumer = stream.group(args.group).and_then(|group| group.consumer(args.consumer));
     let open = reply.open();
     let mut found = 0;
-    for &id in consumer.iter().flat_map(|consumer| consumer.pending_from(behind(from))).take(count) {
+    for &id in consumer.iter().flat_map(|consumer| consumer.pending_from(id_after(from))).take(count) {
         let entry = stream.entry(id);
-        if !room.take(entry.as_ref()) {
+        if !budget.take(entry.as_ref()) {
             break;
         }
         found += 1;
         match entry {
             Some(entry) => {
                 reply_entry(reply, &entry);
-                given.again.push(id);
+                delivery.again.push(id);
             }
             None => {
                 reply.array(2);
@@ -556,5 +551,5 @@ fn give_history(
         }
     }
     reply.close_array(open, found);
-    given
+    delivery
 }

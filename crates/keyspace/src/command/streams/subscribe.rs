@@ -1,43 +1,33 @@
-//! `XSUB` and `XGROUP ACK`: subscribers that go away and come back. A subscriber is a group of a stream; how far it is, is what it has
-//! acknowledged, and an acknowledgement names from where it has read (R79).
+//! Durable subscribers: `XSUB` and `XGROUP ACK`.
+//!
+//! A subscriber is a consumer group whose position is the last acknowledged id, so it can disconnect and resume. An acknowledgement also
+//! names the position that it read from, so that a late one cannot move the subscriber back (R79).
 
-use quorate_data::{
-    error::CommandError,
-    glob::Glob,
-    types::stream::{Entry, Group, Stream, StreamId},
-};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::error::CommandError;
+use quorate_data::glob::Glob;
+use quorate_data::types::stream::{Entry, Group, Stream, StreamId};
+use quorate_inject::{Bug, is_injected};
 
-use super::{
-    Outcome, exact_id,
-    groups::{no_such_key_or_group, stream_of},
-    integer,
-    read::Streams,
-    reply_entry, reply_id, shown,
-};
-use crate::{
-    command::{
-        context::{ReadCtx, WriteCtx},
-        reply::Reply,
-        waiting::milliseconds,
-    },
-    state::{
-        keyspace::Keyspace,
-        waiters::{Wait, WaitsFor},
-    },
-};
+use super::groups::{no_such_key_or_group, stream_of};
+use super::read::Streams;
+use super::{Outcome, error_name, exact_id, integer, reply_entry, reply_id};
+use crate::command::blocking::parse_timeout_ms;
+use crate::command::context::{ReadCtx, WriteCtx};
+use crate::command::reply::Reply;
+use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::keyspace::Keyspace;
 
-const ELSEWHERE: CommandError =
+const WRONG_POSITION: CommandError =
     CommandError::fixed("NOCLAIM the subscriber is not where this was read from: XSUB says where it is");
 const COUNT: usize = 100;
-/// Entries that a filter looks at for one answer.
-const LOOKED_AT_MAX: usize = 10_000;
+/// The maximum number of entries that a filter examines for one reply.
+const EXAMINED_MAX: usize = 10_000;
 
-/// What stands behind the key and the name.
+/// The options of XSUB.
 struct Options<'a> {
     count: usize,
     block_ms: Option<u64>,
-    /// A field, and what it has to say.
+    /// MATCH: a field, and the pattern that its value must match.
     filter: Option<(&'a [u8], Glob<'a>)>,
 }
 
@@ -49,7 +39,7 @@ impl<'a> Options<'a> {
             rest = after;
             match option.to_ascii_uppercase().as_slice() {
                 b"COUNT" => options.count = usize::try_from(integer(value)?).unwrap_or(1).max(1),
-                b"BLOCK" => options.block_ms = Some(milliseconds(value)?),
+                b"BLOCK" => options.block_ms = Some(parse_timeout_ms(value)?),
                 b"MATCH" => {
                     let [pattern, after @ ..] = rest else { return Err(CommandError::SYNTAX) };
                     options.filter = Some((value, Glob::new(pattern)));
@@ -73,24 +63,25 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Whether a command line of XSUB may wait.
-pub(in crate::command) fn asks_to_wait(args: &[&[u8]]) -> bool {
+/// Whether an XSUB has the BLOCK option.
+pub(in crate::command) fn has_block_option(args: &[&[u8]]) -> bool {
     Options::parse(args).is_ok_and(|options| options.block_ms.is_some())
 }
 
-/// How far the stream is trimmed, if that has removed entries that the subscriber has not read.
+/// The id up to which the stream was trimmed, if that removed entries that the subscriber has not read.
 fn trimmed_unread(stream: &Stream, group: &Group, reports_every_gap: bool) -> Option<StreamId> {
     let (trimmed, known) = match group.last_id() {
         from if reports_every_gap => (stream.trimmed_up_to(), from.max(group.gaps.trimmed_before)),
-        // Below level 7, `0-0` always means the first entry that is there.
+        // Below cluster version 7, `0-0` always means the first remaining entry.
         StreamId::MIN => return None,
         from => (stream.trimmed_id(), from),
     };
-    (trimmed > known && !is_planted(Bug::GapIsSilent)).then_some(trimmed)
+    (trimmed > known && !is_injected(Bug::GapIsSilent)).then_some(trimmed)
 }
 
-/// Answers with what is behind a subscriber's place, and how far that is. False if there is nothing.
-fn answer(
+/// Replies with the subscriber's position, the position that this read reached, and the entries between. Returns false, without a reply, if
+/// there are none.
+fn reply_unread(
     streams: &impl Streams,
     (key, name): (&[u8], &[u8]),
     options: &Options<'_>,
@@ -103,17 +94,17 @@ fn answer(
     };
     let from = group.last_id();
     if let Some(last) = trimmed_unread(stream, group, streams.level().bounds_captures) {
-        let name = shown(name);
+        let name = error_name(name);
         return Err(CommandError::new(format!(
             "LOST the stream was trimmed up to {last}, and '{name}' has read up to {from}: XGROUP SETID says where it goes on"
         )));
     }
     // The subscriber gets the entries before a gap first.
-    let gaps = group.gaps_ahead().filter(|_| !is_planted(Bug::GapIsSilent));
+    let gaps = group.gaps_ahead().filter(|_| !is_injected(Bug::GapIsSilent));
     let end = gaps.map_or(StreamId::MAX, |(first, _)| first);
     let start = from.next().filter(|_| stream.last_id().min(end) > from);
     let (mut to, mut wanted) = (from, Vec::new());
-    for entry in start.into_iter().flat_map(|start| stream.entries(start, end)).take(LOOKED_AT_MAX) {
+    for entry in start.into_iter().flat_map(|start| stream.entries(start, end)).take(EXAMINED_MAX) {
         if wanted.len() == options.count {
             break;
         }
@@ -123,7 +114,7 @@ fn answer(
         }
     }
     if to == from && gaps.is_some() {
-        let name = shown(name);
+        let name = error_name(name);
         return Err(CommandError::new(format!(
             "LOST entries were deleted or changes were not captured after {from}, up to which '{name}' has read: XGROUP SETID says where it goes on"
         )));
@@ -139,24 +130,28 @@ fn answer(
     Ok(true)
 }
 
-/// `XSUB key name [COUNT n] [BLOCK ms] [MATCH field pattern]`, without waiting.
+/// `XSUB key name [COUNT n] [BLOCK ms] [MATCH field pattern]`, without blocking.
 pub(in crate::command) fn xsub(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    if !answer(ctx, (ctx.arg(1), ctx.arg(2)), &Options::parse(ctx.args)?, reply)? {
+    if !reply_unread(ctx, (ctx.arg(1), ctx.arg(2)), &Options::parse(ctx.args)?, reply)? {
         reply.null_array();
     }
     Ok(())
 }
 
-/// The same with BLOCK.
-pub(in crate::command) fn xsub_or_wait(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+/// XSUB with BLOCK.
+pub(in crate::command) fn xsub_or_block(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let options = Options::parse(ctx.args)?;
-    if answer(ctx, (ctx.arg(1), ctx.arg(2)), &options, reply)? {
+    if reply_unread(ctx, (ctx.arg(1), ctx.arg(2)), &options, reply)? {
         return Ok(());
     }
     match options.block_ms {
-        Some(timeout_ms) if ctx.may_wait() => {
-            ctx.wait(Wait { kind: WaitsFor::Stream, keys: 1..2, timeout_ms, args: None, claim: None })
-        }
+        Some(timeout_ms) if ctx.may_block() => ctx.block(BlockRequest {
+            kind: BlockedOn::Stream,
+            keys: 1..2,
+            timeout_ms,
+            args: None,
+            claim: None,
+        }),
         _ => {
             reply.null_array();
             Ok(())
@@ -169,8 +164,8 @@ pub(in crate::command) fn ack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
     let (key, name) = (ctx.arg(2), ctx.arg(3));
     let (from, to) = (exact_id(ctx.arg(4))?, exact_id(ctx.arg(5))?);
     let group = stream_of(ctx)?.group(name).ok_or_else(|| no_such_key_or_group(key, name))?;
-    if (group.last_id() != from && !is_planted(Bug::LateAckMovesBack)) || to < from {
-        return Err(ELSEWHERE);
+    if (group.last_id() != from && !is_injected(Bug::LateAckMovesBack)) || to < from {
+        return Err(WRONG_POSITION);
     }
     if let Some(stream) = ctx.modify_groups(key) {
         let read = stream.entries_up_to(to);
@@ -181,8 +176,8 @@ pub(in crate::command) fn ack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
 }
 
 impl Keyspace {
-    /// Whether `XGROUP ACK key name from to` says where the subscriber is.
-    pub(crate) fn holds_place(&self, db: usize, args: &[&[u8]]) -> bool {
+    /// Whether `from` in `XGROUP ACK key name from to` is the subscriber's current position.
+    pub(crate) fn is_subscriber_position(&self, db: usize, args: &[&[u8]]) -> bool {
         let [_, _, key, name, from, ..] = args else { return false };
         let record = self.live(db, self.hash(key), key);
         let group =

@@ -1,4 +1,4 @@
-//! Conditions on the string that a key holds: IFEQ, IFNE, and the same by its digest.
+//! Compare-and-set conditions on a string: IFEQ and IFNE on its value, IFDEQ and IFDNE on its digest.
 
 use std::mem::discriminant;
 
@@ -10,11 +10,11 @@ const NO_DIGEST: CommandError =
 const DIGEST_LENGTH: CommandError = CommandError::fixed("ERR must be exactly 16 hexadecimal characters");
 const DIGEST_CHARACTERS: usize = 16;
 
-/// See the module.
+/// A comparison of a key's string with a value or a digest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Condition<'a> {
     other: Other<'a>,
-    /// Whether it has to be the same, or another one.
+    /// Whether the string must be equal or different.
     is_equal: bool,
 }
 
@@ -26,7 +26,7 @@ enum Other<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Reads an option and the argument behind it; `None` if it is no condition.
+    /// Parses an option and its argument; `None` if the option is not a condition.
     pub(super) fn parse(
         option: &[u8],
         next: Option<&'a [u8]>,
@@ -69,7 +69,7 @@ fn parse_digest(text: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(text).ok()?, 16).ok()
 }
 
-/// What DIGEST tells.
+/// The reply of DIGEST: the XXH3 hash in hexadecimal.
 pub(super) fn digest(bytes: &[u8]) -> String {
     format!("{:016x}", xxh3_64(bytes))
 }

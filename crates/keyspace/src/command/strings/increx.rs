@@ -2,17 +2,15 @@
 
 mod level6;
 
-use quorate_data::{
-    error::CommandError,
-    number::{Extended, parse_i64},
-    types::string::Str,
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::{Extended, parse_i64};
+use quorate_data::types::string::Str;
 
-use super::{Lifetime, Outcome, is_over};
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::{keyspace::Expiry, news::Events},
-};
+use super::{Outcome, TtlOption, is_expired};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 const ENX_ALONE: CommandError = CommandError::fixed("ERR ENX flag requires an expiration");
 
@@ -132,7 +130,7 @@ struct Options<'a> {
     low: Option<&'a [u8]>,
     high: Option<&'a [u8]>,
     saturates: bool,
-    lifetime: Lifetime<'a>,
+    lifetime: TtlOption<'a>,
     /// ENX: an existing TTL stays.
     keeps_ttl: bool,
 }
@@ -145,7 +143,7 @@ impl<'a> Options<'a> {
             low: None,
             high: None,
             saturates: false,
-            lifetime: Lifetime::Unsaid,
+            lifetime: TtlOption::Unset,
             keeps_ttl: false,
         };
         while let Some(option) = args.split_off_first() {
@@ -165,12 +163,12 @@ impl<'a> Options<'a> {
                 options.high = Some(value()?);
             } else if is("SATURATE") && !options.saturates {
                 options.saturates = true;
-            } else if is("ENX") && !options.keeps_ttl && options.lifetime != Lifetime::Persist {
+            } else if is("ENX") && !options.keeps_ttl && options.lifetime != TtlOption::Persist {
                 options.keeps_ttl = true;
-            } else if options.lifetime != Lifetime::Unsaid {
+            } else if options.lifetime != TtlOption::Unset {
                 return Err(CommandError::SYNTAX);
             } else if is("PERSIST") && !options.keeps_ttl {
-                options.lifetime = Lifetime::Persist;
+                options.lifetime = TtlOption::Persist;
             } else {
                 options.lifetime.take(option, value().ok())?;
             }
@@ -187,8 +185,8 @@ impl<'a> Options<'a> {
 
     fn expiry(&self, ctx: &WriteCtx<'_>) -> Result<Expiry, CommandError> {
         let expiry = match self.lifetime {
-            Lifetime::Unsaid if self.keeps_ttl => return Err(ENX_ALONE),
-            Lifetime::Unsaid => Expiry::Keep,
+            TtlOption::Unset if self.keeps_ttl => return Err(ENX_ALONE),
+            TtlOption::Unset => Expiry::Keep,
             lifetime => lifetime.expiry("increx", ctx.time_ms())?,
         };
         let has_ttl = ctx.expire_at(ctx.arg(1)).flatten().is_some();
@@ -237,22 +235,22 @@ fn increment<N: Number>(
 
 fn store(ctx: &mut WriteCtx<'_>, value: Str, expiry: Expiry, event: &'static str) {
     let key = ctx.arg(1);
-    if is_over(expiry, ctx.time_ms()) {
+    if is_expired(expiry, ctx.time_ms()) {
         if ctx.keyspace.level().follows_redis_8_8 {
             ctx.delete(key);
         } else {
             ctx.remove(key);
-            ctx.notify(Events::EXPIRED, "expired", key);
+            ctx.notify(NotifyFlags::EXPIRED, "expired", key);
         }
         return;
     }
     let persists = matches!(expiry, Expiry::Clear) && ctx.expire_at(key).flatten().is_some();
     ctx.set(key, value, expiry);
-    ctx.notify(Events::STRING, event, key);
+    ctx.notify(NotifyFlags::STRING, event, key);
     if persists {
-        ctx.notify(Events::GENERIC, "persist", key);
+        ctx.notify(NotifyFlags::GENERIC, "persist", key);
     }
     if matches!(expiry, Expiry::At(_)) {
-        ctx.notify(Events::GENERIC, "expire", key);
+        ctx.notify(NotifyFlags::GENERIC, "expire", key);
     }
 }

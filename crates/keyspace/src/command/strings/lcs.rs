@@ -1,8 +1,7 @@
-//! The longest common subsequence of two strings, the same one of several that Redis finds.
+//! The longest common subsequence of two strings. Among several, it finds the same one as Redis.
 //!
-//! The textbook's dynamic programming, with one row of lengths instead of the table. The way back through the
-//! table asks at each pair of different bytes only which neighbour was longer, so one bit for each pair is
-//! kept.
+//! This is the textbook dynamic programming algorithm, with one row of lengths instead of the whole table. Backtracking only needs to know
+//! which neighbour was longer at each pair of different bytes, so one bit per pair is kept.
 
 /// The common subsequence as runs of bytes that follow each other in both strings.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,12 +1,14 @@
-//! `CL.THROTTLE`: a rate limit.
+//! `CL.THROTTLE`: rate limiting.
 
-use quorate_data::{error::CommandError, number::parse_i64, types::string::Str};
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::string::Str;
 
 use super::Outcome;
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::{keyspace::Expiry, news::Events},
-};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 
 const NO_LIMIT: CommandError =
     CommandError::fixed("ERR max_burst and quantity must not be negative; count and period must be positive");
@@ -14,10 +16,10 @@ const NO_LIMIT: CommandError =
 /// The longest time that a burst or a quantity may stand for, in microseconds. Sums of such times do not overflow.
 const SPAN_US_MAX: i128 = i128::MAX / 4;
 
-/// `CL.THROTTLE key max_burst count period [quantity]`: so many in a period of seconds, and a burst beyond.
+/// `CL.THROTTLE key max_burst count period [quantity]`: allows `count` requests per `period` seconds, plus a burst.
 ///
-/// The generic cell rate algorithm: the key holds when, in microseconds, all that was let through would have come evenly. What comes
-/// may be ahead of that by a burst.
+/// This is the generic cell rate algorithm (GCRA). The key holds the theoretical arrival time in microseconds: the time by which all
+/// admitted requests would have arrived at an even rate. A request may be ahead of that time by up to one burst.
 pub(in crate::command) fn throttle(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if ctx.args.len() > 6 {
         return Err(CommandError::wrong_arity("cl.throttle"));
@@ -35,7 +37,7 @@ pub(in crate::command) fn throttle(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>
     if ctx.keyspace.level().follows_redis_8_8 && (is_too_long(burst + 1) || is_too_long(quantity)) {
         return Err(CommandError::OVERFLOW);
     }
-    // Below level 7, larger products wrap around.
+    // Below cluster version 7, larger products wrap around.
     let (limit, tolerance, cost) =
         (burst + 1, interval.wrapping_mul(burst + 1), interval.wrapping_mul(quantity));
     let even = match ctx.get_string(key)? {
@@ -49,10 +51,10 @@ pub(in crate::command) fn throttle(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>
         let deadline = u64::try_from(even.wrapping_add(999) / 1000).map_err(|_| CommandError::OVERFLOW)?;
         let value = i64::try_from(even).map_err(|_| CommandError::OVERFLOW)?;
         ctx.set(key, Str::from_i64(value), Expiry::At(deadline));
-        ctx.notify(Events::STRING, "set", key);
+        ctx.notify(NotifyFlags::STRING, "set", key);
     }
     let seconds = |us: i128| i64::try_from(us.wrapping_add(999_999) / 1_000_000).unwrap_or(i64::MAX);
-    // More than ever fits is not worth a second try.
+    // A quantity larger than the burst can never succeed, so there is no retry time.
     let retry = if wait > 0 && cost <= tolerance { seconds(wait) } else { -1 };
     let left = tolerance.wrapping_sub(even - now) / interval;
     reply.array(5);

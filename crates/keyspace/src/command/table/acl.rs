@@ -3,14 +3,14 @@
 use super::{BASE, arg, flags, one_of, token};
 use crate::command::{Command, Flags, Group, Handler, ScriptPolicy, acl};
 
-/// What anybody may ask.
+/// The flags of the non-administrative subcommands.
 const OPEN: Flags = flags!(NOSCRIPT LOADING STALE);
 
-/// What is for administrators.
+/// The flags of the administrative subcommands.
 const ADMIN: Flags = flags!(ADMIN NOSCRIPT LOADING STALE);
 
-/// What all of them have in common.
-const PART: Command =
+/// Defaults for the ACL subcommands.
+const SUBCOMMAND: Command =
     Command { flags: ADMIN, since: "6.0.0", group: Group::Server, script: ScriptPolicy::Refused, ..BASE };
 
 pub(super) static ACL: &[Command] = &[Command {
@@ -27,7 +27,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Lists the categories of commands, or the commands of one.",
             arguments: &[arg("category", "string").optional()],
             handler: Handler::Read(acl::cat),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|deluser",
@@ -36,7 +36,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Deletes users and closes their connections, on every node.",
             arguments: &[arg("username", "string").multiple()],
             handler: Handler::Write(acl::deluser),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|dryrun",
@@ -49,7 +49,7 @@ pub(super) static ACL: &[Command] = &[Command {
                 arg("arg", "string").optional().multiple(),
             ],
             handler: Handler::Read(acl::dryrun),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|genpass",
@@ -58,7 +58,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Makes a password that nobody can guess.",
             arguments: &[arg("bits", "integer").optional()],
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|getuser",
@@ -67,7 +67,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Tells the rules of a user, part by part.",
             arguments: &[arg("username", "string")],
             handler: Handler::Read(acl::getuser),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|help",
@@ -76,7 +76,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Lists the subcommands.",
             script: ScriptPolicy::Allowed,
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|list",
@@ -84,7 +84,7 @@ pub(super) static ACL: &[Command] = &[Command {
             complexity: "O(N) in the number of users",
             summary: "Tells the rules of all users, a line for each.",
             handler: Handler::Read(acl::list),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|load",
@@ -92,7 +92,7 @@ pub(super) static ACL: &[Command] = &[Command {
             complexity: "O(N) in the number of users",
             summary: "Fails: users are in the log, not in a file.",
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|log",
@@ -101,7 +101,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Tells what was refused lately on this node.",
             arguments: &[one_of("operation", &[arg("count", "integer"), token("reset", "RESET")]).optional()],
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|save",
@@ -109,7 +109,7 @@ pub(super) static ACL: &[Command] = &[Command {
             complexity: "O(N) in the number of users",
             summary: "Fails: users are in the log, not in a file.",
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|setuser",
@@ -118,7 +118,7 @@ pub(super) static ACL: &[Command] = &[Command {
             summary: "Makes or changes a user, on every node.",
             arguments: &[arg("username", "string"), arg("rule", "string").optional().multiple()],
             handler: Handler::Write(acl::setuser),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|users",
@@ -126,7 +126,7 @@ pub(super) static ACL: &[Command] = &[Command {
             complexity: "O(N) in the number of users",
             summary: "Lists the names of all users.",
             handler: Handler::Read(acl::users),
-            ..PART
+            ..SUBCOMMAND
         },
         Command {
             name: "acl|whoami",
@@ -134,7 +134,7 @@ pub(super) static ACL: &[Command] = &[Command {
             flags: OPEN,
             summary: "Tells the name of the connection's user.",
             handler: Handler::Session,
-            ..PART
+            ..SUBCOMMAND
         },
     ],
     handler: Handler::Container,

@@ -1,4 +1,4 @@
-//! Bits of strings.
+//! Bitmaps.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{Argument, ArgumentFlags, Command, Group, Handler, bitmaps};
@@ -36,7 +36,7 @@ pub(super) static BITMAPS: &[Command] = &[
             one_of(
                 "operation",
                 &[
-                    block("get-block", &[ENCODING, OFFSET]).behind("GET"),
+                    block("get-block", &[ENCODING, OFFSET]).after("GET"),
                     block(
                         "write",
                         &[
@@ -44,15 +44,15 @@ pub(super) static BITMAPS: &[Command] = &[
                                 "overflow-block",
                                 &[token("wrap", "WRAP"), token("sat", "SAT"), token("fail", "FAIL")],
                             )
-                            .behind("OVERFLOW")
+                            .after("OVERFLOW")
                             .optional(),
                             one_of(
                                 "write-operation",
                                 &[
                                     block("set-block", &[ENCODING, OFFSET, arg("value", "integer")])
-                                        .behind("SET"),
+                                        .after("SET"),
                                     block("incrby-block", &[ENCODING, OFFSET, arg("increment", "integer")])
-                                        .behind("INCRBY"),
+                                        .after("INCRBY"),
                                 ],
                             ),
                         ],
@@ -81,7 +81,7 @@ pub(super) static BITMAPS: &[Command] = &[
                 flags: ArgumentFlags::OPTIONAL
                     .union(ArgumentFlags::MULTIPLE)
                     .union(ArgumentFlags::MULTIPLE_TOKEN),
-                ..block("get-block", &[ENCODING, OFFSET]).behind("GET")
+                ..block("get-block", &[ENCODING, OFFSET]).after("GET")
             },
         ],
         handler: Handler::Read(bitmaps::bitfield_ro),

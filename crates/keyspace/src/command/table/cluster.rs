@@ -1,4 +1,4 @@
-//! The cluster.
+//! Redis Cluster commands.
 
 use super::{BASE, arg, categories, flags, one_of, token};
 use crate::command::{Command, Group, Handler};

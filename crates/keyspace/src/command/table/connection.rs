@@ -1,4 +1,4 @@
-//! The connection.
+//! Connection commands.
 
 use super::{BASE, arg, block, categories, flags, one_of, token};
 use crate::command::{Command, Group, Handler, ScriptPolicy, connection};
@@ -114,7 +114,7 @@ pub(super) static CONNECTION: &[Command] = &[
                         one_of(
                             "new-format",
                             &[
-                                arg("client-id", "integer").behind("ID").optional(),
+                                arg("client-id", "integer").after("ID").optional(),
                                 one_of(
                                     "normal_master_slave_pubsub",
                                     &[
@@ -125,13 +125,13 @@ pub(super) static CONNECTION: &[Command] = &[
                                         token("pubsub", "PUBSUB"),
                                     ],
                                 )
-                                .behind("TYPE")
+                                .after("TYPE")
                                 .optional(),
-                                arg("username", "string").behind("USER").optional(),
-                                arg("ip:port", "string").behind("ADDR").optional(),
-                                arg("ip:port", "string").behind("LADDR").optional(),
-                                arg("yes/no", "string").behind("SKIPME").optional(),
-                                arg("maxage", "integer").behind("MAXAGE").optional(),
+                                arg("username", "string").after("USER").optional(),
+                                arg("ip:port", "string").after("ADDR").optional(),
+                                arg("ip:port", "string").after("LADDR").optional(),
+                                arg("yes/no", "string").after("SKIPME").optional(),
+                                arg("maxage", "integer").after("MAXAGE").optional(),
                             ],
                         )
                         .multiple(),
@@ -161,9 +161,9 @@ pub(super) static CONNECTION: &[Command] = &[
                             token("pubsub", "PUBSUB"),
                         ],
                     )
-                    .behind("TYPE")
+                    .after("TYPE")
                     .optional(),
-                    block("id", &[arg("client-id", "integer").multiple()]).behind("ID").optional(),
+                    block("id", &[arg("client-id", "integer").multiple()]).after("ID").optional(),
                 ],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
@@ -180,7 +180,7 @@ pub(super) static CONNECTION: &[Command] = &[
                 group: Group::Connection,
                 arguments: &[
                     one_of("enabled", &[token("on", "ON"), token("off", "OFF")]),
-                    arg("type", "string").behind("MOVING-ENDPOINT-TYPE").optional(),
+                    arg("type", "string").after("MOVING-ENDPOINT-TYPE").optional(),
                 ],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
@@ -255,7 +255,7 @@ pub(super) static CONNECTION: &[Command] = &[
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 arguments: &[one_of(
                     "attr",
-                    &[arg("libname", "string").behind("LIB-NAME"), arg("libver", "string").behind("LIB-VER")],
+                    &[arg("libname", "string").after("LIB-NAME"), arg("libver", "string").after("LIB-VER")],
                 )],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
@@ -281,8 +281,8 @@ pub(super) static CONNECTION: &[Command] = &[
                 summary: "Has the client told when keys change whose values it keeps.",
                 arguments: &[
                     one_of("status", &[token("on", "ON"), token("off", "OFF")]),
-                    arg("client-id", "integer").behind("REDIRECT").optional(),
-                    arg("prefix", "string").behind("PREFIX").optional().multiple(),
+                    arg("client-id", "integer").after("REDIRECT").optional(),
+                    arg("prefix", "string").after("PREFIX").optional().multiple(),
                     token("bcast", "BCAST").optional(),
                     token("optin", "OPTIN").optional(),
                     token("optout", "OPTOUT").optional(),
@@ -367,9 +367,9 @@ pub(super) static CONNECTION: &[Command] = &[
             &[
                 arg("protover", "integer"),
                 block("username_password", &[arg("username", "string"), arg("password", "string")])
-                    .behind("AUTH")
+                    .after("AUTH")
                     .optional(),
-                arg("clientname", "string").behind("SETNAME").optional(),
+                arg("clientname", "string").after("SETNAME").optional(),
             ],
         )
         .optional()],

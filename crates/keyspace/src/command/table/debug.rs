@@ -1,12 +1,11 @@
-//! `DEBUG`. Redis has one command of that name; here each word that may follow it has a record of its own, of which
-//! `COMMAND` tells nothing.
+//! `DEBUG`. Redis has a single command of that name. Here each subcommand has its own record, which `COMMAND` does not list.
 
 use super::{BASE, arg, flags, one_of, token};
 use crate::command::{Argument, Command, Flags, Group, Handler, ScriptPolicy, debug};
 
 const FLAGS: Flags = flags!(ADMIN NOSCRIPT LOADING STALE);
 
-/// What all of them have in common.
+/// Defaults for the DEBUG subcommands.
 const DEBUG_BASE: Command =
     Command { flags: FLAGS, group: Group::Server, script: ScriptPolicy::Refused, ..BASE };
 

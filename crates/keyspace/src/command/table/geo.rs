@@ -1,38 +1,38 @@
-//! Places on the earth, kept in sorted sets.
+//! Geospatial commands.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Argument, Begin, Command, Find, Group, Handler, KeySpec, geo};
+use crate::command::{Argument, BeginSearch, Command, FindKeys, Group, Handler, KeySpec, geo};
 
 const UNIT: Argument =
     one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const COUNT: Argument =
-    block("count-block", &[arg("count", "integer").behind("COUNT"), token("any", "ANY").optional()])
+    block("count-block", &[arg("count", "integer").after("COUNT"), token("any", "ANY").optional()])
         .optional();
 const STORE: Argument =
-    one_of("store", &[key("storekey", 1).behind("STORE"), key("storedistkey", 2).behind("STOREDIST")])
+    one_of("store", &[key("storekey", 1).after("STORE"), key("storedistkey", 2).after("STOREDIST")])
         .optional();
 const FROM: Argument = one_of(
     "from",
     &[
-        arg("member", "string").behind("FROMMEMBER"),
-        block("fromlonlat", &[arg("longitude", "double"), arg("latitude", "double")]).behind("FROMLONLAT"),
+        arg("member", "string").after("FROMMEMBER"),
+        block("fromlonlat", &[arg("longitude", "double"), arg("latitude", "double")]).after("FROMLONLAT"),
     ],
 );
 const BY: Argument = one_of(
     "by",
     &[
-        block("circle", &[arg("radius", "double").behind("BYRADIUS"), UNIT]),
-        block("box", &[arg("width", "double").behind("BYBOX"), arg("height", "double"), UNIT]),
+        block("circle", &[arg("radius", "double").after("BYRADIUS"), UNIT]),
+        block("box", &[arg("width", "double").after("BYBOX"), arg("height", "double"), UNIT]),
     ],
 );
 
-/// The key that is written, if the last word that names one is this; options begin at a position.
-const fn stored_behind<const OPTIONS: usize, const DISTANCES: bool>(word: &'static str) -> KeySpec {
+/// The destination key after `word`, if that is the last STORE or STOREDIST. Options start at index `OPTIONS`.
+const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'static str) -> KeySpec {
     KeySpec {
         flags: key_flags!(OW UPDATE),
-        begin: Begin::FoundBehind(word, OPTIONS as i64, geo::stored_position::<OPTIONS, DISTANCES>),
-        find: Find::Range { last: 0, step: 1 },
+        begin: BeginSearch::CustomKeyword(word, OPTIONS as i64, geo::stored_position::<OPTIONS, DISTANCES>),
+        find: FindKeys::Range { last: 0, step: 1 },
     }
 }
 
@@ -105,8 +105,8 @@ pub(super) static GEO: &[Command] = &[
         flags: flags!(WRITE DENYOOM MOVABLEKEYS),
         keys: &[
             range(1, 0, 1, key_flags!(RO ACCESS)),
-            stored_behind::<6, false>("STORE"),
-            stored_behind::<6, true>("STOREDIST"),
+            stored_after::<6, false>("STORE"),
+            stored_after::<6, true>("STOREDIST"),
         ],
         categories: categories!(GEO),
         since: "3.2.0",
@@ -160,8 +160,8 @@ pub(super) static GEO: &[Command] = &[
         flags: flags!(WRITE DENYOOM MOVABLEKEYS),
         keys: &[
             range(1, 0, 1, key_flags!(RO ACCESS)),
-            stored_behind::<5, false>("STORE"),
-            stored_behind::<5, true>("STOREDIST"),
+            stored_after::<5, false>("STORE"),
+            stored_after::<5, true>("STOREDIST"),
         ],
         categories: categories!(GEO),
         since: "3.2.0",

@@ -174,8 +174,8 @@ pub(super) static HASHES: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("cursor", "integer"),
-            arg("pattern", "pattern").behind("MATCH").optional(),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("pattern", "pattern").after("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
             token("novalues", "NOVALUES").optional(),
         ],
         handler: Handler::Read(hashes::hscan),

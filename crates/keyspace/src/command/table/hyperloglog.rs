@@ -1,4 +1,4 @@
-//! Approximate counting.
+//! HyperLogLog.
 
 use super::{BASE, arg, categories, flags, key, key_flags, range};
 use crate::command::{Command, Group, Handler, hyperloglog};

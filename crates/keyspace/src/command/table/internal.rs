@@ -1,12 +1,18 @@
-//! What only Quorate itself writes, or asks.
+//! Internal commands, which only Quorate itself issues.
 
 use super::{BASE, flags, key_flags, range};
 use crate::command::{
-    Command, Group, Handler, ScriptPolicy, WriteFn, holds, internal, migrate, moving, once, pubsub, rewrite,
+    Command, Group, Handler, ScriptPolicy, WriteFn, idempotent_retries, internal, migrate, pubsub, rewrite,
+    slot_migration, two_phase_commit,
 };
 
-/// What only clusters with several shards write.
-const fn of_shards(name: &'static str, arity: i32, handler: WriteFn, summary: &'static str) -> Command {
+/// An internal command that only clusters with several shards use.
+const fn sharding_command(
+    name: &'static str,
+    arity: i32,
+    handler: WriteFn,
+    summary: &'static str,
+) -> Command {
     Command {
         name,
         level: 6,
@@ -50,6 +56,15 @@ pub(super) static INTERNAL: &[Command] = &[
         script: ScriptPolicy::Refused,
         handler: Handler::Write(internal::directory_remove),
         ..BASE
+    },
+    Command {
+        level: 7,
+        ..sharding_command(
+            "\0table",
+            3,
+            internal::shard_table,
+            "Replaces the shard table if it is unchanged.",
+        )
     },
     Command {
         name: "\0unblock",
@@ -132,7 +147,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Has a transaction over several shards hold keys.",
         group: Group::Server,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(holds::hold),
+        handler: Handler::Write(two_phase_commit::prepare),
         ..BASE
     },
     Command {
@@ -143,7 +158,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Has a transaction over several shards happen.",
         group: Group::Server,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(holds::verdict),
+        handler: Handler::Write(two_phase_commit::commit),
         ..BASE
     },
     Command {
@@ -154,7 +169,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Does this shard's part of such a transaction.",
         group: Group::Server,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(holds::part),
+        handler: Handler::Write(two_phase_commit::commit_participant),
         ..BASE
     },
     Command {
@@ -165,7 +180,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Says who has done their part of it, or that its origin knows of it.",
         group: Group::Server,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(holds::settled),
+        handler: Handler::Write(two_phase_commit::acknowledge_commit),
         ..BASE
     },
     Command {
@@ -176,7 +191,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Asks what became of it, and sees to it that that stays so.",
         group: Group::Server,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(holds::void),
+        handler: Handler::Write(two_phase_commit::abort),
         ..BASE
     },
     Command {
@@ -200,7 +215,7 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Removes a key that a command over several shards has removed.",
         group: Group::Generic,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(rewrite::gone),
+        handler: Handler::Write(rewrite::remove),
         ..BASE
     },
     Command {
@@ -222,21 +237,41 @@ pub(super) static INTERNAL: &[Command] = &[
         summary: "Remembers what was carried out once over several shards.",
         group: Group::Transactions,
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(once::done),
+        handler: Handler::Write(idempotent_retries::record_result),
         ..BASE
     },
-    of_shards("\0join", 5, holds::hold, "Has a transaction over several shards take part here without keys."),
-    of_shards("\0divide", 3, moving::divide, "Announces further shards."),
-    of_shards("\0division", -2, moving::division, "Says which shard has which slots."),
-    of_shards("\0arrive", 4, moving::arrive, "Brings a key from another shard."),
-    of_shards("\0leave", 2, moving::leave, "Takes a key away that goes to another shard."),
-    of_shards("\0lease", -4, moving::lease, "Brings the lease of a key from another shard."),
-    of_shards("\0session", -3, moving::session, "Begins or ends a session of ONCE, as another shard has it."),
-    of_shards("\0users", 2, moving::users, "Gives a new shard the users."),
-    of_shards("\0note", -4, internal::note, "Writes down a change of a key of another shard."),
+    sharding_command(
+        "\0join",
+        5,
+        two_phase_commit::prepare,
+        "Has a transaction over several shards take part here without keys.",
+    ),
+    sharding_command("\0divide", 3, slot_migration::announce_shards, "Announces further shards."),
+    sharding_command("\0division", -2, slot_migration::slot_map, "Says which shard has which slots."),
+    sharding_command("\0arrive", 4, slot_migration::import_key, "Brings a key from another shard."),
+    sharding_command(
+        "\0leave",
+        2,
+        slot_migration::remove_migrated_key,
+        "Takes a key away that goes to another shard.",
+    ),
+    sharding_command("\0lease", -4, slot_migration::lease, "Brings the lease of a key from another shard."),
+    sharding_command(
+        "\0session",
+        -3,
+        slot_migration::session,
+        "Begins or ends a session of ONCE, as another shard has it.",
+    ),
+    sharding_command("\0users", 2, slot_migration::users, "Gives a new shard the users."),
+    sharding_command(
+        "\0note",
+        -4,
+        internal::append_change,
+        "Writes down a change of a key of another shard.",
+    ),
     Command {
         keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        ..of_shards(
+        ..sharding_command(
             "\0call",
             -4,
             internal::call,
@@ -245,7 +280,7 @@ pub(super) static INTERNAL: &[Command] = &[
     },
     Command {
         keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        ..of_shards("\0called", -3, internal::called, "Says what has become of the command of a job.")
+        ..sharding_command("\0called", -3, internal::called, "Says what has become of the command of a job.")
     },
     Command {
         name: "\0extract",

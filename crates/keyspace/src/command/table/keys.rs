@@ -1,24 +1,24 @@
-//! Keys, whatever they hold.
+//! Generic commands on keys of any type, and distributed locks.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{
-    Argument, Begin, Command, Find, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, databases, dump, keys,
-    locks, migrate, object, waiting,
+    Argument, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, blocking,
+    databases, dump, keys, locks, migrate, object,
 };
 
-/// The key in its own place, or those behind `KEYS`.
+/// The single key, or the keys after `KEYS`.
 const MIGRATE_KEYS: &[KeySpec] = {
     const FLAGS: KeyFlags = key_flags!(RW ACCESS DELETE);
     &[
         KeySpec {
             flags: FLAGS,
-            begin: Begin::FoundAt(3, migrate::single_key),
-            find: Find::Range { last: 0, step: 1 },
+            begin: BeginSearch::CustomIndex(3, migrate::single_key),
+            find: FindKeys::Range { last: 0, step: 1 },
         },
         KeySpec {
             flags: FLAGS.union(KeyFlags::INCOMPLETE),
-            begin: Begin::FoundBehind("KEYS", -2, migrate::listed_keys),
-            find: Find::Range { last: -1, step: 1 },
+            begin: BeginSearch::CustomKeyword("KEYS", -2, migrate::listed_keys),
+            find: FindKeys::Range { last: -1, step: 1 },
         },
     ]
 };
@@ -34,12 +34,12 @@ const MIGRATE_ARGUMENTS: &[Argument] = &[
     one_of(
         "authentication",
         &[
-            arg("auth", "string").behind("AUTH"),
-            block("auth2", &[arg("username", "string"), arg("password", "string")]).behind("AUTH2"),
+            arg("auth", "string").after("AUTH"),
+            block("auth2", &[arg("username", "string"), arg("password", "string")]).after("AUTH2"),
         ],
     )
     .optional(),
-    key("keys", 1).behind("KEYS").optional().multiple(),
+    key("keys", 1).after("KEYS").optional().multiple(),
 ];
 
 const RESTORE_ARGUMENTS: &[Argument] = &[
@@ -48,8 +48,8 @@ const RESTORE_ARGUMENTS: &[Argument] = &[
     arg("serialized-value", "string"),
     token("replace", "REPLACE").optional(),
     token("absttl", "ABSTTL").optional(),
-    arg("seconds", "integer").behind("IDLETIME").optional(),
-    arg("frequency", "integer").behind("FREQ").optional(),
+    arg("seconds", "integer").after("IDLETIME").optional(),
+    arg("frequency", "integer").after("FREQ").optional(),
 ];
 
 pub(super) static KEYS: &[Command] = &[
@@ -58,7 +58,7 @@ pub(super) static KEYS: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(WRITE DENYOOM BLOCKING),
-        waits: Some(waiting::says_block),
+        blocks: Some(blocking::has_block_option),
         keys: &[range(1, 0, 1, key_flags!(RW ACCESS INSERT))],
         categories: categories!(KEYSPACE LOCK),
         since: "9.0.0",
@@ -67,7 +67,7 @@ pub(super) static KEYS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("milliseconds", "integer"),
-            arg("patience", "integer").behind("BLOCK").optional(),
+            arg("patience", "integer").after("BLOCK").optional(),
         ],
         handler: Handler::Write(locks::lock),
         ..BASE
@@ -101,8 +101,8 @@ pub(super) static KEYS: &[Command] = &[
             arg("token", "integer"),
             one_of("how", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")])
                 .optional(),
-            arg("pause", "integer").behind("DELAY").optional(),
-            arg("reason", "string").behind("REASON").optional(),
+            arg("pause", "integer").after("DELAY").optional(),
+            arg("reason", "string").after("REASON").optional(),
         ],
         handler: Handler::Write(locks::release),
         ..BASE
@@ -119,7 +119,7 @@ pub(super) static KEYS: &[Command] = &[
         arguments: &[
             key("source", 0),
             key("destination", 1),
-            arg("destination-db", "integer").behind("DB").optional(),
+            arg("destination-db", "integer").after("DB").optional(),
             token("replace", "REPLACE").optional(),
         ],
         handler: Handler::Write(keys::copy),
@@ -306,7 +306,7 @@ pub(super) static KEYS: &[Command] = &[
                 complexity: "O(N) in the number of samples",
                 summary: "Estimates the bytes that a key and its value take.",
                 group: Group::Server,
-                arguments: &[key("key", 0), arg("count", "integer").behind("SAMPLES").optional()],
+                arguments: &[key("key", 0), arg("count", "integer").after("SAMPLES").optional()],
                 handler: Handler::Read(keys::memory_usage),
                 ..BASE
             },
@@ -581,9 +581,9 @@ pub(super) static KEYS: &[Command] = &[
         tips: &["nondeterministic_output", "request_policy:special"],
         arguments: &[
             arg("cursor", "integer"),
-            arg("pattern", "pattern").behind("MATCH").optional(),
-            arg("count", "integer").behind("COUNT").optional(),
-            arg("type", "string").behind("TYPE").optional(),
+            arg("pattern", "pattern").after("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
+            arg("type", "string").after("TYPE").optional(),
         ],
         handler: Handler::Read(databases::scan),
         ..BASE

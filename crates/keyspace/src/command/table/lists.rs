@@ -1,7 +1,7 @@
 //! Lists.
 
 use super::{BASE, arg, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Argument, Begin, Command, Find, Group, Handler, KeySpec, lists};
+use crate::command::{Argument, BeginSearch, Command, FindKeys, Group, Handler, KeySpec, lists};
 
 /// One of the two ends of a list.
 const fn end(name: &'static str) -> Argument {
@@ -9,10 +9,10 @@ const fn end(name: &'static str) -> Argument {
     one_of(name, ENDS)
 }
 
-/// Keys whose number stands at `position`.
+/// Keys whose `numkeys` argument is at `position`.
 const fn numbered(position: usize) -> KeySpec {
-    let find = Find::KeyNum { number: 0, first: 1, step: 1 };
-    KeySpec { flags: key_flags!(RW ACCESS DELETE), begin: Begin::Index(position), find }
+    let find = FindKeys::KeyNum { number: 0, first: 1, step: 1 };
+    KeySpec { flags: key_flags!(RW ACCESS DELETE), begin: BeginSearch::Index(position), find }
 }
 
 pub(super) static LISTS: &[Command] = &[
@@ -50,7 +50,7 @@ pub(super) static LISTS: &[Command] = &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             end("where"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Write(lists::blmpop),
         ..BASE
@@ -169,7 +169,7 @@ pub(super) static LISTS: &[Command] = &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             end("where"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Write(lists::lmpop),
         ..BASE
@@ -201,9 +201,9 @@ pub(super) static LISTS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("element", "string"),
-            arg("rank", "integer").behind("RANK").optional(),
-            arg("num-matches", "integer").behind("COUNT").optional(),
-            arg("len", "integer").behind("MAXLEN").optional(),
+            arg("rank", "integer").after("RANK").optional(),
+            arg("num-matches", "integer").after("COUNT").optional(),
+            arg("len", "integer").after("MAXLEN").optional(),
         ],
         handler: Handler::Read(lists::lpos),
         ..BASE

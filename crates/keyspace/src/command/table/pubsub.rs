@@ -3,8 +3,8 @@
 use super::{BASE, arg, categories, flags, key_flags, range};
 use crate::command::{Command, Group, Handler, ScriptPolicy, pubsub};
 
-/// What the commands of subscribers have in common.
-const OF_SUBSCRIBERS: Command = Command {
+/// Defaults for the commands that subscribe and unsubscribe.
+const SUBSCRIBE_BASE: Command = Command {
     flags: flags!(PUBSUB NOSCRIPT LOADING STALE),
     categories: categories!(PUBSUB),
     since: "2.0.0",
@@ -14,8 +14,8 @@ const OF_SUBSCRIBERS: Command = Command {
     ..BASE
 };
 
-/// What the commands that look at subscriptions have in common.
-const OF_LISTS: Command = Command {
+/// Defaults for the PUBSUB subcommands, which inspect subscriptions.
+const INSPECT_BASE: Command = Command {
     flags: flags!(PUBSUB LOADING STALE),
     categories: categories!(PUBSUB),
     since: "2.8.0",
@@ -32,7 +32,7 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of patterns",
         summary: "Listens to the channels whose names match patterns.",
         arguments: &[arg("pattern", "pattern").multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
     Command {
         name: "publish",
@@ -44,7 +44,7 @@ pub(super) static PUBSUB: &[Command] = &[
         summary: "Sends a message to a channel.",
         group: Group::Pubsub,
         arguments: &[arg("channel", "string"), arg("message", "string")],
-        handler: Handler::Aside(pubsub::publish),
+        handler: Handler::SessionOrWrite(pubsub::publish),
         ..BASE
     },
     Command {
@@ -60,7 +60,7 @@ pub(super) static PUBSUB: &[Command] = &[
                 complexity: "O(N) in the number of channels",
                 summary: "Lists channels that this node has subscribers of.",
                 arguments: &[arg("pattern", "pattern").optional()],
-                ..OF_LISTS
+                ..INSPECT_BASE
             },
             Command {
                 name: "pubsub|help",
@@ -76,7 +76,7 @@ pub(super) static PUBSUB: &[Command] = &[
                 name: "pubsub|numpat",
                 arity: 2,
                 summary: "Counts the patterns that this node has subscribers of.",
-                ..OF_LISTS
+                ..INSPECT_BASE
             },
             Command {
                 name: "pubsub|numsub",
@@ -84,7 +84,7 @@ pub(super) static PUBSUB: &[Command] = &[
                 complexity: "O(N) in the number of channels asked for",
                 summary: "Counts this node's subscribers of channels.",
                 arguments: &[arg("channel", "string").optional().multiple()],
-                ..OF_LISTS
+                ..INSPECT_BASE
             },
             Command {
                 name: "pubsub|shardchannels",
@@ -93,7 +93,7 @@ pub(super) static PUBSUB: &[Command] = &[
                 complexity: "O(N) in the number of channels",
                 summary: "Lists channels of shards that this node has subscribers of.",
                 arguments: &[arg("pattern", "pattern").optional()],
-                ..OF_LISTS
+                ..INSPECT_BASE
             },
             Command {
                 name: "pubsub|shardnumsub",
@@ -102,7 +102,7 @@ pub(super) static PUBSUB: &[Command] = &[
                 complexity: "O(N) in the number of channels asked for",
                 summary: "Counts this node's subscribers of channels of shards.",
                 arguments: &[arg("shardchannel", "string").optional().multiple()],
-                ..OF_LISTS
+                ..INSPECT_BASE
             },
         ],
         handler: Handler::Container,
@@ -114,7 +114,7 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of patterns",
         summary: "Listens no more to channels by patterns.",
         arguments: &[arg("pattern", "pattern").optional().multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
     Command {
         name: "spublish",
@@ -127,7 +127,7 @@ pub(super) static PUBSUB: &[Command] = &[
         summary: "Sends a message to a channel of a shard.",
         group: Group::Pubsub,
         arguments: &[arg("shardchannel", "string"), arg("message", "string")],
-        handler: Handler::Aside(pubsub::spublish),
+        handler: Handler::SessionOrWrite(pubsub::spublish),
         ..BASE
     },
     Command {
@@ -138,7 +138,7 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of channels",
         summary: "Listens to channels of shards.",
         arguments: &[arg("shardchannel", "string").multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
     Command {
         name: "subscribe",
@@ -146,7 +146,7 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of channels",
         summary: "Listens to channels.",
         arguments: &[arg("channel", "string").multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
     Command {
         name: "sunsubscribe",
@@ -156,7 +156,7 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of channels",
         summary: "Listens no more to channels of shards.",
         arguments: &[arg("shardchannel", "string").optional().multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
     Command {
         name: "unsubscribe",
@@ -164,6 +164,6 @@ pub(super) static PUBSUB: &[Command] = &[
         complexity: "O(N) in the number of channels",
         summary: "Listens no more to channels.",
         arguments: &[arg("channel", "string").optional().multiple()],
-        ..OF_SUBSCRIBERS
+        ..SUBSCRIBE_BASE
     },
 ];

@@ -2,15 +2,16 @@
 
 use super::{BASE, arg, categories, flags, key, key_flags, one_of, token};
 use crate::command::{
-    Begin, Command, Find, Flags, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, functions, scripting,
+    BeginSearch, Command, FindKeys, Flags, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, functions,
+    scripting,
 };
 
-/// The keys of a script: as many as it says.
+/// The keys of a script, counted by `numkeys`.
 const fn script_keys(flags: KeyFlags) -> KeySpec {
-    KeySpec { flags, begin: Begin::Index(2), find: Find::KeyNum { number: 0, first: 1, step: 1 } }
+    KeySpec { flags, begin: BeginSearch::Index(2), find: FindKeys::KeyNum { number: 0, first: 1, step: 1 } }
 }
 
-/// What EVAL and its kin have in common.
+/// Defaults for EVAL and its variants.
 const EVAL: Command = Command {
     arity: -3,
     flags: flags!(NOSCRIPT STALE SKIP_MONITOR MAY_REPLICATE NO_MANDATORY_KEYS MOVABLEKEYS),
@@ -22,7 +23,7 @@ const EVAL: Command = Command {
     ..BASE
 };
 
-/// The same for what does not write.
+/// Defaults for the read-only variants.
 const EVAL_RO: Command = Command {
     flags: flags!(READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS MOVABLEKEYS),
     keys: &[script_keys(key_flags!(RO ACCESS))],
@@ -30,7 +31,7 @@ const EVAL_RO: Command = Command {
     ..EVAL
 };
 
-/// What the subcommands of SCRIPT and FUNCTION have in common.
+/// Defaults for the subcommands of SCRIPT and FUNCTION.
 const SUB: Command = Command {
     flags: flags!(NOSCRIPT),
     categories: categories!(SCRIPTING),
@@ -39,7 +40,7 @@ const SUB: Command = Command {
     ..BASE
 };
 
-const FLUSH_MODE: super::Argument =
+const FLUSH_MODE: crate::command::Argument =
     one_of("flush-type", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional();
 
 macro_rules! call_arguments {
@@ -245,7 +246,7 @@ static FUNCTION: &[Command] = &[
         summary: "Lists libraries and their functions.",
         tips: &["nondeterministic_output_order"],
         arguments: &[
-            arg("library-name-pattern", "string").behind("LIBRARYNAME").optional(),
+            arg("library-name-pattern", "string").after("LIBRARYNAME").optional(),
             token("withcode", "WITHCODE").optional(),
         ],
         handler: Handler::Read(functions::list),

@@ -1,11 +1,11 @@
-//! What Redis Sentinel answers. Servers do not have it in Redis, and so it is not in the table that COMMAND and scripts see:
-//! here sessions answer it, for clients that look for the leader that way.
+//! `SENTINEL`. A Redis server does not have it, so it is not in the table that COMMAND and scripts see. Sessions handle it, for clients
+//! that discover the leader that way.
 
 use super::{BASE, arg, flags};
 use crate::command::{Command, Group, Handler, ScriptPolicy};
 
-/// Its subcommands are arguments, as those of DEBUG are for Redis: a rule such as `+sentinel|masters` allows a first word, on
-/// every version alike.
+/// Its subcommands are plain arguments, like those of DEBUG in Redis. An ACL rule such as `+sentinel|masters` therefore allows a first
+/// argument, the same way in every version.
 pub(super) static SENTINEL: &[Command] = &[Command {
     name: "sentinel",
     arity: -2,

@@ -1,4 +1,4 @@
-//! The server.
+//! Server commands.
 
 use super::{BASE, arg, block, categories, flags, one_of, token};
 use crate::command::{Command, Group, Handler, ScriptPolicy, connection, databases, introspect};
@@ -125,12 +125,12 @@ pub(super) static SERVER: &[Command] = &[
                 arguments: &[one_of(
                     "filterby",
                     &[
-                        arg("module-name", "string").behind("MODULE"),
-                        arg("category", "string").behind("ACLCAT"),
-                        arg("pattern", "pattern").behind("PATTERN"),
+                        arg("module-name", "string").after("MODULE"),
+                        arg("category", "string").after("ACLCAT"),
+                        arg("pattern", "pattern").after("PATTERN"),
                     ],
                 )
-                .behind("FILTERBY")
+                .after("FILTERBY")
                 .optional()],
                 handler: Handler::Connection(introspect::command_list),
                 ..BASE

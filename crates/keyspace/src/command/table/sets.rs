@@ -1,7 +1,7 @@
 //! Sets.
 
 use super::{BASE, arg, categories, flags, key, key_flags, range};
-use crate::command::{Begin, Command, Find, Group, Handler, KeySpec, sets};
+use crate::command::{BeginSearch, Command, FindKeys, Group, Handler, KeySpec, sets};
 
 pub(super) static SETS: &[Command] = &[
     Command {
@@ -81,8 +81,8 @@ pub(super) static SETS: &[Command] = &[
         flags: flags!(READONLY MOVABLEKEYS),
         keys: &[KeySpec {
             flags: key_flags!(RO ACCESS),
-            begin: Begin::Index(1),
-            find: Find::KeyNum { number: 0, first: 1, step: 1 },
+            begin: BeginSearch::Index(1),
+            find: FindKeys::KeyNum { number: 0, first: 1, step: 1 },
         }],
         categories: categories!(SET),
         since: "7.0.0",
@@ -92,7 +92,7 @@ pub(super) static SETS: &[Command] = &[
         arguments: &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
-            arg("limit", "integer").behind("LIMIT").optional(),
+            arg("limit", "integer").after("LIMIT").optional(),
         ],
         handler: Handler::Read(sets::sintercard),
         ..BASE
@@ -224,8 +224,8 @@ pub(super) static SETS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("cursor", "integer"),
-            arg("pattern", "pattern").behind("MATCH").optional(),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("pattern", "pattern").after("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Read(sets::sscan),
         ..BASE

@@ -2,26 +2,23 @@
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{
-    Argument, ArgumentFlags, Begin, Command, Find, Group, Handler, KeyFlags, KeySpec, sort,
+    Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, sort,
 };
 
-const BY: Argument = Argument { key_spec: Some(1), ..arg("by-pattern", "pattern").behind("BY").optional() };
+const BY: Argument = Argument { key_spec: Some(1), ..arg("by-pattern", "pattern").after("BY").optional() };
 const LIMIT: Argument =
-    block("limit", &[arg("offset", "integer"), arg("count", "integer")]).behind("LIMIT").optional();
-const GET: Argument = Argument {
-    key_spec: Some(1),
-    flags: ArgumentFlags::all(),
-    ..arg("get-pattern", "pattern").behind("GET")
-};
+    block("limit", &[arg("offset", "integer"), arg("count", "integer")]).after("LIMIT").optional();
+const GET: Argument =
+    Argument { key_spec: Some(1), flags: ArgumentFlags::all(), ..arg("get-pattern", "pattern").after("GET") };
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const ALPHA: Argument = token("sorting", "ALPHA").optional();
 
-/// Keys that only the command finds.
+/// Keys that only a function can find.
 const fn found(find: fn(&[&[u8]]) -> Option<usize>, flags: KeyFlags) -> KeySpec {
-    KeySpec { flags, begin: Begin::Found(find), find: Find::Range { last: 0, step: 1 } }
+    KeySpec { flags, begin: BeginSearch::Custom(find), find: FindKeys::Range { last: 0, step: 1 } }
 }
 
-/// What the patterns of BY and GET name depends on what is sorted.
+/// The keys that BY and GET patterns name depend on the data, so they cannot be listed.
 const PATTERNS: KeySpec = found(|_| None, key_flags!(RO ACCESS));
 
 pub(super) static SORT: &[Command] = &[
@@ -33,7 +30,7 @@ pub(super) static SORT: &[Command] = &[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             PATTERNS,
             KeySpec {
-                begin: Begin::FoundAnew(sort::store_position, sort::store_position_before),
+                begin: BeginSearch::CustomVersioned(sort::store_position, sort::legacy_store_position),
                 ..found(|_| None, key_flags!(OW UPDATE))
             },
         ],
@@ -49,7 +46,7 @@ pub(super) static SORT: &[Command] = &[
             GET,
             ORDER,
             ALPHA,
-            key("destination", 2).behind("STORE").optional(),
+            key("destination", 2).after("STORE").optional(),
         ],
         handler: Handler::Write(sort::sort_any),
         ..BASE

@@ -1,12 +1,9 @@
 //! Sorted sets.
 
-use super::{
-    BASE, arg, block, categories, flags, key, key_flags,
-    members::{EXISTENCE, MEMBERS},
-    one_of, range, token,
-};
+use super::member_ttl::{EXISTENCE, MEMBERS};
+use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{
-    Argument, Begin, Command, Find, Group, Handler, KeyFlags, KeySpec, sorted_sets, waiting,
+    Argument, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, blocking, sorted_sets,
 };
 
 const WITHSCORES: Argument = token("withscores", "WITHSCORES").optional();
@@ -14,21 +11,25 @@ const REV: Argument = token("rev", "REV").optional();
 const SORT_BY: Argument =
     one_of("sortby", &[token("byscore", "BYSCORE"), token("bylex", "BYLEX")]).optional();
 const LIMIT: Argument =
-    block("limit", &[arg("offset", "integer"), arg("count", "integer")]).behind("LIMIT").optional();
-const WEIGHTS: Argument = arg("weight", "integer").behind("WEIGHTS").optional().multiple();
+    block("limit", &[arg("offset", "integer"), arg("count", "integer")]).after("LIMIT").optional();
+const WEIGHTS: Argument = arg("weight", "integer").after("WEIGHTS").optional().multiple();
 const AGGREGATE: Argument = one_of(
     "aggregate",
     &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")],
 )
-.behind("AGGREGATE")
+.after("AGGREGATE")
 .optional();
 
-/// Keys behind their number, which is at a position.
+/// Keys whose `numkeys` argument is at `position`.
 const fn numkeys(position: usize, flags: KeyFlags) -> KeySpec {
-    KeySpec { flags, begin: Begin::Index(position), find: Find::KeyNum { number: 0, first: 1, step: 1 } }
+    KeySpec {
+        flags,
+        begin: BeginSearch::Index(position),
+        find: FindKeys::KeyNum { number: 0, first: 1, step: 1 },
+    }
 }
 
-/// What the commands have in common that move members.
+/// Defaults for the commands that move members.
 const MOVE: Command = Command {
     level: 6,
     flags: flags!(WRITE DENYOOM),
@@ -51,7 +52,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
             key("destination", 1),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("timeout", "double"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Write(sorted_sets::bzmove),
         ..MOVE
@@ -71,9 +72,9 @@ pub(super) static SORTED_SETS: &[Command] = &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
-        handler: Handler::Write(waiting::sorted_sets::bzmpop),
+        handler: Handler::Write(blocking::sorted_sets::bzmpop),
         ..BASE
     },
     Command {
@@ -87,7 +88,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
         summary: "Takes the member with the highest score of the first of several sorted sets that has any; waits for one if none has.",
         group: Group::SortedSet,
         arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(waiting::sorted_sets::bzpopmax),
+        handler: Handler::Write(blocking::sorted_sets::bzpopmax),
         ..BASE
     },
     Command {
@@ -101,7 +102,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
         summary: "Takes the member with the lowest score of the first of several sorted sets that has any; waits for one if none has.",
         group: Group::SortedSet,
         arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(waiting::sorted_sets::bzpopmin),
+        handler: Handler::Write(blocking::sorted_sets::bzpopmin),
         ..BASE
     },
     Command {
@@ -221,7 +222,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
         arguments: &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
-            arg("limit", "integer").behind("LIMIT").optional(),
+            arg("limit", "integer").after("LIMIT").optional(),
         ],
         handler: Handler::Read(sorted_sets::zintercard),
         ..BASE
@@ -272,10 +273,10 @@ pub(super) static SORTED_SETS: &[Command] = &[
                 &[
                     token("min", "MIN"),
                     token("max", "MAX"),
-                    block("score-range", &[arg("min", "double"), arg("max", "double")]).behind("BYSCORE"),
+                    block("score-range", &[arg("min", "double"), arg("max", "double")]).after("BYSCORE"),
                 ],
             ),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Write(sorted_sets::zmove),
         ..MOVE
@@ -302,7 +303,7 @@ pub(super) static SORTED_SETS: &[Command] = &[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Write(sorted_sets::zmpop),
         ..BASE
@@ -580,8 +581,8 @@ pub(super) static SORTED_SETS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("cursor", "integer"),
-            arg("pattern", "pattern").behind("MATCH").optional(),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("pattern", "pattern").after("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
             token("noscores", "NOSCORES").optional(),
         ],
         handler: Handler::Read(sorted_sets::zscan),

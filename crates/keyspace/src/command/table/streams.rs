@@ -1,19 +1,16 @@
 //! Streams.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{
-    Argument, Begin, Command, Find, Group, Handler, KeySpec,
-    streams::{self, claim, config, delete, groups, info, read, subscribe},
-    waiting,
-};
+use crate::command::streams::{self, claim, config, delete, groups, info, read, subscribe};
+use crate::command::{Argument, BeginSearch, Command, FindKeys, Group, Handler, KeySpec, blocking};
 
-/// The keys behind `STREAMS`, which clients look for from a position on.
+/// The keys after `STREAMS`. Clients search for that keyword from index `from` on.
 const fn read_keys(from: i64) -> KeySpec {
-    let begin = Begin::FoundBehind("STREAMS", from, read::streams_position);
-    KeySpec { flags: key_flags!(RO ACCESS), begin, find: Find::Part { parts: 2, step: 1 } }
+    let begin = BeginSearch::CustomKeyword("STREAMS", from, read::streams_position);
+    KeySpec { flags: key_flags!(RO ACCESS), begin, find: FindKeys::Part { parts: 2, step: 1 } }
 }
 
-/// What becomes of what groups keep of entries that go.
+/// What happens to consumer groups' references to deleted entries.
 const REFERENCES: Argument =
     one_of("condition", &[token("keepref", "KEEPREF"), token("delref", "DELREF"), token("acked", "ACKED")])
         .optional();
@@ -24,12 +21,12 @@ const TRIM: Argument = block(
         one_of("strategy", &[token("maxlen", "MAXLEN"), token("minid", "MINID")]),
         one_of("operator", &[token("equal", "="), token("approximately", "~")]).optional(),
         arg("threshold", "string"),
-        arg("count", "integer").behind("LIMIT").optional(),
+        arg("count", "integer").after("LIMIT").optional(),
     ],
 );
 
 const STREAM_KEYS: Argument =
-    block("streams", &[key("key", 0).multiple(), arg("id", "string").multiple()]).behind("STREAMS");
+    block("streams", &[key("key", 0).multiple(), arg("id", "string").multiple()]).after("STREAMS");
 
 const GROUP_ID: Argument = one_of("id-selector", &[arg("id", "string"), token("new-id", "$")]);
 
@@ -63,7 +60,7 @@ pub(super) static STREAMS: &[Command] = &[
             key("key", 0),
             arg("group", "string"),
             REFERENCES,
-            block("ids", &[arg("numids", "integer").behind("IDS"), arg("id", "string").multiple()]),
+            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
         ],
         handler: Handler::Write(delete::xackdel),
         ..BASE
@@ -86,9 +83,9 @@ pub(super) static STREAMS: &[Command] = &[
             one_of(
                 "idempotency",
                 &[
-                    arg("producer-id", "string").behind("IDMPAUTO"),
+                    arg("producer-id", "string").after("IDMPAUTO"),
                     block("idmp", &[arg("producer-id", "string"), arg("idempotent-id", "string")])
-                        .behind("IDMP"),
+                        .after("IDMP"),
                 ],
             )
             .optional(),
@@ -116,7 +113,7 @@ pub(super) static STREAMS: &[Command] = &[
             arg("consumer", "string"),
             arg("min-idle-time", "string"),
             arg("start", "string"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
             token("justid", "JUSTID").optional(),
         ],
         handler: Handler::Write(claim::xautoclaim),
@@ -135,13 +132,13 @@ pub(super) static STREAMS: &[Command] = &[
         group: Group::Stream,
         arguments: &[
             key("key", 0),
-            arg("idmp-duration", "integer").behind("IDMP-DURATION").optional(),
-            arg("idmp-maxsize", "integer").behind("IDMP-MAXSIZE").optional(),
-            arg("maxlen", "integer").behind("MAXLEN").optional(),
-            arg("maxage", "integer").behind("MAXAGE").optional(),
+            arg("idmp-duration", "integer").after("IDMP-DURATION").optional(),
+            arg("idmp-maxsize", "integer").after("IDMP-MAXSIZE").optional(),
+            arg("maxlen", "integer").after("MAXLEN").optional(),
+            arg("maxage", "integer").after("MAXAGE").optional(),
             block(
                 "capture",
-                &[arg("pattern", "pattern").behind("CAPTURE"), token("values", "VALUES").optional()],
+                &[arg("pattern", "pattern").after("CAPTURE"), token("values", "VALUES").optional()],
             )
             .optional(),
         ],
@@ -165,12 +162,12 @@ pub(super) static STREAMS: &[Command] = &[
             arg("consumer", "string"),
             arg("min-idle-time", "string"),
             arg("id", "string").multiple(),
-            arg("ms", "integer").behind("IDLE").optional(),
-            arg("unix-time-milliseconds", "unix-time").behind("TIME").optional(),
-            arg("count", "integer").behind("RETRYCOUNT").optional(),
+            arg("ms", "integer").after("IDLE").optional(),
+            arg("unix-time-milliseconds", "unix-time").after("TIME").optional(),
+            arg("count", "integer").after("RETRYCOUNT").optional(),
             token("force", "FORCE").optional(),
             token("justid", "JUSTID").optional(),
-            arg("lastid", "string").behind("LASTID").optional(),
+            arg("lastid", "string").after("LASTID").optional(),
         ],
         handler: Handler::Write(claim::xclaim),
         ..BASE
@@ -203,7 +200,7 @@ pub(super) static STREAMS: &[Command] = &[
         arguments: &[
             key("key", 0),
             REFERENCES,
-            block("ids", &[arg("numids", "integer").behind("IDS"), arg("id", "string").multiple()]),
+            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
         ],
         handler: Handler::Write(delete::xdelex),
         ..BASE
@@ -249,7 +246,7 @@ pub(super) static STREAMS: &[Command] = &[
                     arg("group", "string"),
                     GROUP_ID,
                     token("mkstream", "MKSTREAM").optional(),
-                    arg("entries-read", "integer").behind("ENTRIESREAD").optional(),
+                    arg("entries-read", "integer").after("ENTRIESREAD").optional(),
                 ],
                 handler: Handler::Write(groups::create),
                 ..BASE
@@ -319,7 +316,7 @@ pub(super) static STREAMS: &[Command] = &[
                     key("key", 0),
                     arg("group", "string"),
                     GROUP_ID,
-                    arg("entries-read", "integer").behind("ENTRIESREAD").optional(),
+                    arg("entries-read", "integer").after("ENTRIESREAD").optional(),
                 ],
                 handler: Handler::Write(groups::set_id),
                 ..BASE
@@ -387,7 +384,7 @@ pub(super) static STREAMS: &[Command] = &[
                     key("key", 0),
                     block(
                         "full-block",
-                        &[token("full", "FULL"), arg("count", "integer").behind("COUNT").optional()],
+                        &[token("full", "FULL"), arg("count", "integer").after("COUNT").optional()],
                     )
                     .optional(),
                 ],
@@ -426,8 +423,8 @@ pub(super) static STREAMS: &[Command] = &[
             key("key", 0),
             arg("group", "string"),
             one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]),
-            block("ids", &[arg("numids", "integer").behind("IDS"), arg("id", "string").multiple()]),
-            arg("count", "integer").behind("RETRYCOUNT").optional(),
+            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
+            arg("count", "integer").after("RETRYCOUNT").optional(),
             token("force", "FORCE").optional(),
         ],
         handler: Handler::Write(claim::xnack),
@@ -450,7 +447,7 @@ pub(super) static STREAMS: &[Command] = &[
             block(
                 "filters",
                 &[
-                    arg("min-idle-time", "integer").behind("IDLE").optional(),
+                    arg("min-idle-time", "integer").after("IDLE").optional(),
                     arg("start", "string"),
                     arg("end", "string"),
                     arg("count", "integer"),
@@ -476,7 +473,7 @@ pub(super) static STREAMS: &[Command] = &[
             key("key", 0),
             arg("start", "string"),
             arg("end", "string"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Read(streams::xrange),
         ..BASE
@@ -485,7 +482,7 @@ pub(super) static STREAMS: &[Command] = &[
         name: "xread",
         arity: -4,
         flags: flags!(READONLY BLOCKING MOVABLEKEYS),
-        waits: Some(waiting::streams::asks_to_wait),
+        blocks: Some(blocking::streams::has_block_option),
         keys: &[read_keys(1)],
         categories: categories!(STREAM),
         since: "5.0.0",
@@ -493,20 +490,20 @@ pub(super) static STREAMS: &[Command] = &[
         summary: "Returns the entries behind an id of each stream, and can wait for some.",
         group: Group::Stream,
         arguments: &[
-            arg("count", "integer").behind("COUNT").optional(),
-            arg("milliseconds", "integer").behind("BLOCK").optional(),
-            arg("maxcount", "integer").behind("MAXCOUNT").optional(),
-            arg("maxsize", "integer").behind("MAXSIZE").optional(),
+            arg("count", "integer").after("COUNT").optional(),
+            arg("milliseconds", "integer").after("BLOCK").optional(),
+            arg("maxcount", "integer").after("MAXCOUNT").optional(),
+            arg("maxsize", "integer").after("MAXSIZE").optional(),
             STREAM_KEYS,
         ],
-        handler: Handler::ReadOrWait { read: read::xread, wait: waiting::streams::xread },
+        handler: Handler::ReadOrBlock { read: read::xread, wait: blocking::streams::xread },
         ..BASE
     },
     Command {
         name: "xreadgroup",
         arity: -7,
         flags: flags!(WRITE BLOCKING MOVABLEKEYS),
-        waits: Some(waiting::streams::asks_to_wait),
+        blocks: Some(blocking::streams::has_block_option),
         keys: &[read_keys(4)],
         categories: categories!(STREAM),
         since: "5.0.0",
@@ -514,16 +511,16 @@ pub(super) static STREAMS: &[Command] = &[
         summary: "Returns entries for one consumer of a group, and can wait for some.",
         group: Group::Stream,
         arguments: &[
-            block("group-block", &[arg("group", "string"), arg("consumer", "string")]).behind("GROUP"),
-            arg("count", "integer").behind("COUNT").optional(),
-            arg("milliseconds", "integer").behind("BLOCK").optional(),
-            arg("maxcount", "integer").behind("MAXCOUNT").optional(),
-            arg("maxsize", "integer").behind("MAXSIZE").optional(),
-            arg("min-idle-time", "integer").behind("CLAIM").optional(),
+            block("group-block", &[arg("group", "string"), arg("consumer", "string")]).after("GROUP"),
+            arg("count", "integer").after("COUNT").optional(),
+            arg("milliseconds", "integer").after("BLOCK").optional(),
+            arg("maxcount", "integer").after("MAXCOUNT").optional(),
+            arg("maxsize", "integer").after("MAXSIZE").optional(),
+            arg("min-idle-time", "integer").after("CLAIM").optional(),
             token("noack", "NOACK").optional(),
             STREAM_KEYS,
         ],
-        handler: Handler::Write(waiting::streams::xreadgroup),
+        handler: Handler::Write(blocking::streams::xreadgroup),
         ..BASE
     },
     Command {
@@ -540,7 +537,7 @@ pub(super) static STREAMS: &[Command] = &[
             key("key", 0),
             arg("end", "string"),
             arg("start", "string"),
-            arg("count", "integer").behind("COUNT").optional(),
+            arg("count", "integer").after("COUNT").optional(),
         ],
         handler: Handler::Read(streams::xrevrange),
         ..BASE
@@ -557,8 +554,8 @@ pub(super) static STREAMS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("last-id", "string"),
-            arg("entries-added", "integer").behind("ENTRIESADDED").optional(),
-            arg("max-deleted-id", "string").behind("MAXDELETEDID").optional(),
+            arg("entries-added", "integer").after("ENTRIESADDED").optional(),
+            arg("max-deleted-id", "string").after("MAXDELETEDID").optional(),
         ],
         handler: Handler::Write(streams::xsetid),
         ..BASE
@@ -568,7 +565,7 @@ pub(super) static STREAMS: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(READONLY BLOCKING),
-        waits: Some(subscribe::asks_to_wait),
+        blocks: Some(subscribe::has_block_option),
         keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
         categories: categories!(STREAM),
         since: "9.0.0",
@@ -578,13 +575,13 @@ pub(super) static STREAMS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("group", "string"),
-            arg("count", "integer").behind("COUNT").optional(),
-            arg("milliseconds", "integer").behind("BLOCK").optional(),
-            arg("maxcount", "integer").behind("MAXCOUNT").optional(),
-            arg("maxsize", "integer").behind("MAXSIZE").optional(),
-            block("filter", &[arg("field", "string"), arg("pattern", "pattern")]).behind("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
+            arg("milliseconds", "integer").after("BLOCK").optional(),
+            arg("maxcount", "integer").after("MAXCOUNT").optional(),
+            arg("maxsize", "integer").after("MAXSIZE").optional(),
+            block("filter", &[arg("field", "string"), arg("pattern", "pattern")]).after("MATCH").optional(),
         ],
-        handler: Handler::ReadOrWait { read: subscribe::xsub, wait: subscribe::xsub_or_wait },
+        handler: Handler::ReadOrBlock { read: subscribe::xsub, wait: subscribe::xsub_or_block },
         ..BASE
     },
     Command {

@@ -1,11 +1,10 @@
-//! Strings and their bits.
+//! Strings.
 
-use super::{
-    BASE, Begin, Find, KeySpec, arg, block, categories, flags, key, key_flags,
-    members::{EXISTENCE, TIME_OR_KEEP},
-    one_of, range, token,
+use super::member_ttl::{EXISTENCE, TIME_OR_KEEP};
+use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
+use crate::command::{
+    BeginSearch, Command, FindKeys, Group, Handler, KeySpec, blocking, cache_leases, strings,
 };
-use crate::command::{Command, Group, Handler, leases, strings, waiting};
 
 pub(super) static STRINGS: &[Command] = &[
     Command {
@@ -84,10 +83,10 @@ pub(super) static STRINGS: &[Command] = &[
             one_of(
                 "condition",
                 &[
-                    arg("ifeq-value", "string").behind("IFEQ"),
-                    arg("ifne-value", "string").behind("IFNE"),
-                    arg("ifdeq-digest", "string").behind("IFDEQ"),
-                    arg("ifdne-digest", "string").behind("IFDNE"),
+                    arg("ifeq-value", "string").after("IFEQ"),
+                    arg("ifne-value", "string").after("IFNE"),
+                    arg("ifdeq-digest", "string").after("IFDEQ"),
+                    arg("ifdne-digest", "string").after("IFDNE"),
                 ],
             )
             .optional(),
@@ -164,10 +163,10 @@ pub(super) static STRINGS: &[Command] = &[
             one_of(
                 "expiration",
                 &[
-                    arg("seconds", "integer").behind("EX"),
-                    arg("milliseconds", "integer").behind("PX"),
-                    arg("unix-time-seconds", "unix-time").behind("EXAT"),
-                    arg("unix-time-milliseconds", "unix-time").behind("PXAT"),
+                    arg("seconds", "integer").after("EX"),
+                    arg("milliseconds", "integer").after("PX"),
+                    arg("unix-time-seconds", "unix-time").after("EXAT"),
+                    arg("unix-time-milliseconds", "unix-time").after("PXAT"),
                     token("persist", "PERSIST"),
                 ],
             )
@@ -181,7 +180,7 @@ pub(super) static STRINGS: &[Command] = &[
         level: 6,
         arity: -3,
         flags: flags!(WRITE DENYOOM BLOCKING),
-        waits: Some(waiting::says_block),
+        blocks: Some(blocking::has_block_option),
         keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
         categories: categories!(STRING LOCK),
         since: "9.0.0",
@@ -190,10 +189,10 @@ pub(super) static STRINGS: &[Command] = &[
         arguments: &[
             key("key", 0),
             arg("milliseconds", "integer"),
-            arg("stale", "integer").behind("STALE").optional(),
-            arg("patience", "integer").behind("BLOCK").optional(),
+            arg("stale", "integer").after("STALE").optional(),
+            arg("patience", "integer").after("BLOCK").optional(),
         ],
-        handler: Handler::Write(leases::getlease),
+        handler: Handler::Write(cache_leases::getlease),
         ..BASE
     },
     Command {
@@ -276,19 +275,19 @@ pub(super) static STRINGS: &[Command] = &[
             key("key", 0),
             one_of(
                 "increment",
-                &[arg("float", "double").behind("BYFLOAT"), arg("integer", "integer").behind("BYINT")],
+                &[arg("float", "double").after("BYFLOAT"), arg("integer", "integer").after("BYINT")],
             )
             .optional(),
             token("saturate", "SATURATE").optional(),
-            arg("lowerbound", "string").behind("LBOUND").optional(),
-            arg("upperbound", "string").behind("UBOUND").optional(),
+            arg("lowerbound", "string").after("LBOUND").optional(),
+            arg("upperbound", "string").after("UBOUND").optional(),
             one_of(
                 "expiration",
                 &[
-                    arg("seconds", "integer").behind("EX"),
-                    arg("milliseconds", "integer").behind("PX"),
-                    arg("unix-time-seconds", "unix-time").behind("EXAT"),
-                    arg("unix-time-milliseconds", "unix-time").behind("PXAT"),
+                    arg("seconds", "integer").after("EX"),
+                    arg("milliseconds", "integer").after("PX"),
+                    arg("unix-time-seconds", "unix-time").after("EXAT"),
+                    arg("unix-time-milliseconds", "unix-time").after("PXAT"),
                     token("persist", "PERSIST"),
                 ],
             )
@@ -313,7 +312,7 @@ pub(super) static STRINGS: &[Command] = &[
             key("key2", 0),
             token("len", "LEN").optional(),
             token("idx", "IDX").optional(),
-            arg("len", "integer").behind("MINMATCHLEN").optional(),
+            arg("len", "integer").after("MINMATCHLEN").optional(),
             token("withmatchlen", "WITHMATCHLEN").optional(),
         ],
         handler: Handler::Read(strings::lcs),
@@ -356,8 +355,8 @@ pub(super) static STRINGS: &[Command] = &[
         flags: flags!(WRITE DENYOOM MOVABLEKEYS),
         keys: &[KeySpec {
             flags: key_flags!(OW UPDATE),
-            begin: Begin::Index(1),
-            find: Find::KeyNum { number: 0, first: 1, step: 2 },
+            begin: BeginSearch::Index(1),
+            find: FindKeys::KeyNum { number: 0, first: 1, step: 2 },
         }],
         categories: categories!(STRING),
         since: "8.4.0",
@@ -419,10 +418,10 @@ pub(super) static STRINGS: &[Command] = &[
             one_of(
                 "expiration",
                 &[
-                    arg("seconds", "integer").behind("EX"),
-                    arg("milliseconds", "integer").behind("PX"),
-                    arg("unix-time-seconds", "unix-time").behind("EXAT"),
-                    arg("unix-time-milliseconds", "unix-time").behind("PXAT"),
+                    arg("seconds", "integer").after("EX"),
+                    arg("milliseconds", "integer").after("PX"),
+                    arg("unix-time-seconds", "unix-time").after("EXAT"),
+                    arg("unix-time-milliseconds", "unix-time").after("PXAT"),
                     token("keepttl", "KEEPTTL"),
                 ],
             )

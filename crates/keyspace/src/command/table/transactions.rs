@@ -1,7 +1,7 @@
 //! Transactions.
 
 use super::{BASE, arg, block, categories, flags, key, key_flags, range};
-use crate::command::{Command, Group, Handler, ScriptPolicy, once};
+use crate::command::{Command, Group, Handler, ScriptPolicy, idempotent_retries};
 
 pub(super) static TRANSACTIONS: &[Command] = &[
     Command {
@@ -9,7 +9,7 @@ pub(super) static TRANSACTIONS: &[Command] = &[
         level: 6,
         arity: -1,
         flags: flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS),
-        waits: Some(once::asks_to_wait),
+        blocks: Some(idempotent_retries::inner_may_block),
         categories: categories!(TRANSACTION),
         since: "9.0.0",
         complexity: "That of the command",
@@ -26,7 +26,7 @@ pub(super) static TRANSACTIONS: &[Command] = &[
         )
         .optional()],
         script: ScriptPolicy::Refused,
-        handler: Handler::Write(once::once),
+        handler: Handler::Write(idempotent_retries::once),
         ..BASE
     },
     Command {

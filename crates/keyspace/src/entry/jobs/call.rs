@@ -3,22 +3,18 @@
 //! A command that fails changes nothing, but a script keeps what it wrote before its error. Such writes are rolled back if the job is a step of
 //! a saga, and if the job is paused for lack of a permission, because it then runs again from the beginning.
 
-use quorate_data::types::queue::{Called, Job, State};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::types::queue::{CallResult, Job, State};
+use quorate_inject::{Bug, is_injected};
 use quorate_resp::Protocol;
 
 use super::meter::JobMeter;
-use crate::{
-    command::{
-        admission::Refusal,
-        meter::{Meter, Place},
-        reach::{inner, is_script, named},
-        reply::Reply,
-        steps::put_step,
-    },
-    entry::stop::Way,
-    state::keyspace::Keyspace,
-};
+use crate::command::admission::Refusal;
+use crate::command::meter::{CallContext, Meter};
+use crate::command::participant::put_step;
+use crate::command::reply::Reply;
+use crate::command::routing::{is_script, resolve_any, unwrap_once};
+use crate::entry::lock_conflict::Disposition;
+use crate::state::keyspace::Keyspace;
 
 /// The internal command that records the progress of a job in its shard.
 const CALLED: &[u8] = b"\0called";
@@ -44,7 +40,7 @@ impl Call<'_> {
     }
 
     fn runs_script(&self) -> bool {
-        named(inner(self.args)).is_some_and(is_script)
+        resolve_any(unwrap_once(self.args)).is_some_and(is_script)
     }
 }
 
@@ -54,7 +50,7 @@ impl Keyspace {
         let now_ms = self.time_ms();
         if job.state == State::Running {
             // Its command has moved its own queue, so the result could not be recorded.
-            self.change_queue(db, key, |queue| queue.finish_call(job.number, now_ms, Called::Done));
+            self.change_queue(db, key, |queue| queue.finish_call(job.number, now_ms, CallResult::Done));
             return 0;
         }
         let (words, refusal, meter) = self.prepare_call(job);
@@ -65,10 +61,10 @@ impl Keyspace {
             Ok(()) => self.call_here(&call),
             Err(called) => (called, false),
         };
-        let needs_others = called == Called::Elsewhere;
+        let needs_others = called == CallResult::CrossShard;
         self.change_queue(db, key, |queue| match is_started {
             true => queue.finish_call(job.number, now_ms, called),
-            false => queue.called(job.number, now_ms, called),
+            false => queue.record_call_result(job.number, now_ms, called),
         });
         if needs_others && let Some(job) = self.queue(db, key).and_then(|queue| queue.job(job.number)) {
             let (number, due_ms) = (job.number, job.due_ms);
@@ -78,42 +74,42 @@ impl Keyspace {
         steps.saturating_add(job.task.text.len() as u64 / 16).saturating_add(call.meter.steps(self))
     }
 
-    /// The command line of a job, and the reason if it is not admitted. Below level 7 only its execution checks it.
+    /// The command line of a job, and the reason if it is not admitted. Below cluster version 7 only its execution checks it.
     fn prepare_call(&self, job: &Job) -> (Vec<Vec<u8>>, Option<Refusal>, JobMeter) {
         let user = job.task.caller.unwrap_or_default();
-        let checked_as = if is_planted(Bug::BorrowedRights) { self.caller } else { user };
+        let checked_as = if is_injected(Bug::JobRunsAsWrongUser) { self.caller } else { user };
         let admitted = self.level().owns_jobs.then(|| self.admit_due_job(checked_as, &job.task.text));
         let meter = JobMeter::new(self, user);
         match admitted {
             Some(Ok(line)) => (line, None, meter),
-            refused => (self.words_of_job(&job.task.text), refused.and_then(Result::err), meter),
+            refused => (self.job_args(&job.task.text), refused.and_then(Result::err), meter),
         }
     }
 
     /// Decides whether a job may start, and makes its user the caller (R78). Otherwise the error is its result.
-    fn admit_call(&mut self, call: &Call<'_>) -> Result<(), Called> {
+    fn admit_call(&mut self, call: &Call<'_>) -> Result<(), CallResult> {
         if call.args.is_empty() {
-            return Err(Called::Refused(b"ERR the job is not a command line".to_vec()));
+            return Err(CallResult::Failed(b"ERR the job is not a command line".to_vec()));
         }
-        let is_active = self.users().is_active(call.user()) || is_planted(Bug::DisabledUserRunsJobs);
+        let is_active = self.users().is_active(call.user()) || is_injected(Bug::DisabledUserRunsJobs);
         if self.level().owns_jobs && !is_active {
             return Err(self.paused(call.user(), b"its user is disabled"));
         }
-        let args = self.effective(call.args);
-        let lacks_room = self.lacks_memory_for(args).is_some() || self.lacks_room_behind(call.db, args);
+        let args = self.effective_line(call.args);
+        let lacks_room = self.lacks_memory_for(args).is_some() || self.is_write_behind_full(call.db, args);
         if self.few_replicas || lacks_room {
-            return Err(Called::NotNow);
+            return Err(CallResult::RetryLater);
         }
-        if !is_planted(Bug::BorrowedRights) {
+        if !is_injected(Bug::JobRunsAsWrongUser) {
             self.caller = call.user();
         }
-        // Checked before the keys are looked at, so that a job locks nothing that its user has no access to.
+        // Checked before the keys are examined, so that a job locks nothing that its user has no access to.
         match &call.refusal {
             None => Ok(()),
-            Some(Refusal::Error(error)) => Err(Called::Refused(error.text().into())),
+            Some(Refusal::Error(error)) => Err(CallResult::Failed(error.text().into())),
             Some(Refusal::Denied(command, denied)) => {
                 if let Some(denial) = denied.denial(command, call.args) {
-                    call.meter.denied(&denial, Place::Client);
+                    call.meter.denied(&denial, CallContext::Client);
                     call.meter.report(self);
                 }
                 Err(self.paused(call.user(), denied.error(command).text().as_bytes()))
@@ -122,44 +118,44 @@ impl Keyspace {
     }
 
     /// Executes a job if this shard can do that alone. Also returns whether the job is left marked as running.
-    fn call_here(&mut self, call: &Call<'_>) -> (Called, bool) {
-        let may_roll_back = match self.way_of_line(call.args) {
-            Way::Stopped | Way::Strays => return (Called::Elsewhere, false),
-            Way::MayStray => {
+    fn call_here(&mut self, call: &Call<'_>) -> (CallResult, bool) {
+        let may_roll_back = match self.disposition_of_line(call.args) {
+            Disposition::Conflict | Disposition::Reroute => return (CallResult::CrossShard, false),
+            Disposition::MayReroute => {
                 self.begin_undo();
                 true
             }
-            Way::Free
+            Disposition::Run
                 if call.runs_script() && (self.is_atomic(call.job) || self.may_be_denied(call.user())) =>
             {
                 self.begin_undo_of_all_keys();
                 true
             }
-            Way::Free => false,
+            Disposition::Run => false,
         };
         let is_started = self.level().schedules_jobs_fairly;
         if is_started {
             self.change_queue(call.db, call.key, |queue| queue.start_call(call.job.number));
         }
         let called = self.execute_call(call);
-        let called = if self.has_strayed() { Called::Elsewhere } else { called };
+        let called = if self.has_rerouted() { CallResult::CrossShard } else { called };
         if may_roll_back && self.rolls_back(call, &called) {
-            self.undo();
+            self.rollback();
             return (called, false);
         }
         self.end_undo();
         (called, is_started)
     }
 
-    fn execute_call(&mut self, call: &Call<'_>) -> Called {
+    fn execute_call(&mut self, call: &Call<'_>) -> CallResult {
         let mut out = Vec::new();
         let reply = Reply::new(&mut out, Protocol::Resp2).bounded(self.level());
-        call.meter.note_command(call.db, inner(call.args));
+        call.meter.record_command(call.db, unwrap_once(call.args));
         self.execute(call.db, call.args, call.seed, &mut reply.metered(Some(&call.meter)));
-        if !self.has_strayed() {
+        if !self.has_rerouted() {
             call.meter.report(self);
         }
-        let Some((b'-', error)) = out.split_first() else { return Called::Done };
+        let Some((b'-', error)) = out.split_first() else { return CallResult::Done };
         let error = error.trim_ascii_end();
         let says = |text: &str| error.windows(text.len()).any(|part| part == text.as_bytes());
         let lacks_permission = match call.runs_script() {
@@ -169,13 +165,13 @@ impl Keyspace {
         };
         match self.level().owns_jobs && lacks_permission {
             true => self.paused(call.user(), error),
-            false => Called::Refused(error.to_vec()),
+            false => CallResult::Failed(error.to_vec()),
         }
     }
 
     /// Whether a job must leave nothing behind if it fails.
     fn is_atomic(&self, job: &Job) -> bool {
-        job.saga.is_some() && self.level().schedules_jobs_fairly && !is_planted(Bug::FailedStepStays)
+        job.saga.is_some() && self.level().schedules_jobs_fairly && !is_injected(Bug::FailedStepStays)
     }
 
     /// Whether a job of this user can be paused in the middle of its script.
@@ -183,16 +179,22 @@ impl Keyspace {
         self.level().owns_jobs && self.users().by_number(user).is_some_and(|user| !user.is_unrestricted())
     }
 
-    fn rolls_back(&self, call: &Call<'_>, called: &Called) -> bool {
+    fn rolls_back(&self, call: &Call<'_>, called: &CallResult) -> bool {
         match called {
-            Called::Done | Called::NotNow => false,
-            Called::Refused(_) => self.is_atomic(call.job),
-            Called::Paused { .. } | Called::Elsewhere => true,
+            CallResult::Done | CallResult::RetryLater => false,
+            CallResult::Failed(_) => self.is_atomic(call.job),
+            CallResult::Paused { .. } | CallResult::CrossShard => true,
         }
     }
 
     /// In a cross-shard transaction: executes a job that its shard has postponed until `due_ms`, unless the job has changed since.
-    pub(crate) fn call_across(&mut self, db: usize, key: &[u8], (number, due_ms): (u64, u64), seed: u64) {
+    pub(crate) fn call_cross_shard(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        (number, due_ms): (u64, u64),
+        seed: u64,
+    ) {
         let queue = self.queue(db, key).filter(|queue| !queue.settings().is_paused);
         let is_due =
             |job: &&Job| job.due_ms == due_ms && job.state == State::Waiting && job.task.caller.is_some();
@@ -201,7 +203,7 @@ impl Keyspace {
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
         let call = Call { db, key, job: &job, args: &args, refusal, seed, meter };
         let admitted = self.admit_call(&call);
-        if admitted == Err(Called::NotNow) {
+        if admitted == Err(CallResult::RetryLater) {
             return;
         }
         if self.level().schedules_jobs_fairly {
@@ -209,45 +211,45 @@ impl Keyspace {
             self.put_progress(&call, &[STARTED, b""]);
         }
         // The shards execute only the steps, so dropping the steps rolls the job back.
-        let steps = self.notebook.as_ref().map(|notebook| notebook.steps.clone());
+        let steps = self.access_set.as_ref().map(|access_set| access_set.steps.clone());
         let called = admitted.map_or_else(|called| called, |()| self.execute_call(&call));
         if self.rolls_back(&call, &called)
-            && let Some((notebook, steps)) = self.notebook.as_mut().zip(steps)
+            && let Some((access_set, steps)) = self.access_set.as_mut().zip(steps)
         {
-            notebook.steps = steps;
+            access_set.steps = steps;
         }
         match &called {
-            Called::Done => self.put_progress(&call, &[]),
-            Called::Refused(error) => self.put_progress(&call, &[error]),
-            Called::Paused { reason, .. } => self.put_progress(&call, &[PAUSED, reason]),
-            Called::NotNow | Called::Elsewhere => {}
+            CallResult::Done => self.put_progress(&call, &[]),
+            CallResult::Failed(error) => self.put_progress(&call, &[error]),
+            CallResult::Paused { reason, .. } => self.put_progress(&call, &[PAUSED, reason]),
+            CallResult::RetryLater | CallResult::CrossShard => {}
         }
     }
 
     /// Adds the step that [`Self::record_call`] executes in the shard of the queue.
     fn put_progress(&mut self, call: &Call<'_>, words: &[&[u8]]) {
-        let Some(notebook) = &mut self.notebook else { return };
+        let Some(access_set) = &mut self.access_set else { return };
         let number = call.job.number.to_string();
         let line = [&[CALLED, call.key, number.as_bytes()], words].concat();
-        let steps = notebook.steps.entry(notebook.division.shard_of(call.key)).or_default();
+        let steps = access_set.steps.entry(access_set.slot_map.shard_of(call.key)).or_default();
         put_step(steps, call.db, self.meta.last_token, call.seed, &line);
     }
 
     /// Records the progress of a job that runs in a cross-shard transaction.
     pub(crate) fn record_call(&mut self, db: usize, key: &[u8], number: u64, words: &[&[u8]]) {
         let called = match *words {
-            [] => Called::Done,
+            [] => CallResult::Done,
             [STARTED, _] => return self.change_queue(db, key, |queue| queue.start_call(number)),
             [PAUSED, reason] => {
                 let user = self.queue(db, key).and_then(|queue| queue.job(number)?.task.caller);
                 self.paused(user.unwrap_or_default(), reason)
             }
-            [error, ..] => Called::Refused(error.to_vec()),
+            [error, ..] => CallResult::Failed(error.to_vec()),
         };
         let (now_ms, marks_start) = (self.time_ms(), self.level().schedules_jobs_fairly);
         self.change_queue(db, key, |queue| match marks_start {
             true => queue.finish_call(number, now_ms, called),
-            false => queue.called(number, now_ms, called),
+            false => queue.record_call_result(number, now_ms, called),
         });
     }
 }

@@ -1,32 +1,24 @@
-//! What is noted while a job runs: the work of its commands, and what a connection would report of them.
+//! Metering of a running job: the cost of its commands, and the statistics and audit records that a connection would report.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 use quorate_data::value::Value;
 
-use crate::{
-    command::{
-        Command,
-        admission::{audit_line, is_audited},
-        meter::{Meter, Metered, Place},
-        reach::named,
-        rights::Denial,
-    },
-    state::{
-        keyspace::Keyspace,
-        reports::{Calls, Report, Reports},
-        users::Name,
-    },
-};
+use crate::command::Command;
+use crate::command::admission::{audit_line, is_audited};
+use crate::command::meter::{CallContext, FinishedCommand, Meter};
+use crate::command::permissions::Denial;
+use crate::command::routing::resolve_any;
+use crate::state::keyspace::Keyspace;
+use crate::state::reports::{Calls, Report, Reports};
+use crate::state::users::Name;
 
 /// What one element of a collection, or one key of a database, counts for in script steps.
 const ELEMENT_STEPS: u64 = 20;
-/// So many bytes of a string count for one step.
+/// This many bytes of a string count as one step.
 const BYTES_PER_STEP: u64 = 16;
-/// So much of a command line or a key is reported.
+/// The most bytes of a command line or a key in a report.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Commands whose work grows with the size of their keys, whatever the size of their arguments and of their reply.
@@ -60,7 +52,7 @@ const HEAVY: [&str; 27] = [
     "zunionstore",
 ];
 
-/// See the module. It notes the same on every replica.
+/// The meter of one job. It records the same on every replica.
 #[derive(Default)]
 pub(super) struct JobMeter {
     /// By database and key: how many heavy commands have named it. `None` stands for all keys.
@@ -79,9 +71,9 @@ impl JobMeter {
         Self { user, ..Self::default() }
     }
 
-    /// Notes the command of the job itself.
-    pub(super) fn note_command(&self, db: usize, args: &[&[u8]]) {
-        if let Some(command) = named(args) {
+    /// Records the command of the job itself.
+    pub(super) fn record_command(&self, db: usize, args: &[&[u8]]) {
+        if let Some(command) = resolve_any(args) {
             self.called(db, command, args);
         }
     }
@@ -91,7 +83,7 @@ impl JobMeter {
         self.was_denied.get()
     }
 
-    /// Keeps for the node what the job has done so far.
+    /// Hands the reports of the job so far to the node.
     pub(super) fn report(&self, keyspace: &Keyspace) {
         keyspace.reports.append(&self.reports);
     }
@@ -135,7 +127,7 @@ impl Meter for JobMeter {
         }
     }
 
-    fn denied(&self, denial: &Denial<'_>, _: Place) {
+    fn denied(&self, denial: &Denial<'_>, _: CallContext) {
         self.was_denied.set(true);
         let object = denial.object[..denial.object.len().min(TEXT_BYTES_MAX)].to_vec();
         self.reports.push(Report::Denied {
@@ -145,8 +137,8 @@ impl Meter for JobMeter {
         });
     }
 
-    fn end(&self, metered: &Metered<'_>) {
-        let Metered { command, args, error, .. } = *metered;
+    fn end(&self, metered: &FinishedCommand<'_>) {
+        let FinishedCommand { command, args, error, .. } = *metered;
         self.reports.count(command.name, Calls { total: 1, failed: error.is_some().into() });
         if is_audited(command) {
             let (mut line, outcome) = audit_line(command, args, error);

@@ -1,10 +1,10 @@
 //! Jobs with CALL, whose commands the server executes.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | `schedule` | which due jobs an entry executes within its work budget |
 //! | `call` | executing one job, and rolling it back |
-//! | `meter` | what a job has cost, and which permission it lacked |
+//! | `meter` | the cost of a job, and the permissions it lacked |
 //! | `owners` | the limit per user; resuming and removing jobs when users change |
 //! | `remote` | due jobs that need a cross-shard transaction |
 
@@ -15,4 +15,5 @@ mod remote;
 mod schedule;
 
 pub use self::remote::DueCall;
-pub(crate) use self::{owners::CHANGES_MAX, remote::DueCalls};
+
+pub(crate) use self::owners::CHANGES_MAX;

@@ -3,34 +3,29 @@
 //! A paused job stores a fingerprint of its user's permissions, and is tried again when the fingerprint changes. The jobs of a deleted user
 //! are removed. Both follow from the state alone, so they also apply to a queue that arrives from another shard or from a snapshot.
 
-use quorate_data::{
-    types::queue::{Called, Job, Queue},
-    value::Value,
-};
+use quorate_data::types::queue::{CallResult, Job, Queue};
+use quorate_data::value::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{
-    command::{
-        Command,
-        reach::{inner, is_script, named},
-    },
-    state::{keyspace::Keyspace, users::NODE_USER},
-};
+use crate::command::Command;
+use crate::command::routing::{is_script, resolve_any, unwrap_once};
+use crate::state::keyspace::Keyspace;
+use crate::state::users::NODE_USER;
 
 /// The most jobs that are resumed or removed at a time. Later entries handle the rest.
 pub(crate) const CHANGES_MAX: usize = 10_000;
 
 impl Keyspace {
     /// The result of a job that has to wait for a change of its user's permissions.
-    pub(super) fn paused(&self, user: u64, reason: &[u8]) -> Called {
-        Called::Paused { permissions: self.fingerprint(user), reason: reason.to_vec() }
+    pub(super) fn paused(&self, user: u64, reason: &[u8]) -> CallResult {
+        CallResult::Paused { permissions: self.fingerprint(user), reason: reason.to_vec() }
     }
 
     /// A hash of whether a user is enabled and of its permissions, without its passwords.
     fn fingerprint(&self, user: u64) -> u64 {
         self.users().by_number(user).map_or(0, |user| {
             let first = 1 + u64::from(user.is_enabled());
-            user.rights().flatten().fold(first, |hash, rules| xxh3_64_with_seed(&rules, hash))
+            user.permissions().flatten().fold(first, |hash, rules| xxh3_64_with_seed(&rules, hash))
         })
     }
 
@@ -52,7 +47,7 @@ impl Keyspace {
     }
 
     /// Removes and resumes up to `room` jobs of a queue, as part of the command in progress, and deducts them from `room`.
-    pub(in crate::entry) fn follow_users(&mut self, db: usize, key: &[u8], room: &mut usize) {
+    pub(in crate::entry) fn apply_user_changes(&mut self, db: usize, key: &[u8], room: &mut usize) {
         let Some(queue) = self.queue(db, key) else { return };
         let orphans: Vec<u64> = self.orphans(queue).take(*room).collect();
         let resumable: Vec<u64> = self.resumable(queue).take(*room - orphans.len()).collect();
@@ -69,30 +64,30 @@ impl Keyspace {
     /// Removes the first [`CHANGES_MAX`] jobs of deleted users, as part of ACL DELUSER.
     pub(crate) fn remove_jobs_of_deleted_users(&mut self) {
         // A cross-shard transaction executes the command again in every shard, which it has locked as a whole.
-        if !self.level().owns_jobs || self.notebook.is_some() {
+        if !self.level().owns_jobs || self.access_set.is_some() {
             return;
         }
         let mut room = CHANGES_MAX;
-        for (db, key) in self.alarms.places_with_owners() {
-            if self.holds.is_whole() || !self.holds.has(&key) {
-                self.follow_users(db, &key, &mut room);
+        for (db, key) in self.timers.keys_with_owners() {
+            if self.txn_locks.is_shard_locked() || !self.txn_locks.is_locked(&key) {
+                self.apply_user_changes(db, &key, &mut room);
             }
         }
     }
 
     /// Whether a user has reached `user-jobs-max` in the shard of a queue.
-    pub(crate) fn has_most_jobs(&self, user: u64, key: &[u8]) -> bool {
+    pub(crate) fn is_at_job_limit(&self, user: u64, key: &[u8]) -> bool {
         self.lacks_room_for_jobs(user, key, 1)
     }
 
     /// Whether `count` more jobs would take a user beyond `user-jobs-max` in the shard of a queue.
     pub(crate) fn lacks_room_for_jobs(&self, user: u64, key: &[u8], count: usize) -> bool {
         // Only a committed transaction writes to a locked key, and it must not be refused any more.
-        if !self.level().owns_jobs || self.holds.has(key) {
+        if !self.level().owns_jobs || self.txn_locks.is_locked(key) {
             return false;
         }
-        let shard = self.notebook.as_ref().map(|notebook| notebook.division.shard_of(key));
-        self.alarms.owners.count(user, shard) + count > self.settings.user_jobs_max
+        let shard = self.access_set.as_ref().map(|access_set| access_set.slot_map.shard_of(key));
+        self.timers.owners.count(user, shard) + count > self.settings.user_jobs_max
     }
 
     /// Whether the caller may make a job run again. A job of another user needs a caller that could execute its command itself.
@@ -106,7 +101,7 @@ impl Keyspace {
         let is_indirect = |command: &Command| {
             is_script(command) || matches!(command.name, "qadd" | "qsaga" | "qjob" | "restore")
         };
-        !named(inner(&args)).is_some_and(is_indirect) || self.caller_has_all_keys()
+        !resolve_any(unwrap_once(&args)).is_some_and(is_indirect) || self.caller_has_all_keys()
     }
 
     /// Whether the caller may move a queue to another database, where the commands of its jobs meet other keys.

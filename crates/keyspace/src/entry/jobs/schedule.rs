@@ -6,10 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_data::{random::Random, types::queue::Now};
-use quorate_planted::{Bug, is_planted};
+use quorate_data::random::Random;
+use quorate_data::types::queue::QueueTime;
+use quorate_inject::{Bug, is_injected};
 
-use crate::state::{alarms::Place, keyspace::Keyspace};
+use crate::state::keyspace::Keyspace;
+use crate::state::timers::DbKey;
 
 /// The most jobs that one entry executes.
 const CALLS_MAX: u64 = 1000;
@@ -19,9 +21,9 @@ const BUDGET_STEPS: u64 = 20_000_000;
 /// What the jobs of one entry may spend.
 struct Budget {
     left: u64,
-    /// What the cheapest job counts for.
+    /// The minimum cost of a job.
     least: u64,
-    /// Jobs so far: each has random numbers of its own.
+    /// The number of jobs so far, which gives each job its own seed.
     calls: u64,
     seed: u64,
 }
@@ -33,7 +35,7 @@ impl Budget {
     }
 
     fn spend(&mut self, steps: u64) {
-        let steps = if is_planted(Bug::JobsWithoutBudget) { 0 } else { steps };
+        let steps = if is_injected(Bug::JobsWithoutBudget) { 0 } else { steps };
         self.left = self.left.saturating_sub(steps.max(self.least));
     }
 
@@ -45,16 +47,16 @@ impl Budget {
 
 impl Keyspace {
     /// Executes the due jobs of these queues until the budget of the entry is spent.
-    pub(in crate::entry) fn call_due_jobs(&mut self, mut queues: Vec<&Place>, now: Now, seed: u64) {
+    pub(in crate::entry) fn call_due_jobs(&mut self, mut queues: Vec<&DbKey>, now: QueueTime, seed: u64) {
         let steps = self.settings.script_steps_max.clamp(CALLS_MAX, BUDGET_STEPS);
         let budget = &mut Budget { left: steps, least: steps.div_ceil(CALLS_MAX), calls: 0, seed };
-        if is_planted(Bug::QueuesInNameOrder) {
+        if is_injected(Bug::QueuesInNameOrder) {
             return queues.into_iter().for_each(|queue| self.call_from(queue, now, budget, 0));
         }
         let mut random = Random::new(self.index());
         // Each round divides what the last one has left.
         while budget.left > 0 && !queues.is_empty() {
-            let mut by_user: BTreeMap<u64, Vec<&Place>> = BTreeMap::new();
+            let mut by_user: BTreeMap<u64, Vec<&DbKey>> = BTreeMap::new();
             queues.retain(|place| {
                 let job = self.queue(place.0, &place.1).and_then(|queue| queue.due_call(now));
                 job.map(|job| by_user.entry(job.task.caller.unwrap_or_default()).or_default().push(*place))
@@ -70,7 +72,7 @@ impl Keyspace {
     }
 
     /// Gives each queue of one user a turn, while more than `floor` is left of the budget.
-    fn call_for_user(&mut self, queues: &[&Place], now: Now, budget: &mut Budget, floor: u64) {
+    fn call_for_user(&mut self, queues: &[&DbKey], now: QueueTime, budget: &mut Budget, floor: u64) {
         let amount = budget.left - floor;
         for queue in queues {
             let floor = budget.after_share(amount, queues.len()).max(floor);
@@ -79,7 +81,7 @@ impl Keyspace {
     }
 
     /// Executes due jobs of one queue while more than `floor` is left of the budget.
-    fn call_from(&mut self, (db, key): &Place, now: Now, budget: &mut Budget, floor: u64) {
+    fn call_from(&mut self, (db, key): &DbKey, now: QueueTime, budget: &mut Budget, floor: u64) {
         while budget.left > floor
             && let Some(job) = self.queue(*db, key).and_then(|queue| queue.due_call(now)).cloned()
         {
@@ -91,8 +93,8 @@ impl Keyspace {
     /// Cluster version 6: executes due jobs of one queue until the entry has executed [`CALLS_MAX`], whatever they cost.
     pub(in crate::entry) fn call_without_budget(
         &mut self,
-        (db, key): &Place,
-        now: Now,
+        (db, key): &DbKey,
+        now: QueueTime,
         seed: u64,
         calls: &mut u64,
     ) {

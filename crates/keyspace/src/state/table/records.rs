@@ -1,15 +1,15 @@
-//! The records of a segment, in pages of one size.
+//! The records of a segment, in fixed-size pages.
 
 use super::Record;
 
-/// Records in a page: 2 KiB. All pages of all tables have this size, so an allocator can use each one again; arrays that
-/// grow would leave holes of sizes that nobody needs any more, for all segments of a table grow alike.
+/// The records in one page of 2 KiB. All tables use this page size, so the allocator can reuse every page. Growing arrays would fragment
+/// memory, because all segments of a table grow at the same pace and leave holes of sizes that are never needed again.
 const PAGE_LEN: usize = 32;
 
 /// A sequence of records.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    /// All full but the last one, none empty.
+    /// No page is empty, and all but the last are full.
     pages: Vec<Vec<Record>>,
 }
 
@@ -55,7 +55,7 @@ impl Records {
         record
     }
 
-    /// Takes a record out and puts the last one into its place.
+    /// Removes a record and moves the last one into its place.
     pub(super) fn swap_remove(&mut self, slot: u16) -> Record {
         let last = self.pop().expect("there is a record at the slot");
         if usize::from(slot) == self.len() { last } else { std::mem::replace(self.get_mut(slot), last) }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-/// There can be so many commands and subcommands.
+/// The maximum number of commands and subcommands.
 pub(crate) const COMMANDS_MAX: usize = 512;
 
-/// Rules about commands. They are kept as text, in their order: software that knows more commands reads them alike. What
-/// follows from them is worked out again wherever they are read.
+/// The command rules of a selector. They are stored as text, in order, so that a version with more commands reads them the same way. The
+/// set of allowed commands is recomputed wherever they are parsed.
 #[derive(Clone, Debug)]
 pub(crate) struct Commands {
-    /// Before the rules everything is allowed, or nothing.
+    /// Whether the rules start from `+@all` or from `-@all`.
     pub(crate) all: bool,
     pub(crate) rules: Vec<Box<str>>,
     pub(crate) allowed: Allowed,
@@ -23,17 +23,17 @@ impl PartialEq for Commands {
 
 impl Eq for Commands {}
 
-/// What follows from rules.
+/// The commands that the rules allow.
 #[derive(Clone, Debug)]
 pub(crate) struct Allowed {
     /// A bit for each command, by its number.
     bits: [u64; COMMANDS_MAX / 64],
-    /// Commands of which only lines with one of these words behind the name are allowed.
+    /// Commands that are allowed only with one of these first arguments.
     first_words: BTreeMap<usize, Vec<Box<str>>>,
 }
 
 impl Commands {
-    /// All of them, or none.
+    /// Allows all commands, or none.
     pub(crate) fn base(all: bool) -> Self {
         let bits = [if all { u64::MAX } else { 0 }; COMMANDS_MAX / 64];
         Self { all, rules: Vec::new(), allowed: Allowed { bits, first_words: BTreeMap::new() } }
@@ -44,7 +44,7 @@ impl Commands {
         self.all && self.rules.iter().all(|rule| rule.starts_with('+'))
     }
 
-    /// The rules, one after the other, with the one for everything in front.
+    /// The rules in order, starting with `+@all` or `-@all`.
     pub(crate) fn words(&self) -> impl Iterator<Item = &str> {
         let base = if self.all { "+@all" } else { "-@all" };
         std::iter::once(base).chain(self.rules.iter().map(|rule| &**rule))
@@ -52,7 +52,7 @@ impl Commands {
 }
 
 impl Allowed {
-    /// Whether the command with this number may be used, with this word behind its name.
+    /// Whether the command with this number is allowed with this first argument.
     pub(crate) fn has(&self, number: usize, word: &[u8]) -> bool {
         if self.bits[number / 64] >> (number % 64) & 1 == 1 {
             return true;
@@ -61,7 +61,7 @@ impl Allowed {
         words.is_some_and(|words| words.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(word)))
     }
 
-    /// Allows or forbids a command, whatever stands behind its name.
+    /// Allows or forbids a command with any arguments.
     pub(crate) fn set(&mut self, number: usize, allows: bool) {
         let bit = 1 << (number % 64);
         let word = &mut self.bits[number / 64];
@@ -69,7 +69,7 @@ impl Allowed {
         self.first_words.remove(&number);
     }
 
-    /// Allows a command with this word behind its name.
+    /// Allows a command with this first argument.
     pub(crate) fn allow_with(&mut self, number: usize, word: &str) {
         let words = self.first_words.entry(number).or_default();
         if !words.iter().any(|known| **known == *word) {

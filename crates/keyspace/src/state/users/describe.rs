@@ -1,10 +1,10 @@
-//! A user as rules again: given to `ACL SETUSER` they make the same user.
+//! Formats a user as ACL rules. Passing them to `ACL SETUSER` recreates the user.
 
-use std::{borrow::Cow, fmt::Write};
+use std::borrow::Cow;
 
 use super::{
     selector::{Access, KeyPattern, Selector},
-    user::{Hash, User},
+    user::User,
 };
 
 impl User {
@@ -21,9 +21,7 @@ impl User {
 
     /// The rules, one by one.
     pub(crate) fn words(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        let [own, others @ ..] = &self.selectors[..] else {
-            unreachable!("a user has a selector of its own")
-        };
+        let [own, others @ ..] = &self.selectors[..] else { unreachable!("a user has a root selector") };
         let flags = self.flags().map(|flag| flag.as_bytes().into());
         let passwords = self.hashes().map(|hash| format!("#{hash}").into_bytes().into());
         let others = others.iter().map(|selector| {
@@ -43,11 +41,11 @@ impl User {
 
     /// The hashes of the passwords as text.
     pub(crate) fn hashes(&self) -> impl Iterator<Item = String> {
-        self.passwords.iter().map(hex)
+        self.passwords.iter().map(hex::encode)
     }
 
-    /// Of each selector, the user's own first: commands, keys, channels.
-    pub(crate) fn rights(&self) -> impl ExactSizeIterator<Item = [Vec<u8>; 3]> {
+    /// The command, key and channel rules of each selector, root selector first.
+    pub(crate) fn permissions(&self) -> impl ExactSizeIterator<Item = [Vec<u8>; 3]> {
         self.selectors.iter().map(|selector| {
             let commands: Vec<_> = selector.commands.words().map(str::as_bytes).collect();
             let keys: Vec<_> = selector.key_words().collect();
@@ -59,7 +57,7 @@ impl User {
 
 impl Selector {
     fn words(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        // Which channels there are without a word depends on a setting.
+        // The default channel permissions depend on `acl-pubsub-default`, so be explicit.
         let reset = (!self.all_channels).then_some(Cow::Borrowed(&b"resetchannels"[..]));
         let commands = self.commands.words().map(|word| word.as_bytes().into());
         self.key_words().chain(reset).chain(self.channel_words()).chain(commands)
@@ -83,12 +81,4 @@ fn key_word(known: &KeyPattern) -> Vec<u8> {
         Access { .. } => b"%W~",
     };
     [mark, &known.pattern].concat()
-}
-
-fn hex(hash: &Hash) -> String {
-    hash.iter().fold(String::with_capacity(2 * hash.len()), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

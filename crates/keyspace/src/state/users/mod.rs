@@ -1,18 +1,18 @@
-//! Users and what they may do (access control), as a part of the state.
+//! ACL users and their permissions, as part of the replicated state.
 //!
-//! Users are in force on every node from the entry of the log on that changes them. Each has a number that is never used
-//! again: a command in the log carries the number of who sent it, and a user that was deleted and made anew is another one.
-//! The passwords of a user are kept as SHA-256 hashes, which come hashed into the log.
+//! A change of a user takes effect on every node at its log entry. Each user has a number that is never reused. A logged command carries
+//! the number of its sender, so a user that was deleted and recreated is a different user. Passwords are hashed with SHA-256 before they
+//! enter the log.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
 //! | `user` | a user: flags, passwords, selectors |
-//! | `selector` | what a user may do: commands, keys, channels |
-//! | `commands` | which commands: rules as text, and the set of commands that follows from them |
-//! | `describe` | a user as rules again |
-//! | `stored` | users in a snapshot |
+//! | `selector` | the permissions for commands, keys and channels |
+//! | `commands` | command rules as text, and the set of commands that they allow |
+//! | `describe` | formatting a user as ACL rules |
+//! | `stored` | the snapshot encoding of users |
 //!
-//! What rules mean, and which command lines they allow, is known where commands are: `command::rights`.
+//! Rules are parsed, and command lines are checked against them, in `command::permissions`.
 
 mod commands;
 mod describe;
@@ -31,40 +31,39 @@ pub(crate) use self::{
 };
 use quorate_data::tree::{Seek, Tree};
 
-/// The name of a user, in any bytes but NULs and spaces.
+/// A user name: any bytes except NUL and spaces.
 pub type Name = Arc<[u8]>;
 
-/// Number of the user that a connection has until it names another one.
+/// The number of the user that a connection has until it authenticates as another one.
 pub const DEFAULT_USER: u64 = 0;
 
-/// Stands for what nodes do themselves. It is no user: nothing is refused to it.
+/// The pseudo-user for the nodes' own commands. It passes every permission check.
 pub const NODE_USER: u64 = 1;
 
 /// The name of the default user.
 pub const DEFAULT_NAME: &[u8] = b"default";
 
-/// The replicated setting that says whether a new user may use all channels.
+/// The replicated setting that decides whether a new user may use all channels.
 pub(crate) const CHANNELS_SETTING: &str = "config.acl-pubsub-default";
 
-/// Its value if so.
+/// The value that allows all channels.
 pub(crate) const ALL_CHANNELS: &[u8] = b"allchannels";
 
-/// The name under which the password of the default user can be set as if it were a replicated setting.
+/// The name under which the default user's password can be set like a replicated setting.
 pub(crate) const PASSWORD_SETTING: &str = "config.requirepass";
 
-/// All users. There is always the default user. A clone takes constant time, and what is changed afterwards is all that it does
-/// not share.
+/// All users. The default user always exists. A clone takes constant time and shares everything that is not changed afterwards.
 #[derive(Clone, Debug)]
 pub struct Acl {
-    /// In the order of their names.
+    /// Sorted by name.
     users: Tree<Arc<User>>,
-    /// In the order of their numbers.
+    /// Sorted by number.
     numbers: Tree<Arc<User>>,
-    /// Number of the next one.
+    /// The number of the next user.
     pub(crate) next: u64,
-    /// Of the rules of all.
+    /// The total size of all rules.
     pub(crate) bytes: usize,
-    /// Follows from the default user.
+    /// Whether the default user is unrestricted.
     is_open: bool,
 }
 
@@ -83,11 +82,11 @@ impl Seek<Arc<User>> for ByName<'_> {
         user.name()[..].cmp(self.0)
     }
 
-    fn number(_: &Arc<User>) -> u64 {
+    fn hint(_: &Arc<User>) -> u64 {
         0
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         0
     }
 }
@@ -99,17 +98,17 @@ impl Seek<Arc<User>> for ByNumber {
         user.number().cmp(&self.0)
     }
 
-    fn number(_: &Arc<User>) -> u64 {
+    fn hint(_: &Arc<User>) -> u64 {
         0
     }
 
-    fn wanted(&self) -> u64 {
+    fn target_hint(&self) -> u64 {
         0
     }
 }
 
 impl Default for Acl {
-    /// The default user alone, who may do everything without a password.
+    /// Only the default user, with all permissions and no password.
     fn default() -> Self {
         let (users, numbers) = (Tree::new(), Tree::new());
         let mut acl = Self { users, numbers, next: NODE_USER + 1, bytes: 0, is_open: true };
@@ -119,7 +118,7 @@ impl Default for Acl {
 }
 
 impl Acl {
-    /// The user of this name.
+    /// The user with this name.
     #[must_use]
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.find(&ByName(name))
@@ -131,7 +130,7 @@ impl Acl {
         self.numbers.find(&ByNumber(number))
     }
 
-    /// Whether the user with this number exists and is enabled. What a user leaves behind, such as a job, runs only then.
+    /// Whether the user with this number exists and is enabled. Its jobs and captures run only then.
     #[must_use]
     pub fn is_active(&self, number: u64) -> bool {
         number == NODE_USER || self.by_number(number).is_some_and(|user| user.is_enabled())
@@ -146,12 +145,12 @@ impl Acl {
         self.get(DEFAULT_NAME).expect("the default user is always there")
     }
 
-    /// All of them, by name.
+    /// All users, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<User>> {
         self.users.iter()
     }
 
-    /// Removes a user, unless it is the default user. False if there is none.
+    /// Removes a user. Returns false for the default user and for an unknown name.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         if name == DEFAULT_NAME {
             return false;
@@ -165,7 +164,7 @@ impl Acl {
         true
     }
 
-    /// Whether the default user may do everything: then a command line of it need not be looked at.
+    /// Whether the default user is unrestricted, so that its commands need no permission check.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.is_open
@@ -181,9 +180,9 @@ impl Acl {
         self.users.len()
     }
 
-    /// Whether whoever connects is the default user at once.
+    /// Whether a new connection is authenticated as the default user without a password.
     #[must_use]
-    pub fn lets_anyone_in(&self) -> bool {
+    pub fn allows_anonymous(&self) -> bool {
         let user = self.default_user();
         user.is_enabled() && user.takes_any_password()
     }

@@ -1,4 +1,4 @@
-//! What a user may do.
+//! ACL selectors: the permissions of a user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,14 @@ pub(crate) struct Selector {
     pub(crate) commands: Commands,
 }
 
-/// Keys that may be read, or changed, or both.
+/// A key pattern with its read and write permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyPattern {
     pub(crate) access: Access,
     pub(crate) pattern: Box<[u8]>,
 }
 
-/// What may be done with keys.
+/// Read and write permissions on keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) reads: bool,
@@ -37,7 +37,7 @@ impl Access {
         (self.reads || !wanted.reads) && (self.writes || !wanted.writes)
     }
 
-    /// Both together.
+    /// The union of both.
     pub(crate) fn with(self, other: Self) -> Self {
         Self { reads: self.reads || other.reads, writes: self.writes || other.writes }
     }
@@ -59,7 +59,7 @@ impl Selector {
         Self { all_keys: true, commands: Commands::base(true), ..Self::nothing(true) }
     }
 
-    /// Leaves each pattern once, where it came first, with all access that it was given.
+    /// Merges duplicate patterns into their first occurrence, with the union of their permissions.
     pub(super) fn merge_patterns(&mut self) {
         let mut places = BTreeMap::new();
         for new in std::mem::take(&mut self.keys) {
@@ -77,7 +77,7 @@ impl Selector {
         self.all_keys && self.all_channels && self.commands.is_all()
     }
 
-    /// Whether this may be done with a key.
+    /// Whether the selector grants this access to a key.
     pub(crate) fn may_use_key(&self, key: &[u8], wanted: Access) -> bool {
         let fits = |known: &KeyPattern| known.access.covers(wanted) && glob::matches(&known.pattern, key);
         self.all_keys || self.keys.iter().any(fits)
@@ -88,7 +88,7 @@ impl Selector {
         self.all_keys || self.keys.iter().any(|known| known.access.reads && *known.pattern == *b"*")
     }
 
-    /// Whether this channel may be used. A pattern of channels must be there as it is.
+    /// Whether the selector allows this channel. A subscription pattern must match a rule literally.
     pub(crate) fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let fits = |known: &[u8]| if is_pattern { known == channel } else { glob::matches(known, channel) };
         self.all_channels || self.channels.iter().any(|known| fits(known))

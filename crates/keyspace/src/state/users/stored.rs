@@ -1,13 +1,13 @@
-//! Users in a snapshot: the number of the next one; of each its number, its name and its rules.
+//! The snapshot encoding of users: the next user number, then the number, name and rules of each user.
 
 use quorate_data::varint::{put_bytes, put_varint};
 
 use super::Acl;
 
-/// Bytes of users that are put together, about.
-const TOGETHER_BYTES: usize = 64 << 10;
+/// The approximate size of one frame of users.
+const FRAME_BYTES: usize = 64 << 10;
 
-/// Gives `emit` the bytes of all users, in pieces.
+/// Emits all users as one or more frame bodies.
 pub(crate) fn put_users(acl: &Acl, emit: &mut dyn FnMut(&mut Vec<u8>)) {
     let mut body = Vec::new();
     put_varint(&mut body, acl.next);
@@ -16,7 +16,7 @@ pub(crate) fn put_users(acl: &Acl, emit: &mut dyn FnMut(&mut Vec<u8>)) {
         put_bytes(&mut body, user.name());
         put_varint(&mut body, user.words().count() as u64);
         user.words().for_each(|word| put_bytes(&mut body, &word));
-        if body.len() >= TOGETHER_BYTES {
+        if body.len() >= FRAME_BYTES {
             emit(&mut body);
             body.clear();
             put_varint(&mut body, acl.next);

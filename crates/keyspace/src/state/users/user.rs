@@ -1,31 +1,31 @@
-//! A user.
+//! An ACL user.
 
 use super::{Name, selector::Selector};
 
 /// SHA-256 of a password.
 pub(crate) type Hash = [u8; 32];
 
-/// A user: who may come in under its name, and what it may do then.
+/// An ACL user: its credentials and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     number: u64,
     name: Name,
     pub(crate) is_enabled: bool,
-    /// Any password will do.
+    /// Any password is accepted.
     pub(crate) nopass: bool,
-    /// `skip-sanitize-payload`. It is shown; what RESTORE takes is looked at in any case.
+    /// `skip-sanitize-payload`. The flag is only displayed; RESTORE always validates its payload.
     pub(crate) skips_sanitizing: bool,
     pub(crate) passwords: Vec<Hash>,
-    /// The first one is the user's own, those behind it are alternatives.
+    /// The root selector, followed by the alternative selectors.
     pub(crate) selectors: Vec<Selector>,
-    /// Follows from the selectors.
+    /// Derived from the selectors.
     unrestricted: bool,
-    /// Of its rules, which follows from all else.
+    /// The size of its rules, derived from the other fields.
     bytes: usize,
 }
 
 impl User {
-    /// A new user: disabled, without a password, who may do nothing.
+    /// A new user: disabled, with no password and no permissions.
     pub(crate) fn new(number: u64, name: Name, all_channels: bool) -> Self {
         Self {
             number,
@@ -40,12 +40,12 @@ impl User {
         }
     }
 
-    /// A user who may do everything without a password.
+    /// A user with all permissions and no password.
     pub(crate) fn everything(number: u64, name: Name) -> Self {
         let mut user = Self::new(number, name, true);
         (user.is_enabled, user.nopass) = (true, true);
         user.selectors = vec![Selector::everything()];
-        user.settle();
+        user.recompute();
         user
     }
 
@@ -61,25 +61,25 @@ impl User {
         &self.name
     }
 
-    /// Whether one can log in.
+    /// Whether clients can authenticate as this user.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Whether any password will do.
+    /// Whether any password is accepted (`nopass`).
     #[must_use]
     pub fn takes_any_password(&self) -> bool {
         self.nopass
     }
 
-    /// Whether it may do everything.
+    /// Whether it has all permissions.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
         self.unrestricted
     }
 
-    /// Whether this is the SHA-256 of one of its passwords. It takes the same time whichever it is, and if it is none.
+    /// Whether this is the SHA-256 of one of its passwords. The comparison takes the same time whether and wherever it matches.
     #[must_use]
     pub fn has_password(&self, hash: &[u8; 32]) -> bool {
         self.passwords.iter().fold(false, |found, known| {
@@ -94,13 +94,13 @@ impl User {
         self.selectors.iter().any(|selector| selector.may_use_channel(channel, is_pattern))
     }
 
-    /// How many bytes its rules have.
+    /// The size of its rules in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What follows from all else, once that has changed.
-    pub(crate) fn settle(&mut self) {
+    /// Recomputes the derived fields after a change.
+    pub(crate) fn recompute(&mut self) {
         self.selectors.iter_mut().for_each(Selector::merge_patterns);
         self.unrestricted = self.selectors.iter().any(Selector::is_everything);
         self.bytes = self.words().map(|word| word.len()).sum();

@@ -1,4 +1,5 @@
-//! The settings functions of `cjson` below level 7. Replicas of these levels must agree, so nothing here changes.
+//! The settings functions of `cjson` below cluster version 7. Their behavior must not change, because replicas that run different releases
+//! must agree.
 
 use std::rc::Rc;
 

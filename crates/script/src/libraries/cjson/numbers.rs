@@ -1,12 +1,12 @@
-//! Numbers in the text that `cjson.decode` reads, from level 7 on.
+//! The number parser of `cjson.decode`, from cluster version 7 on.
 
 use quorate_data::number::parse_f64;
 
 /// Why a text does not begin with a number.
 pub(super) enum NoNumber {
-    /// It begins like one.
+    /// The text starts like a number but is invalid.
     Malformed,
-    /// It is something else.
+    /// The text is some other token.
     OtherToken,
 }
 

@@ -6,18 +6,18 @@ use mlua::{IntoLua, Lua, MultiValue, Table, Value};
 
 use crate::{
     args::function,
-    budget::Shared,
+    budget::SharedState,
     errors::error_here,
     libraries::{number_arg, string_arg},
 };
 
-/// Deepest nesting, unless a script sets it lower. A higher setting has no effect: deeper nesting would not fit the stack.
+/// The maximum nesting depth. A script can lower it. A higher setting has no effect, because deeper nesting would overflow the stack.
 pub(super) const DEPTH_MAX: usize = 1000;
 
 /// The highest value of an integer setting.
 pub(super) const SETTING_MAX: usize = i32::MAX as usize;
 
-/// What NaN and the infinities are encoded as.
+/// How NaN and the infinities are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InvalidNumbers {
     /// They raise an error.
@@ -28,7 +28,7 @@ pub(super) enum InvalidNumbers {
     Null,
 }
 
-/// The settings at one moment.
+/// The values of all settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
     pub(super) encode_depth: usize,
@@ -63,13 +63,13 @@ const DEFAULT: Settings = Settings {
 /// The settings of one `cjson` table. A change lasts until the end of the run.
 #[derive(Debug)]
 pub(super) struct Store {
-    shared: Rc<Shared>,
-    /// With the run that changed them.
+    shared: Rc<SharedState>,
+    /// The changed settings, with the ID of the run that changed them.
     changed: Cell<Option<(u64, Settings)>>,
 }
 
 impl Store {
-    pub(super) fn new(shared: &Rc<Shared>) -> Rc<Self> {
+    pub(super) fn new(shared: &Rc<SharedState>) -> Rc<Self> {
         Rc::new(Self { shared: shared.clone(), changed: Cell::new(None) })
     }
 
@@ -77,20 +77,20 @@ impl Store {
     pub(super) fn get(&self) -> Settings {
         self.changed
             .get()
-            .filter(|(run, _)| *run == self.shared.run())
+            .filter(|(run, _)| *run == self.shared.run_id())
             .map_or(DEFAULT, |(_, settings)| settings)
     }
 
-    /// Changes them. What `change` has set stays set if it fails.
+    /// Changes the settings. If `change` fails, the changes that it has already made are kept.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Settings) -> T) -> T {
         let mut settings = self.get();
         let result = change(&mut settings);
-        self.changed.set(Some((self.shared.run(), settings)));
+        self.changed.set(Some((self.shared.run_id(), settings)));
         result
     }
 }
 
-/// A call of a settings function. Each argument that is not nil changes one setting, and the results are the settings.
+/// A call of a settings function. Each non-nil argument changes one setting, and the call returns the resulting settings.
 struct Call<'a> {
     lua: &'a Lua,
     name: &'static str,
@@ -118,7 +118,7 @@ impl Call<'_> {
         if let Some((value, n)) = self.argument() {
             let number = number_arg(self.lua, Some(value), n, self.name)?.trunc();
             if !(min as f64..=max as f64).contains(&number) {
-                // Redis names the first argument here, whichever is wrong.
+                // Redis always names argument 1 here, whichever argument is wrong.
                 return Err(self.bad_argument(1, &format!("expected integer between {min} and {max}")));
             }
             *setting = number as usize;
@@ -157,7 +157,7 @@ impl Call<'_> {
 
 type Handler = fn(&mut Call<'_>, &mut Settings) -> mlua::Result<()>;
 
-/// Name, number of arguments, and effect.
+/// The name, the maximum number of arguments, and the handler of each settings function.
 const FUNCTIONS: [(&str, usize, Handler); 8] = [
     ("encode_max_depth", 1, |call, settings| call.integer(&mut settings.encode_depth, 1, SETTING_MAX)),
     ("decode_max_depth", 1, |call, settings| call.integer(&mut settings.decode_depth, 1, SETTING_MAX)),

@@ -1,11 +1,11 @@
-//! What a command line of MIGRATE asks for.
+//! The arguments of MIGRATE.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_keyspace::CommandError;
 
-/// What a timeout of zero, or less, means.
+/// Used if the given timeout is zero or negative.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 
 /// `MIGRATE host port key|"" destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password]
@@ -14,18 +14,18 @@ pub(super) struct Request {
     pub(super) host: String,
     pub(super) port: String,
     pub(super) db: i64,
-    /// For each step on the network.
+    /// The timeout of each network operation.
     pub(super) timeout: Duration,
     pub(super) copy: bool,
     pub(super) replace: bool,
-    /// What follows AUTH; nothing if there is to be none.
+    /// The arguments of AUTH; empty for no authentication.
     pub(super) auth: Vec<Vec<u8>>,
-    /// Each once.
+    /// Without duplicates.
     pub(super) keys: Vec<Vec<u8>>,
 }
 
 impl Request {
-    /// The number of arguments is right.
+    /// The caller has checked the arity.
     pub(super) fn parse(args: &[Vec<u8>]) -> Result<Self, CommandError> {
         const KEY_GIVEN: CommandError = CommandError::fixed(
             "ERR When using MIGRATE KEYS option, the key argument must be set to the empty string",
@@ -66,13 +66,13 @@ impl Request {
         })
     }
 
-    /// Whether `migrate-targets` names where the keys are to go. Names are compared, not what they mean: nothing is looked up.
-    pub(super) fn may_go_to(&self, targets: &str) -> bool {
+    /// Whether `migrate-targets` allows the target. Host names are compared as text and never resolved.
+    pub(super) fn is_target_allowed(&self, targets: &str) -> bool {
         let bare = |host: &str| host.trim_matches(['[', ']']).to_ascii_lowercase();
         let host = bare(&self.host);
         targets.split_ascii_whitespace().any(|target| match target.rsplit_once(':') {
             _ if target == "*" => true,
-            // An address of IPv6 without a port has colons, too.
+            // An IPv6 address without a port has colons, too.
             Some((name, port)) if bare(name) == host && !name.is_empty() => port == self.port,
             _ => bare(target) == host,
         })
@@ -102,9 +102,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_only_where_they_may() {
+    fn only_listed_targets_are_allowed() {
         let may = |target: &str, targets: &str| {
-            parse(&format!("MIGRATE {target} k 0 1")).unwrap().may_go_to(targets)
+            parse(&format!("MIGRATE {target} k 0 1")).unwrap().is_target_allowed(targets)
         };
         assert!(may("h 1", "*") && !may("h 1", ""));
         assert!(
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_redis_says_it() {
+    fn syntax_errors_match_redis() {
         let text = |line: &str| parse(line).err().unwrap().text().to_owned();
         assert_eq!(text("MIGRATE h 1 k 0 x NOPE"), "ERR syntax error");
         assert_eq!(text("MIGRATE h 1 k 0 1 AUTH"), "ERR syntax error");

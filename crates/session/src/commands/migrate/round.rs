@@ -1,33 +1,33 @@
-//! The keys that are sent together.
+//! A round of MIGRATE: a batch of keys that are read and sent together.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::Key;
-use crate::call::Answer;
+use crate::node::call::CallReply;
 
-/// See the module.
+/// The keys of one round, with their serialized values.
 pub(super) struct Round {
-    /// The version of the state that all of them were read at.
+    /// The version of the state at which all keys were read.
     pub(super) version: u64,
-    /// The version of the serialization.
+    /// The RDB version of the payloads.
     pub(super) rdb_version: u16,
     pub(super) items: Vec<Item>,
-    answer: Answer,
+    answer: CallReply,
 }
 
-/// A key and where its value stands.
+/// A key and the location of its payload.
 pub(super) struct Item {
     pub(super) key: Key,
-    /// What is left of its life; 0: it has no end.
+    /// The remaining TTL; 0 for none.
     pub(super) ttl_ms: u64,
     payload: Range<usize>,
 }
 
 impl Round {
-    /// The first of `keys`, as many as `\0extract` has answered for. Those that do not exist come apart.
+    /// Takes as many keys from the front of `keys` as the reply to `\0extract` covers. Missing keys are returned separately.
     pub(super) fn new(
-        answer: Answer,
+        answer: CallReply,
         rdb_version: u16,
         keys: &mut VecDeque<Key>,
         now_ms: u64,
@@ -37,7 +37,7 @@ impl Round {
         reader.number(b'*');
         let version = reader.number(b':') as u64;
         for _ in 0..reader.number(b'*') {
-            let mut key = keys.pop_front().expect("it answers for no more keys than it was asked for");
+            let mut key = keys.pop_front().expect("the reply has no more keys than the request");
             if reader.is_null() {
                 missing.push(key);
                 continue;
@@ -45,8 +45,8 @@ impl Round {
             reader.number(b'*');
             key.expire_at_ms = reader.number(b':') as u64;
             let payload = reader.string();
-            if key.is_over(now_ms) {
-                // The leader's clock had not come so far.
+            if key.has_expired(now_ms) {
+                // The key had not yet expired by the leader's clock.
                 missing.push(key);
                 continue;
             }
@@ -61,18 +61,18 @@ impl Round {
     }
 }
 
-/// Reads an answer of this node's own.
+/// Parses a RESP reply that this node has produced itself.
 struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
 impl Reader<'_> {
-    /// The number of a line that begins with `kind`.
+    /// Reads the number on a line that starts with `kind`.
     fn number(&mut self, kind: u8) -> i64 {
         let line = &self.bytes[self.at..];
         let end = line.iter().position(|&b| b == b'\r').expect("a line ends");
-        assert_eq!(line[0], kind, "what this node answers itself has a known shape");
+        assert_eq!(line[0], kind, "an internal reply has a known shape");
         self.at += end + 2;
         quorate_resp::parse_integer(&line[1..end]).expect("a number")
     }
@@ -84,7 +84,7 @@ impl Reader<'_> {
         is_null
     }
 
-    /// Where a string stands.
+    /// Reads a bulk string and returns its range.
     fn string(&mut self) -> Range<usize> {
         let length = self.number(b'$') as usize;
         let begin = self.at;

@@ -1,4 +1,4 @@
-//! The server that keys go to.
+//! The connection to the target server of MIGRATE.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use super::request::Request;
 use super::round::Item;
 use crate::node::Node;
 
-/// So many bytes are written in one step, which may take as long as the timeout.
+/// The size of one write. The timeout applies to each write separately.
 const STEP_BYTES: usize = 64 << 10;
-/// No answer to AUTH, SELECT or RESTORE is longer.
+/// The maximum size of a reply to AUTH, SELECT or RESTORE.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
 pub(super) const IOERR_CONNECT: CommandError =
@@ -24,7 +24,7 @@ const IOERR_READ: CommandError = CommandError::fixed("IOERR error or timeout rea
 
 type Done = Result<(), CommandError>;
 
-/// A connection of its own: MIGRATE makes one for each command and keeps none.
+/// A connection to the target. Each MIGRATE opens its own; none is cached.
 pub(super) struct Target {
     stream: Stream,
     timeout: Duration,
@@ -38,11 +38,11 @@ impl Target {
             true => format!("[{}]", request.host.trim_matches(['[', ']'])),
             false => request.host.clone(),
         };
-        // What is no port is one where nobody listens.
+        // An invalid port is treated as one that refuses connections.
         let port: u16 = request.port.parse().unwrap_or(0);
         let addr = format!("{host}:{port}");
         let connected = timeout(request.timeout, node.network.connect(&addr)).await;
-        // Redis finds out that it was refused when it writes.
+        // Redis notices a refused connection only when it writes, so report the same error.
         let stream = connected.map_err(|_| IOERR_CONNECT)?.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => IOERR_WRITE,
             _ => IOERR_CONNECT,
@@ -56,7 +56,7 @@ impl Target {
     }
 
     /// Authenticates and selects the database, before anything is sent.
-    pub(super) async fn greet(&mut self, request: &Request) -> Done {
+    pub(super) async fn handshake(&mut self, request: &Request) -> Done {
         let mut expected = 1;
         if !request.auth.is_empty() {
             let mut line: Vec<&[u8]> = vec![b"AUTH"];
@@ -75,7 +75,7 @@ impl Target {
         outcome
     }
 
-    /// Sends a key; some of it waits for [`Self::flush`].
+    /// Sends RESTORE for a key. Part of it may stay buffered until [`Self::flush`].
     pub(super) async fn restore(&mut self, item: &Item, payload: &[u8], replace: bool) -> Done {
         let ttl = item.ttl_ms.to_string();
         let words: [&[u8]; 5] = [b"RESTORE", &item.key.name, ttl.as_bytes(), payload, b"REPLACE"];
@@ -113,7 +113,7 @@ impl Target {
         Ok(())
     }
 
-    /// The next answer: OK, or the text of an error.
+    /// Reads the next reply: OK, or the text of an error.
     pub(super) async fn reply(&mut self) -> Result<Result<(), String>, CommandError> {
         loop {
             match self.decoder.next().map_err(|_| IOERR_READ)? {

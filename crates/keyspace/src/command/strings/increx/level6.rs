@@ -1,18 +1,16 @@
-//! `INCREX` at level 6. Replicas of that level must agree, so nothing here changes.
+//! `INCREX` at cluster version 6. All replicas at that version must agree, so this behaviour must never change.
 
-use quorate_data::{
-    error::CommandError,
-    number::{IncrementError, increment_by_float, parse_f64, parse_i64},
-    types::string::Str,
-};
+use quorate_data::error::CommandError;
+use quorate_data::number::{IncrementError, increment_by_float, parse_f64, parse_i64};
+use quorate_data::types::string::Str;
 
-use super::{ENX_ALONE, Lifetime, Outcome, store};
-use crate::{
-    command::{context::WriteCtx, reply::Reply},
-    state::keyspace::Expiry,
-};
+use super::{ENX_ALONE, store};
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::command::strings::{Outcome, TtlOption};
+use crate::state::keyspace::Expiry;
 
-const NO_ROOM: CommandError = CommandError::fixed("ERR LBOUND must not be greater than UBOUND");
+const EMPTY_RANGE: CommandError = CommandError::fixed("ERR LBOUND must not be greater than UBOUND");
 const NO_INCREMENT: CommandError = CommandError::fixed("ERR the difference to the bound would overflow");
 
 /// The options of INCREX.
@@ -22,8 +20,8 @@ struct Options<'a> {
     low: Option<&'a [u8]>,
     high: Option<&'a [u8]>,
     saturates: bool,
-    lifetime: Lifetime<'a>,
-    only_new_deadline: bool,
+    lifetime: TtlOption<'a>,
+    keeps_ttl: bool,
 }
 
 impl<'a> Options<'a> {
@@ -35,8 +33,8 @@ impl<'a> Options<'a> {
             low: None,
             high: None,
             saturates: false,
-            lifetime: Lifetime::Unsaid,
-            only_new_deadline: false,
+            lifetime: TtlOption::Unset,
+            keeps_ttl: false,
         };
         let mut i = 0;
         while let Some(option) = args.get(i) {
@@ -59,10 +57,10 @@ impl<'a> Options<'a> {
                 options.saturates = true;
                 false
             } else if is("ENX") {
-                options.only_new_deadline = true;
+                options.keeps_ttl = true;
                 false
             } else if is("PERSIST") {
-                options.lifetime.take_plain(Lifetime::Persist)?
+                options.lifetime.take_plain(TtlOption::Persist)?
             } else {
                 options.lifetime.take(option, next)?
             };
@@ -70,8 +68,8 @@ impl<'a> Options<'a> {
         }
         options.by = by.unwrap_or(options.by);
         match options.lifetime {
-            Lifetime::Persist if options.only_new_deadline => Err(CommandError::SYNTAX),
-            Lifetime::Unsaid if options.only_new_deadline => Err(ENX_ALONE),
+            TtlOption::Persist if options.keeps_ttl => Err(CommandError::SYNTAX),
+            TtlOption::Unset if options.keeps_ttl => Err(ENX_ALONE),
             _ => Ok(options),
         }
     }
@@ -82,11 +80,11 @@ pub(super) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let options = Options::parse(ctx.args.get(2..).unwrap_or_default())?;
     let key = ctx.arg(1);
     let expiry = match options.lifetime {
-        Lifetime::Unsaid => Expiry::Keep,
+        TtlOption::Unset => Expiry::Keep,
         lifetime => lifetime.expiry("increx", ctx.time_ms())?,
     };
     let has_deadline = ctx.expire_at(key).flatten().is_some();
-    let expiry = if options.only_new_deadline && has_deadline { Expiry::Keep } else { expiry };
+    let expiry = if options.keeps_ttl && has_deadline { Expiry::Keep } else { expiry };
     if options.is_float {
         let (value, by, is_changed) = step_float(ctx, &options)?;
         if is_changed {
@@ -105,7 +103,7 @@ pub(super) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The new value, by how much it was raised, and whether it is to be stored.
+/// Returns the new value, the applied increment, and whether to store the value.
 fn step(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(i64, i64, bool), CommandError> {
     let number = |text: Option<&[u8]>, unsaid: i64| match text {
         Some(text) => parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER),
@@ -114,7 +112,7 @@ fn step(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(i64, i64, bool), C
     let (by, low, high) =
         (number(Some(options.by), 0)?, number(options.low, i64::MIN)?, number(options.high, i64::MAX)?);
     if low > high {
-        return Err(NO_ROOM);
+        return Err(EMPTY_RANGE);
     }
     let value = match ctx.get_string(ctx.arg(1))? {
         Some(string) => string.as_i64().ok_or(CommandError::NOT_AN_INTEGER)?,
@@ -125,14 +123,14 @@ fn step(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(i64, i64, bool), C
         return Ok((value + by, by, true));
     }
     let bound = if sum > i128::from(high) { high } else { low };
-    // One that is beyond the bound already is not led back by a step away from it.
+    // A value that is already beyond the bound is not pulled back by an increment away from the bound.
     if !options.saturates || (bound > value) != (by > 0) && bound != value {
         return Ok((value, 0, false));
     }
     Ok((bound, bound.checked_sub(value).ok_or(NO_INCREMENT)?, true))
 }
 
-/// The same with texts, since sums are exact to more places than a double has.
+/// Like `step`, for BYFLOAT. Numbers are strings, because sums have more precision than a double.
 fn step_float(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(String, String, bool), CommandError> {
     let add = |a: &[u8], b: &[u8]| {
         increment_by_float(a, b).map_err(|error| match error {
@@ -145,7 +143,7 @@ fn step_float(ctx: &WriteCtx<'_>, options: &Options<'_>) -> Result<(String, Stri
     let low = options.low.map_or(Ok(f64::NEG_INFINITY), number)?;
     let high = options.high.map_or(Ok(f64::INFINITY), number)?;
     if low > high {
-        return Err(NO_ROOM);
+        return Err(EMPTY_RANGE);
     }
     let mut scratch = [0; _];
     let held = ctx.get_string(ctx.arg(1))?.map_or(b"0".as_slice(), |string| string.bytes(&mut scratch));

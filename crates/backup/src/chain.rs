@@ -1,0 +1,216 @@
+//! The backup chain: the newest base backup and every log entry after it. This module also selects the files that retention removes.
+
+use std::collections::BTreeMap;
+
+use quorate_replica::backup::log_archive::{Name, position_in};
+use quorate_replica::calendar::stamp;
+
+use crate::listing::{Listing, Sizes};
+
+/// A new base backup is due when the newest one reaches this age.
+const BASE_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
+/// A new base backup is also due when the log after the newest one has reached this size and twice the size of that backup. Replaying such
+/// a log would take longer than restoring from a new base backup.
+const LOG_BYTES_MIN: u64 = 64 << 20;
+
+/// The newest base backup.
+#[derive(Debug, Clone)]
+pub(crate) struct BaseBackup {
+    /// The name of the backup, followed by the mark file of each other shard. A mark records the log position of that shard in the backup.
+    pub(crate) positions: Vec<Name>,
+    pub(crate) bytes: u64,
+    /// The total size of the log files after the backup.
+    pub(crate) log_bytes: u64,
+}
+
+impl BaseBackup {
+    pub(crate) fn newest(listing: &Listing) -> Option<Self> {
+        let (name, bytes) = listing.files.iter().rfind(|(name, _)| name.is_backup())?;
+        let marks = || listing.files.keys().filter(|name| name.first.is_none());
+        let shards = marks().next_back().map_or(1, |mark| mark.shard + 1);
+        let position = |shard| {
+            position_in(name, shard, marks()).cloned().unwrap_or_else(|| start_of(shard, &name.cluster))
+        };
+        let mut base = Self { positions: (0..shards).map(position).collect(), bytes: *bytes, log_bytes: 0 };
+        base.log_bytes = base.sizes(&listing.files).log_bytes;
+        Some(base)
+    }
+
+    pub(crate) fn name(&self) -> &Name {
+        &self.positions[0]
+    }
+
+    /// The position after which the log of a shard continues.
+    pub(crate) fn position(&self, shard: usize) -> Name {
+        self.positions.get(shard).cloned().unwrap_or_else(|| start_of(shard, &self.name().cluster))
+    }
+
+    /// The log files after this backup, ordered by shard and last entry.
+    fn log<'a>(&'a self, files: &'a BTreeMap<Name, u64>) -> impl Iterator<Item = (&'a Name, &'a u64)> {
+        let last_in_base = |shard: usize| self.positions.get(shard).map_or(0, |position| position.last);
+        files.iter().filter(move |(name, _)| name.first.is_some() && name.last > last_in_base(name.shard))
+    }
+
+    pub(crate) fn sizes(&self, files: &BTreeMap<Name, u64>) -> Sizes {
+        Sizes {
+            base: self.name().clone(),
+            bytes: self.bytes,
+            log_bytes: self.log(files).map(|(_, bytes)| bytes).sum(),
+        }
+    }
+
+    /// Whether this backup or the log after it is smaller than the head file records.
+    pub(crate) fn has_shrunk(&self, listing: &Listing) -> bool {
+        let is_larger = |sizes: &Sizes| sizes.bytes > self.bytes || sizes.log_bytes > self.log_bytes;
+        listing.sizes.iter().any(|sizes| sizes.base == *self.name() && is_larger(sizes))
+    }
+
+    pub(crate) fn is_outdated(&self, now_ms: u64) -> bool {
+        let is_old = self.name().time <= stamp(now_ms.saturating_sub(BASE_AGE_MAX_MS));
+        is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes * 2)
+    }
+
+    /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry that was shipped for each shard.
+    pub(crate) fn find_gap(&self, listing: &Listing, written: &[u64]) -> Option<String> {
+        let mut ends: BTreeMap<usize, u64> = written.iter().copied().enumerate().collect();
+        let mut reached: BTreeMap<usize, u64> =
+            self.positions.iter().map(|name| (name.shard, name.last)).collect();
+        for (name, bytes) in self.log(&listing.files) {
+            let (end, reached) =
+                (ends.entry(name.shard).or_default(), reached.entry(name.shard).or_default());
+            *end = name.last.max(*end);
+            if *bytes > 0 && name.first <= Some(*reached + 1) {
+                *reached = name.last;
+            }
+        }
+        ends.into_iter().find_map(|(shard, end)| {
+            let reached = reached.get(&shard).copied().unwrap_or(0);
+            (reached < end)
+                .then(|| format!("the log of shard {shard} is missing or truncated after entry {reached}"))
+        })
+    }
+
+    /// Whether this backup and the log after it are encrypted for the keys with this fingerprint. `None` stands for no encryption.
+    pub(crate) fn is_encrypted_for(&self, listing: &Listing, fingerprint: Option<&str>) -> bool {
+        let mut files = self.log(&listing.files).map(|(name, _)| name).chain([self.name()]);
+        let mut markers = listing.keys.iter().filter(|marker| marker.base >= *self.name());
+        files.all(|name| name.packing.age == fingerprint.is_some())
+            && fingerprint.is_none_or(|fingerprint| {
+                markers.clone().any(|marker| marker.base == *self.name())
+                    && markers.all(|marker| marker.fingerprint == fingerprint)
+            })
+    }
+}
+
+/// The position before the first entry. A shard that was created after a base backup is restored from its log alone.
+pub(crate) fn start_of(shard: usize, cluster: &str) -> Name {
+    Name { shard, cluster: cluster.to_owned(), ..Name::default() }
+}
+
+/// The base backups older than the newest `keep`, and the files that only they need.
+pub(crate) fn expired(listing: &Listing, keep: usize) -> Vec<String> {
+    // Backups are sorted by log position, so a clock that steps back cannot reorder them.
+    let backups: Vec<&Name> = listing.files.keys().filter(|name| name.is_backup()).collect();
+    let Some(oldest) = backups.len().checked_sub(keep).map(|at| backups[at]) else { return Vec::new() };
+    let mut bounds = BTreeMap::<usize, &Name>::new();
+    for mark in listing.files.keys().filter(|name| name.first.is_none() && name.time <= oldest.time) {
+        // If two nodes wrote a mark in the same second, the lower position counts.
+        if bounds.get(&mark.shard).is_none_or(|bound| bound.time < mark.time) {
+            bounds.insert(mark.shard, mark);
+        }
+    }
+    bounds.insert(0, oldest);
+    let is_old = |name: &&Name| {
+        bounds
+            .get(&name.shard)
+            .is_some_and(|bound| if name.first.is_none() { name < bound } else { name.last <= bound.last })
+    };
+    let markers = listing.keys.iter().filter(|marker| marker.base < *oldest).map(ToString::to_string);
+    listing.files.keys().filter(is_old).map(Name::to_string).chain(markers).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_replica::calendar::stamp_ms;
+
+    use super::*;
+
+    /// Prefixes `1.c.` to names that have no time and cluster ID.
+    fn listing(files: &str) -> Listing {
+        let whole = |file: &str| if file.contains(".c.") { file.to_owned() } else { format!("1.c.{file}") };
+        Listing::from_files(&files.split_whitespace().map(|file| (whole(file), 1)).collect::<Vec<_>>(), None)
+    }
+
+    fn gap(files: &str, written: &[u64]) -> Option<String> {
+        let listing = listing(files);
+        BaseBackup::newest(&listing).unwrap().find_gap(&listing, written)
+    }
+
+    #[test]
+    fn a_chain_needs_every_entry_after_the_newest_base() {
+        assert_eq!(gap("5-1.quorate", &[5]), None);
+        assert_eq!(gap("5-1.quorate 4-9-1.log 8-12-1.log 6-10-1.log 13-13-1.log", &[13]), None);
+        assert_eq!(
+            gap("1-1.quorate 2-3-1.log 5-1.quorate 6-9-1.log", &[9]),
+            None,
+            "an older gap does not count"
+        );
+        assert!(gap("5-1.quorate 6-9-1.log 11-12-1.log", &[]).unwrap().contains("after entry 9"));
+        assert!(
+            gap("5-1.quorate 6-9-1.log", &[12]).unwrap().contains("after entry 9"),
+            "the newest file is gone"
+        );
+        assert_eq!(gap("5-1.quorate shard1.3-1.mark shard1.4-7-1.log shard2.1-4-1.log", &[5, 7, 4]), None);
+        assert!(gap("5-1.quorate shard1.4-7-1.log", &[]).unwrap().contains("shard 1"));
+    }
+
+    #[test]
+    fn a_chain_has_the_current_keys_only_if_all_of_it_has() {
+        let has = |files: &str, fingerprint| {
+            let listing = listing(files);
+            BaseBackup::newest(&listing).unwrap().is_encrypted_for(&listing, fingerprint)
+        };
+        let sealed = "5-1.quorate.zst.age 5-1.aa.keys 6-9-1.log.zst.age 2-1.bb.keys";
+        assert!(has(sealed, Some("aa")) && !has(sealed, Some("bb")) && !has(sealed, None));
+        assert!(!has(&format!("{sealed} 8-1.bb.keys"), Some("aa")), "a base for other keys was begun");
+        assert!(!has(&format!("{sealed} 10-11-1.log.zst"), Some("aa")));
+        assert!(!has("5-1.quorate.zst.age", Some("aa")), "its keys are unknown");
+        assert!(has("5-1.quorate.zst", None) && !has("5-1.quorate.zst", Some("aa")));
+    }
+
+    #[test]
+    fn old_backups_expire_together_with_their_log() {
+        let files = listing(
+            "5-1.quorate 5-1.aa.keys 6-9-1.log 10-1.quorate 6-10-1.log 11-20-1.log 20-1.quorate 21-30-1.log",
+        );
+        assert_eq!(
+            expired(&files, 2),
+            ["1.c.5-1.quorate", "1.c.6-9-1.log", "1.c.6-10-1.log", "1.c.5-1.aa.keys"]
+        );
+        assert_eq!(expired(&files, 4), [""; 0]);
+        assert_eq!(expired(&listing("5-1.quorate 6-9-1.log 10-1.quorate"), 2), [""; 0]);
+    }
+
+    #[test]
+    fn the_log_of_another_shard_expires_by_its_marks() {
+        // Shard 0 is idle, and shard 2 was created after the second backup.
+        let old = ["1.c.5-1.quorate", "1.c.shard1.3-1.mark", "1.c.shard1.4-7-1.log"];
+        let kept = "2.c.5-1.quorate 3.c.5-1.quorate 2.c.shard1.8-1.mark 2.c.shard1.8-9-1.log 3.c.shard1.9-1.mark \
+                    2.c.shard2.1-4-1.log 3.c.shard2.4-1.mark";
+        assert_eq!(expired(&listing(&format!("{} {kept}", old.join(" "))), 2), old);
+    }
+
+    #[test]
+    fn a_base_is_due_each_day_or_when_the_log_has_outgrown_it() {
+        let time = "2026-12-18-10-15-30";
+        let is_due = |log_bytes, later| {
+            let files =
+                [(format!("{time}.c.5-1.quorate"), 40 << 20), (format!("{time}.c.6-9-1.log"), log_bytes)];
+            BaseBackup::newest(&Listing::from_files(&files, None))
+                .unwrap()
+                .is_outdated(stamp_ms(time).unwrap() + later)
+        };
+        assert!(!is_due(79 << 20, BASE_AGE_MAX_MS - 1000));
+        assert!(is_due(80 << 20, 0) && is_due(0, BASE_AGE_MAX_MS));
+    }
+}

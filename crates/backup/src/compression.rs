@@ -1,0 +1,211 @@
+//! Compression (zstd) and optional encryption (age) of backup files.
+//!
+//! Both are standard formats with their own tools, so a backup can be unpacked without Quorate.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use age::stream::StreamWriter;
+use age::{Decryptor, Encryptor, IdentityFile, Recipient};
+use anyhow::{Context, bail, ensure};
+use quorate_replica::backup::log_archive::Packing;
+use sha2::{Digest, Sha256};
+
+/// The zstd level. Level 1 keeps up with a disk and leaves the CPU to clients.
+const ZSTD_LEVEL: i32 = 1;
+const DAMAGED: &str = "it is damaged: take another copy of it";
+
+/// The age public keys that backups are encrypted for, and their fingerprint. Without keys, backups are not encrypted.
+#[derive(Default)]
+pub(crate) struct Recipients(Vec<Box<dyn Recipient + Send + Sync>>, Option<String>);
+
+impl Recipients {
+    /// Parses public keys of the form `age1…`.
+    pub(crate) fn parse<'a>(keys: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Self> {
+        let mut recipients: Vec<Box<dyn Recipient + Send + Sync>> = Vec::new();
+        let (keys, mut digest) = (BTreeSet::from_iter(keys), Sha256::new());
+        for key in keys {
+            digest.update(key);
+            #[allow(deprecated, reason = "X25519 is the key type in common use")]
+            if let Ok(reader) = age::x25519::Recipient::from_str(key) {
+                recipients.push(Box::new(reader));
+            } else if let Ok(reader) = age::pq::Recipient::from_str(key) {
+                recipients.push(Box::new(reader));
+            } else if key.starts_with("AGE-SECRET-KEY-") {
+                bail!(
+                    "that is a secret key, which only a restore needs: give the public key, which starts with age1"
+                );
+            } else {
+                bail!("{key} is not an age public key (age1…): generate a key pair with `age-keygen -o KEY`");
+            }
+        }
+        let fingerprint = hex::encode(&digest.finalize()[..8]);
+        let fingerprint = Some(fingerprint).filter(|_| !recipients.is_empty());
+        Ok(Self(recipients, fingerprint))
+    }
+
+    /// Identifies the set of keys. `None` if it is empty.
+    pub(crate) fn fingerprint(&self) -> Option<&str> {
+        self.1.as_deref()
+    }
+
+    /// The format of the files that [`Self::pack`] writes.
+    pub(crate) fn packing(&self) -> Packing {
+        Packing { zstd: true, age: !self.0.is_empty() }
+    }
+
+    /// Wraps `out` in a writer that compresses and, if there are keys, encrypts.
+    pub(crate) fn pack<W: Write>(&self, out: W) -> io::Result<Packer<W>> {
+        let recipients = self.0.iter().map(|reader| &**reader as &dyn Recipient);
+        let sealed = match self.0.is_empty() {
+            true => Output::Plain(out),
+            false => Output::Age(
+                Encryptor::with_recipients(recipients).map_err(io::Error::other)?.wrap_output(out)?,
+            ),
+        };
+        Ok(Packer(zstd::Encoder::new(sealed, ZSTD_LEVEL)?))
+    }
+}
+
+/// A compressing and optionally encrypting writer. Its output is readable only after [`Self::finish`].
+pub(crate) struct Packer<W: Write>(zstd::Encoder<'static, Output<W>>);
+
+impl<W: Write> Packer<W> {
+    pub(crate) fn finish(self) -> io::Result<W> {
+        match self.0.finish()? {
+            Output::Plain(out) => Ok(out),
+            Output::Age(out) => out.finish(),
+        }
+    }
+}
+
+impl<W: Write> Write for Packer<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+enum Output<W: Write> {
+    Plain(W),
+    Age(StreamWriter<W>),
+}
+
+impl<W: Write> Write for Output<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(out) => out.write(bytes),
+            Self::Age(out) => out.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self {
+            Self::Plain(out) => out.flush(),
+            Self::Age(out) => out.flush(),
+        }
+    }
+}
+
+/// Decrypts and decompresses `packed` into `out`. `keys` are the paths of age identity files.
+pub(crate) fn unpack(
+    packed: impl Read + 'static,
+    packing: Packing,
+    keys: &[PathBuf],
+    out: &mut File,
+) -> anyhow::Result<()> {
+    let open: Box<dyn Read> = match packing.age {
+        false => Box::new(packed),
+        true => {
+            ensure!(!keys.is_empty(), "it is encrypted: give the file with its secret key (--identity)");
+            let mut identities = Vec::new();
+            for path in keys {
+                let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+                let found =
+                    IdentityFile::from_buffer(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))
+                        .and_then(|keys| keys.into_identities().map_err(io::Error::other))
+                        .with_context(|| format!("{} contains no age secret keys", path.display()))?;
+                identities.extend(found);
+            }
+            let identities = identities.iter().map(|key| &**key as &dyn age::Identity);
+            let files: Vec<_> = keys.iter().map(|path| path.display().to_string()).collect();
+            let opened = Decryptor::new(packed).context(DAMAGED)?.decrypt(identities);
+            Box::new(opened.with_context(|| format!("no key in {} decrypts it", files.join(" or ")))?)
+        }
+    };
+    let mut open: Box<dyn Read> = if packing.zstd { Box::new(zstd::Decoder::new(open)?) } else { open };
+    match io::copy(&mut open, out) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            Err(error).context("not enough space in TMPDIR to unpack it")
+        }
+        copied => copied.map(drop).context(DAMAGED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use age::secrecy::ExposeSecret;
+
+    use super::*;
+
+    fn packed(recipients: &Recipients, bytes: &[u8]) -> Vec<u8> {
+        let mut packer = recipients.pack(Vec::new()).unwrap();
+        packer.write_all(bytes).unwrap();
+        packer.finish().unwrap()
+    }
+
+    #[test]
+    #[allow(
+        clippy::disallowed_methods,
+        deprecated,
+        reason = "the test writes identity files with X25519 keys, the type in common use"
+    )]
+    fn decryption_needs_the_secret_key() {
+        let (key, other) = (age::x25519::Identity::generate(), age::x25519::Identity::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, key: &age::x25519::Identity| {
+            let path = dir.path().join(name);
+            // With a byte order mark and CRLF, as a Windows editor saves it.
+            std::fs::write(&path, format!("\u{feff}# mine\r\n{}\r\n", key.to_string().expose_secret()))
+                .unwrap();
+            path
+        };
+        let (keys, others) = ([write("others", &other), write("keys", &key)], [write("others", &other)]);
+        let recipients = Recipients::parse([key.to_public().to_string().as_str()]).unwrap();
+        let secret = packed(&recipients, b"a snapshot");
+        let read = |keys: &[PathBuf], bytes: &[u8]| {
+            let mut out = tempfile::NamedTempFile::new().unwrap();
+            unpack(Cursor::new(bytes.to_vec()), recipients.packing(), keys, out.as_file_mut())
+                .map(|()| std::fs::read(out.path()).unwrap())
+        };
+        assert_eq!(read(&keys, &secret).unwrap(), b"a snapshot");
+        assert!(read(&others, &secret).unwrap_err().to_string().contains("no key in"));
+        assert!(read(&[], &secret).unwrap_err().to_string().contains("--identity"));
+        assert!(read(&keys, &secret[..secret.len() - 1]).is_err(), "cut");
+        let message = Recipients::parse([key.to_string().expose_secret()]).err().unwrap().to_string();
+        assert!(
+            message.contains("secret key") && !message.contains(key.to_string().expose_secret()),
+            "{message}"
+        );
+        assert!(Recipients::parse(["age1x"]).is_err());
+    }
+
+    #[test]
+    fn what_is_only_compressed_needs_no_key() {
+        let recipients = Recipients::default();
+        assert_eq!(recipients.packing(), Packing { zstd: true, age: false });
+        let mut out = tempfile::tempfile().unwrap();
+        let small = packed(&recipients, &[7; 100_000]);
+        assert!(small.len() < 1000);
+        unpack(Cursor::new(small), recipients.packing(), &[], &mut out).unwrap();
+        assert_eq!(out.metadata().unwrap().len(), 100_000);
+    }
+}

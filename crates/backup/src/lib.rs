@@ -1,0 +1,137 @@
+//! Backup and restore: `quorate backup`, `quorate restore`, `quorate recover`, and the continuous backups that a cluster takes of itself
+//! when `backup-to` is set.
+//!
+//! A backup location is a directory or an S3 bucket. It holds base backups (snapshots of all shards) and the archived Raft log after them.
+//! This crate writes and reads the location, and provides the commands. Point-in-time recovery and unsafe recovery themselves are in
+//! `crates/replica/src/recovery/`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`cli`], `time` | command-line options; parsing of `--time` |
+//! | `schedule` | chooses the node that ships backups, and runs the shipper there |
+//! | `retention` | the log that every node retains for the shipper |
+//! | `shipper` | log shipping, scheduling of base backups, periodic checks of the location |
+//! | `chain` | the files that a restore needs, and those that have expired |
+//! | `source` | the node that snapshots and log entries are read from |
+//! | `saver`, `compression` | writing one file; zstd and age |
+//! | `listing`, `store`, `bucket`, `s3` | the contents of a location; access to a directory or to S3 |
+//! | `progress` | statistics and warnings for status and metrics |
+//! | [`location`] | opens a location, a backup or a data directory for reading |
+//! | [`restore`], [`recover`] | `quorate restore` and `quorate recover` |
+#![allow(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "backups use real sockets, files and clocks, in a separate process or on their own threads"
+)]
+
+mod bucket;
+mod chain;
+pub mod cli;
+pub(crate) mod compression;
+mod listing;
+pub mod location;
+mod progress;
+pub mod recover;
+pub mod restore;
+mod retention;
+mod s3;
+mod saver;
+mod schedule;
+mod shipper;
+mod source;
+mod store;
+pub(crate) mod time;
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io::{self, Write};
+use std::sync::atomic::AtomicBool;
+use std::{fs, thread};
+
+use anyhow::Context;
+use quorate_client::admin;
+use quorate_client::login::Login;
+
+use compression::Recipients;
+use listing::{Listing, write_head};
+use saver::Saver;
+use shipper::POLL_INTERVAL;
+use source::{RemoteSource, Source};
+use store::Store;
+
+pub use progress::{BackupStats, Progress};
+pub use s3::Credentials;
+pub use schedule::{Schedule, run_schedule};
+
+/// Runs `quorate backup`: takes one base backup or, with `--follow`, ships the log continuously.
+pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
+    let (addr, login) = command.login.resolve("--addr", &command.addr)?;
+    let store = Store::open(&command.to, command.credentials)?;
+    if let Store::Directory(dir) = &store {
+        fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
+    }
+    store.remove_abandoned()?;
+    let saver = Saver {
+        store,
+        recipients: Recipients::parse(command.encrypt_to.iter().map(String::as_str))?,
+        keep: command.keep.map(|keep| keep as usize),
+        rate: command.rate,
+        progress: Progress::default(),
+    };
+    if command.follow {
+        let Err(error) = follow(&login, addr, &saver);
+        return Err(error);
+    }
+    let never = AtomicBool::new(false);
+    let upload = saver.upload(&mut *RemoteSource::connect(&login, &addr)?.snapshot(), &never, |_| {})?;
+    let (name, bytes, shards) = (upload.positions[0].clone(), upload.bytes, upload.positions.len());
+    saver.publish(upload)?;
+    if let Store::Bucket(_) = saver.store {
+        write_head(&saver.store, &[&name], None)?;
+    }
+    let what = match shards {
+        1 => format!("everything up to entry {}", name.last),
+        _ => format!("everything in {shards} shards"),
+    };
+    writeln!(io::stdout(), "{}: {bytes} bytes, {what}", saver.store.display_path(&name.to_string()))?;
+    if saver.keep.is_some() {
+        let removed = Listing::read(&saver.store, Some(&name.cluster))
+            .and_then(|all| saver.remove_expired(&all, &never));
+        removed.context("the backup is complete, but old backups could not be removed (--keep)")?;
+    }
+    Ok(())
+}
+
+/// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing has succeeded yet.
+fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallible> {
+    let (mut nodes, mut last_error, mut has_worked) = (vec![addr], String::new(), false);
+    let warned = RefCell::new(BackupStats::default().warnings);
+    let print_warnings = || {
+        let before = warned.replace(saver.progress.stats().warnings);
+        for (_, warning) in warned.borrow().iter().filter(|(subject, _)| !before.contains_key(subject)) {
+            let _ = writeln!(io::stderr(), "quorate: {warning}");
+        }
+        true
+    };
+    loop {
+        let done = RemoteSource::connect(login, &nodes[0]).and_then(|mut source| {
+            let members = admin::members(source.client())?.into_iter().map(|member| member.addr);
+            let addr = nodes[0].clone();
+            nodes = std::iter::once(addr.clone()).chain(members.filter(|member| *member != addr)).collect();
+            shipper::follow(saver, &mut source, &print_warnings, has_worked)
+        });
+        let Err(error) = done else { continue };
+        let BackupStats { shipped, complete_ms, backups, .. } = saver.progress.stats();
+        has_worked |= backups > 0 || complete_ms.is_some() || shipped.iter().any(Option::is_some);
+        if !has_worked {
+            return Err(error);
+        }
+        let text = format!("{error:#}");
+        if text != last_error {
+            writeln!(io::stderr(), "quorate: {text}; trying another node")?;
+            last_error = text;
+        }
+        nodes.rotate_left(1);
+        thread::sleep(POLL_INTERVAL);
+    }
+}

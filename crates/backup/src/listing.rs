@@ -1,0 +1,147 @@
+//! The contents of a backup location, derived from its file names.
+//!
+//! Besides the files that [`Name`] describes, a cluster has two kinds of metadata files:
+//!
+//! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It distinguishes an incomplete
+//!   listing, or a location that has lost its newest files, from a cluster that has stopped writing. Its last line may be the [`Sizes`].
+//! - An empty [`KeyMarker`] file records the public keys that a base backup is encrypted for, which the age format does not reveal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, io};
+
+use anyhow::bail;
+use quorate_replica::backup::log_archive::{Name, Packing};
+
+use crate::store::Store;
+
+const HEAD: &str = ".head";
+const HEAD_BYTES_MAX: u64 = 1 << 20;
+/// The head file is read after the listing and may name a newer file. In that case the location is listed again, up to this many times.
+const LIST_ATTEMPTS: usize = 3;
+
+/// `TIME.CLUSTER.LAST-TERM.FINGERPRINT.keys`. It is written before any file that is encrypted for these keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyMarker {
+    pub(crate) base: Name,
+    pub(crate) fingerprint: String,
+}
+
+impl KeyMarker {
+    fn parse(file: &str) -> Option<Self> {
+        let (base, fingerprint) = file.strip_suffix(".keys")?.rsplit_once('.')?;
+        let base =
+            Name { packing: Packing { zstd: true, age: true }, ..Name::parse(&format!("{base}.quorate"))? };
+        Some(Self { base, fingerprint: fingerprint.to_owned() })
+    }
+}
+
+impl fmt::Display for KeyMarker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Name { time, cluster, last, term, .. } = &self.base;
+        write!(f, "{time}.{cluster}.{last}-{term}.{}.keys", self.fingerprint)
+    }
+}
+
+/// The line `sizes BASE BYTES LOG_BYTES`: the sizes of a base backup and of the log after it when the head file was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    pub(crate) base: Name,
+    pub(crate) bytes: u64,
+    pub(crate) log_bytes: u64,
+}
+
+impl Sizes {
+    fn parse(line: &str) -> Option<Self> {
+        let ["sizes", base, bytes, log_bytes] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        Some(Self {
+            base: Name::parse(base)?,
+            bytes: bytes.parse().ok()?,
+            log_bytes: log_bytes.parse().ok()?,
+        })
+    }
+}
+
+/// The parsed file names of a backup location, checked against its head files.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    /// Base backups, marks and log files, with their sizes.
+    pub(crate) files: BTreeMap<Name, u64>,
+    pub(crate) keys: Vec<KeyMarker>,
+    /// Files that a head file names, but that are gone and not superseded by a newer file.
+    pub(crate) missing: Vec<Name>,
+    pub(crate) sizes: Vec<Sizes>,
+}
+
+impl Listing {
+    /// Lists the files of one cluster, or of all clusters.
+    pub(crate) fn read(store: &Store, cluster: Option<&str>) -> anyhow::Result<Self> {
+        let mut unlisted = Name::default();
+        for _ in 0..LIST_ATTEMPTS {
+            let files = store.files()?;
+            let mut listing = Self::from_files(&files, cluster);
+            let heads = files.iter().filter_map(|(file, _)| file.trim_start_matches('.').strip_suffix(HEAD));
+            let all = heads.chain(listing.files.keys().map(|name| &*name.cluster));
+            let clusters: BTreeSet<&str> = cluster.map_or_else(|| all.collect(), |cluster| [cluster].into());
+            let (mut missing, mut sizes) = (Vec::new(), Vec::new());
+            for cluster in clusters {
+                // Backups that were copied here may have no head file.
+                let head = store.get(&head_name(store, cluster), HEAD_BYTES_MAX)?.unwrap_or_default();
+                let head = String::from_utf8_lossy(&head);
+                missing.extend(head.lines().filter_map(Name::parse));
+                sizes.extend(head.lines().filter_map(Sizes::parse));
+            }
+            missing.retain(|name| !listing.has_or_supersedes(name));
+            let mut existing = None;
+            for name in &missing {
+                existing = existing.or(store.get(&name.to_string(), 1)?.map(|_| name.clone()));
+            }
+            let Some(name) = existing else {
+                (listing.missing, listing.sizes) = (missing, sizes);
+                return Ok(listing);
+            };
+            unlisted = name;
+        }
+        bail!(
+            "{} does not list {unlisted}, although that file exists: its listing is incomplete",
+            store.display_path("")
+        )
+    }
+
+    pub(crate) fn from_files(files: &[(String, u64)], cluster: Option<&str>) -> Self {
+        let is_meant = |name: &Name| cluster.is_none_or(|cluster| name.cluster == cluster);
+        let named =
+            files.iter().filter_map(|(file, bytes)| Some((Name::parse(file).filter(is_meant)?, *bytes)));
+        let keys =
+            files.iter().filter_map(|(file, _)| KeyMarker::parse(file)).filter(|key| is_meant(&key.base));
+        Self { files: named.collect(), keys: keys.collect(), ..Self::default() }
+    }
+
+    fn has_or_supersedes(&self, name: &Name) -> bool {
+        let from = Name { shard: name.shard, last: name.last, ..Name::default() };
+        let mut later =
+            self.files.range(from..).map(|(other, _)| other).take_while(|other| other.shard == name.shard);
+        later.any(|other| {
+            other.cluster == name.cluster && (!name.is_backup() || other.is_backup() && other >= name)
+        })
+    }
+}
+
+/// In a directory the head file is hidden, so that the newest visible file is a backup.
+fn head_name(store: &Store, cluster: &str) -> String {
+    format!("{}{cluster}{HEAD}", if let Store::Directory(_) = store { "." } else { "" })
+}
+
+/// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale head only detects fewer
+/// losses.
+pub(crate) fn write_head(store: &Store, newest: &[&Name], sizes: Option<Sizes>) -> anyhow::Result<()> {
+    let sizes = sizes.map(|Sizes { base, bytes, log_bytes }| format!("sizes {base} {bytes} {log_bytes}"));
+    let lines: Vec<String> = newest.iter().map(ToString::to_string).chain(sizes).collect();
+    let is_denied = |error: &anyhow::Error| {
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    };
+    match newest.first().map(|name| store.put(&head_name(store, &name.cluster), lines.join("\n").as_bytes()))
+    {
+        Some(Err(error)) if !is_denied(&error) => Err(error),
+        _ => Ok(()),
+    }
+}

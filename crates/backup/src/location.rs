@@ -1,0 +1,162 @@
+//! Opens a backup location, a single backup or a data directory for `quorate restore` and `quorate export`.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use quorate_env::Env;
+use quorate_replica::Identity;
+use quorate_replica::backup::log_archive::{Archive, ArchiveStore, Name, Packing};
+use quorate_replica::calendar::{stamp_ms, utc};
+use quorate_replica::recovery::point_in_time::RecoverySource;
+use quorate_replica::recovery::unsafe_recovery;
+use tempfile::NamedTempFile;
+
+use crate::bucket::SCHEME;
+use crate::compression::unpack;
+use crate::listing::Listing;
+use crate::s3::Credentials;
+use crate::store::Store;
+
+/// Options for reading backups.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Reading backups")]
+pub struct ReadOptions {
+    /// File with the secret keys of encrypted backups, as written by age-keygen; may be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
+
+    /// Cluster ID, or a prefix of it, if the location has backups of several clusters
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+
+    /// Source of the S3 credentials
+    #[arg(long, value_name = "SOURCE", env = "QUORATE_BACKUP_CREDENTIALS", default_value = "environment")]
+    credentials: Credentials,
+}
+
+/// Opens `from`, which is the data directory of a stopped node, a backup location, or a single backup.
+pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<RecoverySource> {
+    let path = Path::new(from);
+    let archive = |place: &str, one: Option<Name>| -> anyhow::Result<RecoverySource> {
+        let store = Store::open(place, options.credentials)?;
+        let Listing { files, missing, .. } = Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
+        let names = select_cluster(
+            place,
+            files.into_keys().chain(missing.clone()).collect(),
+            options.cluster.as_deref(),
+        )?;
+        let keys = options.identity.clone();
+        let found = BackupFiles {
+            store,
+            location: place.to_owned(),
+            names,
+            missing,
+            keys,
+            unpacked: RefCell::default(),
+        };
+        Ok(RecoverySource::Backups(Archive::open(env, Box::new(found), one)?))
+    };
+    let (place, last) = from.trim_end_matches('/').rsplit_once('/').unwrap_or((".", from));
+    let one = Name::parse(last).filter(Name::is_backup);
+    if from.starts_with(SCHEME) || path.is_file() && one.is_some() {
+        return match one {
+            Some(one) => archive(if place.is_empty() { "/" } else { place }, Some(one)),
+            None => archive(from, None),
+        };
+    }
+    match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("there is no {from}"),
+        Err(error) => Err(error).with_context(|| format!("cannot read {from}")),
+        Ok(about) if !about.is_dir() => Ok(RecoverySource::File(path.to_owned())),
+        Ok(_) if Identity::is_missing(env, path)? => archive(from, None),
+        Ok(_) => {
+            unsafe_recovery::lock(env, path)
+                .context("give a copy of a data directory, or the data directory of a stopped node")?;
+            Ok(RecoverySource::Node(path.to_owned()))
+        }
+    }
+}
+
+/// Returns the files of the only cluster that has a base backup, or of the cluster whose ID starts with `wanted`.
+fn select_cluster(place: &str, mut names: Vec<Name>, wanted: Option<&str>) -> anyhow::Result<Vec<Name>> {
+    let mut clusters = BTreeMap::<String, Vec<&Name>>::new();
+    names.iter().for_each(|name| clusters.entry(name.cluster.clone()).or_default().push(name));
+    clusters.retain(|_, files| files.iter().any(|name| name.is_backup()));
+    ensure!(!clusters.is_empty(), "{place} holds no backup");
+    let is_wanted =
+        |cluster: &&String| cluster.starts_with(&wanted.unwrap_or_default().trim().to_ascii_lowercase());
+    let [cluster] = clusters.keys().filter(is_wanted).collect::<Vec<_>>()[..] else {
+        let line = |(cluster, files): (&String, &Vec<&Name>)| {
+            let times = || files.iter().filter_map(|name| stamp_ms(&name.time));
+            let [first, last] =
+                [times().min(), times().max()].map(|ms| utc(ms.unwrap_or(0)).replace(".000", ""));
+            let count = files.iter().filter(|name| name.is_backup()).count();
+            (
+                times().max(),
+                format!("\n  --cluster {cluster}  written from {first} to {last}, {count} base backups"),
+            )
+        };
+        let mut lines: Vec<_> = clusters.iter().map(line).collect();
+        lines.sort_unstable_by(|a, b| b.cmp(a));
+        let lines: String = lines.into_iter().map(|(_, line)| line).collect();
+        match wanted {
+            None => bail!(
+                "{place} holds backups of several clusters. Choose one (most recently written first):{lines}"
+            ),
+            Some(wanted) => {
+                bail!("--cluster {wanted} does not name exactly one of the clusters in {place}:{lines}")
+            }
+        }
+    };
+    let cluster = cluster.clone();
+    names.retain(|name| name.cluster == cluster);
+    Ok(names)
+}
+
+struct BackupFiles {
+    store: Store,
+    location: String,
+    names: Vec<Name>,
+    /// The files in `names` that only the head file mentions. A restore that needs one of them fails.
+    missing: Vec<Name>,
+    keys: Vec<PathBuf>,
+    /// The unpacked copy of the most recently opened file.
+    unpacked: RefCell<Option<NamedTempFile>>,
+}
+
+impl ArchiveStore for BackupFiles {
+    fn names(&self) -> io::Result<Vec<Name>> {
+        Ok(self.names.clone())
+    }
+
+    fn open(&self, name: &Name) -> io::Result<PathBuf> {
+        let file = name.to_string();
+        if self.missing.contains(name) {
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("{} is missing", self.store.display_path(&file)),
+            ));
+        }
+        if let (Store::Directory(dir), false) = (&self.store, name.packing != Packing::default()) {
+            return Ok(dir.join(file));
+        }
+        // Free the disk space of the previous file first.
+        self.unpacked.take();
+        let mut out = tempfile::Builder::new().prefix("quorate-restore-").tempfile()?;
+        let packed = self.store.read(&file).map_err(anyhow::Error::from);
+        packed
+            .and_then(|packed| unpack(packed, name.packing, &self.keys, out.as_file_mut()))
+            .map_err(|error| io::Error::other(format!("{}: {error:#}", self.store.display_path(&file))))?;
+        let path = out.path().to_owned();
+        *self.unpacked.borrow_mut() = Some(out);
+        Ok(path)
+    }
+
+    fn location(&self) -> String {
+        self.location.clone()
+    }
+}

@@ -1,0 +1,152 @@
+//! `quorate restore --into`: restores keys that a running cluster lacks, from a backup or a copy of a data directory.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use quorate_client::Client;
+use quorate_env::wall_ms;
+use quorate_keyspace::{Keyspace, glob, rdb};
+use quorate_resp::Value;
+
+use crate::cli;
+
+/// The timeout for the replies to one pipeline.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A pipeline is sent when it reaches this size.
+const PIPELINE_BYTES: usize = 1 << 20;
+/// A pipeline is also sent when it reaches this number of keys.
+const PIPELINE_KEYS: usize = 1000;
+/// The position of the payload in a `RESTORE` command.
+const PAYLOAD: usize = 3;
+/// The error reply of a cluster that does not support the type of a payload.
+const UNKNOWN_TYPE: &str = "ERR Bad data format";
+
+/// The number of keys with each outcome.
+#[derive(Default)]
+struct Counts {
+    restored: usize,
+    exist: usize,
+    expired: usize,
+    failed: usize,
+    /// Unexpired locks, which are never restored.
+    locks: usize,
+    /// The error of the first key that failed.
+    first_error: Option<String>,
+}
+
+/// The connection to the cluster, and the `RESTORE` commands that are not sent yet.
+struct Target {
+    client: Client,
+    commands: Vec<Vec<Vec<u8>>>,
+    bytes: usize,
+    counts: Counts,
+}
+
+impl Target {
+    fn add(&mut self, key: &[u8], expire_at_ms: u64, value: Vec<u8>) -> io::Result<()> {
+        self.bytes += key.len() + value.len();
+        // No REPLACE: an existing key is newer than the backup.
+        let words = [b"RESTORE", key, expire_at_ms.to_string().as_bytes()].map(<[u8]>::to_vec);
+        self.commands.push(words.into_iter().chain([value, b"ABSTTL".to_vec()]).collect());
+        if self.bytes >= PIPELINE_BYTES || self.commands.len() >= PIPELINE_KEYS {
+            self.send()?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        self.bytes = 0;
+        let commands = std::mem::take(&mut self.commands);
+        let lines = commands.iter().map(|words| words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        for (reply, command) in self.client.pipeline(lines)?.into_iter().zip(&commands) {
+            let reply = match reply {
+                Value::Error(text) if text == UNKNOWN_TYPE => self.retry_at_level_6(command)?,
+                reply => reply,
+            };
+            match reply {
+                Value::Error(text) if text.starts_with("BUSYKEY") => self.counts.exist += 1,
+                Value::Error(text) => {
+                    self.counts.failed += 1;
+                    self.counts.first_error.get_or_insert(text.to_string());
+                }
+                _ => self.counts.restored += 1,
+            }
+        }
+        Ok(())
+    }
+
+    /// Cluster version 6 rejects a stream payload with `MAXLEN` or `MAXAGE`. Restores such a stream without these settings, and then sets
+    /// them. For any other payload, returns the error with a hint at its cause.
+    fn retry_at_level_6(&mut self, command: &[Vec<u8>]) -> io::Result<Value> {
+        let Some((payload, retention)) = rdb::split_retention(&command[PAYLOAD]) else {
+            let hint = rdb::requirement(&command[PAYLOAD]).map(|hint| format!(" ({hint})"));
+            return Ok(Value::Error(format!("{UNKNOWN_TYPE}{}", hint.unwrap_or_default())));
+        };
+        let mut line: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+        line[PAYLOAD] = &payload;
+        if let error @ Value::Error(_) = self.client.call(&line)? {
+            return Ok(error);
+        }
+        let [most, age_ms] = retention.map(|setting| setting.to_string());
+        self.client.call(&[b"XCFGSET", line[1], b"MAXLEN", most.as_bytes(), b"MAXAGE", age_ms.as_bytes()])
+    }
+}
+
+/// Restores the keys that match `pattern`. `read` loads the state that they are taken from.
+pub(crate) fn run(
+    command: &cli::Restore,
+    into: &str,
+    pattern: &str,
+    read: impl FnOnce() -> anyhow::Result<Keyspace>,
+) -> anyhow::Result<()> {
+    let (into, login) = command.login.resolve_all_databases("--into", into)?;
+    let connect = || login.open(&into, REPLY_TIMEOUT).with_context(|| format!("the node {into}"));
+    // Report a wrong address or password before reading a large backup.
+    connect()?;
+    let keyspace = read()?;
+    let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
+    for db in (0..keyspace.databases()).filter(|db| keyspace.stats(*db).keys > 0) {
+        target.client.expect(&["SELECT", &db.to_string()])?;
+        let mut sent = Ok(());
+        keyspace.for_each_key(db, &mut |key| {
+            if sent.is_ok() && glob::matches(pattern.as_bytes(), key) {
+                sent = restore_key(&keyspace, db, key, &mut target);
+            }
+        });
+        sent.and_then(|()| target.send())
+            .context("not all keys were restored: it is safe to run the command again")?;
+    }
+    let Counts { restored, exist, expired, failed, locks, first_error } = target.counts;
+    let left_out =
+        if locks > 0 { format!(", {locks} are locks and cannot be restored") } else { String::new() };
+    writeln!(
+        io::stdout(),
+        "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} failed{left_out}",
+        restored + exist + expired + failed + locks
+    )?;
+    match first_error {
+        Some(first_error) => bail!("{failed} keys were not restored. The first one: {first_error}"),
+        None => Ok(()),
+    }
+}
+
+fn restore_key(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) -> io::Result<()> {
+    let Some(dumped) = keyspace.dump_whole(db, key) else { return Ok(()) };
+    if dumped.expire_at_ms > 0 && dumped.expire_at_ms <= wall_ms() {
+        target.counts.expired += 1;
+        return Ok(());
+    }
+    let Some(payload) = dumped.payload else {
+        target.counts.locks += 1;
+        return Ok(());
+    };
+    if dumped.is_capture_target && !rdb::is_queue(&payload) {
+        let key = key.escape_ascii();
+        writeln!(
+            io::stderr(),
+            "db {db} \"{key}\": CAPTURE is not restored with the stream: set it with XCFGSET"
+        )?;
+    }
+    target.add(key, dumped.expire_at_ms, payload)
+}

@@ -1,0 +1,146 @@
+//! `quorate restore`: verifies backups, and restores them into a new cluster. `keys` restores keys into a running cluster.
+
+pub(crate) mod keys;
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use quorate_env::{Env, real, wall_ms};
+use quorate_keyspace::Keyspace;
+use quorate_replica::calendar::utc;
+use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Verified};
+
+use crate::recover::print_deletions;
+use crate::{cli, location};
+
+/// Runs `quorate restore`.
+pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
+    // Always `None` except in test builds.
+    if let Some(warning) = quorate_inject::inject_from_environment().map_err(anyhow::Error::msg)? {
+        writeln!(io::stderr(), "quorate: {warning}")?;
+    }
+    let env = real::env().context("cannot start the disk threads")?;
+    if command.deletions {
+        return print_deletions(
+            &point_in_time::find_mass_deletions(&env, open_source(&env, command)?)?,
+            false,
+        );
+    }
+    if command.verify {
+        return verify(&env, command);
+    }
+    if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
+        keys::run(command, into, pattern, || load_state(&env, command))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(dir) = &command.data_dir {
+        quorate_replica::recovery::restore::check_empty(&env, dir)?;
+    }
+    let state = load_state(&env, command)?;
+    let found = describe(&state, wall_ms());
+    let then = match &command.data_dir {
+        None => {
+            "Nothing was written. Use --data-dir DIR to restore this state into a new cluster.".to_owned()
+        }
+        Some(dir) => create_cluster(&env, state, dir)?,
+    };
+    writeln!(io::stdout(), "{found}\n{then}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<RecoverySource> {
+    location::open(env, &command.from, &command.read)
+}
+
+fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
+    let RecoverySource::Backups(archive) = open_source(env, command)? else {
+        bail!("--verify needs a backup location")
+    };
+    let Verified { state, compared, gaps, faults, has_log } = point_in_time::verify(archive)?;
+    let mut lines = vec![describe(&state, wall_ms())];
+    lines.push(match has_log {
+        true => format!("Replaying the log reproduces what {compared} later backups hold."),
+        false => "There is no archived log: only the base backups themselves can be restored.".to_owned(),
+    });
+    lines.extend(gaps.iter().map(ToString::to_string).chain(faults.iter().cloned()));
+    writeln!(io::stdout(), "{}", lines.join("\n"))?;
+    ensure!(gaps.is_empty() && faults.is_empty(), "{} is incomplete or damaged", command.from);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
+    let moment = match (command.time, command.before) {
+        (Some(ms), _) => RecoveryTarget::Time(ms),
+        (None, Some(point)) => RecoveryTarget::Before(point),
+        (None, None) => RecoveryTarget::Newest,
+    };
+    let mut note = |note| drop(writeln!(io::stderr(), "quorate: {note}"));
+    Ok(point_in_time::state_at_with_notes(env, open_source(env, command)?, moment, &mut note)?)
+}
+
+/// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
+fn create_cluster(env: &Env, state: Keyspace, dir: &Path) -> anyhow::Result<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let new = runtime.block_on(quorate_replica::recovery::restore::restore(env, state, dir))?;
+    Ok(format!(
+        "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with `quorate server \
+         --data-dir {dir}` and its own --listen. Other nodes --join it with empty data directories and a copy of its \
+         cluster-secret.",
+        new.node_id,
+        new.cluster,
+        dir = dir.display(),
+    ))
+}
+
+fn describe(state: &Keyspace, now_ms: u64) -> String {
+    let (keys, index, time_ms) = (state.keys(), state.index(), state.time_ms());
+    let mut text = format!(
+        "whole: {keys} keys of {}, up to entry {index}, digest {:016x}",
+        utc(time_ms),
+        state.digest()
+    );
+    match state.expired_by(now_ms.max(time_ms)) - state.expired_backlog() {
+        0 => {}
+        expired => {
+            text += &format!(
+                "\n{expired} of them have expired since then, and will be deleted when a node starts"
+            )
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_keyspace::batch::{BatchBuilder, Header};
+    use quorate_keyspace::{DATABASES_DEFAULT, NoHost};
+
+    use super::*;
+
+    #[test]
+    fn expired_keys_are_reported() {
+        let mut state = Keyspace::new(DATABASES_DEFAULT);
+        let mut batch = BatchBuilder::new();
+        batch.command(0, &[b"SET", b"lasts", b"1"]);
+        batch.command(0, &[b"SET", b"ends", b"1", b"PX", b"500"]);
+        let payload = batch.finish(&Header {
+            semantics: 5,
+            time_ms: 1000,
+            term: 1,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_seq: 1,
+            ..Header::default()
+        });
+        state.apply(1, 1, &payload, &mut NoHost);
+        let before = describe(&state, 1400);
+        assert!(
+            before.starts_with("whole: 2 keys of 1970-01-01 00:00:01.000 UTC, up to entry 1, digest "),
+            "{before}"
+        );
+        assert!(!before.contains("expired"));
+        assert!(describe(&state, 1500).contains("\n1 of them have expired"));
+    }
+}

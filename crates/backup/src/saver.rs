@@ -1,0 +1,140 @@
+//! Writes base backups and log files to a backup location.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use quorate_env::wall_ms;
+use quorate_replica::backup::BackupVerifier;
+use quorate_replica::backup::log_archive::{self, Name, Packing};
+use quorate_replica::calendar::stamp;
+
+use crate::chain;
+use crate::compression::Recipients;
+use crate::listing::{KeyMarker, Listing};
+use crate::progress::Progress;
+use crate::source::Snapshot;
+use crate::store::{NewFile, Store};
+
+/// A backup location with the settings for writing to it.
+pub(crate) struct Saver {
+    pub(crate) store: Store,
+    pub(crate) recipients: Recipients,
+    /// The number of base backups to retain. `None` retains all.
+    pub(crate) keep: Option<usize>,
+    /// The rate limit for base backups, in megabytes per second.
+    pub(crate) rate: u32,
+    pub(crate) progress: Progress,
+}
+
+/// A base backup that is uploaded, but not visible until [`Saver::publish`].
+pub(crate) struct Upload<'a> {
+    file: NewFile<'a>,
+    /// The name of the backup, followed by the mark of each other shard.
+    pub(crate) positions: Vec<Name>,
+    /// The size before compression.
+    pub(crate) bytes: u64,
+    /// The backup contains every write acknowledged before this time.
+    pub(crate) complete_ms: u64,
+}
+
+impl Saver {
+    /// Uploads a snapshot. Calls `begun` with [`Upload::positions`] as soon as they are known.
+    pub(crate) fn upload(
+        &self,
+        snapshot: &mut dyn Snapshot,
+        is_cancelled: &AtomicBool,
+        begun: impl FnOnce(&[Name]),
+    ) -> anyhow::Result<Upload<'_>> {
+        let complete_ms = wall_ms();
+        let info = snapshot.begin()?;
+        let (last, term) = info.last;
+        let (time, packing) = (stamp(wall_ms()), self.recipients.packing());
+        let name = Name { shard: 0, last, term, first: None, time, cluster: info.cluster, packing };
+        if let Some(fingerprint) = self.recipients.fingerprint() {
+            self.store.put(
+                &KeyMarker { base: name.clone(), fingerprint: fingerprint.to_owned() }.to_string(),
+                b"",
+            )?;
+        }
+        let mut file = self.recipients.pack(self.store.create(&name.to_string(), info.bytes)?)?;
+        let (since, mut check, mut offset) = (Instant::now(), BackupVerifier::default(), 0);
+        let (mut positions, mut begun) = (vec![name.clone()], Some(begun));
+        while offset < info.bytes {
+            ensure!(!is_cancelled.load(Ordering::Relaxed), "the base backup was cancelled");
+            let piece = snapshot.read(offset)?;
+            ensure!(!piece.is_empty(), "the node's snapshot ends after {offset} of {} bytes", info.bytes);
+            check.update(&piece)?;
+            if let Some(lasts) = check.other_shards()
+                && let Some(begun) = begun.take()
+            {
+                let mark = |(shard, &(last, term))| Name {
+                    shard,
+                    last,
+                    term,
+                    packing: Packing::default(),
+                    ..name.clone()
+                };
+                positions.extend((1..).zip(lasts).map(mark));
+                begun(&positions);
+            }
+            file.write_all(&piece).with_context(|| self.cannot_write(&name))?;
+            offset += piece.len() as u64;
+            self.progress.update(|stats| stats.snapshot = Some((offset, info.bytes)));
+            let due = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
+            thread::sleep(due.saturating_sub(since.elapsed()));
+        }
+        check.finish()?;
+        if positions.len() > 1 && stamp(wall_ms()) == name.time {
+            // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the next second.
+            thread::sleep(Duration::from_millis(1000 - wall_ms() % 1000));
+        }
+        let file = file.finish().with_context(|| self.cannot_write(&name))?;
+        Ok(Upload { file, positions, bytes: offset, complete_ms })
+    }
+
+    /// Makes a base backup visible in the location. Returns its stored size.
+    pub(crate) fn publish(&self, upload: Upload<'_>) -> anyhow::Result<u64> {
+        let stored = upload.file.finish().with_context(|| self.cannot_write(&upload.positions[0]))?;
+        self.progress.update(|stats| {
+            stats.bytes += upload.bytes;
+            stats.backups += 1;
+        });
+        Ok(stored)
+    }
+
+    /// Writes a log file with `entries`, which follow `end` and end at index `last` of `term`. Returns the name and size of the file.
+    pub(crate) fn write_log(
+        &self,
+        end: &Name,
+        (last, term): (u64, u64),
+        entries: &[u8],
+    ) -> anyhow::Result<(Name, u64)> {
+        let (first, time) = (Some(end.last + 1), stamp(wall_ms()));
+        let name = Name { last, term, first, time, packing: self.recipients.packing(), ..end.clone() };
+        let mut file = self.recipients.pack(self.store.create(&name.to_string(), entries.len() as u64)?)?;
+        let written = file.write_all(log_archive::MAGIC).and_then(|()| file.write_all(entries));
+        let stored =
+            written.and_then(|()| file.finish()?.finish()).with_context(|| self.cannot_write(&name))?;
+        self.progress.update(|stats| stats.bytes += entries.len() as u64);
+        Ok((name, stored))
+    }
+
+    /// Removes the base backups beyond `keep`, and the log that only they need.
+    pub(crate) fn remove_expired(&self, listing: &Listing, is_cancelled: &AtomicBool) -> anyhow::Result<()> {
+        let expired = self.keep.map(|keep| chain::expired(listing, keep)).unwrap_or_default();
+        for file in expired.iter().take_while(|_| !is_cancelled.load(Ordering::Relaxed)) {
+            self.store.remove(file)?;
+            if Name::parse(file).is_some_and(|name| name.is_backup()) {
+                tracing::info!("{}: removed", self.store.display_path(file));
+            }
+        }
+        Ok(())
+    }
+
+    fn cannot_write(&self, name: &Name) -> String {
+        format!("cannot write {}", self.store.display_path(&name.to_string()))
+    }
+}

@@ -1,0 +1,285 @@
+//! Continuous backups that the cluster ships to the location in the parameter `backup-to`.
+//!
+//! One node ships them, preferably a follower. Every node applies the same rule to the member list, so no election is needed. If two nodes
+//! ship for a moment, they write overlapping files of the same log, which is harmless. A successor resumes where the files in the location
+//! end.
+
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc as blocking};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use clap::ValueEnum;
+use quorate_client::address::redacted;
+use quorate_cluster::config::Config;
+use quorate_cluster::{BackupState, Cluster, MemberLiveness};
+use quorate_env::{clock, wall_ms};
+use quorate_replica::Role;
+use quorate_replica::calendar::utc;
+use quorate_session::Node;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+use crate::compression::Recipients;
+use crate::progress::{Progress, WarningKind};
+use crate::retention::Retention;
+use crate::s3::Credentials;
+use crate::saver::Saver;
+use crate::shipper::{self, POLL_INTERVAL};
+use crate::source::{Snapshot, SnapshotInfo, Source};
+use crate::store::Store;
+
+/// The timeout for the node to write a snapshot or to read its log.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The delay before shipping restarts after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How often the status and the log retention are updated.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+/// Backups that lag by more than this raise a warning, even while a request to the store hangs.
+const LAG_MAX_MS: u64 = 300_000;
+/// The nice value of the backup threads.
+const NICENESS: i32 = 10;
+
+type ReplySender<T> = blocking::Sender<anyhow::Result<T>>;
+
+/// A request from the shipping thread to the event loop.
+enum Request {
+    Snapshot(mpsc::UnboundedReceiver<SnapshotRequest>),
+    Shards(ReplySender<usize>),
+    Log(usize, u64, u64, ReplySender<Option<Vec<u8>>>),
+}
+
+/// A request from the thread that uploads a base backup. The snapshot is kept until the channel closes.
+enum SnapshotRequest {
+    Begin(ReplySender<SnapshotInfo>),
+    Read(u64, ReplySender<Vec<u8>>),
+}
+
+/// The node state that continuous backups need.
+#[derive(Clone)]
+pub struct Schedule {
+    /// The source of the `backup-*` parameters.
+    pub config: Config,
+    /// The membership, from which the shipping node is chosen.
+    pub cluster: Cluster,
+    /// Receives the statistics and warnings.
+    pub progress: Progress,
+}
+
+/// Starts the shipping thread, and serves its requests on the event loop for as long as the node runs.
+pub async fn run_schedule(schedule: Schedule, node: Rc<Node>) {
+    let ((requests, mut incoming), requested) = (mpsc::unbounded_channel(), Arc::default());
+    spawn_local(schedule.clone().update_status(node.clone(), Arc::clone(&requested)));
+    let source = LocalSource { cluster: schedule.cluster.clone(), requests, requested };
+    let started = thread::Builder::new().name("backup".to_owned()).spawn(move || schedule.run(source));
+    if let Err(error) = started {
+        return tracing::error!(%error, "cannot start the backup thread: this node takes no backups");
+    }
+    // Sending a reply fails if the thread has timed out, which needs no handling.
+    while let Some(request) = incoming.recv().await {
+        match request {
+            Request::Snapshot(incoming) => drop(spawn_local(serve_snapshot(node.clone(), incoming))),
+            Request::Shards(reply) => drop(reply.send(Ok(node.backup_shard_count()))),
+            Request::Log(shard, index, term, reply) => {
+                let entries = node.backup_log_after(shard, index, term).await;
+                let _ = reply.send(entries.context("the log cannot be read"));
+            }
+        }
+    }
+}
+
+async fn serve_snapshot(node: Rc<Node>, mut incoming: mpsc::UnboundedReceiver<SnapshotRequest>) {
+    let Some(SnapshotRequest::Begin(reply)) = incoming.recv().await else { return };
+    let backup = match node.begin_backup().await {
+        Ok(backup) => backup,
+        Err(why) => return drop(reply.send(Err(anyhow::Error::msg(why)))),
+    };
+    let last = (backup.index(), backup.term());
+    let _ = reply.send(Ok(SnapshotInfo { cluster: node.cluster_number(), last, bytes: backup.bytes() }));
+    while let Some(SnapshotRequest::Read(offset, reply)) = incoming.recv().await {
+        let _ = reply.send(backup.read(offset).await.map(|bytes| bytes.to_vec()).map_err(Into::into));
+    }
+}
+
+/// The `backup-*` parameters.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Settings {
+    to: String,
+    keep: usize,
+    rate: u32,
+    recipients: String,
+    credentials: Credentials,
+}
+
+impl Settings {
+    fn from_config(config: &Config) -> Self {
+        let credentials =
+            config.get("backup-credentials").and_then(|name| Credentials::from_str(&name, true).ok());
+        Self {
+            to: config.backup_to().to_string(),
+            keep: config.backup_keep(),
+            rate: config.backup_rate(),
+            recipients: config.backup_encrypt_to().to_string(),
+            credentials: credentials.unwrap_or_default(),
+        }
+    }
+
+    fn saver(&self, progress: &Progress) -> anyhow::Result<Saver> {
+        let store = Store::open(&self.to, self.credentials)?;
+        store.remove_abandoned()?;
+        Ok(Saver {
+            store,
+            recipients: Recipients::parse(self.recipients.split([' ', ',']).filter(|key| !key.is_empty()))?,
+            keep: Some(self.keep).filter(|keep| *keep > 0).map(|keep| keep.max(2)),
+            rate: self.rate,
+            progress: progress.clone(),
+        })
+    }
+}
+
+impl Schedule {
+    /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request to the store hangs.
+    async fn update_status(self, node: Rc<Node>, requested: Arc<AtomicU64>) {
+        let mut retention = Retention::default();
+        loop {
+            let (stats, is_enabled) = (self.progress.stats(), !self.config.backup_to().is_empty());
+            let mut warnings: Vec<String> = stats.warnings.into_values().collect();
+            let behind = stats.complete_ms.filter(|ms| ms + LAG_MAX_MS < wall_ms() && warnings.is_empty());
+            warnings.extend(behind.map(|ms| {
+                format!("nothing has been saved to {} since {}", redacted(&self.config.backup_to()), utc(ms))
+            }));
+            self.cluster
+                .set_process_warning("backup", Some(warnings.join("; ")).filter(|text| !text.is_empty()));
+            self.cluster.set_backups(BackupState { is_enabled, complete_ms: stats.complete_ms });
+            requested.store(node.base_backup_requested_at().unwrap_or(0), Ordering::Relaxed);
+            let replicas = node.replicas();
+            let applied =
+                replicas.iter().map(|replica| replica.with_keyspace(|keyspace| keyspace.index())).collect();
+            for (replica, index) in
+                replicas.iter().zip(retention.advance(Instant::now(), applied, &stats.shipped))
+            {
+                replica.retain_log_after(Some(index).filter(|_| is_enabled));
+            }
+            clock::sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    fn run(self, mut source: LocalSource) {
+        // On Linux this affects only the calling thread and the threads that it starts.
+        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS);
+        let (requests, mut before) = (source.requests.clone(), Settings::default());
+        while !requests.is_closed() {
+            let settings = Settings::from_config(&self.config);
+            let is_idle = settings.to.is_empty() || !self.is_shipping_node();
+            if is_idle || std::mem::replace(&mut before, settings.clone()) != settings {
+                self.progress.reset();
+            }
+            if is_idle {
+                thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            let keep_running = || {
+                !requests.is_closed()
+                    && self.is_shipping_node()
+                    && Settings::from_config(&self.config) == settings
+            };
+            let shipped = settings.saver(&self.progress).and_then(|saver| {
+                tracing::info!("this node now ships the cluster's backups to {}", redacted(&settings.to));
+                shipper::follow(&saver, &mut source, &keep_running, true)
+            });
+            if let Err(error) = shipped {
+                let why = format!("nothing is saved to {} (backup-to): {error:#}", redacted(&settings.to));
+                if self.progress.stats().warnings.get(&WarningKind::Failure) != Some(&why) {
+                    tracing::error!("{why}");
+                }
+                self.progress.warn(WarningKind::Failure, Some(why));
+                self.progress.update(|stats| stats.failures += 1);
+                let since = Instant::now();
+                while since.elapsed() < RETRY_DELAY && keep_running() {
+                    thread::sleep(POLL_INTERVAL);
+                }
+            }
+        }
+    }
+
+    /// Whether this node ships the backups. That is the follower with the lowest ID that is up and not drained, or else the leader.
+    fn is_shipping_node(&self) -> bool {
+        let (me, leader) = (self.cluster.node_id(), self.cluster.view().leader);
+        let is_fit = |seen: &&MemberLiveness| {
+            let is_follower = seen.is_voter && seen.member.role == Role::Data && Some(seen.id) != leader;
+            // At cluster version 6, other nodes expect a drained node to keep shipping.
+            let is_relieved = self.cluster.is_drained(seen.id) && self.cluster.consensus().level() > 6;
+            is_follower && seen.is_up() && !is_relieved
+        };
+        self.cluster
+            .liveness()
+            .members
+            .values()
+            .find(is_fit)
+            .map_or(leader == Some(me), |first| first.id == me)
+    }
+}
+
+/// The node in this process, as a [`Source`].
+struct LocalSource {
+    requests: mpsc::UnboundedSender<Request>,
+    cluster: Cluster,
+    /// The value of [`Source::base_requested_at`], with 0 for `None`.
+    requested: Arc<AtomicU64>,
+}
+
+fn request<A, T>(
+    requests: &mpsc::UnboundedSender<A>,
+    request: impl FnOnce(ReplySender<T>) -> A,
+) -> anyhow::Result<T> {
+    let (reply, replies) = blocking::channel();
+    requests.send(request(reply)).ok().context("the node is shutting down")?;
+    replies.recv_timeout(REQUEST_TIMEOUT).context("the node is shutting down")?
+}
+
+impl Source for LocalSource {
+    fn cluster(&mut self) -> anyhow::Result<String> {
+        Ok(format!("{:016x}", self.cluster.consensus().identity().cluster()))
+    }
+
+    fn shards(&mut self) -> anyhow::Result<usize> {
+        request(&self.requests, Request::Shards)
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        let (requests, incoming) = mpsc::unbounded_channel();
+        // If the node is shutting down, the first request on the snapshot fails.
+        let _ = self.requests.send(Request::Snapshot(incoming));
+        Box::new(requests)
+    }
+
+    fn caught_up_ms(&mut self, shard: usize) -> u64 {
+        // The node was up to date at the time of the last linearizable read that it served.
+        let age = self.cluster.groups().get(shard).and_then(|group| group.read_age());
+        age.map_or(0, |age| wall_ms().saturating_sub(age.as_millis() as u64 + 1))
+    }
+
+    fn base_requested_at(&self) -> Option<u64> {
+        Some(self.requested.load(Ordering::Relaxed)).filter(|index| *index > 0)
+    }
+
+    fn may_stop(&self) -> bool {
+        self.cluster.not_ready().is_some()
+    }
+
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        request(&self.requests, |reply| Request::Log(shard, index, term, reply))
+    }
+}
+
+impl Snapshot for mpsc::UnboundedSender<SnapshotRequest> {
+    fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
+        request(self, SnapshotRequest::Begin)
+    }
+
+    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
+        request(self, |reply| SnapshotRequest::Read(offset, reply))
+    }
+}

@@ -1,0 +1,444 @@
+//! Ships the log of a cluster continuously, and keeps the [chain](crate::chain) in the backup location restorable.
+//!
+//! Base backups and checks of the location run on their own threads, so that neither delays log shipping.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver};
+use std::thread::{self, Scope, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use quorate_env::wall_ms;
+use quorate_inject::{Bug, is_injected};
+use quorate_replica::backup::log_archive::{self, LastEntry, Name};
+
+use crate::chain::{BaseBackup, start_of};
+use crate::listing::{Listing, write_head};
+use crate::progress::WarningKind;
+use crate::saver::{Saver, Upload};
+use crate::source::Source;
+
+/// Buffered entries are written to a log file at this interval.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
+/// They are written sooner if they reach this size.
+const FLUSH_BYTES: usize = 16 << 20;
+/// A reply of this size indicates that the node has more entries to send.
+const BACKLOG_BYTES: usize = 512 << 10;
+/// How long to wait before polling for new entries.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between writes of the head file. Some stores accept only one write per second to an object.
+const HEAD_INTERVAL: Duration = Duration::from_millis(1100);
+/// The interval between checks grows with the number of files: a store lists 1,000 per request, and may charge for each request.
+const CHECK_TIME_PER_FILE: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(900));
+/// The minimum and maximum delay after a failed base backup. The delay doubles, because each attempt costs a snapshot.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+
+/// Ships the log while `keep_running` returns true. A failed base backup is retried if `retries` is set, and is an error otherwise.
+pub(crate) fn follow(
+    saver: &Saver,
+    source: &mut dyn Source,
+    keep_running: &dyn Fn() -> bool,
+    retries: bool,
+) -> anyhow::Result<()> {
+    let (cluster, is_cancelled) = (source.cluster()?, AtomicBool::new(false));
+    let listing = Listing::read(&saver.store, Some(&cluster))?;
+    let outcome = thread::scope(|scope| {
+        let mut shipper = Shipper {
+            saver,
+            scope,
+            is_cancelled: &is_cancelled,
+            cluster,
+            cursors: Vec::new(),
+            base: None,
+            needs_base: false,
+            is_paused: false,
+            uploading: None,
+            retries,
+            retry: None,
+            checking: None,
+            next_check: Instant::now(),
+            needs_retention: true,
+            sizes: BTreeMap::new(),
+            log_written: None,
+            head_written: None,
+            is_head_stale: false,
+        };
+        let outcome = shipper.run(source, listing, keep_running);
+        is_cancelled.store(true, Ordering::Relaxed);
+        outcome
+    });
+    saver.progress.update(|stats| stats.snapshot = None);
+    outcome
+}
+
+/// The shipping position in the log of one shard.
+#[derive(Default)]
+struct ShardCursor {
+    /// The file after which the log continues. `None` while waiting for the position of a new base backup.
+    end: Option<Name>,
+    /// The entries that are not written yet. `last` has the index and term of the last one.
+    entries: Vec<u8>,
+    last: Option<(u64, u64)>,
+    /// Every write acknowledged before this time is in `entries` or in the location.
+    complete_ms: Option<u64>,
+}
+
+struct Uploading<'scope, 'env> {
+    thread: ScopedJoinHandle<'scope, anyhow::Result<Upload<'env>>>,
+    begun: Receiver<Vec<Name>>,
+    positions: Option<BaseBackup>,
+}
+
+struct Checking<'scope> {
+    thread: ScopedJoinHandle<'scope, anyhow::Result<Listing>>,
+    /// The last shipped entry of each shard when the check started.
+    written: Vec<u64>,
+}
+
+struct Shipper<'scope, 'env> {
+    saver: &'env Saver,
+    scope: &'scope Scope<'scope, 'env>,
+    is_cancelled: &'env AtomicBool,
+    cluster: String,
+    cursors: Vec<ShardCursor>,
+    base: Option<BaseBackup>,
+    /// The current state cannot be restored until a new base backup is published.
+    needs_base: bool,
+    /// Log shipping is paused until the next base backup has started and written its key marker.
+    is_paused: bool,
+    uploading: Option<Uploading<'scope, 'env>>,
+    retries: bool,
+    /// The time when the last base backup failed, and the delay before the next attempt.
+    retry: Option<(Instant, Duration)>,
+    checking: Option<Checking<'scope>>,
+    next_check: Instant,
+    needs_retention: bool,
+    /// The size of each file when it was written or last listed.
+    sizes: BTreeMap<Name, u64>,
+    log_written: Option<Instant>,
+    head_written: Option<Instant>,
+    is_head_stale: bool,
+}
+
+impl Shipper<'_, '_> {
+    fn run(
+        &mut self,
+        source: &mut dyn Source,
+        listing: Listing,
+        keep_running: &dyn Fn() -> bool,
+    ) -> anyhow::Result<()> {
+        self.resume(listing, source.shards()?);
+        while keep_running() {
+            self.poll_check()?;
+            let is_uploaded = self.poll_upload(source)?;
+            let mut is_behind = false;
+            for shard in 0..if self.is_paused { 0 } else { self.cursors.len() } {
+                is_behind |= self.fetch(source, shard)?;
+            }
+            // Count the shards after fetching, because the fetched entries may have created one.
+            for shard in self.cursors.len()..source.shards()? {
+                self.cursors.push(ShardCursor {
+                    end: Some(start_of(shard, &self.cluster)),
+                    ..ShardCursor::default()
+                });
+            }
+            let bytes: usize = self.cursors.iter().map(|cursor| cursor.entries.len()).sum();
+            let is_time =
+                self.log_written.is_none_or(|at| at.elapsed() >= FLUSH_INTERVAL) || source.may_stop();
+            if bytes == 0 || bytes >= FLUSH_BYTES || is_time || is_uploaded {
+                self.write_logs()?;
+            }
+            if is_uploaded && let Err(error) = self.publish() {
+                self.record_failed_base(error)?;
+            }
+            if self.head_written.is_none_or(|at| at.elapsed() >= HEAD_INTERVAL) {
+                self.write_head()?;
+            }
+            if !is_behind {
+                // The upload thread unparks this one when it makes progress.
+                thread::park_timeout(POLL_INTERVAL);
+            }
+        }
+        self.write_logs()?;
+        self.write_head()
+    }
+
+    /// Resumes shipping where the files in the location end.
+    fn resume(&mut self, listing: Listing, shards: usize) {
+        let base = BaseBackup::newest(&listing);
+        let end = |shard| {
+            let log = listing.files.keys().rfind(|name| name.shard == shard && name.first.is_some());
+            base.as_ref().map(|base| log.cloned().unwrap_or_else(|| base.position(shard)))
+        };
+        let shards = listing.files.last_key_value().map_or(1, |(name, _)| name.shard + 1).max(shards);
+        self.cursors =
+            (0..shards).map(|shard| ShardCursor { end: end(shard), ..ShardCursor::default() }).collect();
+        self.check_listing(listing, &[]);
+    }
+
+    /// Checks a listing for the files that a restore needs, and requests a new base backup if the chain is broken.
+    fn check_listing(&mut self, mut listing: Listing, written: &[u64]) {
+        let (least, most) = CHECK_INTERVAL;
+        let interval = (CHECK_TIME_PER_FILE * listing.files.len() as u32).clamp(least, most);
+        self.next_check = Instant::now() + if self.needs_retention { Duration::ZERO } else { interval };
+        let mut sizes = std::mem::replace(&mut self.sizes, listing.files.clone());
+        listing.files.retain(|name, bytes| sizes.remove(name).is_none_or(|before| before <= *bytes));
+        listing.files.retain(|name, bytes| *bytes > 0 || !name.is_backup());
+        self.sizes.extend(
+            sizes.into_iter().filter(|(name, _)| written.get(name.shard).is_some_and(|end| name.last > *end)),
+        );
+        let before =
+            std::mem::replace(&mut self.base, BaseBackup::newest(&listing)).map(|base| base.name().clone());
+        let expected = before.or(listing.missing.iter().find(|name| name.is_backup()).cloned());
+        match (&self.base, expected) {
+            (base, Some(expected)) if base.as_ref().is_none_or(|base| *base.name() < expected) => {
+                self.break_chain(&format!("the base backup {expected} is missing or truncated"));
+            }
+            (None, _) => self.require_base(),
+            (Some(base), _) => {
+                let (gap, has_keys) = (
+                    base.find_gap(&listing, written),
+                    base.is_encrypted_for(&listing, self.saver.recipients.fingerprint()),
+                );
+                let shrunk = base.has_shrunk(&listing).then(|| {
+                    "a file of the newest base backup or of its log is truncated or missing".to_owned()
+                });
+                if let Some(gap) = gap.or(shrunk) {
+                    self.break_chain(&gap);
+                }
+                if !has_keys {
+                    tracing::info!(
+                        "the newest base backup is not encrypted as configured: starting a new one"
+                    );
+                    self.require_base();
+                    self.is_paused = true;
+                }
+            }
+        }
+    }
+
+    fn require_base(&mut self) {
+        self.needs_base = true;
+        self.saver.progress.update(|stats| stats.complete_ms = None);
+    }
+
+    fn break_chain(&mut self, why: &str) {
+        let warning = format!(
+            "the current state cannot be restored from {} until a new base backup is complete: {why}",
+            self.location()
+        );
+        tracing::warn!("{warning}");
+        self.saver.progress.update(|stats| stats.chain_breaks += 1);
+        self.saver.progress.warn(WarningKind::Chain, Some(warning));
+        self.require_base();
+    }
+
+    fn location(&self) -> String {
+        self.saver.store.display_path("")
+    }
+
+    /// Processes the result of a finished check of the location, and starts a new check when one is due.
+    fn poll_check(&mut self) -> anyhow::Result<()> {
+        if let Some(Checking { thread, written }) =
+            self.checking.take_if(|checking| checking.thread.is_finished())
+        {
+            let listing = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let warning =
+                listing.as_ref().err().map(|error| format!("the backups cannot be checked: {error:#}"));
+            self.saver.progress.warn(WarningKind::Check, warning);
+            self.next_check = Instant::now() + CHECK_INTERVAL.0;
+            if let Some(listing) = listing.ok().filter(|_| !is_injected(Bug::BackupChainUnchecked)) {
+                self.check_listing(listing, &written);
+            }
+        }
+        if self.checking.is_some()
+            || self.uploading.is_some()
+            || self.needs_base
+            || Instant::now() < self.next_check
+        {
+            return Ok(());
+        }
+        let (saver, cluster, is_cancelled) = (self.saver, self.cluster.clone(), self.is_cancelled);
+        let needs_retention = std::mem::take(&mut self.needs_retention);
+        let check = move || {
+            let listing = Listing::read(&saver.store, Some(&cluster))?;
+            if needs_retention {
+                let warning = saver.remove_expired(&listing, is_cancelled).err().map(|error| {
+                    format!("old backups cannot be removed: {error:#}. If a lifecycle rule of the store removes them, set backup-keep to 0")
+                });
+                saver.progress.warn(WarningKind::Retention, warning);
+            }
+            Ok(listing)
+        };
+        let written =
+            self.cursors.iter().map(|cursor| cursor.end.as_ref().map_or(0, |end| end.last)).collect();
+        let thread =
+            thread::Builder::new().name("backup-check".to_owned()).spawn_scoped(self.scope, check)?;
+        self.checking = Some(Checking { thread, written });
+        Ok(())
+    }
+
+    /// Starts a base backup when one is due. Returns true when the upload has finished or failed.
+    fn poll_upload(&mut self, source: &mut dyn Source) -> anyhow::Result<bool> {
+        let Some(uploading) = &mut self.uploading else {
+            let is_due = |base: &BaseBackup| {
+                base.log_bytes > 0 && base.is_outdated(wall_ms())
+                    || source.base_requested_at() >= Some(base.name().last)
+            };
+            // The listing of a running check would lack the new base backup.
+            let may_begin =
+                self.checking.is_none() && self.retry.is_none_or(|(at, pause)| at.elapsed() >= pause);
+            if may_begin && (self.needs_base || self.base.as_ref().is_some_and(is_due)) {
+                self.begin_upload(source)?;
+            }
+            return Ok(false);
+        };
+        let mut is_finished = uploading.thread.is_finished();
+        loop {
+            match uploading.begun.try_recv() {
+                Ok(positions) => {
+                    let base = uploading.positions.insert(BaseBackup { positions, bytes: 0, log_bytes: 0 });
+                    for (shard, cursor) in self.cursors.iter_mut().enumerate() {
+                        cursor.end.get_or_insert_with(|| base.position(shard));
+                    }
+                    self.is_paused = false;
+                }
+                Err(error) => {
+                    is_finished |= error == mpsc::TryRecvError::Disconnected;
+                    return Ok(is_finished);
+                }
+            }
+        }
+    }
+
+    fn begin_upload(&mut self, source: &mut dyn Source) -> anyhow::Result<()> {
+        let (saver, is_cancelled, mut snapshot) = (self.saver, self.is_cancelled, source.snapshot());
+        let ((sender, begun), shipper) = (mpsc::channel(), thread::current());
+        let upload = move || {
+            let upload = saver.upload(&mut *snapshot, is_cancelled, |positions| {
+                let _ = sender.send(positions.to_vec());
+                shipper.unpark();
+            });
+            drop(sender);
+            shipper.unpark();
+            upload
+        };
+        let thread =
+            thread::Builder::new().name("backup-base".to_owned()).spawn_scoped(self.scope, upload)?;
+        self.uploading = Some(Uploading { thread, begun, positions: None });
+        Ok(())
+    }
+
+    /// Publishes the uploaded base backup. The caller has written the log that leads up to it.
+    fn publish(&mut self) -> anyhow::Result<()> {
+        let thread = self.uploading.take().context("no base backup is in progress")?.thread;
+        let upload = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let (positions, complete_ms) = (upload.positions.clone(), upload.complete_ms);
+        let bytes = self.saver.publish(upload)?;
+        for mark in &positions[1..] {
+            self.saver.store.put(&mark.to_string(), b"")?;
+        }
+        self.retry = None;
+        self.saver.progress.warn(WarningKind::Base, None);
+        self.sizes.insert(positions[0].clone(), bytes);
+        self.base = Some(BaseBackup { positions, bytes, log_bytes: 0 });
+        (self.needs_retention, self.next_check, self.is_head_stale) = (true, Instant::now(), true);
+        // The log of a shard may have developed a gap after this backup started.
+        self.needs_base = self.cursors.iter().any(|cursor| cursor.end.is_none());
+        self.saver.progress.update(|stats| stats.snapshot = None);
+        if !self.needs_base {
+            self.saver.progress.warn(WarningKind::Chain, None);
+            self.saver.progress.set_complete(complete_ms);
+        }
+        Ok(())
+    }
+
+    /// Records a failed base backup and schedules a retry. Log shipping continues meanwhile.
+    fn record_failed_base(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+        if !self.retries {
+            return Err(error);
+        }
+        let warning = format!("a base backup has failed and will be retried: {error:#}");
+        tracing::error!("{warning}");
+        self.saver.progress.warn(WarningKind::Base, Some(warning));
+        self.saver.progress.update(|stats| (stats.failures, stats.snapshot) = (stats.failures + 1, None));
+        let pause = self.retry.map_or(RETRY_BACKOFF.0, |(_, pause)| (pause * 2).min(RETRY_BACKOFF.1));
+        self.retry = Some((Instant::now(), pause));
+        Ok(())
+    }
+
+    /// Fetches more entries of a shard. Returns true if the node has still more.
+    fn fetch(&mut self, source: &mut dyn Source, shard: usize) -> anyhow::Result<bool> {
+        let cursor = &mut self.cursors[shard];
+        let Some(end) = &cursor.end else { return Ok(false) };
+        let (last, term) = cursor.last.unwrap_or((end.last, end.term));
+        let caught_up_ms = source.caught_up_ms(shard);
+        let Some(entries) = source.log(shard, last, term)? else {
+            self.write_logs()?;
+            self.skip_to_base(shard, last);
+            return Ok(true);
+        };
+        match log_archive::verify_chunk(&entries)? {
+            // The node may have more entries, but none with an earlier timestamp.
+            Some(LastEntry { index, term, time_ms }) => {
+                cursor.entries.extend_from_slice(&entries);
+                cursor.last = Some((index, term));
+                cursor.complete_ms = time_ms.map(|ms| ms - 1).or(cursor.complete_ms);
+            }
+            None => cursor.complete_ms = Some(caught_up_ms),
+        }
+        Ok(entries.len() >= BACKLOG_BYTES)
+    }
+
+    /// Handles a node that has compacted away the entries after `last`. Shipping resumes at a later base backup, or at a new one.
+    fn skip_to_base(&mut self, shard: usize, last: u64) {
+        let later = |base: Option<&BaseBackup>| {
+            base.map(|base| base.position(shard)).filter(|position| position.last > last)
+        };
+        let why = format!("the node has discarded the log of shard {shard} after entry {last}");
+        let published = later(self.base.as_ref());
+        let uploading = later(self.uploading.as_ref().and_then(|uploading| uploading.positions.as_ref()));
+        match published {
+            Some(_) => tracing::warn!("{why}: shipping resumes at the newest base backup"),
+            None => self.break_chain(&why),
+        }
+        self.cursors[shard] = ShardCursor { end: published.or(uploading), ..ShardCursor::default() };
+    }
+
+    fn write_logs(&mut self) -> anyhow::Result<()> {
+        for cursor in &mut self.cursors {
+            let (Some(end), Some(last)) = (&mut cursor.end, cursor.last.take()) else { continue };
+            let (name, bytes) = self.saver.write_log(end, last, &std::mem::take(&mut cursor.entries))?;
+            self.base.iter_mut().for_each(|base| base.log_bytes += bytes);
+            self.sizes.insert(name.clone(), bytes);
+            *end = name;
+            (self.log_written, self.is_head_stale) = (Some(Instant::now()), true);
+        }
+        let shipped = self.cursors.iter().map(|cursor| cursor.end.as_ref().map(|end| end.last)).collect();
+        self.saver.progress.update(|stats| stats.shipped = shipped);
+        if let Some(complete_ms) = self.cursors.iter().map(|cursor| cursor.complete_ms).min().flatten()
+            && !self.needs_base
+        {
+            self.saver.progress.warn(WarningKind::Chain, None);
+            self.saver.progress.set_complete(complete_ms);
+        }
+        Ok(())
+    }
+
+    fn write_head(&mut self) -> anyhow::Result<()> {
+        // While the chain is broken, keep the old head file, so that a successor detects the break too.
+        if !self.needs_base && std::mem::take(&mut self.is_head_stale) {
+            let logs = self
+                .cursors
+                .iter()
+                .filter_map(|cursor| cursor.end.as_ref())
+                .filter(|end| end.first.is_some());
+            let newest: Vec<&Name> = self.base.iter().map(BaseBackup::name).chain(logs).collect();
+            write_head(&self.saver.store, &newest, self.base.as_ref().map(|base| base.sizes(&self.sizes)))?;
+            self.head_written = Some(Instant::now());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! The node that backups are read from. The remote implementation is here; the one for the local node is in `schedule`.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use quorate_client::Client;
+use quorate_client::login::Login;
+use quorate_resp::Value;
+
+/// The timeout for snapshot requests. Writing a large snapshot is slow.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The timeout for all other requests.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Describes a snapshot that is ready to be read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SnapshotInfo {
+    pub(crate) cluster: String,
+    /// The index and term of its last entry.
+    pub(crate) last: (u64, u64),
+    pub(crate) bytes: u64,
+}
+
+/// A node that provides snapshots and log entries.
+pub(crate) trait Source {
+    /// The cluster ID.
+    fn cluster(&mut self) -> anyhow::Result<String>;
+    /// The current number of shards.
+    fn shards(&mut self) -> anyhow::Result<usize>;
+    /// Returns a handle with which another thread can take a snapshot.
+    fn snapshot(&self) -> Box<dyn Snapshot>;
+    /// The index in shard 0 at which an operator requested a base backup. Only a backup past this index satisfies the request.
+    fn base_requested_at(&self) -> Option<u64> {
+        None
+    }
+    /// Whether the node may be about to stop, so that buffered entries should be written now.
+    fn may_stop(&self) -> bool {
+        false
+    }
+    /// The node has every write acknowledged before this Unix time in milliseconds. A follower may lag behind.
+    fn caught_up_ms(&mut self, _shard: usize) -> u64 {
+        0
+    }
+    /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not continue from there.
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
+}
+
+/// A snapshot of all shards. It stays on the node's disk until this handle is dropped.
+pub(crate) trait Snapshot: Send {
+    /// Makes the node write the snapshot. It contains every write acknowledged before the call.
+    fn begin(&mut self) -> anyhow::Result<SnapshotInfo>;
+    /// Reads the next chunk, which starts at `offset`.
+    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>>;
+}
+
+/// A node that is accessed over the network.
+pub(crate) struct RemoteSource<'a> {
+    login: &'a Login,
+    addr: String,
+    /// The connection for all requests except snapshots.
+    connection: Client,
+    /// False if the node runs a release without sharding.
+    supports_shards: bool,
+}
+
+impl<'a> RemoteSource<'a> {
+    pub(crate) fn connect(login: &'a Login, addr: &str) -> anyhow::Result<Self> {
+        let connection = connect(login, addr, REPLY_TIMEOUT)?;
+        Ok(Self { login, addr: addr.to_owned(), connection, supports_shards: true })
+    }
+
+    pub(crate) fn client(&mut self) -> &mut Client {
+        &mut self.connection
+    }
+}
+
+fn connect(login: &Login, addr: &str, limit: Duration) -> anyhow::Result<Client> {
+    login.open(addr, limit).with_context(|| format!("the node {addr}"))
+}
+
+impl Source for RemoteSource<'_> {
+    fn cluster(&mut self) -> anyhow::Result<String> {
+        let cluster = self.connection.expect(&["QUORATE", "BACKUP", "CLUSTER"]).map_err(explain)?;
+        Ok(cluster.as_str().context("the node did not report its cluster ID")?.to_owned())
+    }
+
+    fn shards(&mut self) -> anyhow::Result<usize> {
+        if !self.supports_shards {
+            return Ok(1);
+        }
+        match self.connection.expect(&["QUORATE", "BACKUP", "SHARDS"]) {
+            Err(error) if error.to_string().contains("ERR usage") => {
+                self.supports_shards = false;
+                Ok(1)
+            }
+            reply => {
+                let count = reply?.as_int().and_then(|count| u16::try_from(count).ok());
+                Ok(count.context("the node did not report its number of shards")?.into())
+            }
+        }
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        Box::new(RemoteSnapshot { login: self.login.clone(), addr: self.addr.clone(), client: None })
+    }
+
+    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        let words = ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string(), &shard.to_string()];
+        let words = &words[..words.len() - usize::from(!self.supports_shards)];
+        Ok(self.connection.expect(words)?.as_bytes().map(<[u8]>::to_vec))
+    }
+}
+
+struct RemoteSnapshot {
+    login: Login,
+    addr: String,
+    client: Option<Client>,
+}
+
+impl Snapshot for RemoteSnapshot {
+    fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
+        let client = self.client.insert(connect(&self.login, &self.addr, SNAPSHOT_TIMEOUT)?);
+        let info = client.expect(&["QUORATE", "BACKUP", "BEGIN"]).map_err(explain)?;
+        parse_snapshot_info(&info).with_context(|| format!("unexpected reply from the node: {info:?}"))
+    }
+
+    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
+        let Some(client) = &mut self.client else { bail!("no snapshot was started") };
+        let piece = client.expect(&["QUORATE", "BACKUP", "READ", &offset.to_string()])?;
+        Ok(piece.as_bytes().context("the node sent no snapshot data")?.to_vec())
+    }
+}
+
+fn explain(error: io::Error) -> io::Error {
+    match error.to_string() {
+        text if text.contains("unknown subcommand") => {
+            io::Error::other("the node runs an older version that does not support backups: upgrade it first")
+        }
+        _ => error,
+    }
+}
+
+fn parse_snapshot_info(reply: &Value) -> Option<SnapshotInfo> {
+    let fields = reply.as_array()?;
+    let field =
+        |name: &str| fields.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1]);
+    let number = |name| u64::try_from(field(name)?.as_int()?).ok();
+    Some(SnapshotInfo {
+        cluster: field("cluster")?.as_str()?.to_owned(),
+        last: (number("index")?, number("term")?),
+        bytes: number("bytes")?,
+    })
+}

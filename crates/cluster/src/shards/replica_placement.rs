@@ -1,0 +1,273 @@
+//! Executes replica placement. The leader of shard 0 plans the [`ReplicaPlacement`]. Each shard's leader copies the shard to the nodes that should
+//! host it, and tells the others to drop their replicas.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_env::{Instant, clock};
+use quorate_replica::{Consensus, CopyStatus, NOT_LEADING, NodeId, RaftView, Role, preferred_leader};
+
+use crate::failure_detector::Liveness;
+use crate::membership::{Cluster, Inner};
+use crate::placement::replicas::{PlacementInput, ReplicaPlacement, ShardSizes, assign_leaders, list};
+
+/// How long a removal waits for the shards, and how long placement avoids the node being removed.
+const REMOVAL_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(30));
+/// How long a leader trusts its knowledge of the nodes' replicas before it asks again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The nodes known to have the correct replica state for a shard.
+#[derive(Default)]
+pub(crate) struct VerifiedNodes {
+    nodes: BTreeSet<NodeId>,
+    /// The term, the index of the membership entry, and the target members for which `nodes` is valid.
+    as_of: (u64, u64, Vec<NodeId>),
+    since: Option<Instant>,
+}
+
+impl Inner {
+    /// The view of shard 0, with its voters and members replaced by the target membership of `shard`.
+    pub(crate) fn target_view(&self, shard: &Consensus) -> RaftView {
+        let mut view = self.consensus().view();
+        if let Some(voters) = self.prefs().voters_of(shard) {
+            view.members.retain(|id, member| voters.contains(id) || member.role != Role::Data);
+            view.voters = voters.iter().copied().filter(|id| view.members.contains_key(id)).collect();
+        }
+        view
+    }
+
+    /// The other shards whose membership follows shard 0.
+    pub(crate) fn following(&self) -> Vec<Consensus> {
+        let prefs = self.prefs();
+        self.shards.open().into_iter().filter(|shard| prefs.voters_of(shard).is_none()).collect()
+    }
+
+    /// The numbers and views of the shards that have their own placement.
+    fn placed(&self) -> Vec<(u32, RaftView)> {
+        let prefs = self.prefs();
+        self.shards
+            .open()
+            .iter()
+            .filter(|shard| prefs.voters_of(shard).is_some())
+            .map(|shard| (shard.shard().0, shard.view()))
+            .collect()
+    }
+
+    /// The preferred leader of a shard other than shard 0.
+    pub(crate) fn preferred_leader(&self, shard: &Consensus) -> Option<NodeId> {
+        let (prefs, mut first) = (self.prefs(), self.consensus().view());
+        let Some(placement) = prefs.placement.as_ref().filter(|_| prefs.voters_of(shard).is_some()) else {
+            return preferred_leader(shard.shard(), &prefs.leaders(&first), first.leader);
+        };
+        let mut choices = vec![Vec::from_iter(first.leader)];
+        for voters in &placement.0 {
+            first.voters.clone_from(voters);
+            choices.push(prefs.leaders(&first));
+        }
+        let number = shard.shard().0 as usize;
+        choices.truncate(prefs.shards.max(number + 1));
+        assign_leaders(&choices)[number]
+    }
+
+    fn placement_input(&self) -> PlacementInput {
+        let actual = self
+            .shards
+            .open()
+            .into_iter()
+            .map(|shard| Some(shard.view()).filter(|view| view.leader.is_some()).map(|view| view.voters));
+        let leaving = self
+            .leaving
+            .lock()
+            .expect("not poisoned")
+            .filter(|(_, since)| since.elapsed() < REMOVAL_TIMEOUTS.1);
+        PlacementInput {
+            members: self.candidates(&self.consensus().view()),
+            actual: actual.collect(),
+            sizes: self.sizes.lock().expect("not poisoned").clone(),
+            replication_factor: self.replication_factor(),
+            leaving: leaving.map(|(id, _)| id),
+        }
+    }
+
+    /// Waits, on the leader of shard 0, until a member that is being removed has no vote in any placed shard.
+    pub(crate) async fn until_unplaced(&self, id: NodeId) -> Result<(), String> {
+        let began = Instant::now();
+        *self.leaving.lock().expect("not poisoned") = Some((id, began));
+        loop {
+            let (prefs, mut needs_it) = (self.prefs(), None);
+            for shard in self.shards.open() {
+                let Some(planned) = prefs.voters_of(&shard) else { continue };
+                let has_vote = || {
+                    shard.view().voters.contains(&id)
+                        || shard.voters_other_than(&shard.view().voters).is_some()
+                };
+                if planned.contains(&id) || !shard.is_current().await || has_vote() {
+                    needs_it = Some(shard.shard().0);
+                    break;
+                }
+            }
+            match needs_it {
+                None => return Ok(()),
+                Some(_) if !self.consensus().view().is_leader => return Err(NOT_LEADING.to_owned()),
+                Some(shard) if began.elapsed() > REMOVAL_TIMEOUTS.0 => {
+                    return Err(format!(
+                        "shard {shard} has no leader, or still needs it. Keep all nodes running, and try again"
+                    ));
+                }
+                Some(_) => clock::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Updates the shard sizes used for placement.
+    pub fn set_sizes(&self, sizes: ShardSizes) {
+        *self.inner.sizes.lock().expect("not poisoned") = sizes;
+    }
+
+    /// [`Liveness::failures_to_spare`] of the shard that has the fewest.
+    #[must_use]
+    pub fn failures_to_spare(&self, liveness: &Liveness) -> Option<usize> {
+        self.inner
+            .placed()
+            .iter()
+            .map(|(_, view)| liveness.with_voters(&view.voters).failures_to_spare())
+            .fold(liveness.failures_to_spare(), Option::min)
+    }
+
+    /// The next value of [`PLACEMENT_SETTING`](crate::placement::replicas::PLACEMENT_SETTING) for the leader of shard 0 to write, and a
+    /// description of the change.
+    #[must_use]
+    pub fn next_placement(&self, spread: bool) -> Option<(String, String)> {
+        let prefs = self.inner.prefs();
+        let placement = prefs.placement.clone().unwrap_or_default();
+        let (next, why) = match spread {
+            true => placement.next(&prefs, &self.inner.placement_input())?,
+            false if placement.0.is_empty() => return None,
+            false => (ReplicaPlacement::default(), "placing all shards on all nodes".to_owned()),
+        };
+        Some((next.setting(self.consensus().identity().cluster()), why))
+    }
+
+    /// Why a drained member cannot stop yet: it has a replica that another node could take over, or that a quorum needs.
+    #[must_use]
+    pub fn drain_blocker(&self, id: NodeId) -> Option<String> {
+        let (prefs, input, liveness) = (self.inner.prefs(), self.inner.placement_input(), self.liveness());
+        let placement = prefs.placement.as_ref()?;
+        let stays = |voter: &&NodeId| !liveness.is_down(**voter) && !prefs.drained.contains(voter);
+        placement.0.iter().zip(&input.actual).enumerate().find_map(|(at, (planned, actual))| {
+            let why = match actual {
+                None => "has no leader",
+                Some(actual) if !planned.contains(&id) && !actual.contains(&id) => return None,
+                Some(actual) if planned != actual || placement.step(at, &prefs, &input).is_some() => {
+                    "is being copied, or waits for its turn"
+                }
+                Some(actual) if actual.iter().filter(stays).count() * 2 > actual.len() => return None,
+                Some(_) => {
+                    "needs its copy: no other node that answers has room for it, on disk and under maxmemory"
+                }
+            };
+            Some(format!("shard {} {why}", at + 1))
+        })
+    }
+
+    /// Whether too few voters of some placed shard have free disk space.
+    pub(crate) fn placed_shard_is_out_of_space(&self, liveness: &Liveness) -> bool {
+        self.inner.placed().iter().any(|(_, view)| liveness.with_voters(&view.voters).is_out_of_space())
+    }
+
+    /// A warning about placed shards that have voters down.
+    pub(crate) fn replica_warning(&self, liveness: &Liveness) -> Option<String> {
+        let short: Vec<_> = self
+            .inner
+            .placed()
+            .into_iter()
+            .map(|(number, view)| (number, liveness.with_voters(&view.voters)))
+            .filter(|(_, liveness)| liveness.warning().is_some())
+            .collect();
+        let (number, worst) = short.iter().min_by_key(|(_, liveness)| liveness.failures_to_spare())?;
+        let numbers: Vec<u64> = short.iter().map(|(number, _)| (*number).into()).collect();
+        Some(format!("shards {} lack a copy. In shard {number}, {}", list(&numbers), worst.warning()?))
+    }
+
+    /// Takes one step toward every member of a shard having its data, and no other node. Returns `None` if the membership may now change.
+    pub(crate) async fn reconcile_replicas(
+        &self,
+        shard: &Consensus,
+        verified: &mut VerifiedNodes,
+    ) -> Option<Result<(), String>> {
+        self.inner.prefs().placement.as_ref()?;
+        let (view, wanted, liveness) = (shard.view(), self.inner.target_view(shard), self.liveness());
+        let as_of = (view.term, shard.membership_index(), wanted.members.keys().copied().collect());
+        if verified.as_of != as_of || verified.since.is_none_or(|since| since.elapsed() > RECHECK_INTERVAL) {
+            *verified = VerifiedNodes {
+                nodes: view.voters.iter().copied().chain([self.node_id()]).collect(),
+                as_of,
+                since: Some(Instant::now()),
+            };
+        }
+        let open = liveness.members.values().filter(|status| {
+            !status.is_down && status.member.role != Role::Witness && !verified.nodes.contains(&status.id)
+        });
+        let ask = |id| async move { Some((id, shard.copy_status_of(id).await?)) };
+        let mut answers: Vec<_> =
+            join_all(open.map(|status| ask(status.id))).await.into_iter().flatten().collect();
+        // Handle nodes that must drop their replica first. They no longer get the log and are not yet non-hosting nodes, so their clients
+        // are waiting.
+        answers.sort_by_key(|(id, _)| wanted.members.contains_key(id));
+        for (id, has) in answers {
+            let (is_member, is_wanted) = (view.members.contains_key(&id), wanted.members.contains_key(&id));
+            if has.is_loading {
+                continue;
+            }
+            if is_member && has.is_metadata_only && !view.joint {
+                return clock::timeout(RECHECK_INTERVAL, shard.remove_learner(id)).await.ok();
+            }
+            if !is_member && is_wanted == has.is_metadata_only {
+                return Some(self.add_or_drop_replica(shard, id, has).await);
+            }
+            verified.nodes.insert(id);
+        }
+        None
+    }
+
+    async fn add_or_drop_replica(
+        &self,
+        shard: &Consensus,
+        id: NodeId,
+        has: CopyStatus,
+    ) -> Result<(), String> {
+        let _permit = if has.is_metadata_only { Some(self.shards().change_permit().await) } else { None };
+        let is_needless = async {
+            while shard.view().is_leader
+                && !self.liveness().is_down(id)
+                && self.inner.target_view(shard).members.contains_key(&id) == has.is_metadata_only
+            {
+                clock::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let is_taken = tokio::select! {
+            biased;
+            () = is_needless => return Ok(()),
+            sent = shard.change_copy(id, has) => sent.map_err(|error| error.to_string())?,
+        };
+        // The node refused because it has a later term, which Raft learns only from a member.
+        if !is_taken && let Some(member) = self.view().members.remove(&id) {
+            clock::timeout(RECHECK_INTERVAL, shard.add_learner(id, member)).await.unwrap_or(Ok(()))?;
+            clock::sleep(shard.timing().election.1).await;
+        }
+        Ok(())
+    }
+
+    /// Whether a member has its own replica of a shard and has applied the last membership change. `None` if it does not respond.
+    pub(crate) async fn has_replica(&self, shard: &Consensus, id: NodeId) -> Option<bool> {
+        if self.inner.prefs().placement.is_none() || id == self.node_id() || shard.view().is_witness(id) {
+            return Some(true);
+        }
+        let has = shard.copy_status_of(id).await?;
+        Some(!has.is_non_hosting && !has.is_metadata_only && has.applied >= shard.membership_index())
+    }
+}

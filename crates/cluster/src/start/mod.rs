@@ -1,0 +1,335 @@
+//! Node startup: opens the data directory, joins or bootstraps a cluster, recovers the log and starts Raft.
+//!
+//! - `data_directory`: checks against lost and copied data directories.
+//! - `bootstrap`: decides whether `--bootstrap` may create the cluster.
+
+pub(crate) mod bootstrap;
+pub(crate) mod data_directory;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_env::{Env, Listener, LocalBoxFuture, clock};
+use quorate_log::{Durability, Log, Options as LogOptions};
+use quorate_replica::{
+    Admin, Consensus, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs, ReplicaFeed, Role,
+    Secret, Timing, serve_empty,
+};
+
+use crate::membership::Cluster;
+use bootstrap::Bootstrap;
+use data_directory::BootstrapMode;
+
+/// How long a node waits between attempts to join.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The startup options of a node.
+#[derive(Debug, Clone)]
+pub struct StartArgs {
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The listen address of the cluster bus.
+    pub bus: SocketAddr,
+    /// This node's announced addresses, role and zone. Startup fills in the incarnation.
+    pub member: Member,
+    /// Which values of `member` were not given.
+    pub keep: Keep,
+    /// The bus addresses of nodes to join. If empty, a new data directory bootstraps a cluster. An existing member uses them for peer
+    /// discovery.
+    pub join: Vec<String>,
+    /// Whether an empty data directory may bootstrap a cluster.
+    pub bootstrap_mode: BootstrapMode,
+    /// The operator confirms that the data directory was moved here and that the original will never run again.
+    pub moved: bool,
+    /// The cluster secret. If `None`, it is read from the data directory, or generated at bootstrap.
+    pub secret: Option<Secret>,
+    /// The requested node ID, or `None` for the next free one.
+    pub node_id: Option<NodeId>,
+    /// The Raft timing parameters.
+    pub timing: Timing,
+    /// Size of a log segment, bytes.
+    pub segment_bytes: u64,
+    /// The newest cluster version that this node supports. Only upgrade tests set it lower than the binary's.
+    pub newest: u16,
+}
+
+/// The values that an existing member keeps from its membership record, because the operator did not set them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Keep {
+    /// Its role.
+    pub role: bool,
+    /// Its zone.
+    pub zone: bool,
+}
+
+/// Starts a node. The current tokio runtime becomes its Raft runtime.
+pub fn start(env: Env, args: StartArgs) -> LocalBoxFuture<'static, io::Result<(Cluster, ReplicaFeed)>> {
+    Box::pin(start_node(env, args))
+}
+
+async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFeed)> {
+    data_directory::check_existing(&env, &args)?;
+    if args.member.role == Role::Witness
+        && (args.join.is_empty() || args.bootstrap_mode == BootstrapMode::Bootstrap)
+        && !Identity::is_member(&env, &args.data_dir)?
+    {
+        return Err(io::Error::other(
+            "a witness cannot create a cluster: start a node with role data first, and pass its address to --join",
+        ));
+    }
+    data_directory::check_identity_exists(&env, &args.data_dir)?;
+    env.disk.create_dir(&args.data_dir)?;
+    env.disk.lock(&args.data_dir)?;
+    let identity = Identity::open(&env, &args.data_dir)?;
+    identity.set_max_level(args.newest);
+    let stays_witness = args.keep.role && identity.node_id() != 0 && identity.is_witness();
+    let role = if stays_witness { Role::Witness } else { args.member.role };
+    identity.set_witness(role == Role::Witness)?;
+    let member = Member { incarnation: identity.incarnation(), role, ..args.member.clone() };
+    let secret = secret(&env, &identity, &args)?;
+    let listen = || env.net.listen_nodes(args.bus, quorate_replica::listening());
+    let mut early = None;
+    if identity.node_id() == 0
+        && matches!(args.bootstrap_mode, BootstrapMode::Guarded | BootstrapMode::Bootstrap)
+    {
+        let bus = early.insert(listen().await?);
+        if args.join.is_empty() {
+            data_directory::check_address(&mut **bus, &args).await?;
+        }
+    }
+    let bootstraps_cluster =
+        join_or_bootstrap(&env, &identity, &secret, &args, &member, early.as_mut()).await?;
+    data_directory::check_not_copied(&env, &identity, &args, &member)?;
+    let (log, doubts) = open_log(&env, &args, &identity)?;
+    let bus = match early {
+        Some(bus) => bus,
+        None => listen().await?,
+    };
+    let cluster = Cluster::new();
+    let start = RaftArgs {
+        env,
+        dir: args.data_dir.join("snapshots"),
+        log: log.clone(),
+        identity: identity.clone(),
+        secret,
+        timing: args.timing,
+        bus,
+        doubts,
+    };
+    let (consensus, feed) = Consensus::start(start, cluster.handler()).await?;
+    cluster.attach(consensus.clone());
+    if bootstraps_cluster && !identity.is_initialized() {
+        consensus.bootstrap(member.clone()).await?;
+    }
+    identity.mark_initialized()?;
+    tokio::spawn(cluster.clone().maintain_membership());
+    tokio::spawn(cluster.clone().run_failure_detector());
+    tokio::spawn(consensus.discover_peers(member.bus.clone(), args.join));
+    tokio::spawn(readdress(cluster.clone(), member, args.keep));
+    tokio::spawn(sync_every_second(log, cluster.everysec()));
+    Ok((cluster, feed))
+}
+
+/// Determines the secret of the cluster that the data directory belongs to or is about to join.
+fn secret(env: &Env, identity: &Identity, args: &StartArgs) -> io::Result<Secret> {
+    let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, why);
+    let (dir, is_member) = (&args.data_dir, identity.node_id() != 0);
+    let file = Secret::path(dir);
+    let secret = match (args.secret.clone(), Secret::stored_in(env, dir)?) {
+        // Around a rotation the option may name the previous or the next secret. The data directory decides.
+        (Some(given), Some(stored)) if identity.knows_secret(&given) && identity.matches_secret(&stored) => {
+            stored
+        }
+        (Some(given), Some(stored)) if is_member && given != stored && !identity.matches_secret(&given) => {
+            return Err(refused(format!(
+                "the file given with --cluster-secret-file holds another secret than {}: this node is already a member and does not \
+                 need the option. If you are replacing the secret of the whole cluster, remove {} first",
+                file.display(),
+                file.display()
+            )));
+        }
+        (Some(given), _) => given,
+        (None, Some(stored)) if identity.matches_secret(&stored) => stored,
+        (None, Some(_)) => {
+            let text =
+                format!("{} is not what was written there. {}", file.display(), Secret::repair_advice(dir));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        (None, None) if is_member => {
+            return Err(refused(format!("{} is missing. {}", file.display(), Secret::repair_advice(dir))));
+        }
+        (None, None) if !args.join.is_empty() => {
+            return Err(refused(
+                "a node that joins needs the secret of the cluster: copy the file cluster-secret from the data directory of a \
+                 member, and pass the copy with --cluster-secret-file"
+                    .to_owned(),
+            ));
+        }
+        (None, None) => Secret::generate(&*env.random),
+    };
+    if is_member {
+        identity.store_secret(&secret)?;
+    }
+    Ok(secret)
+}
+
+/// Joins or creates a cluster unless the data directory already belongs to one. Returns true if this node bootstraps the cluster, now or in
+/// an earlier start.
+async fn join_or_bootstrap(
+    env: &Env,
+    identity: &Arc<Identity>,
+    secret: &Secret,
+    args: &StartArgs,
+    member: &Member,
+    bus: Option<&mut Box<dyn Listener>>,
+) -> io::Result<bool> {
+    if identity.node_id() != 0 {
+        if let Some(wanted) = args.node_id.filter(|id| *id != identity.node_id()) {
+            let text = format!(
+                "the data directory {} belongs to node {}, not to node {wanted}: use another --data-dir or --node-id",
+                args.data_dir.display(),
+                identity.node_id()
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        }
+        return Ok(identity.is_founder());
+    }
+    let bootstrap = Bootstrap::new();
+    let joining = join(env, identity, secret, args, member, &bootstrap);
+    let joined = match bus {
+        _ if args.join.is_empty() => None,
+        None => joining.await?,
+        Some(bus) => {
+            let own = EmptyNode {
+                bus: member.bus.clone(),
+                bootstraps: args.bootstrap_mode == BootstrapMode::Bootstrap,
+            };
+            tokio::select! {
+                biased;
+                never = serve_empty(&mut **bus, secret, &own, || bootstrap.note_member()) => match never {},
+                joined = joining => joined?,
+            }
+        }
+    };
+    let Some((id, cluster)) = joined else {
+        let id = args.node_id.unwrap_or(1);
+        identity.store_secret(secret)?;
+        identity.adopt(id, env.random.next_u64() | 1, true)?;
+        tracing::info!(node = id, "founding a cluster");
+        return Ok(true);
+    };
+    identity.store_secret(secret)?;
+    identity.adopt(id, cluster, false)?;
+    tracing::info!(node = id, "joined the cluster");
+    Ok(false)
+}
+
+/// Asks each node in turn until one accepts this node. Returns `None` if no cluster exists yet and this node must bootstrap it.
+async fn join(
+    env: &Env,
+    identity: &Arc<Identity>,
+    secret: &Secret,
+    args: &StartArgs,
+    member: &Member,
+    bootstrap: &Bootstrap,
+) -> io::Result<Option<(NodeId, u64)>> {
+    let mut last_round = Vec::new();
+    loop {
+        let mut round = Vec::new();
+        let mut log_once = |text: String| {
+            if !last_round.contains(&text) && !round.contains(&text) {
+                tracing::info!("{text}");
+            }
+            round.push(text);
+        };
+        if args.bootstrap_mode == BootstrapMode::Bootstrap {
+            match bootstrap.check(env, secret, args).await {
+                Ok(()) => return Ok(None),
+                Err(why) => log_once(format!("not creating a cluster: {why}")),
+            }
+        }
+        let mut targets = args.join.clone();
+        while let Some(target) = targets.pop() {
+            let (wanted, pace) = (args.node_id.unwrap_or(0), args.timing.shared());
+            let asked = Consensus::ask_to_join(env, identity, secret, &target, wanted, member.clone(), pace);
+            match asked.await {
+                Ok(Outcome::Joined { id, cluster }) => return Ok(Some((id, cluster))),
+                Ok(Outcome::NotLeader(Some((_, leader)))) if leader.bus != target => targets.push(leader.bus),
+                Ok(Outcome::NotLeader(_)) => {
+                    log_once(format!("{target} does not know a leader yet; trying again"))
+                }
+                Ok(Outcome::Failed(why)) => log_once(format!("{why}; trying again")),
+                Ok(Outcome::Refused(why)) => {
+                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+                }
+                Ok(other) => log_once(format!("{target} answered {other:?}; trying again")),
+                Err(e) => log_once(format!("cannot join through {target} yet ({e}); trying again")),
+            }
+        }
+        last_round = round;
+        clock::sleep(JOIN_RETRY_INTERVAL).await;
+    }
+}
+
+/// Opens the log, refuses a corrupt or missing one, and reports whether acknowledged entries may have been lost (R6).
+fn open_log(env: &Env, args: &StartArgs, identity: &Identity) -> io::Result<(Log, LogDoubts)> {
+    let options = LogOptions {
+        segment_bytes: args.segment_bytes,
+        durability: Durability::Always,
+        ..LogOptions::default()
+    };
+    let (log, recovery) = Log::open(env.disk.clone(), &args.data_dir.join("log"), options)
+        .map_err(|e| io::Error::other(e.to_string()))?;
+    if recovery.torn_tail_bytes > 0 {
+        tracing::info!(bytes = recovery.torn_tail_bytes, "truncated the unfinished tail of the log");
+    }
+    if let Some(damage) = recovery.damage.as_ref().filter(|d| d.below_durable) {
+        return Err(data_loss_error(args, &format!("the log is damaged: {damage}")));
+    }
+    if recovery.fresh && identity.is_initialized() {
+        return Err(data_loss_error(args, "the data directory has an identity and no log"));
+    }
+    Ok((log, LogDoubts::of(&recovery)))
+}
+
+fn data_loss_error(args: &StartArgs, what: &str) -> io::Error {
+    let text = format!(
+        "{what}. Acknowledged writes may be missing on this node; the other replicas have them: run QUORATE NODE \
+         REMOVE on another member, empty {} and start this node with --join",
+        args.data_dir.display()
+    );
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Updates this node's membership record whenever its addresses, role or zone differ from it.
+async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
+    let id = cluster.node_id();
+    loop {
+        clock::sleep(Duration::from_secs(1)).await;
+        let Some(known) = cluster.view().members.remove(&id) else { continue };
+        if keep.role {
+            member.role = known.role;
+        }
+        if keep.zone {
+            member.zone.clone_from(&known.zone);
+        }
+        if known != member && known.incarnation == member.incarnation {
+            let outcome = cluster.admin(Admin::Readdress(id, member.clone())).await;
+            tracing::info!(?outcome, "sent this node's new addresses, role or zone to the cluster");
+        }
+    }
+}
+
+/// Fsyncs the log once per second under `appendfsync everysec` (R8).
+async fn sync_every_second(log: Log, everysec: Arc<AtomicBool>) {
+    loop {
+        clock::sleep(Duration::from_secs(1)).await;
+        if everysec.load(Ordering::Relaxed) {
+            log.sync_written();
+        }
+    }
+}

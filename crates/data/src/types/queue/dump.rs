@@ -1,0 +1,288 @@
+//! The cluster-independent form of a job queue: the body of a `DUMP` payload.
+//!
+//! ```text
+//! body         last job number, settings, owner count, owner × count, reservation count, reservation × count, job × any
+//! owner        0 for a deleted user, or 1 and the name
+//! reservation  the reserved name, and the time at which it is free
+//! job          length, and the job as a snapshot encodes it
+//! ```
+//!
+//! Three things have a meaning only in one cluster, and a payload holds none of them:
+//!
+//! - The fencing token of a claim or a reservation is replaced by one that no client can name. Both last until their visibility timeout
+//!   ends.
+//! - A `CALL` job that is running, or paused for a missing permission, becomes a waiting job.
+//! - The user number of a `CALL` job is replaced by an index into the list of owners.
+//!
+//! A payload is untrusted input. [`PortableQueue::decode`] accepts only what the commands could have built.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_inject::{Bug, is_injected};
+
+use super::snapshot::{put_job, take_job};
+use super::{Job, JobOutcome, Queue, Reservation, Saga, Schedule, Settings, State, Step, Task};
+use crate::rdb::PayloadError;
+use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
+
+/// The first token that no client can name, because commands parse tokens as signed 64-bit integers. Reservations count up from here, and
+/// jobs count down from `u64::MAX`.
+const FIRST_REVOKED_TOKEN: u64 = 1 << 63;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+const YEAR_MS: u64 = 366 * DAY_MS;
+
+/// The limits of `QADD`, `QSAGA` and `QSET`.
+const TEXT_BYTES_MAX: usize = 1 << 20;
+const STEPS_MAX: usize = 100;
+const JOBS_MAX: u64 = 1_000_000;
+
+/// The limit for job numbers and times. It is low enough that no later addition overflows.
+const NUMBER_MAX: u64 = 1 << 62;
+const TRIES_MAX: u32 = 1 << 31;
+
+/// Limits what one job allocates before it is validated.
+const ENCODED_JOB_BYTES_MAX: usize = 8 << 20;
+/// Limits the memory that the jobs of one payload take in addition to their texts.
+const OVERHEAD_BYTES_MAX: usize = 1 << 30;
+/// The memory of a job and its index entries, without its texts.
+const JOB_OVERHEAD_BYTES: usize = 350;
+/// A cluster has at most 10,000 users. One more entry stands for all deleted users.
+const OWNERS_MAX: u64 = 10_001;
+
+/// The name of a user with `CALL` jobs. `None` stands for a user that was deleted.
+pub type Owner<'a> = Option<&'a [u8]>;
+
+/// A validated queue whose `CALL` jobs are not yet assigned to users of this cluster.
+#[derive(Debug)]
+pub struct PortableQueue<'a> {
+    settings: Settings,
+    last: u64,
+    owners: Vec<Owner<'a>>,
+    /// Names, and until when they are reserved.
+    reserved: Vec<(&'a [u8], u64)>,
+    /// The `caller` of each task is an index into `owners`.
+    jobs: Vec<Job>,
+}
+
+impl From<DecodeError> for PayloadError {
+    fn from(_: DecodeError) -> Self {
+        Self::Format
+    }
+}
+
+impl Queue {
+    /// Appends the body of a payload. `name_of` maps a user number to the user's name.
+    pub(crate) fn put_portable<'a>(&self, out: &mut Vec<u8>, name_of: impl Fn(u64) -> Owner<'a>) {
+        let (mut owners, mut indexes, mut jobs) = (Vec::new(), BTreeMap::new(), Vec::new());
+        for job in self.jobs_from(0).filter(|job| !(job.is_finished() && is_injected(Bug::DumpLosesJobs))) {
+            let mut job = job.clone();
+            detach(&mut job);
+            // A finished saga never runs again, so it needs no user.
+            let can_run = !is_finished_saga(&job);
+            for task in tasks_mut(&mut job) {
+                task.caller = task.caller.filter(|_| can_run).map(&name_of).map(|owner| {
+                    *indexes.entry(owner).or_insert_with(|| {
+                        owners.push(owner);
+                        owners.len() as u64 - 1
+                    })
+                });
+            }
+            put_bytes(&mut jobs, &put_job(&job));
+        }
+        let Settings { tries, backoff_ms, limit, group_limit, max_len: max, keep, is_paused } = self.settings;
+        let head = [self.last_number, tries, backoff_ms, limit, group_limit, max, keep, is_paused.into()];
+        head.into_iter().for_each(|number| put_varint(out, number));
+        put_varint(out, owners.len() as u64);
+        for owner in owners {
+            put_varint(out, owner.is_some().into());
+            if let Some(name) = owner {
+                put_bytes(out, name);
+            }
+        }
+        put_varint(out, self.reserved.len() as u64);
+        for reservation in self.reserved.iter_from(0) {
+            put_bytes(out, &reservation.name);
+            put_varint(out, reservation.until_ms);
+        }
+        out.extend_from_slice(&jobs);
+    }
+}
+
+impl<'a> PortableQueue<'a> {
+    /// Parses and validates the body of a payload.
+    pub(crate) fn decode(mut body: &'a [u8]) -> Result<Self, PayloadError> {
+        let body = &mut body;
+        let last = take_in(body, 0, NUMBER_MAX)?;
+        let settings = Settings {
+            tries: take_in(body, 1, u32::MAX.into())?,
+            backoff_ms: take_in(body, 0, DAY_MS)?,
+            limit: take_in(body, 1, u32::MAX.into())?,
+            group_limit: take_in(body, 1, u32::MAX.into())?,
+            max_len: take_in(body, 0, JOBS_MAX)?,
+            keep: take_in(body, 0, JOBS_MAX)?,
+            is_paused: take_in(body, 0, 1)? == 1,
+        };
+        let mut queue = Self { settings, last, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
+        for _ in 0..take_in(body, 0, OWNERS_MAX)? {
+            queue.owners.push(if take_in(body, 0, 1)? == 1 { Some(take_bytes(body)?) } else { None });
+        }
+        for _ in 0..take_in(body, 0, (OVERHEAD_BYTES_MAX / JOB_OVERHEAD_BYTES) as u64)? {
+            let name = Some(take_bytes(body)?).filter(|name| (1..=TEXT_BYTES_MAX).contains(&name.len()));
+            queue.reserved.push((name.ok_or(PayloadError::Format)?, take_in(body, 0, NUMBER_MAX)?));
+        }
+        let mut overhead = queue.reserved.len() * JOB_OVERHEAD_BYTES;
+        while !body.is_empty() {
+            let encoded = take_bytes(body)?;
+            if encoded.len() > ENCODED_JOB_BYTES_MAX {
+                return Err(PayloadError::Format);
+            }
+            let mut job = take_job(encoded)?;
+            if !queue.can_append(&job) {
+                return Err(PayloadError::Format);
+            }
+            overhead += JOB_OVERHEAD_BYTES + size_of_val(steps(&job));
+            if overhead > OVERHEAD_BYTES_MAX {
+                return Err(PayloadError::TooLarge);
+            }
+            detach(&mut job);
+            queue.jobs.push(job);
+        }
+        if queue.respects_keep() && queue.has_no_orphans() { Ok(queue) } else { Err(PayloadError::Format) }
+    }
+
+    /// The users that the `CALL` jobs belong to.
+    #[must_use]
+    pub fn owners(&self) -> &[Owner<'a>] {
+        &self.owners
+    }
+
+    /// The command lines of the `CALL` jobs, with all steps of sagas.
+    pub fn calls(&self) -> impl Iterator<Item = &[u8]> {
+        self.jobs.iter().flat_map(tasks).filter(|task| task.caller.is_some()).map(|task| &*task.text)
+    }
+
+    /// Builds the queue at `now_ms`. `users` holds the user number for each of the [owners](Self::owners).
+    ///
+    /// # Panics
+    /// If `users` is shorter than the list of owners.
+    #[must_use]
+    pub fn into_queue(self, users: &[u64], now_ms: u64) -> Queue {
+        // Which jobs are due follows from the clock of this cluster.
+        let mut queue = Queue { ready_to: (now_ms, u64::MAX), ..Queue::new(self.settings, self.last) };
+        for (token, (name, until_ms)) in (FIRST_REVOKED_TOKEN..).zip(self.reserved) {
+            queue.reserved.insert(Reservation { token, until_ms, name: name.into() });
+        }
+        for mut job in self.jobs {
+            for task in tasks_mut(&mut job) {
+                task.caller = task.caller.map(|owner| users[owner as usize]);
+            }
+            queue.link(&job);
+            queue.jobs.insert(queue.jobs.len(), Arc::new(job));
+        }
+        queue
+    }
+
+    fn can_append(&self, job: &Job) -> bool {
+        let previous = self.jobs.last().map_or(0, |previous| previous.number);
+        let owners = if is_finished_saga(job) { 0 } else { self.owners.len() as u64 };
+        // All commands of a saga belong to one user.
+        let first = job.owner();
+        previous < job.number
+            && job.number <= self.last
+            && tasks(job).all(|task| task.caller.is_none_or(|owner| owner < owners && Some(owner) == first))
+            && has_valid_numbers(job)
+            && match &job.saga {
+                Some(saga) => is_valid_saga(job, saga),
+                None => is_valid_plain_job(job),
+            }
+    }
+
+    fn respects_keep(&self) -> bool {
+        let ended = self.jobs.iter().filter(|job| job.is_finished()).count();
+        let sagas = self.jobs.iter().filter(|job| is_finished_saga(job)).count();
+        sagas.max(ended - sagas) as u64 <= self.settings.keep
+    }
+
+    /// Whether each blocked job waits for an unblocked job or a reservation with the same name. Otherwise it would never run.
+    fn has_no_orphans(&self) -> bool {
+        let mut has_first: BTreeMap<&[u8], bool> =
+            self.reserved.iter().map(|(name, _)| (*name, true)).collect();
+        for job in self.jobs.iter().filter(|job| !job.is_finished()) {
+            let is_behind = job.state == State::Blocked;
+            if !job.name.is_empty() {
+                *has_first.entry(&job.name).or_insert(false) |= !is_behind;
+            } else if is_behind {
+                return false;
+            }
+        }
+        has_first.into_values().all(|has_first| has_first)
+    }
+}
+
+fn take_in(body: &mut &[u8], min: u64, max: u64) -> Result<u64, DecodeError> {
+    Some(take_varint(body)?).filter(|number| (min..=max).contains(number)).ok_or(DecodeError)
+}
+
+/// Removes the cluster-specific parts from the state of a job.
+fn detach(job: &mut Job) {
+    match &mut job.state {
+        State::Claimed { token, .. } => *token = u64::MAX - job.number,
+        State::Running => job.state = State::Waiting,
+        State::Paused { .. } => (job.state, job.reason) = (State::Waiting, Box::default()),
+        State::Waiting | State::Blocked | State::Ended { .. } => {}
+    }
+}
+
+fn is_finished_saga(job: &Job) -> bool {
+    matches!(job.state, State::Ended { how: JobOutcome::Done | JobOutcome::Compensated, .. })
+}
+
+fn steps(job: &Job) -> &[Step] {
+    job.saga.as_ref().map_or(&[], |saga| &saga.steps)
+}
+
+/// The current task, and then the tasks of all steps.
+fn tasks(job: &Job) -> impl Iterator<Item = &Task> {
+    let steps = steps(job).iter().flat_map(|step| std::iter::once(&step.task).chain(&step.compensation));
+    std::iter::once(&job.task).chain(steps)
+}
+
+fn tasks_mut(job: &mut Job) -> impl Iterator<Item = &mut Task> {
+    let steps = job.saga.iter_mut().flat_map(|saga| &mut saga.steps);
+    let steps = steps.flat_map(|step| std::iter::once(&mut step.task).chain(&mut step.compensation));
+    std::iter::once(&mut job.task).chain(steps)
+}
+
+fn text_bytes(task: &Task) -> usize {
+    task.text.len() + task.group.len()
+}
+
+fn has_valid_numbers(job: &Job) -> bool {
+    // `RELEASE … SILENT` subtracts the attempt that the claim has added.
+    let tries_min = u32::from(matches!(job.state, State::Claimed { .. }));
+    (tries_min..=TRIES_MAX).contains(&job.tries)
+        && job.head_start_ms <= DAY_MS
+        && job.within_ms <= YEAR_MS
+        && [job.due_ms, job.expires_at_ms, job.order().0].iter().all(|ms| *ms <= NUMBER_MAX)
+}
+
+fn is_valid_plain_job(job: &Job) -> bool {
+    job.name.len() + text_bytes(&job.task) <= TEXT_BYTES_MAX
+        && !is_finished_saga(job)
+        && (job.schedule.is_empty() || !job.name.is_empty() && Schedule::parse(&job.schedule).is_some())
+}
+
+fn is_valid_saga(job: &Job, saga: &Saga) -> bool {
+    let step = saga.steps.get(saga.at);
+    let current = step
+        .and_then(|step| if saga.is_compensating { step.compensation.as_ref() } else { Some(&step.task) });
+    current == Some(&job.task)
+        && !job.name.is_empty()
+        && job.schedule.is_empty()
+        && !matches!(job.state, State::Ended { how: JobOutcome::DeadLetter, .. })
+        && saga.steps.len() <= STEPS_MAX
+        && saga.steps.iter().all(|step| step.within_ms <= YEAR_MS)
+        && job.name.len() + tasks(job).skip(1).map(text_bytes).sum::<usize>() <= TEXT_BYTES_MAX
+}

@@ -1,0 +1,70 @@
+//! Frees the space of deleted files gradually. A file system that frees a gigabyte at once stalls every fsync for hundreds of milliseconds.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{LazyLock, mpsc};
+use std::thread;
+
+use rustix::fs::{Mode, OFlags, fstat, fstatvfs, ftruncate};
+
+use crate::clock::Instant;
+
+/// The bytes freed per step. After each step the thread sleeps for twice as long as the step took.
+const STEP_BYTES: u64 = 8 << 20;
+/// The length of the queue. Further files are freed at once.
+const FILES_MAX: usize = 32;
+/// With less free space than this, a file is freed at once.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+
+#[allow(clippy::disallowed_methods, reason = "a thread of the real disk")]
+static QUEUE: LazyLock<mpsc::SyncSender<OwnedFd>> = LazyLock::new(|| {
+    let (queue, files) = mpsc::sync_channel(FILES_MAX);
+    let _or_at_once = thread::Builder::new()
+        .name("disk-free".to_owned())
+        .spawn(|| files.into_iter().for_each(truncate_gradually));
+    queue
+});
+
+/// Unlinks the file now and frees its space in the background.
+pub(super) fn remove(path: &Path) -> rustix::io::Result<()> {
+    let file = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty());
+    rustix::fs::unlink(path)?;
+    if let Some(file) = file.ok().filter(|file| next_length(file).is_some()) {
+        let _or_at_once = QUEUE.try_send(file);
+    }
+    Ok(())
+}
+
+/// The length to truncate the file to next, or `None` to just close it. A file with another hard link, as in a hard-linked copy of the data
+/// directory, is never truncated.
+fn next_length(file: &OwnedFd) -> Option<u64> {
+    fstatvfs(file).ok().filter(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= FREE_BYTES_MIN)?;
+    u64::try_from(fstat(file).ok().filter(|stat| stat.st_nlink == 0)?.st_size).ok()?.checked_sub(STEP_BYTES)
+}
+
+#[allow(clippy::disallowed_methods, reason = "runs on a dedicated thread")]
+fn truncate_gradually(file: OwnedFd) {
+    while let (began, Some(length)) = (Instant::now(), next_length(&file))
+        && ftruncate(&file, length).is_ok()
+    {
+        thread::sleep(2 * began.elapsed());
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real files")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_another_name_stays_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let [name, other] = ["a", "b"].map(|name| dir.path().join(name));
+        let file = std::fs::File::create(&name).unwrap();
+        file.set_len(3 * STEP_BYTES).unwrap();
+        std::fs::hard_link(&name, &other).unwrap();
+        remove(&name).unwrap();
+        truncate_gradually(file.into());
+        assert!(!name.exists() && other.metadata().unwrap().len() == 3 * STEP_BYTES);
+    }
+}

@@ -1,0 +1,446 @@
+//! Bug injection: known bugs that a test build can enable one at a time, to prove that the checkers detect them.
+//!
+//! Production code calls [`is_injected`] where the bug would be. Without the feature `on`, that is a constant `false`, so it costs nothing
+//! and a production build cannot be made to misbehave. With the feature, a test enables a bug on its own thread with [`inject`]. A
+//! simulated cluster runs on one thread, so concurrent tests are unaffected.
+//!
+//! For tests of real processes, [`inject_from_environment`] (module `process`) enables the bug named by an environment variable in all
+//! threads. It also requires debug assertions, so a release build of the whole workspace ignores the variable even though the simulator
+//! enables the feature.
+//!
+//! This is a separate crate because `quorate-keyspace` needs it and must not depend on clocks or disks.
+
+/// Defines [`Bug`] and the list of its variants, for lookup by name.
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A bug that can be injected.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Bug {
+            $($(#[$doc])* $name,)*
+        }
+
+        #[cfg(all(feature = "on", debug_assertions))]
+        const ALL: &[Bug] = &[$(Bug::$name,)*];
+    };
+}
+
+bugs! {
+    /// The leader counts an entry as replicated to a follower as soon as it has sent it.
+    AcknowledgeBeforeMajority,
+    /// A log entry counts as durable when it has been written but not fsynced.
+    SkipFsync,
+    /// A background fsync of the log is taken to cover writes made while it was running.
+    SyncCoversLaterWrites,
+    /// Clients get their replies when an entry is committed, before it has been applied.
+    ReplyBeforeApply,
+    /// The leader serves reads without checking that its leader lease is still valid (R3).
+    ReadAfterLease,
+    /// The leader lease lasts as long as the voters' promise not to vote, with no margin for clock drift (R3).
+    NoLeaseMargin,
+    /// After a process pause, the leader extends its lease with a follower's response that predates the pause (R3).
+    StaleResponseExtendsLease,
+    /// Heartbeat, election and lease timeouts stay fixed instead of adapting to the round-trip time (R55).
+    TimeoutsAreFixed,
+    /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can reach (R55).
+    HeartbeatsWithoutQuorum,
+    /// A snapshot is renamed to its final name before the log entries it covers are durable.
+    SnapshotBeforeLog,
+    /// A snapshot found at startup is assumed durable, although the previous process may have died before it fsynced the directory.
+    FoundSnapshotNotSynced,
+    /// The leader delays log compaction for a slow follower indefinitely.
+    LogKeptForever,
+    /// A due snapshot is requested only once, although Raft may ignore the request while the previous snapshot is pending.
+    SnapshotRequestedOnce,
+    /// A backup uses a snapshot that was already being fsynced when the backup was requested, as if it had started afterwards.
+    SyncingSnapshotIsNew,
+    /// A restarted voter votes immediately, although it may have promised not to during a leader lease (R3).
+    VoteAfterRestart,
+    /// The leader's clock sets the log's time however far it is from the other nodes' clocks (R66).
+    SkewedLeaderClock,
+    /// A vote granted to a candidate is not persisted.
+    ForgetVote,
+    /// A transaction executes although one of its fencing tokens is no longer valid (R63).
+    FencingTokenUnchecked,
+    /// A command retried in a ONCE session executes a second time (R81).
+    RetryCountsTwice,
+    /// A DEL of a missing key does not revoke the cache lease on that key (R59).
+    LeaseOutlivesDelete,
+    /// The expiry of a key revokes the cache lease on that key (R60).
+    ExpiryEndsLease,
+    /// Cache leases are lost when the leader changes (R61).
+    FailoverLosesCacheLeases,
+    /// A worker can acknowledge a job that another worker has since claimed (R62).
+    LateAckCounts,
+    /// The fencing token counter is stored with the keys and resets when they are deleted (R64).
+    FencingTokensReset,
+    /// A lock key is evicted under memory pressure (R68).
+    LocksAreEvicted,
+    /// A copy of a lock key has the same holder as the original (R69).
+    ClaimsAreCopied,
+    /// Only reported failures count as attempts, so a job that crashes its workers is redelivered forever (R70).
+    OnlyFailuresCount,
+    /// A new job is dropped as a duplicate although the job with the same name is already running (R71).
+    DedupAgainstRunningJob,
+    /// Two jobs with the same name run concurrently (R71).
+    NameRunsTwice,
+    /// High-priority jobs always run first, however long other jobs have waited (R72).
+    PriorityStarvesJobs,
+    /// A schedule executes every run that it missed, instead of just one (R73).
+    ScheduleCatchesUp,
+    /// Dead-letter jobs are kept without limit (R74).
+    DeadJobsPileUp,
+    /// A saga step is compensated while the worker that claimed it may still be executing it (R75).
+    CompensationOvertakesStep,
+    /// A saga step that was claimed but never acknowledged is not compensated (R76).
+    ClaimedStepNotCompensated,
+    /// A saga's compensation is abandoned after several failed attempts (R77).
+    CompensationAbandoned,
+    /// A stream subscriber can acknowledge entries that it read from a position other than its current one (R79).
+    LateAckMovesBack,
+    /// A stream subscriber skips trimmed entries without getting an error (R80).
+    GapIsSilent,
+    /// A ONCE command executes although its sequence number is no longer remembered (R81).
+    ForgottenRunsAgain,
+    /// A job that was claimed but never finished is not redelivered to another worker.
+    JobNotRedelivered,
+    /// The first log entry after an outage redelivers all jobs whose visibility timeout has passed.
+    OutageRedeliversJobs,
+    /// A job's command executes with the ACL permissions of the most recently served user instead of the job's owner.
+    JobRunsAsWrongUser,
+    /// Change data capture records only the changes that commands make and omits expired keys.
+    ExpiryNotCaptured,
+    /// A backup contains only what the node has applied locally, and can miss acknowledged writes.
+    StaleBackup,
+    /// A restore replays each shard's log to its end instead of stopping at a point that is consistent across shards.
+    ShardsRestoredApart,
+    /// An outdated copy of a data directory is accepted as the member it was copied from (R5).
+    ReusedIdentity,
+    /// A restarted node ignores the other members' start records on its disk until it has applied them (R5).
+    StartsKnownOnceApplied,
+    /// The cluster version is raised although a member is down or supports only older versions (R84).
+    UpgradeWithoutAllMembers,
+    /// A log entry that contains a marker string crashes every process that applies it.
+    EntryCrashesProcess,
+    /// A copy of a data directory started on another host replaces the member that is still running (R5).
+    CopyTakesOver,
+    /// Membership changes proceed without waiting for the other shards to follow shard 0 (R19).
+    VotersOutrunShards,
+    /// A rejoining node is checked for lost acknowledged entries only in shard 0 (R49).
+    OnlyFirstLogIsChecked,
+    /// A follower of a shard other than shard 0 never runs its election timer again once it has heard from a leader.
+    IdleShardNeverElects,
+    /// A node with an empty data directory bootstraps a new cluster although members of an existing one are connecting to its address
+    /// (R92).
+    BootstrapDespiteMembers,
+    /// Corruption in the durable part of the log is truncated as if it were a torn tail (R6).
+    CorruptionTreatedAsTornTail,
+    /// State restored from a snapshot forgets which batches it contains, so a retried batch is applied twice.
+    ApplyTwiceAfterSnapshot,
+    /// A voter elects a candidate whose log lacks committed entries, and then truncates its own log.
+    TruncateCommitted,
+    /// Log recovery ignores truncation records, so truncated entries reappear after the entries that replaced them (R6).
+    TruncatedSuffixReturns,
+    /// The payload checksum of a log record is not verified (R6).
+    IgnoreChecksum,
+    /// A failed fsync is treated as successful (R7).
+    IgnoreFailedFsync,
+    /// A follower executes reads before it has applied the log up to the read index (R4).
+    FollowerReadWithoutIndex,
+    /// A read executes while an earlier write from the same connection is still in flight (R1).
+    ReadOutOfOrder,
+    /// A write that a leader may have appended is reported to the client as not applied (R14).
+    DiscardedIsNotApplied,
+    /// A batch proposed for one Raft term is applied from an entry of a later term (R15).
+    OldTermAccepted,
+    /// RANDOMKEY depends on the hash table's layout and not only on its contents (R11).
+    RandomPickByLayout,
+    /// A key is reported as expired before the log's time has reached its expiry time (R2).
+    ExpiryOutsideTheLog,
+    /// A small set restored from a snapshot has its members in a different order (R11).
+    OrderByHistory,
+    /// A blocking command is resubmitted after a leader change, although it may already have been served (R17).
+    BlockedCommandResubmitted,
+    /// A blocked client is served by whichever entry brings its data, although the client's node may be dead (R57).
+    ServedWithoutItsNode,
+    /// MIGRATE deletes a key after sending it, although the key may have changed meanwhile (R16).
+    MigratedUnwatched,
+    /// Clients that use client-side caching get no invalidation when a key expires (R18).
+    ExpiryNotInvalidated,
+    /// Client tracking registers a key when the read arrives instead of when its reply is produced (R18).
+    TrackedAtArrival,
+    /// Client-side caches are not flushed when a node installs a snapshot and skips the invalidations of the entries it covers (R18).
+    CachesOutliveSnapshot,
+    /// Client-side caches are not flushed when the leader changes (R18).
+    CachesOutliveLeader,
+    /// A Pub/Sub message is sent again when the connection to another node is re-established (R18).
+    MessageSentAgain,
+    /// The Pub/Sub subscribers of a dead node are still counted (R18).
+    SubscribersOutliveNode,
+    /// A Pub/Sub message is delivered before the node has applied the publisher's earlier writes (R18).
+    MessageBeforeWrite,
+    /// Clients that redirect their invalidations to another connection do not get the invalidation of all keys (R18).
+    RedirectForgetsAll,
+/// A tracking client that reads an expired key gets the invalidation only when the key is reclaimed (R18).
+ExpiryInvalidatedLate,
+    /// FLUSHDB, FLUSHALL and SWAPDB send no invalidations to tracking clients (R18).
+    FlushNotInvalidated,
+    /// Client tracking does not register keys that a script reads (R18).
+    ScriptNotTracked,
+    /// Keyspace notifications are published only on the gateway node of the write (R18).
+    NotificationOnGatewayOnly,
+    /// ACL permissions are checked when a command arrives but not again when it executes.
+    AclCheckedAtArrival,
+    /// The connections of a deleted ACL user stay open.
+    UserStaysConnected,
+    /// A subscriber keeps receiving a channel's messages after its user has lost access to the channel.
+    ChannelPermissionStays,
+    /// Pub/Sub messages of a log entry, and those waiting for it, are delivered before that entry's ACL changes take effect.
+    MessageBeforeAclChange,
+    /// An ACL user that is deleted and recreated under the same name is treated as the original user.
+    UserKnownByName,
+    /// A disabled ACL user can authenticate.
+    DisabledUserAuthenticates,
+    /// A node skips an eviction from the log if the key was recently used on that node (R12).
+    EvictionDecidedLocally,
+    /// A node reports ready whenever it knows a leader, even itself, whether or not other nodes respond (R108).
+    ReadyWhileLeaderIsKnown,
+    /// Members are reported as up whether or not they respond.
+    DeadMemberIsUp,
+    /// Client writes are accepted until the disks are full.
+    WritesFillDisks,
+    /// A shard releases a transaction's locks after a timeout, without asking the coordinator shard (R25).
+    LockTimesOut,
+    /// A cross-shard transaction commits although its coordinator shard no longer holds its locks (R25).
+    CommitWithoutLock,
+    /// A prepare that arrives after its transaction was aborted still takes locks (R26).
+    PrepareAfterAbort,
+    /// A commit record is dropped once all participants have committed, before the gateway node has confirmed it (R27).
+    CommitRecordDroppedEarly,
+    /// A key expires while a transaction has it locked (R29).
+    LockedKeyExpires,
+/// A field or member expires while a transaction has its key locked (R29).
+LockedMemberExpires,
+/// A participant commits against fields or members that had already expired at the transaction's timestamp.
+ParticipantSeesExpiredMembers,
+/// The field and member TTLs of a value are not scheduled when it replaces another value.
+ReplacedKeepsMembers,
+    /// A cross-shard transaction checks its watched keys but does not lock them (R31).
+    WatchedKeyNotLocked,
+    /// State restored from a snapshot has lost its transaction locks (R36).
+    LocksNotInSnapshot,
+    /// A script that accesses a key of another shard is rerouted without rolling back its earlier writes (R37).
+    ReroutedScriptKeepsWrites,
+    /// A Redis replica is not sent the expiry of a key before the command that recreates the key.
+    ReplicaKeepsExpiredKey,
+    /// A Redis replica receives a participant's writes before earlier writes of that shard to the same keys.
+    ReplicaGetsCommitEarly,
+    /// A READONLY connection reads locked keys locally, although their transaction may already have been acknowledged to it (R41).
+    LocalReadIgnoresLock,
+    /// A read pipelined after a write ignores the locks of a transaction that may already have committed.
+    PipelinedReadIgnoresLock,
+/// A connection's locally produced reply is parked with another client's command that is waiting for a lock (R40).
+ParkedWithOtherClient,
+/// A sole voter replicates entries to a learner that it could itself lose in a power failure (R8).
+LearnerAheadOfOnlyVoter,
+/// Recovering voters keep waiting for a leader that has stepped down, after rejecting its leadership transfer (R8).
+RecoveringVotersAwaitOldLeader,
+    /// Two elements that have a key in common are executed in different tasks (R120).
+    TasksShareKey,
+    /// The changes of a parallel element keep the versions of its scratch keyspace (R121).
+    SpeculationKeepsVersions,
+    /// Parallel results are installed although a blocked client has changed the keys that they are based on (R123).
+    SpeculationIgnoresBlockedClient,
+    /// A parallel script finds an undeclared key missing, instead of being executed serially (R124).
+    SpeculationReadsUndeclaredKey,
+    /// A parallel read counts as later than the changes behind it in its entry, so its client gets no invalidation (R125).
+    SpeculativeReadMisordered,
+    /// A Pub/Sub message of a cross-shard transaction is also published by shards other than the coordinator shard (R43).
+    PublishedByEachShard,
+    /// A transaction assumes that it still has its locks, however long its gateway node was paused after taking them (R25).
+    LockAssumedAfterPause,
+    /// Each step of a cross-shard command gets a full `write-timeout`, however long the command has already waited.
+    TimeoutForEachStep,
+    /// Under `appendfsync everysec`, the log entries of cross-shard transactions are not fsynced immediately (R35).
+    CommitRecordNotSynced,
+    /// A pipelined command executes although an earlier command of its connection is waiting for a lock (R40).
+    OvertakesParkedCommand,
+    /// A new shard is bootstrapped without its own copy of the ACL users (R23).
+    NewShardWithoutUsers,
+    /// A change to state that all shards share is applied in shard 0 while the other shards continue with the old state (R24).
+    SharedStateInOneShard,
+    /// A participant that is out of memory rejects the writes of a committed transaction (R28).
+    ParticipantRejectsCommit,
+    /// A participant commits at its own shard's time instead of the transaction's timestamp (R30).
+    ParticipantUsesOwnTime,
+    /// A transaction that fails to get one lock keeps its other locks while it retries (R32).
+    WaitsWhileHolding,
+    /// A released lock goes to the first transaction that asks instead of the oldest waiter (R33).
+    LockGrantedOutOfOrder,
+    /// A command that would release a lock is queued behind a command that waits for that lock (R34).
+    ReleaseBehindWaiting,
+    /// A cross-shard blocking command starts watching its keys only some time after it found them empty (R38).
+    WakeUpLost,
+    /// A coordinator shard keeps an unbounded number of commit records with unfinished participants (R39).
+    CommitRecordsUnbounded,
+    /// A shard executes a command although its key has migrated to another shard (R44).
+    OldSlotMapCounts,
+    /// A key created while its slot is about to migrate is left behind in the source shard.
+    NewKeyLeftBehind,
+/// A migrated key is not deleted from the source shard.
+MovedKeyStays,
+/// A slot migration moves a value of any size in one step and keeps both shards locked meanwhile.
+LargeValueLocksShards,
+/// A replica serves a READONLY read of a key although the key has since migrated to another shard and back.
+ReturnedKeyReadLocally,
+/// Voters are replaced although their entire zone is unreachable.
+SilentZoneReplaced,
+/// A witness compacts log entries that a voter with data still lacks.
+WitnessCompactsEarly,
+/// Followers do not keep replies for non-hosting nodes, so replies that the leader had not sent are lost with it.
+OnlyLeaderKeepsReplies,
+/// A non-hosting node assumes that the replies recorded for it cover everything it missed.
+NonHostingMissesNothing,
+/// Non-hosting nodes receive no Pub/Sub messages and no key change events.
+NonHostingGetsNoEvents,
+/// A new replica of a shard serves reads before it has caught up with what its node's clients have seen.
+NewReplicaServesEarly,
+/// The proxy sends a read to a follower that has not applied the client's own writes.
+ProxyForgetsWrites,
+/// The proxy sends a read to a follower that is behind what the client has already read from another node.
+ProxyForgetsReads,
+/// The proxy resends a write after losing the connection to its node.
+ProxyRepeatsWrites,
+    /// A timer that falls due while its key or shard is locked never fires.
+    TimerLostUnderLock,
+    /// Each due job in a log entry gets its own work budget instead of sharing the entry's.
+    JobsWithoutBudget,
+    /// Queues with due jobs are always served in the order of their names.
+    QueuesInNameOrder,
+    /// A saga step that fails keeps what it wrote before the error.
+    FailedStepStays,
+    /// The jobs of a disabled ACL user keep running.
+    DisabledUserRunsJobs,
+    /// Change data capture continues after its user has lost permission to read the keys.
+    CaptureOutlivesPermission,
+    /// Change data capture copies values although memory use exceeds `maxmemory`.
+    CaptureIgnoresMemory,
+    /// DUMP of a queue leaves out some of its jobs.
+    DumpLosesJobs,
+    /// A command wrapped in ONCE is not checked against the ACL.
+    NestedCommandUnchecked,
+    /// A ONCE session can be used by any ACL user.
+    SessionOfAnyUser,
+    /// A command whose first argument is `panic` panics after it has made its changes.
+    HandlerPanics,
+    /// The node that ships backups never compares the backup location with what it has written there.
+    BackupChainUnchecked,
+    /// A restore does not notice that a log file ends before the last entry that its name states.
+    LogFileEndUnchecked,
+    /// A slot migration continues while writes are refused for lack of disk space.
+    MoveIgnoresDiskSpace,
+    /// A self-signed certificate is trusted if only its subject matches one in the CA file.
+    SelfSignedTrustedByName,
+    /// A node with an empty data directory bootstraps a cluster although a peer has not responded.
+    BootstrapWithoutPeers,
+    /// A Redis replica is not told which entries a stream command has trimmed.
+    ReplicaMissesTrim,
+    /// A READONLY client reads stale data from the follower that CLUSTER SLOTS names as the primary of the slot (R138).
+    AdvertisedReplicaReadsLocally,
+    /// CLUSTER SLOTS keeps naming a follower that has stopped responding as a primary (R138).
+    SilentReplicaStaysAdvertised,
+    /// A change of the shard table overwrites a concurrent change from another node.
+    ShardTableUpdateLost,
+    /// A key that is created during a recount of the shards' keys is counted twice.
+    RecountCountsTwice,
+}
+
+/// Whether processes of this build inject the bug that the environment names; see [`inject_from_environment`].
+pub const BY_ENVIRONMENT: bool = cfg!(all(feature = "on", debug_assertions));
+
+#[cfg(all(feature = "on", debug_assertions))]
+mod process;
+#[cfg(all(feature = "on", debug_assertions))]
+pub use process::inject_from_environment;
+
+/// No process-wide bug: that requires debug assertions.
+#[cfg(all(feature = "on", not(debug_assertions)))]
+mod process {
+    pub(crate) const fn injected() -> Option<super::Bug> {
+        None
+    }
+}
+
+/// Does nothing. Only a test build, with the feature `on` and debug assertions, reads the environment variable.
+///
+/// # Errors
+/// Never, in this build.
+#[cfg(not(all(feature = "on", debug_assertions)))]
+#[inline(always)]
+pub const fn inject_from_environment() -> Result<Option<String>, String> {
+    Ok(None)
+}
+
+#[cfg(feature = "on")]
+mod on {
+    use std::cell::Cell;
+
+    use super::{Bug, process};
+
+    thread_local! {
+        static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };
+    }
+
+    /// Whether this bug is injected on this thread, or in the whole process.
+    #[must_use]
+    pub fn is_injected(bug: Bug) -> bool {
+        INJECTED.get() == Some(bug) || process::injected() == Some(bug)
+    }
+
+    /// Injects a bug on this thread until the returned guard is dropped. `None` injects nothing.
+    ///
+    /// # Panics
+    /// If this thread already has an injected bug.
+    pub fn inject(bug: Option<Bug>) -> Injected {
+        assert_eq!(INJECTED.get(), None, "one bug at a time");
+        INJECTED.set(bug);
+        Injected(())
+    }
+
+    /// A guard that keeps a bug injected until it is dropped.
+    #[must_use]
+    #[derive(Debug)]
+    pub struct Injected(());
+
+    impl Drop for Injected {
+        fn drop(&mut self) {
+            INJECTED.set(None);
+        }
+    }
+
+    #[cfg(test)]
+    mod tests {
+        use super::*;
+
+        #[test]
+        fn a_bug_is_injected_alone_and_goes_with_its_guard() {
+            assert!(!is_injected(Bug::SkipFsync));
+            let injected = inject(Some(Bug::SkipFsync));
+            assert!(is_injected(Bug::SkipFsync) && !is_injected(Bug::ForgetVote));
+            std::mem::drop(injected);
+            assert!(!is_injected(Bug::SkipFsync));
+            let _nothing = inject(None);
+            assert!(!is_injected(Bug::SkipFsync));
+        }
+    }
+}
+
+#[cfg(feature = "on")]
+pub use on::{Injected, inject, is_injected};
+
+/// Whether this bug is injected: never in a build without the feature `on`.
+#[cfg(not(feature = "on"))]
+#[inline(always)]
+#[must_use]
+pub const fn is_injected(_bug: Bug) -> bool {
+    false
+}

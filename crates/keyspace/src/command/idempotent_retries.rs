@@ -1,0 +1,281 @@
+//! Idempotent retries: ONCE.
+//!
+//! A client numbers its commands within a ONCE session. If it resends a command whose reply was lost, it gets the recorded reply, and the
+//! command is not executed again.
+
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::admission::ONCE_IN_ONCE;
+use super::context::WriteCtx;
+use super::reply::Reply;
+use crate::command;
+use crate::state::blocked_clients::{BlockRequest, UnblockReason};
+use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
+use crate::state::keyspace::Keyspace;
+use crate::state::once_sessions::{Forgotten, OnceResult, REPLY_BYTES_MAX};
+use crate::state::users::NODE_USER;
+
+const FORGOTTEN: CommandError = CommandError::fixed(
+    "FORGOTTEN this session, or this number, is not known any more: whether the command was carried out is unknown",
+);
+const OTHER_COMMAND: CommandError =
+    CommandError::fixed("ERR this number was used for another command, or by another user");
+const TOO_LONG: CommandError =
+    CommandError::fixed("ERR the command was carried out before; its answer was too long to be kept");
+const OTHER_USER: CommandError = CommandError::fixed("NOPERM this ONCE session belongs to another user");
+
+/// Identifies a request: a ONCE session and a sequence number in it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestId {
+    session: u64,
+    n: u64,
+}
+
+impl RequestId {
+    /// The session and the sequence number.
+    pub(crate) fn pair(self) -> (u64, u64) {
+        (self.session, self.n)
+    }
+
+    pub(crate) fn parse(session: &[u8], n: &[u8]) -> Result<Self, CommandError> {
+        let number = |text| parse_i64(text).and_then(|n| u64::try_from(n).ok()).filter(|n| *n > 0);
+        match (number(session), number(n)) {
+            (Some(session), Some(n)) => Ok(Self { session, n }),
+            _ => Err(CommandError::NOT_AN_INTEGER),
+        }
+    }
+
+    /// Parses `ONCE session n` as a command in a transaction, where it covers the whole transaction.
+    pub(crate) fn of_step(args: &[&[u8]]) -> Option<Result<Self, CommandError>> {
+        match args {
+            [name, session, n] if name.eq_ignore_ascii_case(b"ONCE") => Some(Self::parse(session, n)),
+            _ => None,
+        }
+    }
+}
+
+/// Whether the wrapped command may block.
+pub(super) fn inner_may_block(args: &[&[u8]]) -> bool {
+    let line = args.get(3..).unwrap_or_default();
+    !line.is_empty()
+        && command::resolve(line).is_ok_and(|command| command.name != "once" && command.may_block(line))
+}
+
+/// `ONCE` creates a session. `ONCE session n command [arg ...]` executes the command the first time, and returns the same reply every time.
+pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let (session, n, line) = match ctx.args {
+        [_] => {
+            let token = ctx.keyspace.next_fencing_token();
+            let (owner, now_ms) = (ctx.keyspace.new_owner(), ctx.time_ms());
+            ctx.keyspace.meta.sessions.begin(token, owner, now_ms);
+            reply.int(token as i64);
+            return Ok(());
+        }
+        // The enclosing transaction has already handled it.
+        [_, _, _] if !ctx.may_block() => {
+            reply.ok();
+            return Ok(());
+        }
+        [_, session, n, line @ ..] if !line.is_empty() => (*session, *n, line),
+        _ => return Err(CommandError::SYNTAX),
+    };
+    if line[0].eq_ignore_ascii_case(b"ONCE") {
+        return Err(ONCE_IN_ONCE);
+    }
+    let number = RequestId::parse(session, n)?;
+    if ctx.keyspace.hides_internal_commands() && command::lookup_internal(line[0]).is_some() {
+        return Err(command::unknown_command(line));
+    }
+    if ctx.keyspace.lacks_memory_for(line).is_some() {
+        return Err(CommandError::OOM);
+    }
+    if ctx.keyspace.is_write_behind_full(ctx.db(), line) {
+        return Err(ORIGIN_BACKLOG_FULL);
+    }
+    let (db, may_block, mut random) = (ctx.db(), ctx.may_block(), ctx.random());
+    let (seed, mut waits) = (random.next_u64(), None);
+    ctx.keyspace.execute_once(number, request_hash(0, line), reply, |keyspace, reply| {
+        if may_block {
+            waits = keyspace.execute_or_block(db, line, seed, reply).wait;
+        } else {
+            keyspace.execute(db, line, seed, reply);
+        }
+        waits.is_none()
+    })?;
+    let Some(BlockRequest { kind, keys, timeout_ms, args, claim }) = waits else { return Ok(()) };
+    // A retry blocks in place of the original request, whose connection broke.
+    let head = &ctx.args[..3];
+    if let Some(id) = ctx.keyspace.blocked.once(session, n).filter(|id| ctx.keyspace.retried != Some(*id)) {
+        ctx.keyspace.unblock(id, UnblockReason::Shutdown);
+    }
+    let args = args.map(|line| head.iter().map(|word| word.to_vec()).chain(line).collect());
+    ctx.block(BlockRequest { kind, keys: keys.start + 3..keys.end + 3, timeout_ms, args, claim })
+}
+
+/// `\0done session n user hash [reply]`: records the result of a cross-shard ONCE request.
+pub(super) fn record_result(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let RequestId { session, n } = RequestId::parse(ctx.arg(1), ctx.arg(2))?;
+    let hex = |text| std::str::from_utf8(text).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
+    let (Some(user), Some(hash)) = (hex(ctx.arg(3)), hex(ctx.arg(4))) else {
+        return Err(CommandError::NOT_AN_INTEGER);
+    };
+    let answer = ctx.args.get(5).map(|answer| Box::from(*answer));
+    ctx.keyspace.meta.sessions.record(session, n, OnceResult { user, hash, reply: answer });
+    reply.ok();
+    Ok(())
+}
+
+/// Appends the `\0done` step that records a result.
+pub(super) fn put_result_step(steps: &mut Vec<u8>, token: u64, number: (u64, u64), done: &OnceResult) {
+    let (session, n) = (number.0.to_string(), number.1.to_string());
+    let (user, hash) = (format!("{:x}", done.user), format!("{:x}", done.hash));
+    let mut line: Vec<&[u8]> = vec![b"\0done"];
+    line.extend([&session, &n, &user, &hash].map(|word| word.as_bytes()));
+    line.extend(done.reply.as_deref());
+    command::participant::put_step(steps, 0, token, 0, &line);
+}
+
+/// Adds a command line to the hash that detects reuse of a sequence number for another command.
+pub(crate) fn request_hash(hash: u64, line: &[&[u8]]) -> u64 {
+    line.iter().fold(hash ^ line.len() as u64, |hash, word| xxh3_64_with_seed(word, hash))
+}
+
+impl Keyspace {
+    /// The owner of a session or a cache lease that the current command creates. Before cluster version 7 they have none.
+    pub(crate) fn new_owner(&self) -> Option<u64> {
+        Some(self.caller).filter(|user| *user != NODE_USER && self.level().owns_sessions)
+    }
+
+    /// Refuses a ONCE session that this shard knows to belong to another user.
+    ///
+    /// # Errors
+    /// NOPERM.
+    pub fn check_session(&self, user: u64, session: &[u8]) -> Result<(), CommandError> {
+        let token = parse_i64(session).and_then(|token| u64::try_from(token).ok());
+        token.map_or(Ok(()), |token| self.check_owner(user, token))
+    }
+
+    fn check_owner(&self, user: u64, token: u64) -> Result<(), CommandError> {
+        let is_foreign = self.meta.sessions.owner(token).is_some_and(|owner| owner != user);
+        if is_foreign && !is_injected(Bug::SessionOfAnyUser) { Err(OTHER_USER) } else { Ok(()) }
+    }
+
+    /// Calls `run` and records its reply, or replays the recorded reply of a retried request. `run` returns false if the command blocked
+    /// and has no reply yet.
+    pub(crate) fn execute_once(
+        &mut self,
+        number: RequestId,
+        hash: u64,
+        reply: &mut Reply<'_>,
+        run: impl FnOnce(&mut Self, &mut Reply<'_>) -> bool,
+    ) -> Result<(), CommandError> {
+        let (user, now_ms) = (self.caller, self.time_ms());
+        if self.level().owns_sessions {
+            self.check_owner(user, number.session)?;
+        }
+        let known = self.meta.sessions.lookup(number.session, number.n, now_ms).map_err(|Forgotten| {
+            // Count only for clients of this node. Other nodes discard the reply.
+            if reply.has_client() {
+                self.counters.forgotten();
+            }
+            FORGOTTEN
+        })?;
+        if let Some(done) = known.filter(|_| !is_injected(Bug::RetryCountsTwice)) {
+            if (done.user, done.hash) != (user, hash) {
+                return Err(OTHER_COMMAND);
+            }
+            if reply.has_client() {
+                self.counters.repeated();
+            }
+            let answer = done.reply.clone().ok_or(TOO_LONG)?;
+            self.replay_reply(&answer, reply);
+            return Ok(());
+        }
+        let (mut out, version) = (Vec::new(), self.version());
+        let inner = match self.level().checks_nested_commands {
+            true => Reply::neutral(&mut out),
+            false => Reply::new(&mut out, Protocol::Resp3),
+        };
+        let mut inner = inner.bounded(self.level()).metered(reply.meter());
+        if !run(self, &mut inner) {
+            return Ok(());
+        }
+        let is_over = inner.is_too_large() && self.level().checks_nested_commands;
+        let is_error = if is_over {
+            reply.set_too_large();
+            // The reply is truncated. Make it too large to be recorded, so that it is never replayed.
+            out.resize(out.len().max(REPLY_BYTES_MAX + 1), 0);
+            false
+        } else {
+            self.replay_reply(&out, reply)
+        };
+        // A request that failed without changing anything is not recorded, so it can be retried.
+        if !is_error || self.version() != version {
+            let done = OnceResult::new(user, hash, out);
+            self.put_once_result(number.pair(), &done);
+            self.meta.sessions.record(number.session, number.n, done);
+        }
+        Ok(())
+    }
+
+    /// Writes a recorded reply, and returns whether it is an error. Before cluster version 7 it is converted through RESP3 values, which
+    /// gives RESP2 clients the wrong shape for pairs and for stream reads.
+    fn replay_reply(&self, recorded: &[u8], reply: &mut Reply<'_>) -> bool {
+        if self.level().checks_nested_commands && !recorded.starts_with(b"-") {
+            reply.replay(recorded);
+            reply.hash_writes(xxh3_64_with_seed(recorded, 0));
+            return false;
+        }
+        let value = decode(recorded);
+        put(reply, &value);
+        value.as_error().is_some()
+    }
+}
+
+fn decode(bytes: &[u8]) -> Value {
+    let limits = ValueLimits {
+        bulk_bytes: usize::MAX,
+        line_bytes: usize::MAX,
+        elements: usize::MAX,
+        depth: 128,
+        reply_bytes: usize::MAX,
+    };
+    let mut decoder = ValueDecoder::new(limits);
+    decoder.feed(bytes);
+    decoder.next().ok().flatten().unwrap_or(Value::Null)
+}
+
+fn put(reply: &mut Reply<'_>, value: &Value) {
+    match value {
+        Value::Simple(text) => reply.simple(text),
+        Value::Error(text) => reply.error(&CommandError::new(text.clone())),
+        Value::Int(number) => reply.int(*number),
+        Value::Bulk(bytes) => reply.bulk(bytes),
+        Value::Null => reply.null(),
+        Value::NullArray => reply.null_array(),
+        Value::Double(number) => reply.double(*number),
+        Value::Boolean(yes) => reply.boolean(*yes),
+        Value::BigNumber(decimal) => reply.big_number(decimal),
+        Value::Verbatim { format, text } => reply.verbatim(*format, text),
+        Value::Array(values) | Value::Push(values) => {
+            reply.array(values.len());
+            values.iter().for_each(|value| put(reply, value));
+        }
+        Value::Set(values) => {
+            reply.set(values.len());
+            values.iter().for_each(|value| put(reply, value));
+        }
+        Value::Map(pairs) => {
+            reply.map(pairs.len());
+            for (key, value) in pairs {
+                put(reply, key);
+                put(reply, value);
+            }
+        }
+        Value::Attributed { value, .. } => put(reply, value),
+    }
+}

@@ -1,0 +1,90 @@
+//! Node-local commands that scripts may call, such as INFO and PUBSUB. A script must behave the same on every replica (R13), so it gets
+//! only replicated data. Everything else is empty, and no channel has subscribers.
+
+use std::fmt::Write as _;
+
+use super::Command;
+use super::context::ReadCtx;
+use super::reply::Reply;
+use crate::state::access_set::AllKeys;
+
+/// Whether scripts may call this node-local command.
+pub(super) fn is_supported(command: &Command) -> bool {
+    matches!(
+        command.name,
+        "info"
+            | "lastsave"
+            | "memory|stats"
+            | "slowlog|get"
+            | "slowlog|len"
+            | "pubsub|channels"
+            | "pubsub|numpat"
+            | "pubsub|numsub"
+            | "pubsub|shardchannels"
+            | "pubsub|shardnumsub"
+    )
+}
+
+/// Replies to such a command.
+pub(super) fn execute(command: &Command, ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) {
+    match command.name {
+        "info" => reply.verbatim(*b"txt", info(ctx).as_bytes()),
+        // Every acknowledged write is durable, so the last save is now.
+        "lastsave" => reply.int((ctx.keyspace.time_ms() / 1000).cast_signed()),
+        "memory|stats" => {
+            ctx.keyspace.needs_all(AllKeys::Loaded);
+            reply.map(1);
+            reply.bulk(b"keys.count");
+            reply.count((0..ctx.keyspace.databases()).map(|db| ctx.keyspace.live_keys(db)).sum());
+        }
+        "pubsub|numsub" | "pubsub|shardnumsub" => {
+            let channels = &ctx.args[2..];
+            reply.array(2 * channels.len());
+            for channel in channels {
+                reply.bulk(channel);
+                reply.int(0);
+            }
+        }
+        "pubsub|numpat" | "slowlog|len" => reply.int(0),
+        _ => reply.array(0),
+    }
+}
+
+/// The requested INFO sections, as far as they follow from the replicated state.
+fn info(ctx: &ReadCtx<'_>) -> String {
+    let asked = |name: &str| {
+        let is_all = |word: &&[u8]| {
+            ["all", "default", "everything"].iter().any(|all| word.eq_ignore_ascii_case(all.as_bytes()))
+        };
+        let is_asked = |word: &&[u8]| word.eq_ignore_ascii_case(name.as_bytes()) || is_all(word);
+        ctx.args.len() == 1 || ctx.args[1..].iter().any(is_asked)
+    };
+    let setting = |name: &str, default: &str| {
+        let value = ctx.keyspace.metadata().get(&format!("config.{name}"));
+        value.map_or_else(|| default.to_owned(), |value| String::from_utf8_lossy(value).into_owned())
+    };
+    let mut out = String::new();
+    // Writing to a String cannot fail.
+    if asked("server") {
+        let version = ctx.keyspace.level().redis_version();
+        let _ = write!(out, "# Server\r\nredis_version:{version}\r\nredis_mode:standalone\r\n\r\n");
+    }
+    if asked("memory") {
+        let (limit, policy) = (setting("maxmemory", "0"), setting("maxmemory-policy", "noeviction"));
+        let _ = write!(out, "# Memory\r\nmaxmemory:{limit}\r\nmaxmemory_policy:{policy}\r\n\r\n");
+    }
+    if asked("replication") {
+        out += "# Replication\r\nrole:master\r\n\r\n";
+    }
+    if asked("keyspace") {
+        ctx.keyspace.needs_all(AllKeys::Loaded);
+        out += "# Keyspace\r\n";
+        for db in 0..ctx.keyspace.databases() {
+            let stats = ctx.keyspace.stats(db);
+            if stats.keys > 0 {
+                let _ = write!(out, "db{db}:keys={},expires={},avg_ttl=0\r\n", stats.keys, stats.expires);
+            }
+        }
+    }
+    out
+}

@@ -1,0 +1,46 @@
+//! Which commands may run speculatively: those whose result depends only on the keys that they name, and that change nothing else.
+
+use quorate_inject::{Bug, is_injected};
+
+use super::routing::uses_undeclared_keys;
+use super::{Command, Flags, Group, Handler, is_lease_command};
+use crate::state::keyspace::Keyspace;
+
+/// Whether a command other than a script may run on copies of its keys.
+pub(crate) fn uses_only_its_keys(command: &Command, args: &[&[u8]]) -> bool {
+    let is_eligible = match command.group {
+        Group::String => !is_lease_command(command, args),
+        Group::Bitmap
+        | Group::Geo
+        | Group::Hash
+        | Group::Hyperloglog
+        | Group::List
+        | Group::Set
+        | Group::SortedSet => true,
+        _ => match command.name {
+            "del" | "unlink" | "exists" | "type" | "touch" | "rename" | "renamenx" | "persist" => true,
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "ttl" | "pttl" | "time" => true,
+            "sort" | "sort_ro" => !uses_undeclared_keys(command, args),
+            _ => false,
+        },
+    };
+    is_eligible
+        && matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::Connection(_))
+        && !command.flags.intersects(Flags::BLOCKING.union(Flags::INTERNAL))
+}
+
+impl Keyspace {
+    /// Checks a command that a speculative script calls. Returns false, and aborts, unless it uses only keys of the script's task (R124).
+    #[cold]
+    pub(crate) fn admit_speculative_call(&mut self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
+        let (Some(set), rules) = (&mut self.write_set, &self.settings.rules) else { return true };
+        match command.key_positions(args) {
+            Ok(_) if !command.is_write() && is_injected(Bug::SpeculationReadsUndeclaredKey) => {}
+            Ok(positions) if uses_only_its_keys(command, args) => {
+                positions.iter().for_each(|at| _ = set.use_key(db, rules.hash(args[*at]), args[*at]));
+            }
+            _ => set.is_aborted = true,
+        }
+        !set.is_aborted
+    }
+}

@@ -1,0 +1,130 @@
+//! Changes of single fields and members, and their TTLs, which neither the RDB format nor the commands of Redis 7.2 support.
+
+use std::collections::BTreeSet;
+
+use quorate_data::encodings::EncodingRules;
+use quorate_data::number::format_f64;
+use quorate_data::value::Value;
+use quorate_resp::encode_command;
+
+use super::translate::KeyWriter;
+use crate::state::table::Record;
+
+/// A script that executes its arguments if the server knows the command. An unknown command sent directly would abort the whole
+/// transaction.
+const IF_KNOWN: &[u8] = b"redis.pcall(unpack(ARGV))";
+/// The most TTLs in one slice of a full sync, and the most members or IDs in one command.
+pub(super) const AT_ONCE: usize = 2048;
+
+/// The command that sets a member's expiry time for this type of value, and the keyword that precedes the members.
+#[must_use]
+pub fn member_expiry_command(value: &Value) -> [&'static str; 2] {
+    match value {
+        Value::Hash(_) => ["HPEXPIREAT", "FIELDS"],
+        Value::Set(_) => ["SPEXPIREAT", "MEMBERS"],
+        _ => ["ZPEXPIREAT", "MEMBERS"],
+    }
+}
+
+fn member_expiry_line<'a>(key: &'a [u8], value: &Value, ms: &'a str, member: &'a [u8]) -> [&'a [u8]; 9] {
+    let [name, word] = member_expiry_command(value).map(str::as_bytes);
+    [b"EVAL", IF_KNOWN, b"0", name, key, ms.as_bytes(), word, b"1", member]
+}
+
+/// The keys of a full sync that have member TTLs. The TTLs are sent as commands after the RDB file.
+#[derive(Default)]
+pub struct MemberTtls {
+    pub(super) records: Vec<(usize, Record)>,
+    /// The number of TTLs already sent for the last record.
+    sent: usize,
+}
+
+impl MemberTtls {
+    /// The commands for the next TTLs. Empty at the end.
+    pub fn next_commands(&mut self) -> Vec<u8> {
+        let (mut out, mut room) = (Vec::new(), AT_ONCE);
+        while let Some((db, Record { key, value, .. })) = self.records.last().filter(|_| room > 0) {
+            encode_command(&mut out, &["SELECT", &db.to_string()]);
+            for (ms, member) in
+                value.expirations().map(|all| all.iter_from(self.sent)).into_iter().flatten().take(room)
+            {
+                encode_command(&mut out, &member_expiry_line(key.as_bytes(), value, &ms.to_string(), member));
+                (self.sent, room) = (self.sent + 1, room - 1);
+            }
+            if room > 0 {
+                self.records.pop();
+                self.sent = 0;
+            }
+        }
+        out
+    }
+}
+
+impl KeyWriter<'_> {
+    pub(super) fn member_expiry(&mut self, value: &Value, ms: u64, member: &[u8]) {
+        self.journal.line(self.db, &member_expiry_line(self.key, value, &ms.to_string(), member));
+    }
+
+    /// Writes a command that Redis 7.2 lacks, so that only servers that have it execute it.
+    pub(super) fn line_if_known(&mut self, name: &str, behind_key: &[&[u8]]) {
+        let head: [&[u8]; 5] = [b"EVAL", IF_KNOWN, b"0", name.as_bytes(), self.key];
+        self.journal.line(self.db, &[&head, behind_key].concat());
+    }
+
+    /// Writes the changes of the named members, and the removal of expired ones. Returns false if other members have changed too.
+    pub(super) fn members(
+        &mut self,
+        named: &[&[u8]],
+        old: &Value,
+        new: &Value,
+        rules: &EncodingRules,
+    ) -> bool {
+        let mut names: BTreeSet<&[u8]> = named.iter().copied().collect();
+        if let Some(deadlines) = old.expirations() {
+            names.extend(
+                deadlines.iter_from(0).map(|(_, name)| name).take_while(|name| !new.has_member(rules, name)),
+            );
+        }
+        let [add, remove, persist] = match new {
+            Value::Hash(_) => ["HSET", "HDEL", "HPERSIST"],
+            Value::Set(_) => ["SADD", "SREM", "SPERSIST"],
+            _ => ["ZADD", "ZREM", "ZPERSIST"],
+        };
+        let (mut count, mut gone) = (old.member_count(), Vec::new());
+        for name in &names {
+            let [before, after] = [old, new].map(|value| member_args(value, name, rules));
+            count = count + usize::from(after.is_some()) - usize::from(before.is_some());
+            let Some(words) = &after else {
+                gone.extend(before.map(|_| *name));
+                continue;
+            };
+            let mut replica_ms = old.expiry_of(name);
+            // A replica that lags may regard the member as expired, and then neither renews nor keeps it. So it is written again.
+            let changes_ttl = replica_ms.is_some() && replica_ms != new.expiry_of(name);
+            if before != after || changes_ttl {
+                self.line(add, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                // HSET removes the TTL of a field. SADD and ZADD keep that of a member.
+                replica_ms = replica_ms.filter(|_| add != "HSET");
+            }
+            match new.expiry_of(name) {
+                same if same == replica_ms => {}
+                Some(ms) => self.member_expiry(new, ms, name),
+                None => self.line_if_known(persist, &[member_expiry_command(new)[1].as_bytes(), b"1", name]),
+            }
+        }
+        // Removals come last, because removing the last member would delete the key.
+        gone.chunks(AT_ONCE).for_each(|names| self.line(remove, names));
+        count == new.member_count()
+    }
+}
+
+/// The arguments that add a member with its current value, if it exists.
+fn member_args(value: &Value, name: &[u8], rules: &EncodingRules) -> Option<Vec<Vec<u8>>> {
+    match value {
+        Value::Hash(hash) => Some(vec![name.into(), hash.get(rules, name)?.into()]),
+        Value::SortedSet(set) => {
+            Some(vec![format_f64(set.score(rules, name)?).as_bytes().into(), name.into()])
+        }
+        _ => value.has_member(rules, name).then(|| vec![name.into()]),
+    }
+}

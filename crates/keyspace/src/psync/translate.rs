@@ -1,0 +1,362 @@
+//! Translates the effect of a command into Redis commands with the same effect.
+//!
+//! A command without a specific translation is sent as its result, the whole value. A new command is therefore replicated correctly without
+//! any change here.
+
+use quorate_data::encodings::EncodingRules;
+use quorate_data::error::CommandError;
+use quorate_data::number::I64_TEXT_BYTES_MAX;
+use quorate_data::random::Random;
+use quorate_data::rdb::{self, Version};
+use quorate_data::types::sample::sample;
+use quorate_data::types::sorted_set::SortedSet;
+use quorate_data::types::stream::Stream;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+
+use super::full_sync::has_stream_settings;
+use super::streams;
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::command::routing::keys_of;
+use crate::command::{WriteFn, named};
+use crate::state::keyspace::{Keyspace, is_past};
+use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
+use crate::state::table::Record;
+
+/// How the effect of a command is translated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Translation {
+    /// Sent verbatim: Redis has it with all its options, and it changes each key that its effect depends on.
+    Verbatim,
+    /// Sent verbatim if the replica has the same source keys: it computes a key from others, without floating-point arithmetic.
+    Derived,
+    /// It replaces a sorted set, often by a similar one.
+    Store,
+    /// It moves a range of members from the first key to the second.
+    MoveRange,
+    /// Sent as this non-blocking command, with all arguments but the timeout.
+    NonBlocking(&'static str),
+    /// It pops elements from one end.
+    Pop,
+    /// It removes adjacent members of a sorted set.
+    Ranks,
+    /// It removes random members.
+    Pick,
+    /// It changes only members that it names.
+    Members,
+    /// It changes only the TTL of a key.
+    Expiry,
+    /// It only migrates a key to another shard, so nothing is sent.
+    Silent,
+    WholeValue,
+}
+
+impl Translation {
+    fn of(name: &str) -> Self {
+        match name {
+            "append" | "setrange" | "setbit" | "bitfield" | "incr" | "incrby" | "decr" | "decrby"
+            | "pfadd" | "lpush" | "rpush" | "lpushx" | "rpushx" | "lpop" | "rpop" | "linsert" | "lset"
+            | "lrem" | "ltrim" | "lmove" | "rpoplpush" | "hset" | "hmset" | "hsetnx" | "hdel" | "hincrby"
+            | "sadd" | "srem" | "smove" | "zrem" | "zpopmin" | "zpopmax" | "zremrangebyrank" | "rename"
+            | "renamenx" | "move" => Self::Verbatim,
+            "copy" | "sunionstore" | "sinterstore" | "sdiffstore" | "zdiffstore" | "bitop" | "pfmerge" => {
+                Self::Derived
+            }
+            "zunionstore" | "zinterstore" | "zrangestore" | "geosearchstore" | "georadius"
+            | "georadiusbymember" => Self::Store,
+            "zmove" | "bzmove" => Self::MoveRange,
+            "blmove" => Self::NonBlocking("LMOVE"),
+            "brpoplpush" => Self::NonBlocking("RPOPLPUSH"),
+            "blpop" | "brpop" | "lmpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "zmpop" | "bzmpop" => {
+                Self::Pop
+            }
+            "spop" => Self::Pick,
+            // Servers differ in the spellings of a float that they accept.
+            "zadd" | "zincrby" | "geoadd" | "zmovemember" => Self::Members,
+            "zremrangebyscore" | "zremrangebylex" => Self::Ranks,
+            "hincrbyfloat" | "hsetex" | "hgetex" | "hgetdel" | "saddex" => Self::Members,
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => Self::Expiry,
+            // The HEXPIRE family.
+            _ if name.contains("expire") || name.ends_with("persist") => Self::Members,
+            _ => Self::WholeValue,
+        }
+    }
+
+    /// Whether the effect is found by comparing a value with its previous state.
+    fn needs_old_value(self) -> bool {
+        matches!(self, Self::Pop | Self::Pick | Self::Ranks | Self::Members | Self::Store | Self::MoveRange)
+    }
+}
+
+/// The command that has changed keys. The name is empty for changes outside of commands.
+struct Cause<'a> {
+    name: &'static str,
+    translation: Translation,
+    db: usize,
+    args: &'a [&'a [u8]],
+    random: Random,
+}
+
+impl WriteCtx<'_> {
+    /// Calls the handler of the command, and records its effect if a Redis replica follows.
+    #[inline(always)]
+    pub(crate) fn call(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        if self.keyspace.capture_count() > 0 {
+            self.check_origins()?;
+        }
+        if self.keyspace.scans.journal.is_none() {
+            handler(self, reply)
+        } else {
+            self.call_journaled(handler, reply)
+        }
+    }
+
+    #[cold]
+    fn call_journaled(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        let name = named(self.args).map_or("", |command| command.name);
+        let translation = match Translation::of(name) {
+            _ if matches!(self.arg(0), b"\0leave" | b"\0arrive") => Translation::Silent,
+            Translation::Derived if self.keyspace.is_replicated_exactly(self.db(), self.args) => {
+                Translation::Verbatim
+            }
+            Translation::Derived if name == "zdiffstore" => Translation::Store,
+            translation => translation,
+        };
+        if let Some(journal) = self.keyspace.journal() {
+            journal.keeps_values = translation.needs_old_value();
+        }
+        let mut cause = Cause { name, translation, db: self.db(), args: self.args, random: self.random() };
+        let result = handler(self, reply);
+        self.keyspace.put_touched(&mut cause);
+        result
+    }
+}
+
+impl Keyspace {
+    /// Whether a replica sees the keys of a command as this keyspace does. A replica keeps expired keys and members until its primary
+    /// deletes them.
+    fn is_replicated_exactly(&self, db: usize, args: &[&[u8]]) -> bool {
+        let (table, now_ms) = (&self.databases[db].table, self.meta.time_ms);
+        keys_of(args).filter_map(|key| table.get(self.settings.rules.hash(key), key)).all(|record| {
+            !is_past(record.expire_at_ms(), now_ms)
+                && !is_quorate_only(&record.value)
+                && !has_stream_settings(&record.value, now_ms)
+                && record.value.expirations().is_none()
+        })
+    }
+
+    /// Translates the changes that were made outside of commands.
+    pub(crate) fn flush_journal(&mut self) {
+        if self.scans.journal.as_ref().is_some_and(|journal| !journal.touched.is_empty()) {
+            self.put_touched(&mut Cause {
+                name: "",
+                translation: Translation::Members,
+                db: 0,
+                args: &[],
+                random: Random::new(0),
+            });
+        }
+    }
+
+    fn put_touched(&mut self, cause: &mut Cause<'_>) {
+        let Some(journal) = self.scans.journal.as_deref_mut() else { return };
+        let (mut touched, rules) = (std::mem::take(&mut journal.touched), &self.settings.rules);
+        journal.keeps_values = false;
+        if touched.is_empty() || cause.translation == Translation::Silent || journal.has_overflowed() {
+            return;
+        }
+        for ((db, key), before) in &mut touched {
+            // A Redis replica treats no key as expired when it executes the commands of its primary.
+            let has_expired = before.is_replaced && is_past(before.expiry_ms, self.meta.time_ms);
+            if has_expired && !before.was_quorate_only && !is_injected(Bug::ReplicaKeepsExpiredKey) {
+                journal.line(*db, &[b"DEL", key]);
+                *before = OldKey::default();
+            }
+        }
+        let is_plain = !touched.values().any(|before| before.was_quorate_only);
+        match (cause.translation, cause.args) {
+            (Translation::Verbatim, args) if is_plain => return journal.line(cause.db, args),
+            (Translation::NonBlocking(name), [_, args @ .., _]) if is_plain => {
+                return journal.line(cause.db, &[&[name.as_bytes()], args].concat());
+            }
+            _ => {}
+        }
+        let moved = match cause.args {
+            [_, source, ..] if cause.translation == Translation::MoveRange => {
+                let old = touched.get(&(cause.db, (*source).into())).and_then(|before| before.value.as_ref());
+                let new = self.databases[cause.db].table.get(rules.hash(source), source);
+                removed_range(old, new.map(|record| &record.value))
+            }
+            _ => Vec::new(),
+        };
+        for ((db, key), before) in &touched {
+            let record =
+                self.databases.get(*db).and_then(|database| database.table.get(rules.hash(key), key));
+            journal.is_incomplete |= record.is_some_and(|record| {
+                is_quorate_only(&record.value) || has_stream_settings(&record.value, self.meta.time_ms)
+            });
+            let mut key_writer = KeyWriter { journal, db: *db, key };
+            match record.filter(|record| !is_quorate_only(&record.value)) {
+                Some(record) if key_writer.difference(cause, &moved, before, record, rules) => {}
+                Some(record) => key_writer.whole(record),
+                None if before.existed && !before.was_quorate_only => key_writer.line("DEL", &[]),
+                None => {}
+            }
+        }
+    }
+}
+
+/// Writes the commands for one key to the journal.
+pub(super) struct KeyWriter<'a> {
+    pub(super) journal: &'a mut Journal,
+    pub(super) db: usize,
+    pub(super) key: &'a [u8],
+}
+
+impl KeyWriter<'_> {
+    /// `name` may be two words.
+    pub(super) fn line(&mut self, name: &str, behind_key: &[&[u8]]) {
+        let words = name.split(' ').map(str::as_bytes).chain([self.key]).chain(behind_key.iter().copied());
+        self.journal.line(self.db, &words.collect::<Vec<_>>());
+    }
+
+    fn whole(&mut self, record: &Record) {
+        let (expiry, mut scratch) = (record.expire_at_ms().to_string(), [0; I64_TEXT_BYTES_MAX]);
+        match &record.value {
+            Value::String(string) if record.expire_at_ms() == 0 => {
+                self.line("SET", &[string.bytes(&mut scratch)])
+            }
+            Value::String(string) => {
+                self.line("SET", &[string.bytes(&mut scratch), b"PXAT", expiry.as_bytes()])
+            }
+            value => {
+                let payload = rdb::dump_without_ttls(value, Version::V11);
+                self.line("RESTORE", &[expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"]);
+                for (ms, member) in value.expirations().into_iter().flat_map(|all| all.iter_from(0)) {
+                    self.member_expiry(value, ms, member);
+                }
+            }
+        }
+    }
+
+    /// Writes the change of a key as a delta. Returns false if the whole value must be sent. `moved` are the members of [`Translation::MoveRange`].
+    fn difference(
+        &mut self,
+        cause: &mut Cause<'_>,
+        moved: &[&[u8]],
+        before: &OldKey,
+        record: &Record,
+        rules: &EncodingRules,
+    ) -> bool {
+        match (cause.translation, &before.value, &record.value) {
+            (Translation::Store, Some(old), new) => {
+                let Some(changed) = changed_scores(old, new, rules) else { return false };
+                if !self.members(&changed, old, new, rules) {
+                    return false;
+                }
+            }
+            _ if before.is_replaced => return false,
+            (Translation::Expiry, ..) => {}
+            (Translation::Pop, Some(Value::List(old)), Value::List(new)) => {
+                self.pop(if takes_first(cause) { "LPOP" } else { "RPOP" }, old.len() - new.len());
+            }
+            (Translation::Pop, Some(Value::SortedSet(old)), Value::SortedSet(new)) => {
+                self.pop(if takes_first(cause) { "ZPOPMIN" } else { "ZPOPMAX" }, old.len() - new.len());
+            }
+            (Translation::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new))
+                if new.len() == old.len() => {}
+            (Translation::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new))
+                if new.len() < old.len() =>
+            {
+                let first = first_difference(old, new);
+                let last = first + old.len() - new.len() - 1;
+                self.line("ZREMRANGEBYRANK", &[first.to_string().as_bytes(), last.to_string().as_bytes()]);
+            }
+            (Translation::Pick, Some(Value::Set(old)), Value::Set(new)) => {
+                for member in old.at(&sample(&mut cause.random, old.len(), old.len() - new.len())) {
+                    let mut scratch = [0; I64_TEXT_BYTES_MAX];
+                    let member = member.bytes(&mut scratch);
+                    if new.contains(rules, member) {
+                        return false;
+                    }
+                    self.line("SREM", &[member]);
+                }
+            }
+            (Translation::Members | Translation::MoveRange, Some(old), new) if new.member_count() > 0 => {
+                let names = if cause.translation == Translation::Members { cause.args } else { moved };
+                if !self.members(names, old, new, rules) {
+                    return false;
+                }
+            }
+            (_, old, Value::Stream(new)) => {
+                let is_told = match old {
+                    Some(Value::Stream(old)) => streams::difference(self, cause.name, cause.args, old, new),
+                    _ if cause.name != "xadd" || new.is_empty() => false,
+                    _ => streams::difference(self, cause.name, cause.args, &Stream::new(), new),
+                };
+                if !is_told {
+                    return false;
+                }
+            }
+            _ => return false,
+        }
+        match record.expire_at_ms() {
+            same if same == before.expiry_ms => {}
+            0 => self.line("PERSIST", &[]),
+            expiry_ms => self.line("PEXPIREAT", &[expiry_ms.to_string().as_bytes()]),
+        }
+        true
+    }
+
+    fn pop(&mut self, name: &str, count: usize) {
+        self.line(name, &[count.to_string().as_bytes()]);
+    }
+}
+
+/// The adjacent members that were removed from a sorted set.
+fn removed_range<'a>(old: Option<&'a Value>, new: Option<&Value>) -> Vec<&'a [u8]> {
+    let Some(Value::SortedSet(old)) = old else { return Vec::new() };
+    let (first, left) = match new {
+        Some(Value::SortedSet(new)) => (first_difference(old, new), new.len()),
+        _ => (0, 0),
+    };
+    old.range(first..first + old.len().saturating_sub(left), false).map(|(member, _)| member).collect()
+}
+
+/// The members in which two sorted sets differ. `None` if the new set is shorter than that list.
+fn changed_scores<'a>(old: &'a Value, new: &'a Value, rules: &EncodingRules) -> Option<Vec<&'a [u8]>> {
+    let (Value::SortedSet(before), Value::SortedSet(after)) = (old, new) else { return None };
+    let is_changed = |&(member, score): &(&[u8], f64)| {
+        before.score(rules, member).map(f64::to_bits) != Some(score.to_bits())
+            || old.expiry_of(member) != new.expiry_of(member)
+    };
+    let removed = before.iter().filter(|(member, _)| after.score(rules, member).is_none());
+    let changed = after.iter().filter(is_changed).chain(removed).map(|(member, _)| member);
+    Some(changed.take(after.len()).collect::<Vec<_>>()).filter(|changed| changed.len() < after.len())
+}
+
+/// The rank at which the removed range started.
+fn first_difference(old: &SortedSet, new: &SortedSet) -> usize {
+    let (mut low, mut high) = (0, new.len());
+    while low < high {
+        let rank = low.midpoint(high);
+        if old.range(rank..rank + 1, false).eq(new.range(rank..rank + 1, false)) {
+            low = rank + 1;
+        } else {
+            high = rank;
+        }
+    }
+    low
+}
+
+/// Whether a command of [`Translation::Pop`] takes from the front.
+fn takes_first(cause: &Cause<'_>) -> bool {
+    if !cause.name.ends_with("mpop") {
+        return matches!(cause.name, "blpop" | "bzpopmin");
+    }
+    // Only `COUNT n` can follow the keyword that names the end.
+    let ends = [("left", true), ("min", true), ("right", false), ("max", false)];
+    let end = |arg: &&[u8]| ends.into_iter().find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
+    cause.args.iter().rev().find_map(end).is_some_and(|(_, is_first)| is_first)
+}

@@ -1,0 +1,95 @@
+//! Lazy freeing. Large values and flushed databases are freed in slices, because freeing them at once would stall clients.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_data::value::Value;
+
+use super::keyspace::Keyspace;
+use super::table::Table;
+
+/// A value with more allocations than this is freed in slices.
+const PIECES_AT_ONCE_MAX: usize = 64;
+
+/// Deleted data that is not freed yet.
+#[derive(Debug)]
+pub(super) enum Garbage {
+    Table(Table),
+    ExpiryIndex(BTreeSet<(u64, u64)>),
+    Value(Value),
+}
+
+impl Keyspace {
+    /// Frees up to about `items_max` deleted values and keys. Returns true if more are left.
+    pub fn free_garbage(&mut self, items_max: usize) -> bool {
+        let mut left = items_max;
+        while left > 0 {
+            let Some(garbage) = self.garbage.last_mut() else { return false };
+            let freed = match garbage {
+                Garbage::Table(table) => {
+                    let records = table.release(left);
+                    let freed = records.len();
+                    self.counters.freed(freed);
+                    for record in records {
+                        if record.value.free_effort() > PIECES_AT_ONCE_MAX {
+                            self.garbage.insert(0, Garbage::Value(record.value));
+                        }
+                    }
+                    freed
+                }
+                Garbage::ExpiryIndex(expiries) => {
+                    (0..left).take_while(|_| expiries.pop_first().is_some()).count()
+                }
+                Garbage::Value(value) => {
+                    let freed = value.release(left);
+                    self.counters.freed(usize::from(freed == 0));
+                    freed
+                }
+            };
+            if freed == 0 {
+                self.garbage.pop();
+            }
+            left = left.saturating_sub(freed.max(1));
+        }
+        !self.garbage.is_empty()
+    }
+
+    /// Drops all garbage at once. For values that share their memory with others.
+    pub(crate) fn drop_garbage(&mut self) {
+        self.garbage.clear();
+    }
+
+    /// Whether anything waits for [`Keyspace::free_garbage`].
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        !self.garbage.is_empty()
+    }
+
+    /// How many keys and large values wait for [`Keyspace::free_garbage`].
+    #[must_use]
+    pub fn garbage_len(&self) -> usize {
+        let len = |garbage: &Garbage| match garbage {
+            Garbage::Table(table) => table.len(),
+            Garbage::ExpiryIndex(_) => 0,
+            Garbage::Value(_) => 1,
+        };
+        self.garbage.iter().map(len).sum()
+    }
+
+    /// Queues the tables that a snapshot scan no longer needs for freeing.
+    pub(crate) fn free_tables_lazily(&mut self, tables: impl IntoIterator<Item = Arc<Table>>) {
+        tables.into_iter().for_each(|table| self.free_table_lazily(table));
+    }
+
+    pub(super) fn free_table_lazily(&mut self, table: Arc<Table>) {
+        if let Some(table) = Arc::into_inner(table) {
+            self.garbage.push(Garbage::Table(table));
+        }
+    }
+
+    pub(super) fn free_lazily(&mut self, value: Value) {
+        if value.free_effort() > PIECES_AT_ONCE_MAX {
+            self.garbage.push(Garbage::Value(value));
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Rollback of an element that turns out, while it runs, to need another shard or a locked key (R37).
+//!
+//! The primitives that change keys save the old records, as they do for a snapshot scan. Clones share memory and take constant time. A
+//! command on a whole database is rejected before it runs, except in a job that has all keys available
+//! ([`Keyspace::begin_undo_of_all_keys`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use quorate_inject::{Bug, is_injected};
+use quorate_script::Library;
+
+use super::blocked_clients::WorkMark;
+use super::database::WatchVersions;
+use super::events::SavedEvents;
+use super::hll_cache::HllCache;
+use super::job_counts::Counts;
+use super::key::Key;
+use super::keyspace::Keyspace;
+use super::table::Record;
+use super::users::Acl;
+
+/// The state before one change.
+#[derive(Debug)]
+enum UndoRecord {
+    /// The key did not exist.
+    Missing {
+        db: usize,
+        hash: u64,
+        key: Key,
+    },
+    Record {
+        db: usize,
+        hash: u64,
+        record: Record,
+    },
+    /// The WATCH version of the bucket of this hash.
+    WatchVersion {
+        db: usize,
+        hash: u64,
+        version: u64,
+    },
+    /// Two databases were swapped: the number and the WATCH versions of each.
+    Swap(Box<[(usize, WatchVersions, u64); 2]>),
+    Library {
+        name: String,
+        library: Option<Library>,
+    },
+}
+
+/// The state at the start of an element, and the undo records since.
+#[derive(Debug)]
+pub(crate) struct UndoLog {
+    /// Whether the element has accessed a key that is locked or in another shard.
+    rerouted: Arc<AtomicBool>,
+    /// All keys are in this shard and none is locked, so the element cannot be rerouted.
+    has_all_keys: bool,
+    changes: Vec<UndoRecord>,
+    version: u64,
+    last_token: u64,
+    effects: u64,
+    users: Arc<Acl>,
+    /// The replicated settings before their first change.
+    metadata: Option<BTreeMap<String, Vec<u8>>>,
+    /// The marks of the snapshot scans.
+    scans: [Option<(usize, usize)>; 2],
+    work: WorkMark,
+    timers: BTreeSet<(usize, Box<[u8]>)>,
+    added_jobs: Counts,
+    events: SavedEvents,
+}
+
+impl UndoLog {
+    /// Called before a record is changed or deleted.
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record) {
+        // A higher version means that this element has already changed the record.
+        if record.version() <= self.version {
+            self.changes.push(UndoRecord::Record { db, hash, record: record.clone() });
+        }
+    }
+}
+
+impl Keyspace {
+    /// Starts the undo log for one element.
+    pub(crate) fn begin_undo(&mut self) {
+        assert!(self.scans.undo.is_none(), "only one undo log is active at a time");
+        // Pending CDC changes belong to earlier elements.
+        self.flush_captures();
+        if let Some(journal) = self.journal() {
+            journal.begin_undo();
+        }
+        self.scripts.begin_undo();
+        self.meta.leases.begin_undo();
+        self.meta.sessions.begin_undo();
+        self.scans.undo = Some(Box::new(UndoLog {
+            rerouted: Arc::default(),
+            has_all_keys: false,
+            changes: Vec::new(),
+            version: self.meta.version,
+            last_token: self.meta.last_token,
+            effects: self.effects,
+            users: Arc::clone(&self.meta.users),
+            metadata: None,
+            scans: self.scans.marks(),
+            work: self.blocked.mark(),
+            timers: self.timers.all_changed().clone(),
+            added_jobs: self.timers.owners.added.clone(),
+            events: self.events.save(),
+        }));
+    }
+
+    /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run, and can be undone.
+    pub(crate) fn begin_undo_of_all_keys(&mut self) {
+        self.begin_undo();
+        if let Some(undo) = &mut self.scans.undo {
+            undo.has_all_keys = true;
+        }
+    }
+
+    /// Whether the undo log was started by [`Self::begin_undo_of_all_keys`].
+    pub(crate) fn undoes_all_keys(&self) -> bool {
+        self.scans.undo.as_ref().is_some_and(|undo| undo.has_all_keys)
+    }
+
+    /// A shared flag that is set as soon as the element accesses a key that is locked or in another shard.
+    pub(crate) fn rerouted(&self) -> Arc<AtomicBool> {
+        self.scans.undo.as_ref().map(|undo| Arc::clone(&undo.rerouted)).unwrap_or_default()
+    }
+
+    /// Whether an undo log is active. The running command is then restricted to changes that can be rolled back.
+    pub(crate) fn can_undo(&self) -> bool {
+        self.scans.undo.is_some()
+    }
+
+    pub(crate) fn has_rerouted(&self) -> bool {
+        self.scans.undo.as_ref().is_some_and(|undo| undo.rerouted.load(Relaxed))
+    }
+
+    /// Marks the running element for rollback and rerouting.
+    pub(crate) fn reroute(&self) {
+        self.rerouted().store(true, Relaxed);
+    }
+
+    /// Ends the undo log and keeps the changes.
+    pub(crate) fn end_undo(&mut self) {
+        let Some(undo) = self.scans.undo.take() else { return };
+        self.scripts.end_undo(false);
+        self.meta.leases.end_undo(false);
+        self.meta.sessions.end_undo(false);
+        self.events.restore(undo.events, false);
+    }
+
+    /// Rolls back all changes since [`Self::begin_undo`].
+    pub(crate) fn rollback(&mut self) {
+        if is_injected(Bug::ReroutedScriptKeepsWrites) {
+            return self.end_undo();
+        }
+        let Some(undo) = self.scans.undo.take() else { return };
+        for before in undo.changes.into_iter().rev() {
+            self.undo_change(before);
+        }
+        self.scripts.end_undo(true);
+        self.meta.leases.end_undo(true);
+        self.meta.sessions.end_undo(true);
+        self.events.restore(undo.events, true);
+        if !Arc::ptr_eq(&undo.users, &self.meta.users) {
+            self.replace_users(undo.users);
+        }
+        if let Some(metadata) = undo.metadata {
+            self.replace_metadata(metadata);
+        }
+        (self.meta.version, self.meta.last_token) = (undo.version, undo.last_token);
+        (self.effects, self.changed) = (undo.effects, false);
+        self.scans.rollback_to(undo.scans);
+        if let Some(journal) = &mut self.scans.journal {
+            journal.undo();
+        }
+        self.blocked.rollback_to(undo.work);
+        self.timers.take_changed();
+        undo.timers.iter().for_each(|(db, key)| self.timers.changed(*db, key));
+        self.timers.owners.added = undo.added_jobs;
+        // The same versions will be reused for other values.
+        self.hll_cache = HllCache::default();
+    }
+
+    fn undo_change(&mut self, before: UndoRecord) {
+        match before {
+            UndoRecord::Missing { db, hash, key } => {
+                if let Some(record) = self.databases[db].remove(hash, key.as_bytes()) {
+                    self.free_lazily(record.value);
+                }
+            }
+            UndoRecord::Record { db, hash, record } => {
+                if let Some(new) = self.databases[db].remove(hash, record.key.as_bytes()) {
+                    self.free_lazily(new.value);
+                }
+                self.databases[db].insert(hash, record);
+            }
+            UndoRecord::WatchVersion { db, hash, version } => {
+                self.databases[db].watch_versions.reset(hash, version)
+            }
+            UndoRecord::Swap(both) => {
+                let (a, b) = (both[0].0, both[1].0);
+                self.databases.swap(a, b);
+                self.scans.all().for_each(|scan| scan.swapped(a, b));
+                for (db, watch_versions, version) in *both {
+                    (self.databases[db].watch_versions, self.databases[db].swapped_version) =
+                        (watch_versions, version);
+                }
+            }
+            UndoRecord::Library { name, library: Some(library) } => {
+                self.scripts.libraries.insert(name, library);
+            }
+            UndoRecord::Library { name, library: None } => {
+                self.scripts.libraries.remove(&name);
+            }
+        }
+    }
+
+    /// Records for WATCH that a key was created or deleted. `came` is the key if it was created.
+    pub(super) fn record_existence_change(
+        &mut self,
+        db: usize,
+        hash: u64,
+        came: Option<&[u8]>,
+        version: u64,
+    ) {
+        if let Some(undo) = &mut self.scans.undo {
+            let last = self.databases[db].watch_versions.last(hash);
+            undo.changes.push(UndoRecord::WatchVersion { db, hash, version: last });
+            undo.changes.extend(came.map(|key| UndoRecord::Missing { db, hash, key: Key::new(key) }));
+        }
+        if let (Some(journal), Some(key)) = (&mut self.scans.journal, came) {
+            journal.key_created(db, key);
+        }
+        // A workspace and a scratch keyspace do not check WATCH.
+        if self.access_set.is_none() && self.write_set.is_none() {
+            self.databases[db].watch_versions.record(hash, version);
+        }
+    }
+
+    /// Empties a database key by key, so that the undo log gets every record.
+    pub(super) fn remove_all_undoably(&mut self, db: usize, version: u64) {
+        let keys: Vec<_> =
+            self.databases[db].table.iter_from(0).map(|(hash, record)| (hash, record.key.clone())).collect();
+        for (hash, key) in keys {
+            let Some(record) = self.databases[db].remove(hash, key.as_bytes()) else { continue };
+            self.scans.save_old(db, hash, &record, true);
+            self.record_existence_change(db, hash, None, version);
+            self.free_lazily(record.value);
+        }
+    }
+
+    /// Ends the cache leases of a database; one by one if that may have to be undone.
+    pub(super) fn end_all_leases(&mut self, db: usize) {
+        if !self.can_undo() {
+            return self.meta.leases.end_all(db);
+        }
+        let places = self.meta.leases.iter().map(|(place, _)| place).filter(|(other, _)| *other == db);
+        for (_, key) in places.cloned().collect::<Vec<_>>() {
+            self.meta.leases.end(db, &key);
+        }
+    }
+
+    /// Called before two databases are swapped.
+    pub(super) fn save_for_swap(&mut self, a: usize, b: usize) {
+        if let Some(undo) = &mut self.scans.undo {
+            let before = [a, b].map(|db| {
+                let database = &mut self.databases[db];
+                database.watch_versions.share();
+                (db, database.watch_versions.clone(), database.swapped_version)
+            });
+            undo.changes.push(UndoRecord::Swap(Box::new(before)));
+        }
+    }
+
+    /// Called before a library of functions changes.
+    pub(super) fn save_library(&mut self, name: &str) {
+        if let Some(undo) = &mut self.scans.undo {
+            let library = self.scripts.libraries.get(name).cloned();
+            undo.changes.push(UndoRecord::Library { name: name.to_owned(), library });
+        }
+    }
+
+    /// Called before a setting changes.
+    pub(super) fn save_metadata(&mut self) {
+        if let Some(undo) = &mut self.scans.undo {
+            undo.metadata.get_or_insert_with(|| self.meta.metadata.clone());
+        }
+    }
+}

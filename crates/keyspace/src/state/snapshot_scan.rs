@@ -1,0 +1,185 @@
+//! A scan of all records as they were at its start, in slices, while commands keep changing them (R9).
+//!
+//! The scan visits each table in hash order. A record that changes before the scan reaches it is saved first; the clone shares its bytes. A
+//! record that has changed since the start is recognised by its version and skipped. Table splits do no harm, because the cursor is a hash.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::database::Database;
+use super::table::{Record, Table};
+
+/// A scan in progress.
+#[derive(Debug)]
+pub(crate) struct SnapshotScan {
+    /// The keyspace version at the start. Records with a higher version are skipped.
+    version: u64,
+    /// The current location of each database's contents, indexed by its number at the start.
+    sections: Vec<Section>,
+    /// The section of each database, indexed by its current number.
+    section_of: Vec<Option<usize>>,
+    /// The cursor is this section and `next_hash`.
+    section: usize,
+    next_hash: u64,
+    /// The old records of keys that changed before the scan reached them.
+    saved: VecDeque<SavedRecord>,
+    /// The approximate bytes of old records that only the scan retains.
+    retained_bytes: usize,
+    /// Flushed tables that the scan has finished.
+    finished: Vec<Arc<Table>>,
+}
+
+/// An old record.
+#[derive(Debug)]
+struct SavedRecord {
+    section: usize,
+    record: Record,
+    /// Its contribution to the retained bytes.
+    bytes: usize,
+}
+
+#[derive(Debug)]
+enum Section {
+    /// In the database that now has this number.
+    Live(usize),
+    /// Flushed since the start.
+    Flushed(Arc<Table>),
+    Done,
+}
+
+impl SnapshotScan {
+    /// Starts a scan at the current version.
+    pub(crate) fn new(databases: usize, version: u64) -> Self {
+        Self {
+            version,
+            sections: (0..databases).map(Section::Live).collect(),
+            section_of: (0..databases).map(Some).collect(),
+            section: 0,
+            next_hash: 0,
+            saved: VecDeque::new(),
+            retained_bytes: 0,
+            finished: Vec::new(),
+        }
+    }
+
+    /// Called before a record of database `db` changes or, with `goes`, loses its value.
+    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+        let Some(section) = self.section_of[db] else { return };
+        let ahead = section > self.section || section == self.section && hash >= self.next_hash;
+        if ahead && record.version() <= self.version {
+            let bytes = if goes { record.memory_bytes() } else { 0 };
+            self.retained_bytes += bytes;
+            self.saved.push_back(SavedRecord { section, record: record.clone(), bytes });
+        }
+    }
+
+    /// A mark of the saved records, for rollback.
+    pub(crate) fn mark(&self) -> (usize, usize) {
+        (self.saved.len(), self.retained_bytes)
+    }
+
+    /// Drops the records saved since a mark, because rollback has restored them in the table. The scan must not have advanced meanwhile.
+    pub(crate) fn rollback_to(&mut self, (kept, retained_bytes): (usize, usize)) {
+        self.saved.truncate(kept);
+        self.retained_bytes = retained_bytes;
+    }
+
+    /// The approximate bytes of deleted data that stay allocated until the scan reaches them.
+    pub(crate) fn retained_bytes(&self) -> usize {
+        self.retained_bytes
+    }
+
+    /// Called when database `db` is flushed.
+    pub(crate) fn flushed(&mut self, db: usize, table: &Arc<Table>) {
+        if let Some(section) = self.section_of[db].take()
+            && section >= self.section
+        {
+            self.sections[section] = Section::Flushed(Arc::clone(table));
+        }
+    }
+
+    /// Called when two databases are swapped.
+    pub(crate) fn swapped(&mut self, a: usize, b: usize) {
+        self.section_of.swap(a, b);
+        for db in [a, b] {
+            if let Some(section) = self.section_of[db]
+                && section >= self.section
+            {
+                self.sections[section] = Section::Live(db);
+            }
+        }
+    }
+
+    /// Called when the number of databases changes. Dropped databases are empty.
+    pub(crate) fn resized(&mut self, databases: usize) {
+        for section in &mut self.sections {
+            if matches!(section, Section::Live(db) if *db >= databases) {
+                *section = Section::Flushed(Arc::new(Table::new()));
+            }
+        }
+        self.section_of.resize(databases, None);
+    }
+
+    /// Calls `visit` with the section and the record, until about `steps_max` records were examined or it returns false. Returns true at
+    /// the end.
+    pub(crate) fn advance(
+        &mut self,
+        databases: &[Database],
+        steps_max: usize,
+        visit: &mut impl FnMut(usize, &Record) -> bool,
+    ) -> bool {
+        while let Some(SavedRecord { section, record, bytes }) = self.saved.pop_front() {
+            self.retained_bytes -= bytes;
+            if !visit(section, &record) {
+                return false;
+            }
+        }
+        let mut steps = 0;
+        while let Some(section) = self.sections.get(self.section) {
+            let table = match section {
+                Section::Live(db) => &databases[*db].table,
+                Section::Flushed(table) => table,
+                Section::Done => unreachable!("no section is scanned twice"),
+            };
+            let mut go_on = true;
+            let mut last = None;
+            for (hash, record) in table.iter_from(self.next_hash) {
+                // Stop only between two hashes, so that the cursor tells which records were visited.
+                if last != Some(hash) && (!go_on || steps >= steps_max) {
+                    self.next_hash = hash;
+                    return false;
+                }
+                last = Some(hash);
+                steps += 1;
+                if record.version() <= self.version {
+                    go_on &= visit(self.section, record);
+                }
+            }
+            self.next_hash = 0;
+            if let Section::Flushed(table) =
+                std::mem::replace(&mut self.sections[self.section], Section::Done)
+            {
+                self.finished.push(table);
+            }
+            self.section += 1;
+            if !go_on {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Takes the flushed tables that the scan no longer needs.
+    pub(crate) fn take_finished(&mut self) -> Vec<Arc<Table>> {
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Aborts the scan and returns the flushed tables that it retained.
+    pub(crate) fn abort(self) -> impl Iterator<Item = Arc<Table>> {
+        let flushed = self.sections.into_iter().filter_map(|section| match section {
+            Section::Flushed(table) => Some(table),
+            Section::Live(_) | Section::Done => None,
+        });
+        self.finished.into_iter().chain(flushed)
+    }
+}

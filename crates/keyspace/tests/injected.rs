@@ -1,0 +1,118 @@
+//! Bugs that are injected one at a time, and the tests that catch them. `docs/internals/injected-bugs.md` has the table.
+//!
+//! Run them with `make unit FILTER=injected::`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use quorate_inject::{Bug, inject};
+
+use crate::{
+    admission, change_capture, generic_paths, jobs, member_expiry, parallel, redis_replica,
+    shards::world::World, transaction_locks,
+};
+
+/// A test, and for how many seeds it is run until it sees the bug.
+#[derive(Clone, Copy)]
+enum Test {
+    Rule(fn()),
+    World(u64),
+}
+
+const BUGS: &[(Bug, Test)] = &[
+    (
+        Bug::RecountCountsTwice,
+        Test::Rule(crate::shard_counts::counts_are_exact_although_keys_change_during_the_recount),
+    ),
+    (Bug::TasksShareKey, Test::Rule(parallel::elements_with_a_common_key_run_in_order)),
+    (Bug::SpeculationKeepsVersions, Test::Rule(parallel::versions_are_assigned_in_log_order)),
+    (Bug::SpeculationIgnoresBlockedClient, Test::Rule(parallel::a_served_blocked_client_ends_the_run)),
+    (
+        Bug::SpeculationReadsUndeclaredKey,
+        Test::Rule(parallel::a_script_that_uses_an_undeclared_key_runs_serially),
+    ),
+    (Bug::NestedCommandUnchecked, Test::Rule(admission::a_recorded_reply_needs_the_current_permissions)),
+    (Bug::SessionOfAnyUser, Test::Rule(admission::a_session_serves_its_own_user)),
+    (Bug::ParticipantRejectsCommit, Test::Rule(transaction_locks::parts_are_not_refused_for_want_of_memory)),
+    (
+        Bug::ParticipantUsesOwnTime,
+        Test::Rule(transaction_locks::writes_execute_at_the_time_of_the_transaction),
+    ),
+    (
+        Bug::LockGrantedOutOfOrder,
+        Test::Rule(transaction_locks::a_transaction_that_releases_keys_regains_them_before_younger_ones),
+    ),
+    (Bug::ReleaseBehindWaiting, Test::Rule(transaction_locks::a_lock_applies_within_its_entry)),
+    (Bug::CommitRecordsUnbounded, Test::Rule(transaction_locks::parts_that_are_not_done_have_a_bound)),
+    (Bug::LockTimesOut, Test::World(20)),
+    (Bug::CommitWithoutLock, Test::World(20)),
+    (Bug::PrepareAfterAbort, Test::World(100)),
+    (Bug::CommitRecordDroppedEarly, Test::World(50)),
+    (Bug::LockedKeyExpires, Test::Rule(transaction_locks::locked_keys_are_skipped_and_revisited_on_release)),
+    (
+        Bug::LockedMemberExpires,
+        Test::Rule(member_expiry::a_transaction_over_shards_finds_the_members_of_its_own_time),
+    ),
+    (
+        Bug::ParticipantSeesExpiredMembers,
+        Test::Rule(member_expiry::a_transaction_over_shards_finds_the_members_of_its_own_time),
+    ),
+    (
+        Bug::ReplacedKeepsMembers,
+        Test::Rule(member_expiry::members_exist_until_they_expire_and_restarts_leave_no_trace),
+    ),
+    (
+        Bug::CaptureOutlivesPermission,
+        Test::Rule(change_capture::a_capture_pauses_while_its_user_lacks_the_permission),
+    ),
+    (Bug::CaptureIgnoresMemory, Test::Rule(change_capture::a_capture_records_only_removals_above_maxmemory)),
+    (Bug::WatchedKeyNotLocked, Test::Rule(transaction_locks::watched_keys_are_locked_too)),
+    (Bug::LocksNotInSnapshot, Test::World(20)),
+    (Bug::ReroutedScriptKeepsWrites, Test::World(20)),
+    (
+        Bug::ReplicaKeepsExpiredKey,
+        Test::Rule(redis_replica::a_key_that_has_expired_goes_before_it_is_made_anew),
+    ),
+    (Bug::ReplicaMissesTrim, Test::Rule(redis_replica::trims_moves_and_stores_are_sent_as_changes)),
+    (
+        Bug::ReplicaGetsCommitEarly,
+        Test::Rule(redis_replica::a_cross_shard_transaction_is_replicated_whole_and_in_order),
+    ),
+    (
+        Bug::TimerLostUnderLock,
+        Test::Rule(jobs::a_blocked_command_is_served_when_its_timer_has_expired_under_a_lock),
+    ),
+    (Bug::JobsWithoutBudget, Test::Rule(jobs::the_jobs_of_an_entry_share_one_budget)),
+    (Bug::QueuesInNameOrder, Test::Rule(jobs::a_job_that_adds_itself_starves_no_other_queue)),
+    (Bug::FailedStepStays, Test::Rule(jobs::a_failed_step_leaves_nothing_behind)),
+    (
+        Bug::DisabledUserRunsJobs,
+        Test::Rule(jobs::jobs_pause_while_their_user_is_disabled_or_lacks_a_permission),
+    ),
+    (Bug::DumpLosesJobs, Test::Rule(generic_paths::every_type_arrives_whole_or_is_refused)),
+];
+
+/// What a run sees that must not be.
+fn run(test: Test, seed: u64, bug: Option<Bug>) -> Vec<String> {
+    let _injected = inject(bug);
+    let seen = catch_unwind(AssertUnwindSafe(|| match test {
+        Test::Rule(test) => {
+            test();
+            Vec::new()
+        }
+        Test::World(_) => World::new(seed).run(1500),
+    }));
+    seen.unwrap_or_else(|_| vec!["an assertion failed".to_owned()])
+}
+
+#[test]
+#[allow(clippy::print_stdout, reason = "reports how each bug was detected")]
+fn each_bug_of_transactions_over_shards_is_caught() {
+    for &(bug, test) in BUGS {
+        let seeds = if let Test::World(seeds) = test { seeds } else { 1 };
+        let caught =
+            (0..seeds).map(|seed| (seed, run(test, seed, Some(bug)))).find(|(_, seen)| !seen.is_empty());
+        let (seed, seen) = caught.unwrap_or_else(|| panic!("{bug:?} was not seen in {seeds} seeds"));
+        println!("| `{bug:?}` | {} | {} |", seen[0], seed + 1);
+        assert_eq!(run(test, seed, None), Vec::<String>::new(), "without {bug:?}, seed {seed}");
+    }
+}

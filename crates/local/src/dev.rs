@@ -1,0 +1,291 @@
+//! `quorate dev`: a local development cluster in the foreground.
+#![allow(clippy::disallowed_methods, reason = "a subcommand that uses real files and real time")]
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, ExitStatus};
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use quorate_env::Instant;
+
+use crate::cluster_file::{self, ClusterFile};
+use crate::interrupt::{StopFlag, stop_flag};
+use crate::{ClusterSpec, LocalCluster, LocalNode};
+
+const NODES: u16 = 3;
+const PORT: u16 = 7001;
+/// How long the cluster may take to come up.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the node processes are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The initial and the maximum backoff of `--restart`.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+
+/// Runs the cluster until a signal stops it.
+pub fn run(command: &Dev) -> anyhow::Result<ExitCode> {
+    let stop = stop_flag()?;
+    let plan = plan(command)?;
+    let mut cluster = LocalCluster::new(&plan)?;
+    // This comes before any change, because the same cluster may already be running.
+    cluster.check_ports()?;
+    cluster_file::retire(&plan.dir)?;
+    print_line(&format!("starting {} in {}", count(plan.nodes), plan.dir.display()))?;
+    if let Err(error) = cluster.start(START_TIMEOUT, &stop) {
+        cluster.stop();
+        if stop.is_set() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        return Err(error);
+    }
+    cluster_file::write(&plan.dir, &cluster.describe())?;
+    print_line(&table(&cluster))?;
+    let watched = watch(&mut cluster, &plan.dir, command.restart, &stop);
+    print_line("stopping")?;
+    cluster_file::retire(&plan.dir)?;
+    match cluster.stop() {
+        0 => print_line("all nodes have stopped; run the same command to restart the cluster with its data")?,
+        killed => {
+            print_line(&format!("{killed} did not stop in time and had to be killed (no data is lost)"))?
+        }
+    }
+    watched.map(|()| ExitCode::SUCCESS)
+}
+
+/// Builds the cluster layout from the options, or from the previous run in the same directory.
+fn plan(command: &Dev) -> anyhow::Result<ClusterSpec> {
+    let dir = std::path::absolute(&command.data_dir)
+        .with_context(|| format!("the directory {}", command.data_dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("the directory {}", dir.display()))?;
+    let (nodes, port) = match cluster_file::read(&dir)? {
+        Some(last) => existing_layout(command, &last)?,
+        None => (command.nodes.unwrap_or(NODES), command.port.unwrap_or(PORT)),
+    };
+    let shards = command.shards.map(|shards| format!("shards={shards}"));
+    Ok(ClusterSpec {
+        dir,
+        nodes,
+        port,
+        sets: shards.into_iter().chain(command.set.iter().cloned()).collect(),
+        announced: None,
+        places: Vec::new(),
+        own_disks: false,
+    })
+}
+
+/// The node count and first port for restarting an existing cluster. The count may only grow.
+fn existing_layout(command: &Dev, last: &ClusterFile) -> anyhow::Result<(u16, u16)> {
+    let nodes = u16::try_from(last.nodes.len())?;
+    let port = last
+        .nodes
+        .first()
+        .and_then(|node| node.addr.rsplit_once(':')?.1.parse().ok())
+        .context("cluster.json lists no nodes")?;
+    let dir = command.data_dir.display();
+    ensure!(
+        command.port.is_none_or(|wanted| wanted == port),
+        "{dir} holds a cluster on port {port}: omit --port, or use another --data-dir"
+    );
+    ensure!(
+        command.nodes.is_none_or(|wanted| wanted >= nodes),
+        "{dir} holds a cluster of {}: omit --nodes, or use another --data-dir",
+        count(nodes)
+    );
+    Ok((command.nodes.unwrap_or(nodes), port))
+}
+
+/// Reports nodes that exit, and restarts them if `restart` is set, until a signal arrives.
+fn watch(cluster: &mut LocalCluster, dir: &Path, restart: bool, stop: &StopFlag) -> anyhow::Result<()> {
+    let mut restarts = Restarts::default();
+    while !stop.is_set() {
+        for (id, status) in cluster.reap_exited() {
+            if stop.is_set() {
+                break;
+            }
+            let pause = restart.then(|| restarts.schedule(id));
+            print_line(&exit_message(cluster, id, status, pause))?;
+        }
+        for id in restarts.due() {
+            cluster.restart(id)?;
+            cluster_file::write(dir, &cluster.describe())?;
+            print_line(&format!("restarted node {id}"))?;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Schedules restarts, with exponential backoff for a node that keeps exiting.
+#[derive(Default)]
+struct Restarts {
+    due: BTreeMap<u64, Instant>,
+    /// The last delay of each node, and when it ended.
+    last: BTreeMap<u64, (Duration, Instant)>,
+}
+
+impl Restarts {
+    fn schedule(&mut self, id: u64) -> Duration {
+        let (shortest, longest) = RESTART_BACKOFF;
+        let pause = match self.last.get(&id) {
+            Some((pause, end)) if end.elapsed() < longest => (*pause * 2).min(longest),
+            _ => shortest,
+        };
+        let at = Instant::now() + pause;
+        self.due.insert(id, at);
+        self.last.insert(id, (pause, at));
+        pause
+    }
+
+    fn due(&mut self) -> Vec<u64> {
+        let now = Instant::now();
+        let due = self.due.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
+        self.due.retain(|_, at| *at > now);
+        due
+    }
+}
+
+fn exit_message(cluster: &LocalCluster, id: u64, status: ExitStatus, pause: Option<Duration>) -> String {
+    let Some(node) = cluster.nodes().iter().find(|node| node.id == id) else { return String::new() };
+    let next = match pause {
+        Some(pause) => format!("restarting it in {pause:?}"),
+        None => format!("to restart it: {}", node.command_line()),
+    };
+    format!("node {id} exited ({status}); its log is {}; {next}", node.log_path().display())
+}
+
+/// The table of nodes, and some commands to try.
+fn table(cluster: &LocalCluster) -> String {
+    let members = cluster.members().unwrap_or_default();
+    let role = |id| members.iter().find(|member| member.id == id).map_or("", |member| member.role.as_str());
+    let mut lines =
+        vec![format!("\n  {:<5} {:<18} {:<18} {:<10} {:<9} log", "node", "clients", "http", "pid", "role")];
+    for node in cluster.nodes() {
+        let log = node.log_path();
+        let line = format!(
+            "  {:<5} {:<18} {:<18} {:<10} {:<9} {}",
+            node.id,
+            node.addr,
+            node.http,
+            node.pid(),
+            role(node.id),
+            log.display()
+        );
+        lines.push(line);
+    }
+    let port = |node: &LocalNode| node.addr.rsplit(':').next().unwrap_or_default().to_owned();
+    let (first, last) = (&cluster.nodes()[0], &cluster.nodes()[cluster.nodes().len() - 1]);
+    lines.push(format!(
+        "\nEvery node accepts every command. Try:\n  redis-cli -p {} SET greeting hello\n  redis-cli -p {} GET greeting\n  \
+         quorate status --addr {}",
+        port(first),
+        port(last),
+        first.addr
+    ));
+    if cluster.nodes().len() >= 3 {
+        lines.push(format!(
+            "  kill -9 {}     # kill any one node: no acknowledged write is lost",
+            first.pid()
+        ));
+    }
+    lines.push("Ctrl-C stops all nodes.".into());
+    lines.join("\n")
+}
+
+fn count(nodes: u16) -> String {
+    match nodes {
+        1 => "one node".into(),
+        nodes => format!("{nodes} nodes"),
+    }
+}
+
+fn print_line(text: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{text}")?;
+    out.flush()
+}
+
+pub(crate) const DEV_EXAMPLES: &str = "\
+Examples:
+  quorate dev
+  quorate dev --nodes 5 --port 8001 --data-dir /tmp/five --restart
+
+Node i listens on PORT + i - 1 and logs to DIR/node-i/quorate.log. Once all nodes are ready, DIR/cluster.json lists their
+addresses, process IDs and command lines. Running again with the same DIR restarts the cluster with its data.";
+
+/// Run a local development cluster in the foreground.
+#[derive(Debug, Args)]
+#[command(after_help = DEV_EXAMPLES)]
+pub struct Dev {
+    /// Number of nodes [default: 3, or that of the cluster in DIR]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
+    pub nodes: Option<u16>,
+
+    /// Client port of the first node [default: 7001, or that of the cluster in DIR]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: Option<u16>,
+
+    /// Directory for the data and logs of all nodes
+    #[arg(long, value_name = "DIR", default_value = "quorate-dev")]
+    pub(crate) data_dir: PathBuf,
+
+    /// Restart a node when it exits
+    #[arg(long)]
+    pub restart: bool,
+
+    /// Number of shards [default: 1, or that of the cluster in DIR]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
+    pub shards: Option<u16>,
+
+    /// Set a parameter on every node; may be repeated
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub(crate) set: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_file::NodeEntry;
+
+    fn command(nodes: Option<u16>, port: Option<u16>) -> super::Dev {
+        super::Dev { nodes, port, data_dir: "d".into(), restart: false, shards: None, set: Vec::new() }
+    }
+
+    fn last(nodes: u16) -> ClusterFile {
+        let entry = |id: u16| NodeEntry {
+            id: id.into(),
+            addr: format!("127.0.0.1:{}", 8000 + id),
+            http: String::new(),
+            pid: 0,
+            data_dir: "d".into(),
+            argv: Vec::new(),
+        };
+        ClusterFile { nodes: (1..=nodes).map(entry).collect() }
+    }
+
+    #[test]
+    fn the_same_cluster_comes_back() {
+        assert_eq!(existing_layout(&command(None, None), &last(3)).unwrap(), (3, 8001));
+        assert_eq!(existing_layout(&command(Some(5), Some(8001)), &last(3)).unwrap(), (5, 8001));
+    }
+
+    #[test]
+    fn another_cluster_does_not_take_its_place() {
+        assert!(
+            existing_layout(&command(Some(2), None), &last(3)).unwrap_err().to_string().contains("--nodes")
+        );
+        assert!(
+            existing_layout(&command(None, Some(9001)), &last(3)).unwrap_err().to_string().contains("--port")
+        );
+    }
+
+    #[test]
+    fn a_node_that_dies_at_once_is_started_more_and_more_slowly() {
+        let mut restarts = Restarts::default();
+        let pauses: Vec<u128> = (0..7).map(|_| restarts.schedule(1).as_millis()).collect();
+        assert_eq!(pauses, [500, 1000, 2000, 4000, 8000, 10_000, 10_000]);
+        assert_eq!(restarts.schedule(2).as_millis(), 500);
+    }
+}

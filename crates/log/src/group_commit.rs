@@ -1,0 +1,280 @@
+//! Group commit: the records of all shards that one disk submission writes and fsyncs together.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use quorate_env::{Completion, Op};
+use quorate_inject::{Bug, is_injected};
+
+use crate::entry::ShardId;
+use crate::options::Durability;
+use crate::record::{GROUP_BYTES, GroupMark, HEADER_BYTES, Record, RecordType};
+use crate::run_file::{CleanEnd, RunFile};
+use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId};
+use crate::votes::{self, VotePages};
+
+/// A group accepts no more records beyond this size, which bounds the latency of its completions.
+pub(crate) const GROUP_BYTES_MAX: u64 = 16 << 20;
+
+/// Payloads up to this length are copied after their header, which is cheaper than a separate buffer.
+const PAYLOAD_COPIED_BYTES_MAX: usize = 512;
+
+/// The records and votes of one group commit. A record gets its LSN when it joins the group. Header checksums depend on the state at
+/// submission, so [`Writer::build`] computes them.
+#[derive(Default)]
+pub(crate) struct Group {
+    /// Set if the group starts a new segment.
+    pub(crate) roll: Option<Roll>,
+    /// The LSN of the group record, if the group has records.
+    pub(crate) lsn: u64,
+    /// The end of the log after this group.
+    pub(crate) end: u64,
+    pub(crate) records: Vec<Record>,
+    pub(crate) votes: VotePages,
+    /// Forces an fsync in every durability mode.
+    pub(crate) sync: bool,
+    /// A group with a control operation accepts nothing further.
+    pub(crate) control: Option<ControlOp>,
+    pub(crate) completions: Vec<Completion>,
+}
+
+/// The start of a new segment.
+pub(crate) struct Roll {
+    pub(crate) segment: Segment,
+    pub(crate) start_record: Record,
+}
+
+/// A control operation that a group performs in addition to its writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ControlOp {
+    SetDurability(Durability),
+    /// Clears the loss suspicion left by an earlier crash.
+    ClearSuspicion,
+    /// Discards the log from the corruption onward.
+    Discard,
+    /// Shuts down cleanly.
+    Close,
+}
+
+/// The write position, as it will be once all submissions complete. Only the owner of this value may submit a group.
+pub(crate) struct Writer {
+    pub(crate) dir: PathBuf,
+    pub(crate) segment_bytes: u64,
+    pub(crate) segment: Segment,
+    pub(crate) end: u64,
+    /// The last record's checksum.
+    pub(crate) chain: u32,
+    /// The segment holds records that no fsync covers.
+    pub(crate) unsynced: bool,
+    /// The segment file is recycled.
+    pub(crate) is_recycled: bool,
+}
+
+/// The log state that a group needs at submission.
+pub(crate) struct SubmitContext {
+    /// The LSN up to which the log is durable.
+    pub(crate) durable: u64,
+    /// Whether the group is fsynced.
+    pub(crate) sync: bool,
+    /// The number of the preallocated next segment, if it is durable, and whether its file is recycled.
+    pub(crate) prepared: Option<(u64, bool)>,
+    /// The contents of the `run` file after the group's control operation.
+    pub(crate) run: Option<RunFile>,
+    /// The operations that zero unused vote slots.
+    pub(crate) clear_votes: Vec<Op>,
+}
+
+/// The disk operations of a group.
+#[derive(Default)]
+pub(crate) struct GroupOps {
+    pub(crate) ops: Vec<Op>,
+    pub(crate) bytes: u64,
+    pub(crate) fsyncs: u64,
+}
+
+impl Writer {
+    /// Turns a group into disk operations and advances the write position past it.
+    pub(crate) fn build(&mut self, group: &mut Group, context: &mut SubmitContext) -> GroupOps {
+        let mut built = GroupOps { ops: votes::save_ops(&self.dir, &group.votes), ..GroupOps::default() };
+        // These must be durable before anything that relies on them is written.
+        if let Some(
+            ControlOp::Discard
+            | ControlOp::ClearSuspicion
+            | ControlOp::SetDurability(Durability::EverySecond),
+        ) = group.control
+        {
+            built.ops.append(&mut context.clear_votes);
+            self.replace_run(context, &mut built);
+        }
+        let mut headers = Buffers::with_capacity((group.records.len() + 2) * HEADER_BYTES);
+        if let Some(roll) = group.roll.take() {
+            self.roll(roll, context.prepared.take(), &mut headers, &mut built);
+        }
+        let from = self.end - headers.len;
+        self.write_records(group, context.durable, &mut headers);
+        if headers.len > 0 {
+            built.bytes += headers.len;
+            self.mark_end(context.durable, &mut headers);
+            built.ops.push(Op::Write {
+                path: self.segment.path.clone(),
+                offset: self.segment.offset(from),
+                bufs: headers.finish(),
+            });
+            self.unsynced = true;
+        }
+        if context.sync && (group.sync || !is_injected(Bug::SkipFsync)) {
+            self.sync(&mut built);
+        }
+        match group.control {
+            Some(ControlOp::SetDurability(Durability::Always)) => self.replace_run(context, &mut built),
+            Some(ControlOp::Close) => self.close(context, &mut built),
+            _ => {}
+        }
+        built
+    }
+
+    fn write_records(&mut self, group: &Group, durable: u64, out: &mut Buffers) {
+        if group.records.is_empty() {
+            return;
+        }
+        assert_eq!(self.end, group.lsn, "a group starts at its assigned LSN");
+        let number = self.segment.id.number;
+        let mark = GroupMark { segment: number, lsn: group.lsn, durable, end: group.end };
+        self.seal(&Record::new(RecordType::Group, ShardId(0), (0, 0), mark.encode()), out);
+        for record in &group.records {
+            self.seal(record, out);
+        }
+        assert_eq!(self.end, group.end, "a group ends at its assigned LSN");
+    }
+
+    /// Appends an end-of-write mark in a recycled segment. The next write overwrites it.
+    fn mark_end(&self, durable: u64, out: &mut Buffers) {
+        if self.is_recycled && self.segment.offset(self.end) + GROUP_BYTES <= self.segment_bytes {
+            let mark = GroupMark::end_of_write(self.segment.id.number, self.end, durable.min(self.end));
+            let record = Record::new(RecordType::Group, ShardId(0), (0, 0), mark.encode());
+            record.seal(self.segment.id.seed(), self.end, self.chain, &mut out.gathering);
+            out.payload(&record.payload);
+        }
+    }
+
+    fn seal(&mut self, record: &Record, out: &mut Buffers) {
+        self.chain = record.seal(self.segment.id.seed(), self.end, self.chain, &mut out.gathering);
+        out.payload(&record.payload);
+        self.end += record.size();
+    }
+
+    /// Switches to a new segment. The old one is fsynced first, because the new start record asserts that it is durable.
+    fn roll(&mut self, roll: Roll, prepared: Option<(u64, bool)>, out: &mut Buffers, built: &mut GroupOps) {
+        self.sync(built);
+        built.ops.push(Op::Close { path: self.segment.path.clone() });
+        self.is_recycled = match prepared {
+            Some((number, is_recycled)) if number == roll.segment.id.number => is_recycled,
+            _ => {
+                built.ops.extend(create_ops(&self.dir, roll.segment.id, self.segment_bytes));
+                false
+            }
+        };
+        self.segment = roll.segment;
+        self.end = self.segment.start;
+        self.seal(&roll.start_record, out);
+    }
+
+    fn sync(&mut self, built: &mut GroupOps) {
+        if self.unsynced {
+            built.ops.push(Op::Sync { path: self.segment.path.clone() });
+            built.fsyncs += 1;
+            self.unsynced = false;
+        }
+    }
+
+    fn replace_run(&self, context: &SubmitContext, built: &mut GroupOps) {
+        let run = context
+            .run
+            .as_ref()
+            .expect("a control operation that changes the run file provides its contents");
+        built.ops.extend(run.replace_ops(&self.dir));
+    }
+
+    /// Shuts down cleanly. Truncates the preallocated space, so that the next start need not scan it.
+    fn close(&mut self, context: &mut SubmitContext, built: &mut GroupOps) {
+        self.sync(built);
+        let Some(run) = context.run.as_mut() else { return };
+        let path = self.segment.path.clone();
+        let len = self.segment.offset(self.end);
+        built.ops.extend([Op::SetLen { path: path.clone(), len }, Op::Sync { path: path.clone() }]);
+        built.ops.push(Op::Close { path });
+        if let Some((number, _)) = context.prepared.take() {
+            built.ops.push(Op::Remove { path: crate::segment::path_of(&self.dir, number) });
+        }
+        let number = self.segment.id.number;
+        run.newest_segment = number;
+        run.clean = Some(CleanEnd { segment: number, lsn: self.end, chain: self.chain });
+        self.replace_run(context, built);
+    }
+}
+
+/// The operations that create a segment and make it and its directory entry durable, before its first record.
+pub(crate) fn create_ops(dir: &Path, id: SegmentId, segment_bytes: u64) -> Vec<Op> {
+    let path: Arc<Path> = id.path(dir).into();
+    vec![
+        Op::Create { path: path.to_path_buf(), len: segment_bytes.max(SEGMENT_HEADER_BYTES) },
+        Op::Write { path: path.clone(), offset: 0, bufs: vec![id.encode_header(false)] },
+        Op::Sync { path },
+        Op::SyncDir { path: dir.to_path_buf() },
+    ]
+}
+
+/// Like `create_ops`, but recycles a spare file. A zero page after the header marks the segment as unused.
+pub(crate) fn recycle_ops(dir: &Path, id: SegmentId, spare: PathBuf) -> Vec<Op> {
+    let path: Arc<Path> = spare.as_path().into();
+    let nothing = Bytes::from_static(&[0; SEGMENT_HEADER_BYTES as usize]);
+    vec![
+        Op::Write { path: path.clone(), offset: 0, bufs: vec![id.encode_header(true), nothing] },
+        Op::Sync { path },
+        Op::Rename { from: spare, to: id.path(dir) },
+        Op::SyncDir { path: dir.to_path_buf() },
+    ]
+}
+
+/// The buffers of one vectored write. Headers and small payloads are copied together; large payloads are not copied.
+struct Buffers {
+    done: Vec<Bytes>,
+    gathering: BytesMut,
+    len: u64,
+}
+
+impl Buffers {
+    fn with_capacity(bytes: usize) -> Buffers {
+        Buffers { done: Vec::new(), gathering: BytesMut::with_capacity(bytes), len: 0 }
+    }
+
+    /// Adds the payload of the header that was just written.
+    fn payload(&mut self, payload: &Bytes) {
+        self.len += (HEADER_BYTES + payload.len()) as u64;
+        if payload.len() <= PAYLOAD_COPIED_BYTES_MAX {
+            self.gathering.extend_from_slice(payload);
+        } else {
+            self.done.push(self.gathering.split().freeze());
+            self.done.push(payload.clone());
+        }
+    }
+
+    fn finish(mut self) -> Vec<Bytes> {
+        if !self.gathering.is_empty() {
+            self.done.push(self.gathering.freeze());
+        }
+        self.done
+    }
+}
+
+impl Group {
+    pub(crate) fn is_open(&self) -> bool {
+        self.control.is_none() && (self.records.is_empty() || self.end - self.lsn < GROUP_BYTES_MAX)
+    }
+
+    /// The extra bytes that the next record costs: the group record, if it is the first.
+    pub(crate) fn overhead(&self) -> u64 {
+        if self.records.is_empty() { GROUP_BYTES } else { 0 }
+    }
+}

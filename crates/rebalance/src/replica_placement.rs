@@ -1,0 +1,38 @@
+//! Replica placement: the leader of shard 0 records which nodes should host each of the other shards.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_cluster::{PLACEMENT_SETTING, ShardSizes};
+use quorate_env::clock;
+use quorate_txn::Gateway;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const NOT_WITH_ORIGINS: &str =
+    "shard-placement spread is ignored because origins are configured: every node hosts all shards";
+
+/// Background task: keeps the placement in the replicated settings up to date.
+pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
+    loop {
+        clock::sleep(POLL_INTERVAL).await;
+        let is_wanted = node.config.spreads_shards();
+        node.cluster.set_process_warning(
+            "placement",
+            (is_wanted && has_origins).then(|| NOT_WITH_ORIGINS.to_owned()),
+        );
+        if is_wanted {
+            let shards = node.shards.all().iter().map(|shard| shard.shard_size().bytes).collect();
+            node.cluster.set_sizes(ShardSizes { shards, node_capacity: node.config.maxmemory() });
+        }
+        while node.leads()
+            && let Some((plan, why)) = node.cluster.next_placement(is_wanted && !has_origins)
+            && !node
+                .replica
+                .write_internal(&[b"\0directory.set", PLACEMENT_SETTING.as_bytes(), plan.as_bytes()])
+                .await
+                .starts_with(b"-")
+        {
+            tracing::info!("{why}");
+        }
+    }
+}

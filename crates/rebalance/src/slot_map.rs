@@ -1,0 +1,166 @@
+//! Transactional changes to the slot map and the rebalancing plan.
+//!
+//! Both are stored in shard 0. They change in a transaction that locks shard 0 and the shards that gain or lose keys. A crash therefore
+//! leaves nothing to repair, and concurrent attempts by two nodes are safe (R24, R46).
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use quorate_env::Instant;
+use quorate_keyspace::{CommandError, RebalancePlan, ShardTable, SlotMap, Weights};
+use quorate_txn::Gateway;
+use quorate_txn::read::read_barrier;
+use quorate_txn::remote_read::RemoteReads;
+use quorate_txn::two_phase_commit::{Attempt, LockRequest, TxnError, WritesByShard};
+
+use crate::shard_table;
+
+/// The slot map together with the rebalancing plan.
+#[derive(Clone)]
+pub struct Layout {
+    /// Which shard owns which keys.
+    pub slot_map: SlotMap,
+    /// The migrations that are still to run.
+    pub plan: RebalancePlan,
+}
+
+impl Layout {
+    /// The layout that clients see: the shard table, or without one the layout of the logs. It may be stale.
+    pub(crate) fn of(node: &Gateway) -> Self {
+        shard_table::stored(node)
+            .map_or_else(|| Self::of_logs(node), |(ShardTable { slot_map, plan }, _)| Self { slot_map, plan })
+    }
+
+    /// The assignment of keys to logs in this node's replica of log 0, which may be stale.
+    pub fn of_logs(node: &Gateway) -> Self {
+        let undivided = || SlotMap::clone(&node.shards.slot_map());
+        node.replica.with_keyspace(|k| Self {
+            slot_map: k.slot_map().cloned().unwrap_or_else(undivided),
+            plan: RebalancePlan::of(k.metadata()),
+        })
+    }
+
+    /// Reads the layout linearizably.
+    pub async fn current(node: &Gateway) -> Result<Self, CommandError> {
+        read_barrier(node, [0]).await?;
+        Ok(Self::of(node))
+    }
+
+    /// Plans an equal share of the slots for each of `shards` shards, if the current plan is for another count. Returns whether it was.
+    pub fn plan_for(&mut self, shards: usize) -> bool {
+        let is_new = std::mem::replace(&mut self.plan.shards, shards) != shards;
+        if is_new {
+            self.plan.moves = self.slot_map.balancing_moves(shards, &Weights::uniform(1));
+        }
+        is_new
+    }
+
+    /// The number of slots that have yet to migrate.
+    pub fn slots_left(&self) -> usize {
+        self.plan.outcome(&self.slot_map).1
+    }
+
+    /// Changes the plan. `decide` returns a description of the change and its reason, which is added to the plan's history.
+    ///
+    /// If the shards share a log, the new plan takes effect before this returns.
+    pub async fn amend(
+        node: &Rc<Gateway>,
+        decide: impl FnOnce(&mut Self) -> Result<String, CommandError> + Clone + 'static,
+    ) -> Result<String, CommandError> {
+        const CHANGING: CommandError =
+            CommandError::fixed("TRYAGAIN the logs are being split, or the layout has just changed");
+        let began = Instant::now();
+        while let Some((ShardTable { slot_map, plan }, old)) = shard_table::stored(node) {
+            if !shard_table::shares_log(node) || began.elapsed() > node.config.write_timeout() {
+                return Err(CHANGING);
+            }
+            let mut layout = Self { slot_map, plan };
+            let what = decide.clone()(&mut layout)?;
+            layout.plan.record(node.now_ms(), what.clone());
+            if shard_table::replace(node, &old, Some(ShardTable::after(&layout.slot_map, layout.plan)))
+                .await?
+            {
+                tracing::info!("{what}");
+                return Ok(what);
+            }
+        }
+        if shard_table::shares_log(node) { Err(CHANGING) } else { Self::amend_logs(node, decide).await }
+    }
+
+    /// Like [`Self::amend`], for the plan of the logs.
+    pub(crate) async fn amend_logs(
+        node: &Rc<Gateway>,
+        decide: impl FnOnce(&mut Self) -> Result<String, CommandError> + 'static,
+    ) -> Result<String, CommandError> {
+        let amend = |node: &Gateway, layout: &mut Self, _: &mut WritesByShard, _: &RemoteReads| {
+            let what = decide(layout).map_err(TxnError::Failed)?;
+            layout.plan.record(node.now_ms(), what.clone());
+            Ok(what)
+        };
+        match Self::change(node, [0], amend).await {
+            Ok(what) => {
+                tracing::info!("{what}");
+                Ok(what)
+            }
+            Err(TxnError::Failed(error)) => Err(error),
+            Err(TxnError::Retry(failure)) => Err(failure.error()),
+            Err(TxnError::WatchBroken) => unreachable!("the transaction watches no key"),
+        }
+    }
+
+    /// Locks `shards` entirely, lets `change` modify the layout and add writes, and commits both. `shards` must include shard 0. A third
+    /// shard is the target of a migration.
+    pub(crate) async fn change<T: 'static, const N: usize>(
+        node: &Rc<Gateway>,
+        shards: [usize; N],
+        change: impl FnOnce(&Gateway, &mut Self, &mut WritesByShard, &RemoteReads) -> Result<T, TxnError>
+        + 'static,
+    ) -> Result<T, TxnError> {
+        let (mut txn, at) = (lock_shards(node, shards).await?, node.clone());
+        let work = move |remote_reads: RemoteReads| {
+            let (before, mut writes) = (Self::of_logs(&at), WritesByShard::new());
+            let mut layout = before.clone();
+            let result = change(&at, &mut layout, &mut writes, &remote_reads)?;
+            if layout.slot_map.epoch() != before.slot_map.epoch() {
+                writes.entry(0).or_insert_with(|| layout.slot_map.step());
+            }
+            layout.plan.remove_completed(&layout.slot_map);
+            if layout.plan != before.plan {
+                writes.entry(0).or_default().extend(layout.plan.step());
+            }
+            Ok((writes, result))
+        };
+        let outcome = async {
+            let remote_reads = RemoteReads::for_migration(node, shards.get(2).copied()).await?;
+            let (writes, result) = node.replica.with_keyspace_on_executor(|_| work(remote_reads)).await?;
+            if !writes.is_empty() {
+                let _ended = txn.commit(txn.time_ms(), writes).await?.await;
+            }
+            Ok(result)
+        }
+        .await;
+        txn.release(&Ok(()));
+        outcome
+    }
+}
+
+async fn lock_shards<const N: usize>(node: &Rc<Gateway>, shards: [usize; N]) -> Result<Attempt, TxnError> {
+    // Do not block clients with locks while one of the shards is unavailable.
+    read_barrier(node, shards).await.map_err(TxnError::Failed)?;
+    let wanted = BTreeMap::from(
+        shards.map(|shard| (shard, LockRequest { whole_shard: true, ..LockRequest::default() })),
+    );
+    let (began, age_ms) = (Instant::now(), node.now_ms());
+    loop {
+        let mut txn = Attempt::new(node, age_ms);
+        let outcome = txn.prepare(&wanted).await;
+        if outcome.is_ok() {
+            return Ok(txn);
+        }
+        txn.release(&outcome);
+        match outcome {
+            Err(TxnError::Retry(_)) if began.elapsed() < node.config.write_timeout() => {}
+            outcome => outcome?,
+        }
+    }
+}

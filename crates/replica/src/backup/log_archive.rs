@@ -1,0 +1,413 @@
+//! The log archive: files with the log entries after a base backup, which make point-in-time recovery possible. An implementation of
+//! [`ArchiveStore`] decides where the files are stored, and decompresses and decrypts them.
+//!
+//! A file starts with [`MAGIC`]. Each entry follows as its length, its CRC-32C, and then index, term, kind and payload as in the log.
+//! Payloads have their own formats.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::{fmt, io};
+
+use bytes::{Buf, BufMut, Bytes};
+use quorate_env::Env;
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::SHARDS_MAX;
+use quorate_keyspace::batch::BatchReader;
+use quorate_log::Entry;
+
+use super::Base;
+use crate::backup;
+use crate::codec::EntryKind;
+use crate::codec::unsupported_version::other_version;
+
+/// The first bytes of an archived log file. The last byte is the format version.
+pub const MAGIC: &[u8; 8] = b"QUORLOG\x01";
+/// Size of an entry's length and checksum.
+const FRAME_BYTES: usize = 8;
+/// Size of an entry's index, term and kind.
+const HEAD_BYTES: usize = 17;
+
+/// Appends an encoded entry to `out`.
+pub(crate) fn append_entry(out: &mut Vec<u8>, entry: &Entry) {
+    let begin = out.len();
+    out.put_u32_le((HEAD_BYTES + entry.payload.len()) as u32);
+    out.put_u32_le(0);
+    out.put_u64_le(entry.index);
+    out.put_u64_le(entry.term);
+    out.put_u8(entry.kind);
+    out.put_slice(&entry.payload);
+    let crc = crc32c::crc32c(&out[begin + FRAME_BYTES..]);
+    out[begin + 4..begin + FRAME_BYTES].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Decodes the entries that follow the magic. The error describes the damage.
+pub(crate) fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str> {
+    let mut found = VecDeque::new();
+    while !bytes.is_empty() {
+        if bytes.len() < FRAME_BYTES {
+            return Err("it ends too early");
+        }
+        let (len, crc) = (bytes.get_u32_le() as usize, bytes.get_u32_le());
+        if len < HEAD_BYTES || bytes.len() < len {
+            return Err("it ends too early");
+        }
+        let mut data = bytes.split_to(len);
+        if crc32c::crc32c(&data) != crc {
+            return Err("an entry has a wrong checksum");
+        }
+        let (index, term, kind) = (data.get_u64_le(), data.get_u64_le(), data.get_u8());
+        found.push_back(Entry { index, term, kind, payload: data });
+    }
+    Ok(found)
+}
+
+/// The last entry in a chunk of log that a node has sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastEntry {
+    /// The entry's index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// The latest timestamp in the chunk, by the leader's clock. Every write acknowledged before that time is included. `None` if no entry
+    /// has a timestamp.
+    pub time_ms: Option<u64>,
+}
+
+/// Verifies a chunk of log that a node has sent. Returns its last entry, or `None` if the chunk is empty.
+///
+/// # Errors
+/// If the chunk is damaged.
+pub fn verify_chunk(bytes: &[u8]) -> io::Result<Option<LastEntry>> {
+    let entries = entries(Bytes::copy_from_slice(bytes)).map_err(io::Error::other)?;
+    let time = |entry: &Entry| {
+        let is_batch = entry.kind == EntryKind::Batch as u8;
+        BatchReader::new(&entry.payload).ok().filter(|_| is_batch).map(|(head, _)| head.time_ms)
+    };
+    let time_ms = entries.iter().rev().find_map(time);
+    Ok(entries.back().map(|entry| LastEntry { index: entry.index, term: entry.term, time_ms }))
+}
+
+/// How a file is stored. Compression is applied before encryption.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Packing {
+    /// Compressed with zstd.
+    pub zstd: bool,
+    /// Encrypted with age.
+    pub age: bool,
+}
+
+/// A file name in a backup location: `TIME.CLUSTER.LAST-TERM.quorate` for a base backup, `TIME.CLUSTER.FIRST-LAST-TERM.log` for archived
+/// log. The suffixes `.zst` and `.age` mark compression and encryption.
+///
+/// In these names the indexes refer to shard 0. Every other shard has `TIME.CLUSTER.shardN.FIRST-LAST-TERM.log` files. For each base backup
+/// whose log is archived it also has an empty `TIME.CLUSTER.shardN.LAST-TERM.mark`, which records the shard's position in that backup.
+/// Marks exist because the backup job may be unable to read backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    /// The shard that the indexes refer to.
+    pub shard: usize,
+    /// Index of the last entry in the file.
+    pub last: u64,
+    /// Term of the last entry.
+    pub term: u64,
+    /// Index of the first entry. `None` for a base backup or a mark.
+    pub first: Option<u64>,
+    /// When the file was written: `2026-12-18-10-15-30`.
+    pub time: String,
+    /// The cluster ID.
+    pub cluster: String,
+    /// Compression and encryption.
+    pub packing: Packing,
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { shard, time, cluster, last, term, packing, .. } = self;
+        write!(f, "{time}.{cluster}.")?;
+        if *shard > 0 {
+            write!(f, "shard{shard}.")?;
+        }
+        match self.first {
+            None if *shard > 0 => write!(f, "{last}-{term}.mark")?,
+            None => write!(f, "{last}-{term}.quorate")?,
+            Some(first) => write!(f, "{first}-{last}-{term}.log")?,
+        }
+        f.write_str(if packing.zstd { ".zst" } else { "" })?;
+        f.write_str(if packing.age { ".age" } else { "" })
+    }
+}
+
+impl Name {
+    /// Whether the file is a base backup.
+    #[must_use]
+    pub fn is_backup(&self) -> bool {
+        self.shard == 0 && self.first.is_none()
+    }
+
+    /// Parses a file name. Returns `None` for unrelated files.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        let inner = name.strip_suffix(".age");
+        let (name, age) = (inner.unwrap_or(name), inner.is_some());
+        let inner = name.strip_suffix(".zst");
+        let (name, zstd) = (inner.unwrap_or(name), inner.is_some());
+        let (time, cluster, shard, entries, kind) = match name.split('.').collect::<Vec<_>>()[..] {
+            [time, cluster, entries, kind] => (time, cluster, 0, entries, kind),
+            [time, cluster, shard, entries, kind] => {
+                let shard =
+                    shard.strip_prefix("shard")?.parse().ok().filter(|n| (1..SHARDS_MAX).contains(n))?;
+                (time, cluster, shard, entries, kind)
+            }
+            _ => return None,
+        };
+        let numbers: Vec<u64> = entries.split('-').map(|n| n.parse().ok()).collect::<Option<_>>()?;
+        let (first, last, term) = match (kind, &numbers[..]) {
+            ("quorate", [last, term]) if shard == 0 => (None, *last, *term),
+            ("mark", [last, term]) if shard > 0 => (None, *last, *term),
+            ("log", [first, last, term]) => (Some(*first), *last, *term),
+            _ => return None,
+        };
+        let packing = Packing { zstd, age };
+        Some(Self { shard, last, term, first, time: time.to_owned(), cluster: cluster.to_owned(), packing })
+    }
+}
+
+/// Finds the file whose name gives a shard's position in `backup`: the backup itself for shard 0, otherwise a mark among the sorted
+/// `names`. A backup without archived log has no marks; then an earlier mark is returned.
+pub fn position_in<'a>(
+    backup: &'a Name,
+    shard: usize,
+    mut names: impl DoubleEndedIterator<Item = &'a Name>,
+) -> Option<&'a Name> {
+    match shard {
+        0 => Some(backup),
+        _ => names.rfind(|name| name.shard == shard && name.first.is_none() && name.time <= backup.time),
+    }
+}
+
+/// A backup location: base backups and their archived log.
+pub trait ArchiveStore {
+    /// Lists all backup files.
+    fn names(&self) -> io::Result<Vec<Name>>;
+    /// Returns a local path with the decrypted and decompressed file. The path may become invalid when the next file is opened.
+    fn open(&self, name: &Name) -> io::Result<PathBuf>;
+    /// The name of the location, for messages.
+    fn location(&self) -> String;
+}
+
+/// A local directory whose files are neither compressed nor encrypted.
+pub struct Directory {
+    /// Provides the disk.
+    pub env: Env,
+    /// The directory's path.
+    pub dir: PathBuf,
+}
+
+impl ArchiveStore for Directory {
+    fn names(&self) -> io::Result<Vec<Name>> {
+        Ok(self.env.disk.list(&self.dir)?.iter().filter_map(|name| Name::parse(name)).collect())
+    }
+
+    fn open(&self, name: &Name) -> io::Result<PathBuf> {
+        Ok(self.dir.join(name.to_string()))
+    }
+
+    fn location(&self) -> String {
+        self.dir.display().to_string()
+    }
+}
+
+/// The base backups of one cluster and their archived log.
+pub struct Archive {
+    env: Env,
+    files: Box<dyn ArchiveStore>,
+    /// Sorted by last index.
+    backups: Vec<Name>,
+    /// Log files and marks, sorted by shard and then by last index.
+    logs: Vec<Name>,
+    /// The caller selected one base backup.
+    is_single_backup: bool,
+}
+
+impl Archive {
+    /// Lists the location. With `one`, only that base backup and its log are used.
+    ///
+    /// # Errors
+    /// If there is no base backup, or if the files belong to several clusters and `one` is not given.
+    pub fn open(env: &Env, files: Box<dyn ArchiveStore>, one: Option<Name>) -> io::Result<Self> {
+        let mut names = files.names()?;
+        names.sort_unstable();
+        let (mut backups, mut logs): (Vec<Name>, Vec<Name>) = names.into_iter().partition(Name::is_backup);
+        let is_one = one.is_some();
+        if let Some(one) = one {
+            logs.retain(|name| name.cluster == one.cluster);
+            backups = vec![one];
+        }
+        let refused = |why: &str| {
+            Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} {why}", files.location())))
+        };
+        match backups.first() {
+            None => refused("holds no backup"),
+            Some(first) if backups.iter().chain(&logs).any(|name| name.cluster != first.cluster) => {
+                refused("holds backups of several clusters")
+            }
+            Some(_) => Ok(Self { env: env.clone(), files, backups, logs, is_single_backup: is_one }),
+        }
+    }
+
+    /// Whether the caller selected one base backup.
+    pub(crate) fn is_single_backup(&self) -> bool {
+        self.is_single_backup
+    }
+
+    /// The number of shards that have files.
+    pub(crate) fn shards(&self) -> usize {
+        self.logs.last().map_or(1, |log| log.shard + 1)
+    }
+
+    fn logs_of(&self, shard: usize) -> &[Name] {
+        let begin = |shard| self.logs.partition_point(|log| log.shard < shard);
+        &self.logs[begin(shard)..begin(shard + 1)]
+    }
+
+    /// A shard's last index in a backup, as far as file names show it; otherwise a lower bound.
+    pub(crate) fn last_in(&self, backup: &Name, shard: usize) -> u64 {
+        position_in(backup, shard, self.logs_of(shard).iter()).map_or(0, |position| position.last)
+    }
+
+    /// Whether the file names prove that a backup contains no entry beyond `reached`, which has one index per shard.
+    pub(crate) fn is_within(&self, backup: &Name, reached: &[u64]) -> bool {
+        let is_marked = reached.len() == 1
+            || self.logs.iter().any(|name| name.first.is_none() && name.time == backup.time);
+        is_marked && (0..self.shards()).all(|shard| reached.get(shard) >= Some(&self.last_in(backup, shard)))
+    }
+
+    /// Whether the location has any archived log.
+    pub(crate) fn has_log(&self) -> bool {
+        self.logs.iter().any(|name| name.first.is_some())
+    }
+
+    /// Loads every shard of a base backup.
+    pub(crate) fn bases(&self, backup: &Name) -> io::Result<Vec<Base>> {
+        let state = backup::load_bases(&self.env, &self.files.open(backup)?);
+        state.map_err(|error| io::Error::new(error.kind(), format!("{backup}: {error}")))
+    }
+
+    /// The base backups that match `may_be`, newest first. If none matches, returns the oldest one.
+    pub(crate) fn backups(&self, may_be: impl Fn(&Name) -> bool) -> Vec<Name> {
+        let mut found: Vec<Name> = self.backups.iter().rev().filter(|name| may_be(name)).cloned().collect();
+        if found.is_empty() {
+            found.push(self.backups[0].clone());
+        }
+        found
+    }
+
+    fn log_containing(&self, shard: usize, index: u64) -> Option<&Name> {
+        let logs = self.logs_of(shard);
+        let reaching = &logs[logs.partition_point(|log| log.last < index)..];
+        reaching.iter().find(|log| log.first.is_some_and(|first| first <= index))
+    }
+
+    /// Reads the entries from index `next` to the end of the file that contains it. An empty result means that the log ends here.
+    ///
+    /// # Errors
+    /// If there is a gap before later entries, or the file is damaged.
+    pub(crate) fn read(&self, shard: usize, next: u64) -> io::Result<VecDeque<Entry>> {
+        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let Some(name) = self.log_containing(shard, next) else {
+            // Like a mark, a later base backup proves that more entries existed.
+            let backups = self.backups.iter().filter(|_| shard == 0 && self.has_log());
+            let firsts =
+                self.logs_of(shard).iter().chain(backups).map(|log| log.first.unwrap_or(log.last + 1));
+            let of = if shard > 0 { format!(" of shard {shard}") } else { String::new() };
+            return match firsts.filter(|first| *first > next).min() {
+                None => Ok(VecDeque::new()),
+                Some(later) => Err(invalid(format!(
+                    "{} lacks the entries {next} to {}{of}",
+                    self.files.location(),
+                    later - 1
+                ))),
+            };
+        };
+        let path = self.files.open(name)?;
+        let len = self.env.disk.len(&path)?.unwrap_or(0) as usize;
+        let mut bytes = self.env.disk.read(&path, 0, len)?;
+        let damaged = |why: &str| {
+            invalid(format!("{name} in {} is damaged: {why}. Take another copy of it", self.files.location()))
+        };
+        let (magic, format) = MAGIC.split_at(MAGIC.len() - 1);
+        if !bytes.starts_with(magic) || bytes.len() < MAGIC.len() {
+            return Err(damaged("it does not start like an archived log file"));
+        }
+        if bytes[magic.len()] != format[0] {
+            return Err(other_version(format!(
+                "{name} has format {}, this version reads {}",
+                bytes[magic.len()],
+                format[0]
+            )));
+        }
+        bytes.advance(MAGIC.len());
+        let mut entries = entries(bytes).map_err(damaged)?;
+        entries.retain(|entry| entry.index >= next);
+        match entries.front() {
+            Some(entry) if entry.index == next => Ok(entries),
+            None if is_injected(Bug::LogFileEndUnchecked) => Ok(entries),
+            _ => Err(damaged("it lacks entries that it names")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_read_as_they_were_and_damage_is_seen() {
+        let entry =
+            |index, payload: &'static [u8]| Entry { index, term: 3, kind: 1, payload: payload.into() };
+        let (one, two) = (entry(7, b""), entry(8, b"payload"));
+        let mut file = Vec::new();
+        append_entry(&mut file, &one);
+        append_entry(&mut file, &two);
+        let end = verify_chunk(&file).expect("whole").map(|end| (end.index, end.term));
+        assert_eq!(end, Some((8, 3)));
+        assert_eq!(entries(file.clone().into()).expect("whole"), [one, two]);
+        for at in 0..file.len() {
+            let mut wrong = file.clone();
+            wrong[at] ^= 1;
+            assert!(entries(wrong.into()).is_err(), "byte {at}");
+            // A file may end at an entry boundary.
+            assert_eq!(entries(file[..at].to_vec().into()).is_err(), ![0, 25].contains(&at), "cut at {at}");
+        }
+    }
+
+    #[test]
+    fn names_tell_what_is_in_a_file() {
+        let mut name = Name {
+            shard: 0,
+            last: 48_211,
+            term: 3,
+            first: None,
+            time: "2026-12-18-10-15-30".into(),
+            cluster: "dd96".into(),
+            packing: Packing::default(),
+        };
+        assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.48211-3.quorate");
+        assert_eq!(Name::parse(&name.to_string()), Some(name.clone()));
+        name.first = Some(40_000);
+        assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.40000-48211-3.log");
+        assert_eq!(Name::parse(&name.to_string()), Some(name.clone()));
+        name.packing = Packing { zstd: true, age: true };
+        assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.40000-48211-3.log.zst.age");
+        assert_eq!(Name::parse(&name.to_string()), Some(name));
+        for text in ["t.dd96.shard3.4-8-1.log.zst", "t.dd96.shard3.8-1.mark"] {
+            let name = Name::parse(text).expect("a name");
+            assert_eq!((name.shard, name.last, name.is_backup(), &*name.to_string()), (3, 8, false, text));
+        }
+        for other in
+            ["", "notes.txt", "a.b.c-1.quorate", "a.b.1-2.log", "a.b.1-2.quorate.gz", ".unfinished-x"]
+        {
+            assert_eq!(Name::parse(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Heartbeat coalescing for the shards other than shard 0, so that many idle shards cost little.
+//!
+//! openraft ticks five times per heartbeat interval, at a different moment in each Raft group. Here it ticks only while no leader is heard.
+//! All leaders on a node are triggered to send their heartbeats at the same moment, so that these share one write to each peer. No message
+//! is delayed, and each group creates and answers its own heartbeats, so leader leases are unaffected (R3).
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
+
+use super::leader_lease::{Leadership, QuorumCheck};
+
+/// The minimum number of heartbeats per leader lease in an idle shard.
+const IDLE_BEATS_PER_LEASE: u32 = 3;
+
+/// The next multiple of `period`. All tasks that sleep until then wake together.
+#[must_use]
+pub fn next_beat(period: Duration) -> Instant {
+    let period = u64::try_from(period.as_nanos()).unwrap_or(u64::MAX).max(1);
+    Instant::from_nanos((Instant::now().as_nanos() / period + 1) * period)
+}
+
+impl Leadership {
+    /// Records a heartbeat from a leader.
+    pub(crate) fn note_heartbeat(&self) {
+        self.heard_ns.store(Instant::now().as_nanos(), Ordering::Relaxed);
+    }
+
+    /// Drives ticks and heartbeats until the Raft group stops. Replaces the monitor task that shard 0 runs.
+    pub(crate) async fn run_heartbeats(self) {
+        let (heartbeat, (election_min, lease)) = (self.timing.heartbeat, self.timing.election);
+        let idle = heartbeat.max(lease / IDLE_BEATS_PER_LEASE);
+        let (mut changes, metrics) = (self.raft.server_metrics(), self.raft.metrics());
+        let (mut silence, mut ticks, mut written) = (QuorumCheck::default(), true, None);
+        loop {
+            self.check(&mut silence);
+            let leads = changes.borrow_watched().state == ServerState::Leader;
+            // A follower campaigns after the maximum plus the minimum election timeout at the earliest. This loop has run twice by then.
+            let heard_ns = self.heard_ns.load(Ordering::Relaxed);
+            let is_recent = Instant::from_nanos(heard_ns).elapsed() < election_min;
+            let is_calm = leads || heard_ns > 0 && (is_recent || is_injected(Bug::IdleShardNeverElects));
+            if ticks == is_calm {
+                ticks = !is_calm;
+                self.raft.runtime_config().tick(ticks);
+            }
+            let mut period = election_min;
+            if leads {
+                let last = metrics.borrow_watched().last_log_index;
+                let is_idle = std::mem::replace(&mut written, last) == last;
+                period = self.raft_clock.stretch(heartbeat).max(if is_idle { idle } else { heartbeat });
+                let _ = self.raft.trigger().heartbeat().await;
+            }
+            if let Ok(Err(_stopped)) = clock::timeout_at(next_beat(period), changes.changed()).await {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Implements openraft's log storage on top of `quorate_log`.
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::stream::{self, Stream};
+use openraft::RaftLogReader;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch;
+use quorate_log::{Log, ShardId};
+use tokio::sync::oneshot;
+
+use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
+use crate::durable::durable;
+use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, term_of};
+
+/// The size limit of the entries in one replication request. A larger entry is sent alone.
+const APPEND_BYTES_MAX: usize = 1 << 20;
+
+/// One shard's part of the node's log.
+#[derive(Clone)]
+pub(crate) struct LogStorage {
+    log: Log,
+    shard: ShardId,
+    /// Whether this node is the only voter.
+    pub(crate) is_only_voter: Arc<AtomicBool>,
+}
+
+impl LogStorage {
+    pub(crate) fn new(log: Log, shard: ShardId) -> Self {
+        Self { log, shard, is_only_voter: Arc::default() }
+    }
+
+    /// Reads entries. Those that are not cached are read in steps, so that heartbeats go out in between (R20).
+    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let mut reading = self.log.begin_read(self.shard, from..to, max_bytes)?;
+        loop {
+            if let Some(records) = reading.step()? {
+                return records.into_iter().map(decode_entry).collect();
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Appends entries and fsyncs them before they are acknowledged, regardless of `appendfsync`.
+    ///
+    /// Membership entries must survive a crash, because all voters are polled when too many have lost their log tails (see
+    /// [`super::recovering_voter`]). So must the entries of cross-shard transactions, or one shard would remember what another has lost
+    /// (R35).
+    pub(crate) fn append_synced(
+        &self,
+        records: Vec<quorate_log::Entry>,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
+        let (tx, mut rx) = oneshot::channel();
+        self.log.append(
+            self.shard,
+            records,
+            Box::new(move |result| {
+                let _ = tx.send(result);
+            }),
+        );
+        // Completions run in call order, so the result of the append is available.
+        let both = move |synced| done(rx.try_recv().map_err(io::Error::other).flatten().and(synced));
+        self.log.sync(Box::new(both));
+    }
+
+    fn vote(&self) -> io::Result<Option<Vote>> {
+        self.log.vote(self.shard).map(|bytes| decode_vote(&bytes)).transpose()
+    }
+}
+
+/// Whether a record must be fsynced before it is acknowledged, regardless of `appendfsync`.
+fn needs_fsync(record: &quorate_log::Entry) -> bool {
+    record.kind == EntryKind::Membership as u8
+        || record.kind == EntryKind::Batch as u8 && batch::is_synced(&record.payload)
+}
+
+/// Converts a range to half-open bounds.
+fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let from = match range.start_bound() {
+        Bound::Included(i) => *i,
+        Bound::Excluded(i) => i + 1,
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(i) => i + 1,
+        Bound::Excluded(i) => *i,
+        Bound::Unbounded => u64::MAX,
+    };
+    (from, to)
+}
+
+impl RaftLogReader<TypeConfig> for LogStorage {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<Entry>> {
+        let (from, to) = bounds(&range);
+        self.read(from, to, usize::MAX).await
+    }
+
+    /// Reads in chunks, so that replaying a long log at startup does not load all of it into memory.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + Send
+    where
+        RB: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        let (from, to) = bounds(&range);
+        let this = self.clone();
+        stream::unfold((this, from, VecDeque::new()), move |(this, mut from, mut chunk)| async move {
+            if chunk.is_empty() {
+                // Only apply reads entries through this stream, so the earlier ones can leave the cache.
+                this.log.release(this.shard, from);
+            }
+            if chunk.is_empty() && from < to {
+                match this.read(from, to, APPEND_BYTES_MAX).await {
+                    Ok(entries) => chunk = entries.into(),
+                    Err(e) => return Some((Err(e), (this, to, chunk))),
+                }
+                from = chunk.back().map_or(to, |e: &Entry| e.log_id.index + 1);
+            }
+            let entry = chunk.pop_front()?;
+            Some((Ok(entry), (this, from, chunk)))
+        })
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.vote()
+    }
+
+    /// Reads entries for replication. A leader does not purge entries that it is sending, but a former leader may, while a stream of its
+    /// old term is still reading. An error would stop the node, so this returns no entries instead, and openraft retries.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) {
+            return Ok(Vec::new());
+        }
+        let entries = self.read(start, end, APPEND_BYTES_MAX).await?;
+        // After a power failure the longest log must win, and a learner cannot win. So a single voter sends only durable entries.
+        if self.is_only_voter.load(Ordering::Relaxed) && !is_injected(Bug::LearnerAheadOfOnlyVoter) {
+            durable(|done| self.log.sync(done)).await?;
+        }
+        Ok(entries)
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStorage {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let state = self.log.state(self.shard);
+        let id = |(index, term)| log_id(term, index);
+        let purged = state.purged.map(id);
+        Ok(LogState { last_purged_log_id: purged, last_log_id: state.last.map(id).or(purged) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self::LogReader {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        if is_injected(Bug::ForgetVote) && !vote.committed {
+            return Ok(());
+        }
+        durable(|done| self.log.save_vote(self.shard, v5::encode(vote), done)).await
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
+    {
+        let records: Vec<_> = entries.into_iter().map(|e| encode_entry(&e)).collect();
+        let done = |result| callback.io_completed(result);
+        if records.iter().any(needs_fsync) {
+            self.append_synced(records, done);
+        } else {
+            self.log.append(self.shard, records, Box::new(done));
+        }
+        Ok(())
+    }
+
+    /// Readers see the truncation at once. Later appends become durable no sooner than the truncation, and fail if it failed.
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let from = last.map_or(0, |id| id.index + 1);
+        self.log.truncate(self.shard, from, Box::new(log_failure));
+        Ok(())
+    }
+
+    /// Log compaction: drops the entries that a snapshot covers. A snapshot beyond the end of the log replaces the whole log.
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        let point = (upto.index, term_of(&upto));
+        let last = self.log.state(self.shard).last;
+        if last.is_some_and(|(index, _)| index > upto.index) {
+            self.log.purge(self.shard, point, Box::new(log_failure));
+        } else {
+            self.log.reset(self.shard, point, Box::new(log_failure));
+        }
+        Ok(())
+    }
+}
+
+/// Only logs the error. The log remembers the failure, and the next append fails with it.
+fn log_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        tracing::error!(%error, "truncating or compacting the log failed");
+    }
+}

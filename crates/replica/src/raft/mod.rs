@@ -1,0 +1,38 @@
+//! The Raft side of a replica, built on openraft.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `consensus` | the handle: startup, proposals, read index, membership changes |
+//! | `log_storage`, `network`, `state_machine` | openraft's three integration traits |
+//! | `rpc_server` | serves the requests of other nodes |
+//! | `forwarder` | sends a gateway node's batches to the leader |
+//! | `leader_lease` | the leader lease and the quorum check |
+//! | `heartbeat` | heartbeat coalescing across shards |
+//! | `read_readiness` | the time of the last linearizable read |
+//! | `recovering_voter` | voting after a crash that may have lost log entries |
+//! | `peer_discovery` | finds members whose addresses have changed |
+//! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
+//! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
+
+pub(crate) mod consensus;
+pub(crate) mod forwarder;
+pub(crate) mod heartbeat;
+pub(crate) mod hot_keys;
+pub(crate) mod leader_lease;
+pub(crate) mod log_storage;
+pub(crate) mod network;
+pub(crate) mod peer_discovery;
+pub(crate) mod publish_inbox;
+pub(crate) mod read_readiness;
+pub(crate) mod recovering_voter;
+pub(crate) mod rpc_server;
+pub(crate) mod shard_bootstrap;
+pub(crate) mod shard_group;
+pub(crate) mod shard_hosts;
+pub(crate) mod state_machine;
+pub(crate) mod witness;
+
+use crate::types::TypeConfig;
+
+/// openraft's handle with Quorate's types.
+pub(crate) type Raft = openraft::Raft<TypeConfig, state_machine::StateMachine>;

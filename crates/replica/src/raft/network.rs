@@ -1,0 +1,535 @@
+//! Implements openraft's network on the cluster bus: pipelined replication, heartbeats, votes and snapshot transfers.
+
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyerror::AnyError;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use quorate_env::Instant;
+use quorate_inject::{Bug, is_injected};
+use tokio::sync::mpsc;
+
+use crate::codec::{encode, v5};
+use crate::runtime::adaptive_timeouts::{self, RaftClock};
+use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
+use crate::transport::messages::{Request, Response, SnapshotHeader};
+use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
+use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, TypeConfig, Vote};
+
+/// The maximum number of append requests in flight on one connection.
+const PIPELINE_MAX: usize = 64;
+/// How long a request that only advances the commit index is delayed. A request with entries that follows in time carries the index for
+/// free.
+const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// The delay before reconnecting to an unreachable follower.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// The maximum backoff of the shards other than shard 0, of which there may be many.
+const OTHER_SHARDS_BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// A follower counts as unreachable if an append request has no response for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The extra timeout per byte sent. It allows for a slow disk or network of 20 MB/s.
+const NS_PER_BYTE: u64 = 50;
+/// Timeout of a small request. It is raised to several round trips if that is longer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Creates openraft's clients for the other members.
+pub(crate) struct Network {
+    pub(crate) peers: Peers,
+    pub(crate) snapshots: SnapshotStore,
+    pub(crate) raft_clock: Arc<RaftClock>,
+    /// Mutes a leader without a quorum; see [`super::leader_lease`].
+    pub(crate) is_silent: Arc<AtomicBool>,
+}
+
+impl Network {
+    fn client(&self, target: NodeId, node: &Member, purpose: Purpose) -> PeerClient {
+        self.peers.set_addr(target, node);
+        PeerClient {
+            peers: self.peers.clone(),
+            snapshots: self.snapshots.clone(),
+            raft_clock: self.raft_clock.clone(),
+            is_silent: self.is_silent.clone(),
+            target,
+            to_witness: node.role == Role::Witness,
+            purpose,
+            dial_from: None,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+        self.client(target, node, Purpose::Log)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+        self.client(target, node, Purpose::Heartbeat)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Log,
+    Heartbeat,
+}
+
+/// openraft's client for one member.
+pub(crate) struct PeerClient {
+    peers: Peers,
+    snapshots: SnapshotStore,
+    raft_clock: Arc<RaftClock>,
+    is_silent: Arc<AtomicBool>,
+    target: NodeId,
+    to_witness: bool,
+    purpose: Purpose,
+    /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
+    dial_from: Option<Instant>,
+}
+
+type Rpc<T> = Result<T, RPCError<TypeConfig>>;
+type Appended = Rpc<StreamAppendResult<TypeConfig>>;
+/// A follower's response, and whether it is the last response to its message.
+type AppendResponse = (Appended, bool);
+
+/// The send times, by openraft's clock, of the messages whose responses openraft has not processed yet.
+///
+/// openraft applies a response to every request up to the index that it names, including a later request that only carries a commit index.
+/// It would then overestimate when the follower last heard from it, and the leader lease would be too long (R3). So requests created while
+/// responses are outstanding are backdated to the oldest outstanding message.
+#[derive(Clone, Default)]
+struct UnprocessedSends(Arc<Mutex<VecDeque<Instant>>>);
+
+impl UnprocessedSends {
+    fn push(&self, sent: Instant) {
+        self.0.lock().expect("not poisoned").push_back(sent);
+    }
+
+    fn mark_processed(&self) {
+        self.0.lock().expect("not poisoned").pop_front();
+    }
+
+    /// The time to which the next request is backdated, or `None` for the current time.
+    fn oldest(&self) -> Option<Instant> {
+        let oldest = self.0.lock().expect("not poisoned").front().copied();
+        oldest.filter(|_| !is_injected(Bug::StaleResponseExtendsLease))
+    }
+}
+
+fn unreachable(e: &io::Error) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(e))
+}
+
+fn unexpected(response: Response) -> RPCError<TypeConfig> {
+    let text = match response {
+        Response::Failed(why) => why,
+        other => format!("an answer that does not fit: {other:?}"),
+    };
+    RPCError::Network(NetworkError::new(&AnyError::error(text)))
+}
+
+impl PeerClient {
+    async fn call(&self, request: Request) -> Rpc<Response> {
+        let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
+        self.peers.call(self.target, request, limit).await.map_err(|e| unreachable(&e))
+    }
+
+    /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends the next heartbeat, so a distant
+    /// follower would hear from its leader too rarely. Any response proves that the follower heard from the leader after openraft's
+    /// request.
+    async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>, option: &RPCOption) -> Appended {
+        let mut sent = FuturesUnordered::new();
+        loop {
+            sent.push(self.call(Request::Heartbeat(request.clone())));
+            let again = quorate_env::sleep(self.raft_clock.stretch(option.hard_ttl()));
+            let answer = tokio::select! {
+                biased;
+                Some(answer) = sent.next() => answer?,
+                () = again => continue,
+            };
+            return match answer {
+                Response::Append(result) => Ok(result),
+                other => Err(unexpected(other)),
+            };
+        }
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotFile;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
+        self.heartbeat(request, &option).await.map(AppendEntriesResponse::from)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Appended>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        Box::pin(async move {
+            let is_silent = self.is_silent.clone();
+            let silence = move || match is_silent.load(Ordering::Relaxed) {
+                true => Err(io::Error::from(io::ErrorKind::HostUnreachable)),
+                false => Ok(()),
+            };
+            if self.purpose == Purpose::Heartbeat {
+                silence().map_err(|e| unreachable(&e))?;
+                let Some(request) = input.next().await else {
+                    return Ok(futures_util::stream::empty().boxed());
+                };
+                let result = self.heartbeat(request, &option).await;
+                return Ok(futures_util::stream::once(async { result }).boxed());
+            }
+            if let Some(at) = self.dial_from.take() {
+                quorate_env::sleep_until(at).await;
+            }
+            let attempt = async {
+                silence()?;
+                let ends = self.peers.replication_closed(self.target)?;
+                Ok((self.peers.dial(self.target, Class::Log).await?, ends))
+            };
+            let (connection, mut ends) = match attempt.await {
+                Ok(connected) => connected,
+                Err(e) => {
+                    self.dial_from = Some(Instant::now() + RECONNECT_DELAY);
+                    return Err(unreachable(&e));
+                }
+            };
+            let (tx, rx) = mpsc::channel(PIPELINE_MAX);
+            let (peers, target) = (self.peers.clone(), self.target);
+            let eager = move || peers.is_waiting(target);
+            let unprocessed = UnprocessedSends::default();
+            let sent = unprocessed.clone();
+            let (identity, run) = (self.peers.identity().clone(), connection.run);
+            let note = move |term, index| {
+                identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
+            };
+            // Dropping the stream drops the receiver, which ends this task and closes the connection.
+            let pump = async move {
+                let pumped = tokio::select! {
+                    biased;
+                    Ok(()) = ends.changed() => Err(io::Error::other("the follower is too far behind")),
+                    pumped = pump(connection, input, &tx, &sent, eager, note) => pumped,
+                };
+                if let Err(error) = pumped {
+                    let _ = tx.send((Err(unreachable(&error)), true)).await;
+                }
+            };
+            tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
+            Ok(response_stream(rx, unprocessed).boxed())
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        r: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Rpc<VoteResponse<TypeConfig>> {
+        match self.call(Request::Vote(r)).await? {
+            Response::Vote(v) => Ok(v),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    async fn pre_vote(
+        &mut self,
+        r: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Rpc<VoteResponse<TypeConfig>> {
+        match self.call(Request::PreVote(r)).await? {
+            Response::Vote(v) => Ok(v),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        r: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
+        match self.call(Request::Transfer(r)).await? {
+            Response::Transfer(t) => Ok(t),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::pin!(cancel);
+        let contents = if self.to_witness {
+            SnapshotContents::MetadataOnly
+        } else {
+            SnapshotContents::File(snapshot.snapshot)
+        };
+        let transfer =
+            send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot.meta, contents);
+        tokio::select! {
+            biased;
+            closed = &mut cancel => Err(StreamingError::Closed(closed)),
+            result = transfer => match result {
+                Ok(vote) => Ok(SnapshotResponse::new(vote)),
+                Err(e) => Err(StreamingError::Unreachable(Unreachable::new(&e))),
+            },
+        }
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        let longest =
+            if self.peers.identity().is_shard_zero() { RECONNECT_DELAY } else { OTHER_SHARDS_BACKOFF_MAX };
+        Some(Backoff::new(std::iter::successors(Some(RECONNECT_DELAY), move |pause| {
+            Some((*pause * 2).min(longest))
+        })))
+    }
+}
+
+/// An append message that awaits its response.
+struct InFlight {
+    /// The commit-only requests that were merged into this message.
+    merged: Vec<Option<LogId>>,
+    sent: Instant,
+    /// The term of the leader that sent it.
+    term: u64,
+    /// The timeout of the response.
+    timeout: Duration,
+}
+
+/// The response stream for openraft. When openraft polls for the next response, it has processed the previous one.
+fn response_stream(
+    answers: mpsc::Receiver<AppendResponse>,
+    unprocessed: UnprocessedSends,
+) -> impl Stream<Item = Appended> + Send {
+    futures_util::stream::unfold(
+        (answers, unprocessed, false),
+        async |(mut answers, unprocessed, was_last)| {
+            if was_last {
+                unprocessed.mark_processed();
+            }
+            let (answer, is_last) = answers.recv().await?;
+            Some((answer, (answers, unprocessed, is_last)))
+        },
+    )
+}
+
+/// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged index before openraft does; if it
+/// fails, the stream ends.
+async fn pump<S>(
+    connection: Connection,
+    mut input: S,
+    answers: &mpsc::Sender<AppendResponse>,
+    unprocessed: &UnprocessedSends,
+    eager: impl Fn() -> bool,
+    note: impl Fn(u64, u64) -> io::Result<()>,
+) -> io::Result<()>
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+{
+    let Connection { mut reader, mut writer, .. } = connection;
+    // Commit-only requests are merged into the next message. The response to that message is valid for them too, because the follower sent
+    // it after they were created.
+    let mut outstanding: VecDeque<InFlight> = VecDeque::new();
+    let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
+    let mut merged = Vec::new();
+    let mut open = true;
+    while open || held.is_some() || !outstanding.is_empty() {
+        let stalled =
+            outstanding.front().map_or(STALL_TIMEOUT, |o| o.timeout.saturating_sub(o.sent.elapsed()));
+        let wait = quorate_env::sleep(if held.is_some() { COMMIT_DELAY } else { stalled });
+        let request =
+            poll_fn(|cx| adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx)));
+        let send = tokio::select! {
+            biased;
+            message = reader.next(), if !outstanding.is_empty() => {
+                let mut next = Some(message?.ok_or(io::ErrorKind::UnexpectedEof)?);
+                while let Some(message) = next {
+                    let to = outstanding.pop_front().ok_or(io::ErrorKind::InvalidData)?;
+                    let result = decode_append_reply(&message)?;
+                    if let Ok(Some(last)) = &result {
+                        note(to.term, last.index)?;
+                    }
+                    if !deliver_response(answers, to, result).await {
+                        return Ok(());
+                    }
+                    next = reader.buffered()?;
+                }
+                continue;
+            }
+            request = request, if open && outstanding.len() < PIPELINE_MAX => {
+                let Some(request) = request else { open = false; continue };
+                if let Some(earlier) = held.take() {
+                    merged.push(earlier.prev_log_id);
+                }
+                // Delay a commit-only request if the follower is not waiting for it, or if a response is due that may bring more to send.
+                if request.entries.is_empty() && !(eager() && outstanding.is_empty()) {
+                    held = Some(request);
+                    continue;
+                }
+                request
+            }
+            // The response has arrived, and there is nothing to merge the delayed request into.
+            () = std::future::ready(()), if held.is_some() && outstanding.is_empty() && eager() => {
+                held.take().expect("checked by the guard")
+            }
+            () = answers.closed() => return Ok(()),
+            () = wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
+                Some(request) => request,
+                None => return Err(io::ErrorKind::TimedOut.into()),
+            },
+        };
+        encode_append(&mut writer, &send);
+        let max_wait = STALL_TIMEOUT + Duration::from_nanos(writer.buffered_bytes() as u64 * NS_PER_BYTE);
+        let merged = std::mem::take(&mut merged);
+        let sent = Instant::now();
+        unprocessed.push(adaptive_timeouts::now());
+        let term = send.vote.leader_id().term;
+        outstanding.push_back(InFlight { merged, sent, term, timeout: max_wait });
+        quorate_env::timeout(max_wait, writer.flush()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        if is_injected(Bug::AcknowledgeBeforeMajority) {
+            let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
+            deliver_response(
+                answers,
+                InFlight { merged: Vec::new(), sent, term, timeout: max_wait },
+                Ok(last),
+            )
+            .await;
+        }
+    }
+    Ok(())
+}
+
+/// Delivers the response to a message and to the requests merged into it. Returns false to end the stream.
+async fn deliver_response(
+    answers: &mpsc::Sender<AppendResponse>,
+    to: InFlight,
+    result: StreamAppendResult<TypeConfig>,
+) -> bool {
+    if result.is_ok() {
+        for last in to.merged {
+            if answers.send((Ok(Ok(last)), false)).await.is_err() {
+                return false;
+            }
+        }
+    }
+    let go_on = result.is_ok();
+    answers.send((Ok(result), true)).await.is_ok() && go_on
+}
+
+/// The contents of a snapshot transfer.
+pub(crate) enum SnapshotContents {
+    File(SnapshotFile),
+    MetadataOnly,
+}
+
+pub(crate) async fn send_snapshot(
+    peers: &Peers,
+    store: &SnapshotStore,
+    to: NodeId,
+    vote: Vote,
+    meta: SnapshotMeta,
+    contents: SnapshotContents,
+) -> io::Result<Vote> {
+    if matches!(contents, SnapshotContents::File(_)) && peers.identity().is_witness() {
+        return Err(io::Error::other("a witness has no data to send"));
+    }
+    let c = peers.dial(to, Class::Snapshot).await?;
+    let _sending = store.send();
+    // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the peer restarts.
+    let restarted = peers.identity().superseded(to, c.run);
+    tokio::select! {
+        sent = transfer_snapshot(peers, store, to, c, vote, meta, contents) => sent,
+        () = restarted => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the peer was restarted")),
+    }
+}
+
+async fn transfer_snapshot(
+    peers: &Peers,
+    store: &SnapshotStore,
+    to: NodeId,
+    mut c: Connection,
+    vote: Vote,
+    meta: SnapshotMeta,
+    contents: SnapshotContents,
+) -> io::Result<Vote> {
+    let (metadata_only, last) =
+        (crate::snapshot::metadata_only(&meta), meta.last_log_id.map(|last| last.index));
+    let bytes =
+        if let SnapshotContents::File(file) = &contents { file.bytes } else { metadata_only.len() as u64 };
+    let shard = peers.identity().shard_prefix().map(|group| group.shard);
+    tracing::info!(peer = to, bytes, shard, "sending a snapshot");
+    c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes })]);
+    let mut offset = 0;
+    while offset < bytes {
+        let chunk = if let SnapshotContents::File(file) = &contents {
+            store.read_raw(file, offset)?
+        } else {
+            metadata_only.clone()
+        };
+        if chunk.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        offset += chunk.len() as u64;
+        c.writer.push(&[&chunk]);
+        c.writer.flush().await?;
+        tokio::task::yield_now().await;
+    }
+    let answer = c.reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let answer = v5::decode::<Result<Vote, String>>(&answer)?.map_err(io::Error::other)?;
+    if let (true, Some(last)) = (answer == vote, last) {
+        let term = vote.leader_id().term;
+        peers.identity().record_acknowledged(term, to, c.run, last).map_err(io::Error::other)?;
+    }
+    Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_are_backdated_while_responses_are_outstanding() {
+        let unprocessed = UnprocessedSends::default();
+        assert_eq!(unprocessed.oldest(), None);
+        let (first, second) = (Instant::from_nanos(1), Instant::from_nanos(2));
+        [first, second].into_iter().for_each(|sent| unprocessed.push(sent));
+        let (tx, rx) = mpsc::channel(4);
+        for is_last in [false, true, true] {
+            tx.send((Ok(Ok(None)), is_last)).await.expect("the channel has capacity");
+        }
+        let mut answers = std::pin::pin!(response_stream(rx, unprocessed.clone()));
+        assert!(
+            answers.next().await.expect("the response to a request merged into the first message").is_ok()
+        );
+        assert!(answers.next().await.expect("the response to the first message").is_ok());
+        assert_eq!(unprocessed.oldest(), Some(first), "openraft may not have processed it yet");
+        assert!(answers.next().await.expect("the second's").is_ok());
+        assert_eq!(unprocessed.oldest(), Some(second));
+        drop(tx);
+        assert!(answers.next().await.is_none());
+        assert_eq!(unprocessed.oldest(), None);
+    }
+}

@@ -1,0 +1,79 @@
+//! Peer discovery: lets members find each other after all their addresses have changed.
+//!
+//! A member that restarts at a new address reports it to the leader, which updates the membership. That fails if all members move at once.
+//! So a node without a leader probes the addresses that its operator gave it, and the addresses that those nodes report. It recognizes
+//! members by their incarnation. One correct address per node is enough, as long as the nodes form a connected graph. Nodes that have a
+//! leader, and the leader itself, probe any node that calls from an unknown address, because that node could not learn of the leader
+//! otherwise.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+
+use super::consensus::Consensus;
+
+/// The interval between rounds.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// A node counts as leaderless if no linearizable read has completed for this long.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(1);
+/// After this long without a leader, a node without address hints logs how to supply them.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+impl Consensus {
+    /// Searches for the other members whenever no leader responds or a member calls from an unknown address. Runs until the node stops.
+    /// `own` is this node's bus address.
+    pub async fn discover_peers(self, own: String, hints: Vec<String>) {
+        let (mut since, mut said) = (Instant::now(), false);
+        loop {
+            clock::sleep(ROUND_INTERVAL).await;
+            if self.view().members.len() < 2 {
+                continue;
+            }
+            if self.read_age().is_some_and(|age| age < LEADERLESS_AFTER) {
+                (since, said) = (Instant::now(), false);
+                if self.peers.has_reported_addrs() {
+                    self.probe_addresses(&own, &hints).await;
+                    self.peers.clear_reported_addrs();
+                }
+                continue;
+            }
+            let missing = self.probe_addresses(&own, &hints).await;
+            if missing && hints.is_empty() && !said && since.elapsed() > WARN_AFTER {
+                said = true;
+                tracing::warn!(
+                    "no leader answers, and other members are not where they were. If their addresses have changed, start this \
+                     node again with --join and the new address of one of them"
+                );
+            }
+        }
+    }
+
+    /// Identifies the node at every candidate address. Returns true if a member is still missing.
+    async fn probe_addresses(&self, own: &str, hints: &[String]) -> bool {
+        let mut places = self.peers.candidate_addrs();
+        places.extend(hints.iter().cloned());
+        places.remove(own);
+        let ask = |addr: String| async move {
+            let there = self.peers.exchange_addrs(&addr, own).await.ok()?;
+            Some((addr, there.incarnation))
+        };
+        let answers = futures_util::future::join_all(places.into_iter().map(ask)).await;
+        let mut found = BTreeMap::<u64, Vec<String>>::new();
+        for (addr, incarnation) in answers.into_iter().flatten() {
+            found.entry(incarnation).or_default().push(addr);
+        }
+        let me = self.identity.node_id();
+        let mut missing = false;
+        for (id, member) in self.view().members.iter().filter(|(id, _)| **id != me) {
+            match found.get(&member.incarnation) {
+                // Prefer the address in the membership. A node that also responds at another address is a copy.
+                Some(at) => self
+                    .peers
+                    .set_discovered_addr(*id, at.iter().find(|at| **at == member.bus).unwrap_or(&at[0])),
+                None => missing = true,
+            }
+        }
+        missing
+    }
+}

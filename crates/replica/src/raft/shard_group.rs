@@ -1,0 +1,101 @@
+//! Queries that keep the Raft groups of all shards on the same members and spread their leaders.
+
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use quorate_env::{clock, timeout};
+use quorate_log::ShardId;
+
+use super::consensus::Consensus;
+use super::heartbeat::next_beat;
+use crate::transport::messages::{Request, Response};
+use crate::types::NodeId;
+
+/// Timeout of a request to a member, and of waiting for this node to catch up.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A node is far from a majority if its round trip to one exceeds twice this node's by this margin.
+const FAR_MARGIN: Duration = Duration::from_millis(20);
+
+/// How suitable another voter is to replace this node as leader. Ordered from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeaderFitness {
+    /// It is starting, stopping, low on space or recovering, or it cannot reach a majority.
+    Unwilling,
+    /// Every write would take much longer.
+    Far,
+    /// It is as suitable as this node.
+    Fit,
+}
+
+impl Consensus {
+    /// A tracing span that names the shard. Shard 0 has none.
+    #[must_use]
+    pub fn span(&self) -> tracing::Span {
+        match self.shard() {
+            ShardId(0) => tracing::Span::none(),
+            ShardId(shard) => tracing::error_span!(parent: None, "group", shard),
+        }
+    }
+
+    /// Sleeps before a retry. Shard 0 sleeps for `time`. The other shards sleep until the next shared heartbeat, so that a hundred
+    /// leaderless shards leave CPU time for their elections.
+    pub(crate) fn pause(&self, time: Duration) -> clock::Sleep {
+        if self.identity.is_shard_zero() {
+            clock::sleep(time)
+        } else {
+            clock::sleep_until(next_beat(self.timing.heartbeat))
+        }
+    }
+
+    /// Waits until this node is the leader. Returns false if Raft stops first.
+    pub async fn until_leading(&self) -> bool {
+        let mut metrics = self.raft.server_metrics();
+        while metrics.borrow_watched().state != ServerState::Leader {
+            if metrics.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns a voter set that this Raft group still depends on and that differs from the sorted `voters`. During a change, that is the
+    /// old set.
+    #[must_use]
+    pub fn voters_other_than(&self, voters: &[NodeId]) -> Option<Vec<NodeId>> {
+        if let Some(view) = self.host_state.leader_view() {
+            return (view.joint || view.voters != voters).then_some(view.voters);
+        }
+
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let known = [&metrics.committed_membership_config, &metrics.membership_config];
+        let mut sets = known.into_iter().flat_map(|stored| stored.membership().get_joint_config());
+        sets.find(|set| !set.iter().eq(voters)).map(|set| set.iter().copied().collect())
+    }
+
+    /// Whether this node has, or gets within a short timeout, every entry that was committed before this call.
+    pub async fn is_current(&self) -> bool {
+        let Some(leader) = self.view().leader else { return false };
+        let Some(read) = self.read_index(Some(leader)).await else { return false };
+        let arrived = async {
+            while self.view().committed < read.index {
+                self.pause(POLL_INTERVAL).await;
+            }
+        };
+        timeout(self.request_timeout(leader, REQUEST_TIMEOUT), arrived).await.is_ok()
+    }
+
+    /// Asks a voter whether it could lead. Returns `None` if it does not respond.
+    pub async fn fitness_of(&self, id: NodeId) -> Option<LeaderFitness> {
+        let answer = self.call(id, Request::WouldLead, self.request_timeout(id, REQUEST_TIMEOUT)).await;
+        let Ok(Response::WouldLead(round_trip_ms)) = answer else { return None };
+        let own = self.leadership.round_trip().unwrap_or_default();
+        Some(match round_trip_ms.map(Duration::from_millis) {
+            None => LeaderFitness::Unwilling,
+            Some(its) if its > own * 2 + FAR_MARGIN => LeaderFitness::Far,
+            Some(_) => LeaderFitness::Fit,
+        })
+    }
+}

@@ -1,0 +1,199 @@
+//! Implements openraft's state machine, which only queues committed entries for the replica to apply.
+//!
+//! So what openraft calls "applied" means "queued". The queue keeps the order, and reads and snapshots wait in the replica until an entry
+//! is really applied. An apply that takes seconds therefore delays neither heartbeats nor votes (R20).
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use quorate_env::{Budget, Charge, MemoryUse};
+use quorate_keyspace::batch::Header;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
+use crate::transport::{InboxPermit, Publication};
+use crate::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, term_of};
+
+/// The capacity of the apply queue, in bytes.
+const APPLY_BYTES_MAX: usize = 64 << 20;
+/// The overhead charged per entry, in addition to its payload.
+const ENTRY_BYTES: usize = 64;
+/// Entries are queued in chunks of this size, so that apply starts before a long replay has been read.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// A committed entry.
+pub(crate) struct CommittedEntry {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) payload: CommittedPayload,
+}
+
+/// The payload of a committed entry.
+pub(crate) enum CommittedPayload {
+    Blank,
+    Batch(Bytes),
+    Membership(StoredMembership),
+}
+
+/// An event from the Raft side to the replica.
+pub(crate) enum Event {
+    /// Entries to apply, in order. The permit is released once they are applied.
+    Apply(Vec<CommittedEntry>, ApplyPermit),
+    /// Write a snapshot of the current state.
+    BuildSnapshot(oneshot::Sender<io::Result<Snapshot>>),
+    /// Replace the state with a snapshot.
+    InstallSnapshot(SnapshotMeta, SnapshotFile),
+    /// The leader or the term has changed.
+    Leader { term: u64, leader: Option<NodeId> },
+    /// Raft has stopped.
+    Stopped,
+    /// The leader rejected the batch with this header before appending it.
+    Refused(Header),
+    /// A client of another node published a message.
+    Published(Publication, InboxPermit),
+    /// Another member reports that this data directory is a copy of a running node.
+    IsCopy(String),
+    /// A non-hosting node has connected. Carries its ID and start count.
+    NonHosting(NodeId, u64, crate::transport::Pipe),
+    /// The forwarding connection to the leader has opened or broken. Batches in flight may be lost.
+    Forwarding { open: bool },
+}
+
+/// Capacity in the apply queue, released on drop.
+pub(crate) struct ApplyPermit {
+    _permit: OwnedSemaphorePermit,
+    _charge: Charge,
+}
+
+/// The sending side of the event queue.
+#[derive(Clone)]
+pub(crate) struct EventSender {
+    pub(crate) tx: mpsc::UnboundedSender<Event>,
+    capacity: Arc<Semaphore>,
+    memory: Budget,
+}
+
+impl EventSender {
+    pub(crate) fn new(memory: Budget) -> (Self, mpsc::UnboundedReceiver<Event>) {
+        let (tx, rx) = mpsc::unbounded_channel();
+        (Self { tx, capacity: Arc::new(Semaphore::new(APPLY_BYTES_MAX)), memory }, rx)
+    }
+
+    async fn apply(&self, entries: Vec<CommittedEntry>, bytes: usize) -> io::Result<()> {
+        let permits = bytes.min(APPLY_BYTES_MAX) as u32;
+        let permit = self.capacity.clone().acquire_many_owned(permits).await.expect("never closed");
+        let mut charge = self.memory.charge(MemoryUse::Apply);
+        charge.set(bytes);
+        self.tx
+            .send(Event::Apply(entries, ApplyPermit { _permit: permit, _charge: charge }))
+            .map_err(|_| stopped())
+    }
+
+    /// Waits for capacity in the apply queue. Called before fetching the next entry, which may be large.
+    async fn capacity(&self) {
+        if self.capacity.available_permits() == 0 {
+            drop(self.capacity.acquire().await);
+        }
+    }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the replica has stopped")
+}
+
+/// The state machine that openraft sees. It forwards everything to the replica.
+pub(crate) struct StateMachine {
+    events: EventSender,
+    snapshots: SnapshotStore,
+    /// The last entry handed to the replica; initially the last one in the startup snapshot.
+    applied: Option<LogId>,
+    membership: StoredMembership,
+}
+
+impl StateMachine {
+    pub(crate) fn new(events: EventSender, snapshots: SnapshotStore, start: Option<SnapshotMeta>) -> Self {
+        let (applied, membership) =
+            start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
+        Self { events, snapshots, applied, membership }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotFile;
+    type SnapshotBuilder = SnapshotRequester;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: futures_util::Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        loop {
+            self.events.capacity().await;
+            let Some(item) = entries.next().await else { break };
+            let (entry, responder) = item?;
+            let id = entry.log_id;
+            self.applied = Some(id);
+            let payload = match entry.payload {
+                EntryPayload::Blank => CommittedPayload::Blank,
+                EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
+                EntryPayload::Membership(m) => {
+                    self.membership = StoredMembership::new(Some(id), m);
+                    CommittedPayload::Membership(self.membership.clone())
+                }
+            };
+            bytes += ENTRY_BYTES + if let CommittedPayload::Batch(b) = &payload { b.len() } else { 0 };
+            chunk.push(CommittedEntry { index: id.index, term: term_of(&id), payload });
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+            if bytes >= CHUNK_BYTES {
+                self.events.apply(std::mem::take(&mut chunk), bytes).await?;
+                bytes = 0;
+            }
+        }
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        self.events.apply(chunk, bytes).await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotRequester {
+        SnapshotRequester(self.events.clone())
+    }
+
+    /// The file is already verified and durable. The replica loads it asynchronously, before any later entry. Waiting for that here would
+    /// stop openraft from voting and appending.
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
+        let file = self.snapshots.publish(meta, file).await?;
+        self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.snapshots.remove_old();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.snapshots.newest()?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+    }
+}
+
+/// Requests a snapshot from the replica.
+pub(crate) struct SnapshotRequester(EventSender);
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotRequester {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let (tx, rx) = oneshot::channel();
+        self.0.tx.send(Event::BuildSnapshot(tx)).map_err(|_| stopped())?;
+        rx.await.map_err(|_| stopped())?
+    }
+}

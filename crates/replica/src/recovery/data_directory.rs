@@ -1,0 +1,27 @@
+//! The logs and snapshots in the data directory of a stopped node.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use quorate_env::Env;
+use quorate_log::{Log, ShardId};
+
+use super::unsafe_recovery::SHARD;
+use crate::snapshot::SnapshotStore;
+
+/// The number of shards in a log.
+pub(crate) fn shard_count(log: &Log) -> u32 {
+    log.shards().iter().map(|shard| shard.0 + 1).max().unwrap_or(1)
+}
+
+pub(crate) fn snapshot_dir(dir: &Path, shard: ShardId) -> PathBuf {
+    match shard {
+        SHARD => dir.join("snapshots"),
+        ShardId(number) => dir.join("shards").join(number.to_string()).join("snapshots"),
+    }
+}
+
+/// Opens the snapshots of a shard in the data directory of a stopped node.
+pub(crate) fn snapshots_of(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<SnapshotStore> {
+    SnapshotStore::open(env, snapshot_dir(dir, shard), log.clone())
+}

@@ -1,0 +1,11 @@
+//! Offline operations on a data directory or a backup.
+//!
+//! - [`restore`]: creates the data directory of a new cluster from a restored keyspace.
+//! - [`point_in_time`]: point-in-time recovery, the search for mass deletions, and backup verification.
+//! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
+//! - `data_directory`: access to the logs and snapshots of a stopped node.
+
+pub(crate) mod data_directory;
+pub mod point_in_time;
+pub mod restore;
+pub mod unsafe_recovery;

@@ -1,0 +1,198 @@
+//! Finds mass deletions in the log. A cross-shard transaction counts as one command, located at its commit record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use quorate_keyspace::batch::{BatchReader, Element, Step};
+use quorate_keyspace::number::parse_i64;
+use quorate_keyspace::{Host, Keyspace, TxnId, TxnRecord, take_step};
+use quorate_log::Entry;
+
+use super::shards::ClusterReplay;
+use super::{Gap, RecoveryPoint};
+
+/// A command is reported if it removes at least this many keys, and at least 10 % of all keys.
+const KEYS_MIN: usize = 10;
+/// How many bytes of a command are shown.
+const SHOWN_BYTES: usize = 60;
+
+/// A command that removed many keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MassDeletion {
+    /// The recovery point just before the command.
+    pub point: RecoveryPoint,
+    /// The log's time at the command, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The ACL user that sent it.
+    pub user: String,
+    /// The start of the command line.
+    pub command: String,
+    /// Number of keys before it.
+    pub before: usize,
+    /// Number of keys after it.
+    pub after: usize,
+}
+
+/// The result of searching a data directory or a backup location for mass deletions.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeletionReport {
+    /// The first index of shard 0 that can be recovered to.
+    pub from: u64,
+    /// The last index of shard 0.
+    pub to: u64,
+    /// The mass deletions, oldest first.
+    pub deletions: Vec<MassDeletion>,
+    /// The intervals that could not be searched.
+    pub gaps: Vec<Gap>,
+}
+
+/// Counts the keys before each command, and after the last.
+#[derive(Default)]
+struct KeyCounter(Vec<usize>);
+
+impl Host for KeyCounter {
+    fn before(&mut self, _: usize, keyspace: &Keyspace) {
+        self.0.push(keyspace.keys());
+    }
+}
+
+fn is_mass_deletion(before: usize, after: usize) -> bool {
+    let gone = before.saturating_sub(after);
+    gone >= KEYS_MIN && gone * 10 >= before
+}
+
+impl DeletionReport {
+    /// Replays all logs. Deletions found before an error are kept.
+    pub(super) fn search(&mut self, shards: &mut ClusterReplay) -> io::Result<()> {
+        if self.from == 0 {
+            self.from = shards.replays[0].keyspace.index() + 1;
+        }
+        let mut found = DeletionFinder::default();
+        let outcome = found.replay(shards);
+        shards.resolve_locks(|tid, shard, counts| found.note_participant(tid, shard, counts));
+        self.deletions.append(&mut found.deletions);
+        self.deletions.sort_by_key(|deletion| deletion.time_ms);
+        self.to = shards.replays[0].keyspace.index();
+        outcome
+    }
+}
+
+#[derive(Default)]
+struct DeletionFinder {
+    deletions: Vec<MassDeletion>,
+    /// Committed transactions, with the participants whose writes have not been counted yet.
+    open: BTreeMap<TxnId, (MassDeletion, BTreeSet<u64>)>,
+}
+
+impl DeletionFinder {
+    fn replay(&mut self, shards: &mut ClusterReplay) -> io::Result<()> {
+        let mut keys: Vec<usize> = shards.states().map(Keyspace::keys).collect();
+        while let Some(shard) = shards.next_shard(|_, _| true)? {
+            let (replay, mut count) = (&mut shards.replays[shard], KeyCounter::default());
+            let Some(entry) = replay.next(&mut count)? else { break };
+            let elsewhere = keys.iter().sum::<usize>() - keys[shard];
+            keys[shard] = count.0.last().copied().unwrap_or(keys[shard]);
+            count.0.iter_mut().for_each(|count| *count += elsewhere);
+            self.note(&replay.keyspace, shard, &entry, &count.0);
+        }
+        Ok(())
+    }
+
+    /// Examines an entry. `counts` has the number of keys before each command and after the last.
+    fn note(&mut self, keyspace: &Keyspace, shard: usize, entry: &Entry, counts: &[usize]) {
+        let Ok((_, mut reader)) = BatchReader::new(&entry.payload) else { return };
+        let elements = std::iter::from_fn(|| reader.next_element().ok().flatten());
+        for ((command, pair), element) in (1..).zip(counts.windows(2)).zip(elements) {
+            let (before, after) = (pair[0], pair[1]);
+            let deletion = |(user, what): (Option<u64>, String)| {
+                let (point, time_ms) =
+                    (RecoveryPoint { shard, entry: entry.index, command }, keyspace.time_ms());
+                MassDeletion {
+                    point,
+                    time_ms,
+                    user: user_name(keyspace, user),
+                    command: shortened(what),
+                    before,
+                    after,
+                }
+            };
+            match TxnRecord::of(&element) {
+                Some((tid, TxnRecord::Commit(_, steps, mut parts)))
+                    if keyspace.commit_record(tid).is_some() =>
+                {
+                    parts.retain(|(_, steps)| !steps.is_empty());
+                    parts.insert(0, (shard as u64, steps));
+                    let deletion = deletion(describe_steps(parts.iter().map(|(_, steps)| *steps)));
+                    self.open
+                        .entry(tid)
+                        .or_insert((deletion, parts.iter().map(|(shard, _)| *shard).collect()));
+                    self.note_participant(tid, shard, [0, 0]);
+                }
+                Some((tid, TxnRecord::ParticipantCommit(..))) => {
+                    self.note_participant(tid, shard, [before, after])
+                }
+                None if is_mass_deletion(before, after) => self.deletions.push(deletion(describe(&element))),
+                _ => {}
+            }
+        }
+    }
+
+    fn note_participant(&mut self, tid: TxnId, shard: usize, [before, after]: [usize; 2]) {
+        let Some((mut deletion, mut left)) = self.open.remove(&tid) else { return };
+        deletion.after = (deletion.after + after).saturating_sub(before);
+        left.remove(&(shard as u64));
+        if !left.is_empty() {
+            self.open.insert(tid, (deletion, left));
+        } else if is_mass_deletion(deletion.before, deletion.after) {
+            self.deletions.push(deletion);
+        }
+    }
+}
+
+/// The user and the start of the command line.
+fn describe(element: &Element<'_>) -> (Option<u64>, String) {
+    match element {
+        Element::Command { user, args, .. } => (Some(*user), text(args)),
+        Element::Transaction { user, steps, .. } => {
+            let step = |step: &Step<'_>| match step {
+                Step::Command { args, .. } => Some(text(&args[..1.min(args.len())])),
+                Step::Local(_) => None,
+            };
+            (Some(*user), format!("MULTI {}", steps.iter().filter_map(step).collect::<Vec<_>>().join(" ")))
+        }
+    }
+}
+
+/// The same for a cross-shard transaction. The log has the writes of each participant, not the command that the client sent.
+fn describe_steps<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Option<u64>, String) {
+    let (mut user, mut first, mut names) = (None, None, Vec::new());
+    for step in parts.flat_map(|mut steps| std::iter::from_fn(move || take_step(&mut steps).ok().flatten())) {
+        match step.args[..] {
+            [b"\0by", number] => user = parse_i64(number).and_then(|number| u64::try_from(number).ok()),
+            [name, ..] if !names.contains(&name) => {
+                names.push(name);
+                first.get_or_insert_with(|| text(&step.args));
+            }
+            _ => {}
+        }
+    }
+    (user, first.filter(|_| names.len() == 1).unwrap_or_else(|| format!("MULTI {}", text(&names))))
+}
+
+fn user_name(keyspace: &Keyspace, number: Option<u64>) -> String {
+    let Some(number) = number else { return "unknown".to_owned() };
+    let user = keyspace.users().by_number(number);
+    user.map_or("a deleted user".into(), |user| String::from_utf8_lossy(user.name()).into_owned())
+}
+
+fn text(args: &[&[u8]]) -> String {
+    let words = args.iter().map(|arg| arg[..arg.len().min(SHOWN_BYTES)].escape_ascii().to_string());
+    words.take(SHOWN_BYTES).collect::<Vec<_>>().join(" ")
+}
+
+fn shortened(text: String) -> String {
+    match text.char_indices().nth(SHOWN_BYTES) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}

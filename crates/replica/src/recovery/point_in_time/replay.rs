@@ -1,0 +1,139 @@
+//! Replays the log of one shard.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use quorate_env::Env;
+use quorate_keyspace::batch::parse_header;
+use quorate_keyspace::{DATABASES_DEFAULT, Host, Keyspace, Outcome};
+use quorate_log::{Entry, Log, Options, ShardId};
+
+use super::READ_BYTES;
+use crate::backup::Base;
+use crate::backup::log_archive::Archive;
+use crate::codec::EntryKind;
+use crate::recovery::data_directory::{shard_count, snapshots_of};
+use crate::snapshot::load::load;
+
+/// The source of the entries.
+pub(super) enum Source {
+    Log(Log, ShardId),
+    Archive(Rc<Archive>, usize),
+    /// There are no more entries.
+    Ended,
+}
+
+impl Source {
+    /// Reads some entries from index `next` on. An empty result means the end of the log.
+    fn read(&self, next: u64) -> io::Result<VecDeque<Entry>> {
+        match self {
+            Self::Log(log, shard) => {
+                let last = log.state(*shard).last.map_or(0, |(index, _)| index);
+                let entries =
+                    if next <= last { log.read(*shard, next..last + 1, READ_BYTES)? } else { Vec::new() };
+                Ok(entries.into())
+            }
+            Self::Archive(archive, shard) => archive.read(*shard, next),
+            Self::Ended => Ok(VecDeque::new()),
+        }
+    }
+}
+
+/// The leader's timestamp in an entry. Only batches have one.
+pub(super) fn time_of(entry: &Entry) -> Option<u64> {
+    parse_header(&entry.payload)
+        .ok()
+        .filter(|_| entry.kind == EntryKind::Batch as u8)
+        .map(|head| head.time_ms)
+}
+
+/// Replays a shard's log in memory. Blocks, and changes nothing on disk.
+pub struct Replay {
+    source: Source,
+    pub(super) keyspace: Keyspace,
+    /// The time of the initial state.
+    pub(super) base_ms: u64,
+    /// See [`Base::horizon`].
+    pub(super) horizon: u64,
+    /// Entries that have been read but not applied.
+    ahead: VecDeque<Entry>,
+}
+
+impl Replay {
+    /// Starts with the oldest state from which the log of shard 0 continues.
+    pub fn open(env: &Env, dir: &Path) -> io::Result<Self> {
+        let (log, _) = Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
+            .map_err(io::Error::other)?;
+        Self::of_log(env, dir, &log, ShardId(0))
+    }
+
+    /// Like `open`, for any shard.
+    pub(super) fn of_log(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Self> {
+        let (state, is_alone) = (log.state(shard), shard_count(log) == 1);
+        let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
+        if state.purged.is_some() || !is_alone {
+            let snapshots = snapshots_of(env, dir, log, shard)?;
+            let all = snapshots.all()?;
+            let mut all = all.iter().filter_map(|(meta, file)| Some((meta.last_log_id?.index, file)));
+            // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on it.
+            let beyond =
+                all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
+            let oldest = all.find(|(index, _)| state.purged.is_some_and(|(purged, _)| *index >= purged));
+            if let Some((_, file)) = beyond.or(oldest) {
+                keyspace = load(snapshots.reader(file)?)?;
+            }
+        }
+        Ok(Self::from_base(
+            Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() },
+            Source::Log(log.clone(), shard),
+        ))
+    }
+
+    /// Starts from a base backup.
+    pub(super) fn from_base(Base { keyspace, horizon, tail }: Base, source: Source) -> Self {
+        Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail }
+    }
+
+    /// Returns an upcoming entry, after skipping `skipped` entries.
+    pub(super) fn peek(&mut self, skipped: usize) -> io::Result<Option<Entry>> {
+        while self.ahead.len() <= skipped {
+            let last = self.ahead.back().map_or(self.keyspace.index(), |entry| entry.index);
+            let more = self.source.read(last + 1)?;
+            if more.is_empty() {
+                self.source = Source::Ended;
+                break;
+            }
+            self.ahead.extend(more);
+        }
+        Ok(self.ahead.get(skipped).cloned())
+    }
+
+    /// The state after the last applied entry.
+    #[must_use]
+    pub fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
+    /// Applies and returns the next entry.
+    pub fn next(&mut self, host: &mut impl Host) -> io::Result<Option<Entry>> {
+        self.peek(0)?;
+        let Some(entry) = self.ahead.pop_front() else { return Ok(None) };
+        let keyspace = &mut self.keyspace;
+        if entry.index <= keyspace.index() {
+            let text = format!("the log is damaged: entry {} follows {}", entry.index, keyspace.index());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        if entry.kind != EntryKind::Batch as u8 {
+            keyspace.apply_blank(entry.index, entry.term);
+        } else if keyspace.apply(entry.index, entry.term, &entry.payload, host).outcome
+            == Outcome::Unsupported
+        {
+            let text =
+                format!("entry {} was written by a newer version of quorate: use that version", entry.index);
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        }
+        Ok(Some(entry))
+    }
+}

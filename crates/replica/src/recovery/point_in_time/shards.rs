@@ -1,0 +1,349 @@
+//! Replays the logs of all shards together, so that the replay can stop anywhere without splitting a cross-shard transaction.
+//!
+//! Entries are ordered by timestamp. Clocks differ and logs end at different times, so an entry also waits for its causal predecessors in
+//! other shards: a commit record waits for all locks, a participant's commit for the commit record, and the removal of the commit record
+//! for all participants. A transaction that still has locks at the end has then either committed, and its coordinator shard knows its
+//! writes, or left no trace.
+//!
+//! The initial snapshots are from different times. A transaction's timestamp shows what they may contain: none of its locks is later, and
+//! no shard's time is earlier once it has committed there (R30). A log's time can stand still, so a backup also records the last index that
+//! other snapshots may depend on.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use quorate_env::Env;
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, MergeError, NoHost, TxnId, TxnRecord};
+use quorate_log::{Log, ShardId};
+
+use super::replay::{Replay, Source, time_of};
+use super::{RecoveryPoint, RecoveryTarget, command_offset, refused};
+use crate::backup::Base;
+use crate::backup::log_archive::Archive;
+use crate::calendar::utc;
+use crate::recovery::data_directory::shard_count;
+
+/// The result of replaying to a recovery target.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ReplayOutcome {
+    Reached,
+    /// The snapshots are later than the target. Carries the error to report if there are no older ones.
+    TooLate(String),
+}
+
+/// The replays of all shards of a cluster.
+pub(crate) struct ClusterReplay {
+    pub(super) replays: Vec<Replay>,
+    /// Shards created after the base backup whose first entries cannot be read. That is an error only if another shard needs them.
+    unreadable_new: BTreeSet<usize>,
+}
+
+impl ClusterReplay {
+    /// Starts with the oldest states in the data directory of a stopped node.
+    pub(crate) fn of_dir(env: &Env, dir: &Path, log: &Log) -> io::Result<Self> {
+        let each = (0..shard_count(log)).map(|shard| Replay::of_log(env, dir, log, ShardId(shard)));
+        Ok(Self { replays: each.collect::<io::Result<_>>()?, unreadable_new: BTreeSet::new() })
+    }
+
+    /// Starts with a base backup, and continues with the archived log if there is one.
+    pub(super) fn from_bases(mut bases: Vec<Base>, archive: Option<&Rc<Archive>>) -> Self {
+        let born = bases.len();
+        let empty =
+            || Base { keyspace: Keyspace::new(DATABASES_DEFAULT), horizon: 0, tail: Default::default() };
+        bases.resize_with(archive.map_or(0, |archive| archive.shards()).max(born), empty);
+        let source = |shard| archive.map_or(Source::Ended, |archive| Source::Archive(archive.clone(), shard));
+        let mut each: Vec<Replay> =
+            (0..).zip(bases).map(|(shard, base)| Replay::from_base(base, source(shard))).collect();
+        let unreadable_new = (born..each.len()).filter(|shard| each[*shard].peek(0).is_err()).collect();
+        Self { replays: each, unreadable_new }
+    }
+
+    /// The state of each shard, in shard order.
+    pub(crate) fn states(&self) -> impl Iterator<Item = &Keyspace> {
+        self.replays.iter().map(Replay::keyspace)
+    }
+
+    /// The latest time of any shard.
+    pub(super) fn time_ms(&self) -> u64 {
+        self.states().map(Keyspace::time_ms).max().unwrap_or(0)
+    }
+
+    /// Fails if the first entries of a shard that was created after the base backup cannot be read.
+    pub(super) fn check_new_shards(&mut self) -> io::Result<()> {
+        self.unreadable_new.iter().try_for_each(|shard| self.replays[*shard].peek(0).map(drop))
+    }
+
+    /// Picks the shard whose entry is next, among the entries that `may` accepts by shard and time. Returns `None` if every log has ended
+    /// or waits for a missing entry.
+    pub(super) fn next_shard(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<Option<usize>> {
+        let mut next = Vec::new();
+        for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains(shard)) {
+            let time_ms = self.replays[shard].peek(0)?.map(|entry| time_of(&entry).unwrap_or(0));
+            next.extend(time_ms.filter(|ms| may(shard, *ms)).map(|ms| (ms, shard)));
+        }
+        next.sort_unstable();
+        for (_, shard) in next {
+            if !self.has_unmet_dependency(shard)? {
+                return Ok(Some(shard));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Applies the next entry. Returns false if there is none.
+    fn step(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<bool> {
+        let Some(shard) = self.next_shard(may)? else { return Ok(false) };
+        Ok(self.replays[shard].next(&mut NoHost)?.is_some())
+    }
+
+    /// Whether a shard's next entry depends on an entry that another shard has not applied yet.
+    fn has_unmet_dependency(&mut self, shard: usize) -> io::Result<bool> {
+        let entry = self.replays[shard].peek(0)?.filter(|entry| time_of(entry).is_some());
+        let Some(entry) = entry.filter(|_| !is_injected(Bug::ShardsRestoredApart)) else { return Ok(false) };
+        let is_early = entry.index <= self.replays[shard].horizon;
+        for (tid, word) in self.replays[shard].keyspace.txn_records(entry.term, &entry.payload, true) {
+            let (here, mut waits) = (&self.replays[shard].keyspace, false);
+            match (word, here.coordinator_of(tid)) {
+                (TxnRecord::Commit(time_ms, _, parts), Some(_)) => {
+                    for (other, steps) in parts {
+                        waits |= self.lacks_locks(other, tid, time_ms, steps, is_early)?;
+                    }
+                }
+                (TxnRecord::ParticipantCommit(time_ms, steps), Some(coordinator)) if !steps.is_empty() => {
+                    waits = self.lacks_commit_record(coordinator, tid, time_ms, is_early)?;
+                }
+                (TxnRecord::Acknowledged(others), _) => {
+                    let Some((time_ms, mut parts)) = here.commit_record(tid) else { continue };
+                    parts.retain(|(other, steps)| others.contains(other) && !steps.is_empty());
+                    for other in parts.into_iter().map(|(other, _)| other).collect::<Vec<_>>() {
+                        waits |= self.lacks_participant_commit(other, tid, time_ms)?;
+                    }
+                }
+                _ => {}
+            }
+            if waits {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a participant has yet to take its locks. `is_early` means that the snapshots may already reflect the waiting entry.
+    fn lacks_locks(
+        &mut self,
+        shard: u64,
+        tid: TxnId,
+        time_ms: u64,
+        steps: &[u8],
+        is_early: bool,
+    ) -> io::Result<bool> {
+        let Some(replay) = self.replays.get_mut(shard as usize) else { return Ok(true) };
+        Ok(match will_lock(replay, tid, time_ms)? {
+            Some(true) => true,
+            _ if steps.is_empty() => false,
+            // Without locks, the participant's commit must already be in its snapshot.
+            _ if !replay.keyspace.is_locked_by(tid) => !is_early || replay.base_ms < time_ms,
+            Some(false) => false,
+            None => !replay.keyspace.is_locked_for(tid, steps),
+        })
+    }
+
+    fn lacks_commit_record(
+        &mut self,
+        coordinator: u64,
+        tid: TxnId,
+        time_ms: u64,
+        is_early: bool,
+    ) -> io::Result<bool> {
+        let Some(replay) = self.replays.get(coordinator as usize) else { return Ok(true) };
+        let (knows, may_have_forgotten) =
+            (replay.keyspace.commit_record(tid).is_some(), is_early && replay.base_ms >= time_ms);
+        Ok(!knows && (!may_have_forgotten || self.lacks_participant_commit(coordinator, tid, time_ms)?))
+    }
+
+    fn lacks_participant_commit(&mut self, shard: u64, tid: TxnId, time_ms: u64) -> io::Result<bool> {
+        let Some(replay) = self.replays.get_mut(shard as usize) else { return Ok(true) };
+        let is_before = replay.keyspace.is_locked_by(tid) || replay.keyspace.time_ms() < time_ms;
+        Ok(is_before || will_lock(replay, tid, time_ms)? == Some(true))
+    }
+
+    /// Replays all shards up to `moment`.
+    pub(crate) fn replay_to(&mut self, moment: RecoveryTarget) -> io::Result<ReplayOutcome> {
+        let base_ms = self.replays.iter().map(|replay| replay.base_ms).max().unwrap_or(0);
+        let too_late = Ok(ReplayOutcome::TooLate(format!(
+            "the available history reaches back to {} only",
+            utc(base_ms)
+        )));
+        match moment {
+            RecoveryTarget::Newest => {
+                while self.step(|_, _| true)? {}
+                self.check_new_shards()?;
+            }
+            RecoveryTarget::Time(ms) if ms < base_ms => return too_late,
+            RecoveryTarget::Time(ms) => {
+                while self.step(|_, time_ms| time_ms <= ms)? {}
+                // Entries up to that time may be waiting for a shard that cannot be read.
+                if self.next_shard(|_, _| true)?.is_none() {
+                    self.check_new_shards()?;
+                }
+            }
+            RecoveryTarget::Before(point) => {
+                let Some(replay) = self.replays.get(point.shard) else {
+                    return refused(format!("there is no shard {} in this source", point.shard));
+                };
+                let next = replay.keyspace.index() + 1;
+                if point.entry < next {
+                    return Ok(ReplayOutcome::TooLate(format!(
+                        "the available history reaches back to entry {next} only"
+                    )));
+                }
+                self.replay_before(point)?;
+            }
+        }
+        if self.replays.len() > 1 && self.next_shard(|_, _| true)?.is_some() && !self.is_consistent()? {
+            return too_late;
+        }
+        if let RecoveryTarget::Before(point) = moment {
+            let replay = &mut self.replays[point.shard];
+            let entry = replay.peek(0)?.filter(|entry| time_of(entry).is_some() && point.command > 1);
+            if let Some(entry) = entry
+                && let Some(end) = command_offset(&entry.payload, point.command)
+            {
+                replay.keyspace.apply(entry.index, entry.term, &entry.payload[..end], &mut NoHost);
+            }
+        }
+        Ok(ReplayOutcome::Reached)
+    }
+
+    /// Applies everything that precedes an entry, in all shards.
+    fn replay_before(&mut self, RecoveryPoint { shard, entry, .. }: RecoveryPoint) -> io::Result<()> {
+        let ends = |this: &Self| {
+            refused(format!("the available history ends with entry {}", this.replays[shard].keyspace.index()))
+        };
+        while self.replays[shard].keyspace.index() + 1 < entry || self.has_unmet_dependency(shard)? {
+            if !self.step(|_, _| true)? {
+                return ends(self);
+            }
+        }
+        if self.replays.len() > 1 {
+            let ahead = (0..).map_while(|skipped| self.replays[shard].peek(skipped).transpose());
+            let until = ahead.map(|entry| entry.map(|entry| time_of(&entry))).find_map(Result::transpose);
+            let until_ms = until.transpose()?.unwrap_or(u64::MAX);
+            while self.step(|other, time_ms| other != shard && time_ms <= until_ms)? {}
+        }
+        Ok(())
+    }
+
+    /// The latest snapshot time of all shards except this one.
+    fn others_base_ms(&self, shard: usize) -> u64 {
+        let others = self.replays.iter().enumerate().filter(|(other, _)| *other != shard);
+        others.map(|(_, replay)| replay.base_ms).max().unwrap_or(0)
+    }
+
+    /// Whether each shard has applied everything that another shard's snapshot may depend on.
+    fn is_consistent(&mut self) -> io::Result<bool> {
+        for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains(shard)) {
+            let base_ms = self.others_base_ms(shard);
+            let replay = &mut self.replays[shard];
+            let is_early = replay.keyspace.time_ms() <= base_ms;
+            if is_early && replay.peek(0)?.is_some_and(|entry| time_of(&entry).is_none_or(|ms| ms <= base_ms))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(self.partial_transactions().is_empty())
+    }
+
+    /// The transactions that a snapshot may contain in part, while another shard lacks its writes and cannot recover them. Each is returned
+    /// with that shard.
+    pub(crate) fn partial_transactions(&self) -> Vec<(TxnId, usize)> {
+        let state = |shard: u64| self.replays.get(shard as usize).map(Replay::keyspace);
+        let mut doubts = Vec::new();
+        for (shard, here) in self.states().enumerate() {
+            for (tid, coordinator) in here.stale_locks(self.others_base_ms(shard) + 1) {
+                let is_known = state(coordinator).is_some_and(|there| {
+                    there.commit_record(tid).is_some()
+                        || coordinator != shard as u64 && there.is_locked_by(tid)
+                });
+                doubts.extend(
+                    (!is_known || self.is_settled_early(tid, coordinator, shard)).then_some((tid, shard)),
+                );
+            }
+            for (tid, _) in here.unresolved_commits() {
+                let (time_ms, parts) = here.commit_record(tid).unwrap_or_default();
+                let has_it = |there: &Keyspace| there.is_locked_by(tid) || there.time_ms() >= time_ms;
+                let lacking = parts
+                    .iter()
+                    .filter(|(other, steps)| !steps.is_empty() && !state(*other).is_some_and(has_it));
+                doubts.extend(lacking.map(|(other, _)| (tid, *other as usize)));
+            }
+        }
+        doubts
+    }
+
+    /// Whether the coordinator shard has the commit record, but no longer the writes of a participant that is still locked.
+    fn is_settled_early(&self, tid: TxnId, coordinator: u64, shard: usize) -> bool {
+        self.replays[coordinator as usize].keyspace.commit_record(tid).is_some()
+            && self.participant_writes(tid, coordinator, shard).is_none()
+    }
+
+    /// A transaction's commit time and the writes of one participant, if the coordinator shard has them.
+    fn participant_writes(&self, tid: TxnId, coordinator: u64, shard: usize) -> Option<(u64, Vec<u8>)> {
+        let (time_ms, parts) = self.replays.get(coordinator as usize)?.keyspace.commit_record(tid)?;
+        parts
+            .into_iter()
+            .find(|(other, _)| *other == shard as u64)
+            .map(|(_, steps)| (time_ms, steps.to_vec()))
+    }
+
+    /// Commits or aborts every transaction that still has locks, as its coordinator shard decided. `done` receives each participant's key
+    /// count before and after.
+    pub(crate) fn resolve_locks(&mut self, mut done: impl FnMut(TxnId, usize, [usize; 2])) {
+        for shard in 0..self.replays.len() {
+            for (tid, coordinator) in self.replays[shard].keyspace.stale_locks(u64::MAX) {
+                let part = self.participant_writes(tid, coordinator, shard);
+                let keyspace = &mut self.replays[shard].keyspace;
+                let before = keyspace.keys();
+                keyspace.resolve_txn(tid, part.as_ref().map(|(time_ms, steps)| (*time_ms, &steps[..])));
+                done(tid, shard, [before, keyspace.keys()]);
+            }
+        }
+    }
+
+    /// Merges all shards into one keyspace.
+    pub(super) fn merge(mut self) -> io::Result<Keyspace> {
+        self.resolve_locks(|_, _, _| {});
+        let mut states = self.replays.into_iter().map(|replay| replay.keyspace);
+        let first = states.next().expect("shard 0 exists");
+        first.merge(states.collect()).map_err(|error| merge_error(&error))
+    }
+}
+
+pub(crate) fn merge_error(error: &MergeError) -> io::Error {
+    let text = format!(
+        "this is not all of a cluster at one point in time: {error}. Use a complete backup, or the data directory of another node"
+    );
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Whether the log still has a lock entry of the transaction with this timestamp. Returns `None` if the log ends too early to tell.
+fn will_lock(replay: &mut Replay, tid: TxnId, time_ms: u64) -> io::Result<Option<bool>> {
+    if replay.keyspace.time_ms() > time_ms {
+        return Ok(Some(false));
+    }
+    for skipped in 0.. {
+        let Some(entry) = replay.peek(skipped)? else { break };
+        let Some(entry_ms) = time_of(&entry) else { continue };
+        if entry_ms > time_ms {
+            return Ok(Some(false));
+        }
+        if replay.keyspace.txn_records(entry.term, &entry.payload, false).contains(&(tid, TxnRecord::Prepare))
+        {
+            return Ok(Some(true));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,175 @@
+//! Replays three shards with skewed clocks and cross-shard transactions, starting and ending at random points.
+
+use std::collections::VecDeque;
+
+use quorate_inject::{Bug, inject};
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::{Keyspace, NoHost, Random, TxnId, level, put_step};
+use quorate_log::Entry;
+
+use super::shards::{ClusterReplay, ReplayOutcome};
+use super::{RecoveryPoint, RecoveryTarget};
+use crate::backup::Base;
+use crate::codec::EntryKind;
+
+const SHARDS: usize = 3;
+
+/// A transaction writes one key in each shard, and one more after a second round of locks.
+const KEYS: usize = SHARDS + 1;
+
+#[derive(Default)]
+struct History {
+    logs: [Vec<Entry>; SHARDS],
+    /// After each entry: the length of each log, and the number of committed transactions.
+    moments: Vec<([usize; SHARDS], usize)>,
+    times_ms: [u64; SHARDS],
+    committed: usize,
+}
+
+impl History {
+    /// Generates a history with up to four concurrent transactions.
+    fn new(draw: &mut impl FnMut(usize) -> usize) -> Self {
+        let (mut history, skews) = (Self::default(), [(); SHARDS].map(|()| draw(6) as u64));
+        // The time of a log stands still while the clocks catch up with it.
+        let pace = [2, 2, 1000][draw(3)];
+        let mut running: Vec<_> = (0..4).map(|n| (n, 0, 0)).collect();
+        for now in 0..160 {
+            let (n, phase, time_ms) = &mut running[draw(4)];
+            let shard = history.append_step(*n, *phase, time_ms, |shard| 1000 + now / pace + skews[shard]);
+            history.times_ms[shard] = history.times_ms[shard].max(*time_ms);
+            *phase += 1;
+            if *phase == 9 {
+                (*n, *phase, *time_ms) = (*n + 4, 0, 0);
+            }
+            history.moments.push((history.logs.each_ref().map(Vec::len), history.committed));
+        }
+        history
+    }
+
+    /// Appends the next entry of transaction `n`, and returns its shard.
+    fn append_step(
+        &mut self,
+        n: u64,
+        phase: usize,
+        time_ms: &mut u64,
+        clock: impl Fn(usize) -> u64,
+    ) -> usize {
+        let key = |place: usize| format!("{n}:{place}").into_bytes();
+        let steps = |places: &[usize]| {
+            let mut steps = Vec::new();
+            places.iter().for_each(|place| put_step(&mut steps, 0, 0, 0, &[b"SET", &key(*place), b"x"]));
+            steps
+        };
+        if phase == 4 {
+            *time_ms = self.times_ms.into_iter().max().unwrap();
+            self.committed += 1;
+        }
+        let (text, time) = (|n: u64| n.to_string().into_bytes(), time_ms.to_string().into_bytes());
+        let (shard, name, rest): (usize, &[u8], _) = match phase {
+            0..4 => {
+                ([1, 0, 2, 2][phase], b"\0hold", vec![text(0), text(n), text(0), key([1, 0, 2, 3][phase])])
+            }
+            4 => (0, b"\0verdict", vec![time, steps(&[0]), text(1), steps(&[1]), text(2), steps(&[2, 3])]),
+            5 => (1, b"\0part", vec![time, steps(&[1])]),
+            6 => (2, b"\0part", vec![time, steps(&[2, 3])]),
+            7 => (0, b"\0settled", vec![text(1), text(2)]),
+            _ => (0, b"\0settled", Vec::new()),
+        };
+        let (tid, mut batch) = (TxnId { node: 1, start: 1, n }.to_bytes(), BatchBuilder::new());
+        batch.command(0, &[name, &tid].into_iter().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        let (index, time_ms) = (self.logs[shard].len() as u64 + 1, clock(shard));
+        let header = Header {
+            semantics: level::NEWEST,
+            time_ms,
+            term: 1,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_seq: index,
+            ..Header::default()
+        };
+        self.logs[shard].push(Entry {
+            index,
+            term: 1,
+            kind: EntryKind::Batch as u8,
+            payload: batch.finish(&header).into(),
+        });
+        self.times_ms[shard] = self.times_ms[shard].max(time_ms);
+        shard
+    }
+
+    /// A snapshot at moment `from`, and the log up to moment `to`.
+    fn base(&self, shard: usize, from: usize, to: usize) -> Base {
+        let mut tail: VecDeque<Entry> =
+            self.logs[shard][..self.moments[to].0[shard]].iter().cloned().collect();
+        let mut keyspace = Keyspace::new(1);
+        for entry in tail.drain(..self.moments[from].0[shard]) {
+            keyspace.apply(entry.index, entry.term, &entry.payload, &mut NoHost);
+        }
+        Base { keyspace, horizon: u64::MAX, tail }
+    }
+}
+
+/// The transactions of which only some keys exist.
+fn partial_transactions(state: &Keyspace) -> Vec<u64> {
+    let keys = |n: &u64| {
+        (0..KEYS).filter(|place| state.dump(0, format!("{n}:{place}").as_bytes()).is_some()).count()
+    };
+    (0..100).filter(|n| keys(n) % KEYS != 0).collect()
+}
+
+/// Whether a random recovery target has no partial transaction, and the latest target has everything that was committed before the backup.
+/// Returns `None` if the target is unreachable.
+fn is_atomic(seed: u64) -> Option<bool> {
+    let mut random = Random::new(seed);
+    let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
+    let (history, made) = (History::new(&mut draw), 30 + draw(60));
+    let bases = (0..SHARDS)
+        .map(|shard| Base {
+            horizon: history.moments[made].0[shard] as u64,
+            ..history.base(shard, made - draw(30), made + draw(70))
+        })
+        .collect();
+    let mut shards = ClusterReplay::from_bases(bases, None);
+    let shard = draw(SHARDS);
+    let point = RecoveryPoint { shard, entry: history.moments[made + draw(40)].0[shard] as u64, command: 1 };
+    let moment = [
+        RecoveryTarget::Newest,
+        RecoveryTarget::Time(1000 + (made / 2 + draw(30)) as u64),
+        RecoveryTarget::Before(point),
+    ][draw(3)];
+    shards.replay_to(moment).ok().filter(|way| *way == ReplayOutcome::Reached)?;
+    let state = shards.merge().unwrap();
+    Some(
+        partial_transactions(&state).is_empty()
+            && (moment != RecoveryTarget::Newest || state.keys() >= history.moments[made].1 * KEYS),
+    )
+}
+
+#[test]
+fn no_moment_has_half_a_transaction() {
+    let found: Vec<_> = (0..200).filter_map(|seed| Some((seed, is_atomic(seed)?))).collect();
+    let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
+    assert!(found.len() > 80 && broken.is_empty(), "of {}: {broken:?}", found.len());
+}
+
+#[test]
+fn shards_that_are_restored_apart_are_caught() {
+    let _injected = inject(Some(Bug::ShardsRestoredApart));
+    assert!((0..20).any(|seed| is_atomic(seed) == Some(false)));
+}
+
+#[test]
+fn a_snapshot_ahead_of_another_log_is_reported_as_partial() {
+    // A single transaction: shard 1 has committed, but the coordinator's log ends before the commit record.
+    let history = History::new(&mut |_| 0);
+    let bases = [(0, 3), (5, 5), (0, 3)]
+        .into_iter()
+        .enumerate()
+        .map(|(shard, (from, to))| history.base(shard, from, to));
+    let mut shards = ClusterReplay::from_bases(bases.collect(), None);
+    assert_eq!(shards.replay_to(RecoveryTarget::Newest).unwrap(), ReplayOutcome::Reached);
+    let tid = TxnId { node: 1, start: 1, n: 0 };
+    assert_eq!(shards.partial_transactions(), [(tid, 0)]);
+    assert_eq!(shards.replays[0].keyspace.keys_of_txn(tid), [b"0:0"]);
+    assert_eq!(partial_transactions(&shards.merge().unwrap()), [0]);
+}

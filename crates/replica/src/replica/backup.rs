@@ -1,0 +1,118 @@
+//! Streams a backup out of a running node.
+
+use std::io;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::executor::{Executor, on_executor};
+use crate::backup::bundle;
+use crate::snapshot::{Pin, READ_BYTES, SnapshotFile, SnapshotStore};
+
+/// A base backup that a running node streams out.
+pub struct Backup {
+    head: Bytes,
+    shards: Vec<(PinnedSnapshot, Bytes)>,
+}
+
+impl Backup {
+    /// The backup of a cluster with one shard.
+    #[must_use]
+    pub fn of_one(snapshot: PinnedSnapshot) -> Self {
+        Self { head: Bytes::new(), shards: vec![(snapshot, Bytes::new())] }
+    }
+
+    /// The backup of a cluster with several shards: a snapshot and the entries after it for each.
+    ///
+    /// A shard's horizon must be at least its commit index when the last snapshot started. Its entries must reach at least its commit index
+    /// when the last horizon was committed.
+    #[must_use]
+    pub fn of_several(shards: Vec<(PinnedSnapshot, Vec<u8>)>, horizons: &[u64]) -> Self {
+        let row = |((snapshot, tail), horizon): (&(PinnedSnapshot, Vec<u8>), &u64)| bundle::ShardHeader {
+            horizon: *horizon,
+            last: (snapshot.index(), snapshot.term()),
+            snapshot_bytes: snapshot.bytes,
+            tail_bytes: tail.len() as u64,
+        };
+        let head = bundle::encode_header(&shards.iter().zip(horizons).map(row).collect::<Vec<_>>()).into();
+        Self { head, shards: shards.into_iter().map(|(snapshot, tail)| (snapshot, tail.into())).collect() }
+    }
+
+    /// The last index in the snapshot of shard 0.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.shards[0].0.index()
+    }
+
+    /// The term of the snapshot's last entry.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.shards[0].0.term()
+    }
+
+    /// The total size.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let shards = self.shards.iter().map(|(snapshot, tail)| snapshot.bytes + tail.len() as u64);
+        self.head.len() as u64 + shards.sum::<u64>()
+    }
+
+    /// Reads the next bytes from `offset`. Returns no bytes at the end.
+    pub async fn read(&self, offset: u64) -> io::Result<Bytes> {
+        let some =
+            |bytes: &Bytes, at: u64| Ok(bytes.slice(at as usize..bytes.len().min(at as usize + READ_BYTES)));
+        let Some(mut at) = offset.checked_sub(self.head.len() as u64) else {
+            return some(&self.head, offset);
+        };
+        for (snapshot, tail) in &self.shards {
+            let Some(in_tail) = at.checked_sub(snapshot.bytes) else { return snapshot.read(at).await };
+            let Some(behind) = in_tail.checked_sub(tail.len() as u64) else { return some(tail, in_tail) };
+            at = behind;
+        }
+        Ok(Bytes::new())
+    }
+}
+
+/// A snapshot that is being downloaded. It is not deleted while this value lives.
+pub struct PinnedSnapshot {
+    /// Index and term of its last entry.
+    pub(crate) last: (u64, u64),
+    pub(crate) bytes: u64,
+    pub(crate) source: Source,
+}
+
+pub(crate) enum Source {
+    Local {
+        snapshots: SnapshotStore,
+        file: SnapshotFile,
+        executor: Rc<dyn Executor>,
+        _pin: Pin,
+    },
+    /// On the shard's leader, because this node does not host the shard. The snapshot is identified by its index.
+    Remote(super::Replica, Rc<u64>),
+}
+
+impl PinnedSnapshot {
+    /// The last index in the snapshot.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.last.0
+    }
+
+    /// The term of the snapshot's last entry.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.last.1
+    }
+
+    /// Reads the next bytes from `offset`.
+    pub(crate) async fn read(&self, offset: u64) -> io::Result<Bytes> {
+        match &self.source {
+            Source::Local { snapshots, file, executor, .. } => {
+                let (snapshots, file) = (snapshots.clone(), file.clone());
+                on_executor(&**executor, move || snapshots.read_raw(&file, offset)).await
+            }
+            Source::Remote(shard, index) => shard.read_remote_snapshot(**index, offset).await,
+        }
+    }
+}

@@ -1,0 +1,656 @@
+//! The replica's event loop: handles Raft events, sends batches and read index requests, and runs periodic and background work.
+
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
+use quorate_inject::{Bug, is_injected};
+use tokio::sync::mpsc;
+
+use super::executor::on_executor;
+use super::stall_detection::{Notice, StallDetector};
+use super::{Inner, InternalClient, Milestone, Replica, usage_seed};
+use crate::client::Client;
+use crate::identity::start_records;
+use crate::raft::state_machine::{ApplyPermit, CommittedEntry, Event};
+use crate::transport::messages::ReadIndex;
+use crate::transport::{InboxPermit, Publication};
+use crate::write::adaptive_batching::BatchPacer;
+use crate::write::outbox::{Stamp, Target};
+
+/// How many deleted keys and values are freed per slice of background work.
+const GARBAGE_SLICE: usize = 500;
+/// Background work runs when the event loop is idle, and gets at least one part in this many (25 %) under load.
+const BACKGROUND_SHARE_DIVISOR: u32 = 4;
+/// The log growth that triggers a snapshot on a witness, or on a node that is low on disk space.
+const SHORT_SNAPSHOT_LOG_BYTES: u64 = 8 << 20;
+/// The interval of the periodic sweep, which checks timeouts and key expiry.
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// After this long without a read, a node issues one itself to check that it could serve reads.
+const IDLE_READ_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a follower trusts the out-of-memory flag of the last batch.
+const MEMORY_FLAG_TTL_MS: u64 = 5_000;
+/// The forwarder reconnects if a batch has been in flight for longer than this.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The extra timeout per pending byte. It allows for a slow disk or network of 20 MB/s.
+const NS_PER_BYTE: u64 = 50;
+/// The maximum number of events taken at once, before other work gets to run.
+const EVENTS_PER_ITERATION: usize = 64;
+
+/// The event loop of a replica. Drive it with [`EventLoop::run`].
+pub struct EventLoop {
+    pub(super) replica: Replica,
+    pub(super) batch_pacer: BatchPacer,
+    pub(super) events: mpsc::UnboundedReceiver<Event>,
+    pub(super) read_indexes: mpsc::UnboundedReceiver<(u64, Option<ReadIndex>)>,
+    /// When background work must run next, even under load.
+    pub(super) background_due: Instant,
+}
+
+impl EventLoop {
+    /// Runs the event loop until Raft stops. An error is the reason why the node must exit.
+    pub fn run(self) -> LocalBoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            let span = self.replica.consensus().span();
+            let replica = self.replica.clone();
+            let turns = tracing::Instrument::instrument(self.run_loop(), span);
+            if !replica.consensus().identity.is_witness() {
+                if let Some(own) =
+                    replica.with_keyspace(|k| k.is_metadata_only().then(|| k.metadata_only_copy()))
+                {
+                    replica.become_non_hosting(own);
+                }
+                return turns.await;
+            }
+            tokio::select! {
+                biased;
+                ended = turns => ended,
+                ended = replica.run_witness() => ended,
+            }
+        })
+    }
+
+    async fn run_loop(mut self) -> io::Result<()> {
+        let shared = self.replica.shared.clone();
+        loop {
+            let sleep = clock::sleep_until(self.replica.next_timer());
+            let busy = self.replica.can_write_snapshot() || shared.inner.borrow().is_busy();
+            let logged = shared.inner.borrow().growth.total;
+            let (mut first, mut is_idle) = (None, false);
+            tokio::select! {
+                biased;
+                event = self.events.recv() => first = Some(event.unwrap_or(Event::Stopped)),
+                answer = self.read_indexes.recv() => {
+                    let (number, answer) = answer.expect("the replica holds a sender");
+                    shared.inner.borrow_mut().reads.on_response(number, answer);
+                }
+                () = shared.wakeup.notified() => {}
+                () = sleep => {}
+                () = tokio::task::yield_now(), if busy => is_idle = true,
+            }
+            if !self.drain(first).await? {
+                return Ok(());
+            }
+            {
+                let mut inner = shared.inner.borrow_mut();
+                let answered = inner.take_replied_count();
+                // If an entry costs no wake-up, waiting for more clients gains nothing.
+                let expected =
+                    if answered > 0 && shared.consensus.log.appends_inline() { 0 } else { answered };
+                self.batch_pacer.on_replies(expected, inner.outbox.open_len());
+            }
+            // An idle iteration has brought no new commands.
+            if self.batch_pacer.is_on() && !is_idle {
+                self.wait_for_clients().await;
+                if !self.drain(None).await? {
+                    return Ok(());
+                }
+            }
+            self.replica.finish_iteration();
+            if busy {
+                self.run_background_work(is_idle, logged);
+            }
+        }
+    }
+
+    /// Runs one slice of background work if the loop is idle, for example during a disk write, or if that work is behind its share.
+    /// `logged` is the log's total growth at the start of this iteration.
+    fn run_background_work(&mut self, is_idle: bool, logged: u64) {
+        let began = Instant::now();
+        if !is_idle && began < self.background_due {
+            return;
+        }
+        let mut inner = self.replica.shared.inner.borrow_mut();
+        let grown = inner.growth.total.saturating_sub(logged);
+        self.replica.snapshot_slice(&mut inner, grown);
+        inner.digest_slice();
+        inner.keyspace.free_garbage(GARBAGE_SLICE);
+        let ended = Instant::now();
+        self.background_due = ended + (ended - began) * (BACKGROUND_SHARE_DIVISOR - 1);
+    }
+
+    /// Lets the sessions flush their replies, and waits for their next commands as long as adaptive batching advises.
+    async fn wait_for_clients(&mut self) {
+        let shared = self.replica.shared.clone();
+        let gathered = || shared.inner.borrow().outbox.open_len();
+        while self.batch_pacer.should_wait(gathered()) {
+            clock::yield_thread();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Takes the pending events, so that one iteration handles them all, and executes whatever is ready. Returns false if Raft has stopped.
+    async fn drain(&mut self, first: Option<Event>) -> io::Result<bool> {
+        let replica = &self.replica;
+        let mut work = Vec::new();
+        let more = std::iter::from_fn(|| self.events.try_recv().ok());
+        for event in first.into_iter().chain(more.take(EVENTS_PER_ITERATION)) {
+            match event {
+                Event::Apply(entries, room) => work.push((entries, room)),
+                Event::Stopped => return Ok(false),
+                event => {
+                    replica.execute(std::mem::take(&mut work)).await?;
+                    replica.handle_event(event).await?;
+                }
+            }
+        }
+        while let Ok((number, answer)) = self.read_indexes.try_recv() {
+            replica.shared.inner.borrow_mut().reads.on_response(number, answer);
+        }
+        replica.execute(work).await?;
+        Ok(true)
+    }
+}
+
+/// Entries to apply, and their capacity in the apply queue.
+type Entries = (Vec<CommittedEntry>, ApplyPermit);
+
+impl Replica {
+    /// Applies `work`, and executes the reads whose read index is then applied.
+    async fn execute(&self, work: Vec<Entries>) -> io::Result<()> {
+        {
+            let inner = self.shared.inner.borrow();
+            if work.is_empty() && !inner.reads.has_ready(inner.keyspace.index()) {
+                return Ok(());
+            }
+        }
+        let executor = self.shared.inner.borrow().options.executor.clone();
+        let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
+        for (more, room) in work {
+            entries.extend(more);
+            rooms.push(room);
+        }
+        if self.is_non_hosting() {
+            let this = self.clone();
+            let catch_up = move || {
+                entries
+                    .into_iter()
+                    .filter_map(|entry| this.apply_as_non_hosting(entry).transpose())
+                    .collect::<io::Result<_>>()
+            };
+            entries = on_executor(&*executor, catch_up).await?;
+        }
+        loop {
+            let this = self.clone();
+            let (rest, pause) = on_executor(&*executor, move || this.apply_and_read(entries)).await;
+            match pause? {
+                Duration::ZERO => return Ok(()),
+                pause => clock::sleep(pause).await,
+            }
+            entries = rest;
+        }
+    }
+
+    /// Applies entries and executes reads. Runs on the executor. Returns the remaining entries, and the pause that must precede them.
+    fn apply_and_read(
+        &self,
+        mut entries: VecDeque<CommittedEntry>,
+    ) -> (VecDeque<CommittedEntry>, io::Result<Duration>) {
+        let mut inner = self.shared.inner.borrow_mut();
+        let pause = inner.apply_all(&mut entries);
+        // Evict here, on the executor, because eviction may take as long as the writes that caused it.
+        self.enforce_maxmemory(&mut inner);
+        self.update_proposal_flags(&mut inner);
+        if matches!(pause, Ok(Duration::ZERO)) && inner.execute_reads() {
+            self.shared.wakeup.notify_one();
+        }
+        (entries, pause)
+    }
+
+    async fn handle_event(&self, event: Event) -> io::Result<()> {
+        match event {
+            Event::Apply(..) | Event::Stopped => unreachable!("the caller handles these events"),
+            Event::BuildSnapshot(ack) => self.shared.inner.borrow_mut().begin_snapshot(ack),
+            Event::InstallSnapshot(meta, file) => self.install(meta, &file).await?,
+            Event::Leader { term, leader } => {
+                self.shared.inner.borrow_mut().elected = Target { term, leader };
+                if !self.is_non_hosting() {
+                    self.set_target(Target { term, leader });
+                }
+            }
+            Event::NonHosting(id, start, pipe) => {
+                drop(tokio::task::spawn_local(self.clone().serve_subscription(id, start, pipe)))
+            }
+            Event::Refused(header) => self.shared.inner.borrow_mut().outbox.refused(&header),
+            Event::Published(publication, held) => self.published(publication, held).await,
+            Event::IsCopy(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
+            Event::Forwarding { open } => {
+                let mut inner = self.shared.inner.borrow_mut();
+                inner.is_forwarder_connected = open;
+                inner.outbox.on_connection_change();
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers a message published on another node. Uses the executor if matching the subscribers may be slow.
+    async fn published(&self, publication: Publication, held: InboxPermit) {
+        let (takes_time, executor) = {
+            let inner = self.shared.inner.borrow();
+            (inner.dispatcher.is_slow(&publication), inner.options.executor.clone())
+        };
+        let this = self.clone();
+        let hand_out = move || {
+            let mut inner = this.shared.inner.borrow_mut();
+            let index = inner.keyspace.index();
+            inner.dispatcher.published(publication, held, index);
+        };
+        if takes_time {
+            on_executor(&*executor, hand_out).await;
+        } else {
+            hand_out();
+        }
+    }
+
+    /// Keeps timeouts running while a snapshot is being installed.
+    pub(super) fn run_timers(&self) {
+        let mut inner = self.shared.inner.borrow_mut();
+        self.sweep_if_due(&mut inner);
+    }
+
+    fn sweep_if_due(&self, inner: &mut Inner) {
+        if Instant::now() >= inner.next_sweep {
+            if let Some(late) = StallDetector::process_stall(inner.next_sweep) {
+                if inner.identity.is_shard_zero() {
+                    tracing::warn!(
+                        ms = late.as_millis() as u64,
+                        "this node stalled: a command took a long time, or the host gave the process no CPU time"
+                    );
+                }
+                // Silence during the stall says nothing about the other nodes.
+                inner.gateways.reset();
+                inner.outbox.extend_timeouts(late);
+                inner.reads.extend_timeouts(late);
+                inner.parked.extend_timeouts(late);
+            }
+            // The other shards all sweep at the same moment, so that their requests to the leaders share a write.
+            inner.next_sweep = if inner.identity.is_shard_zero() {
+                Instant::now() + SWEEP_INTERVAL
+            } else {
+                crate::raft::heartbeat::next_beat(SWEEP_INTERVAL)
+            };
+            self.note_clock(inner);
+            self.sweep(inner);
+        }
+    }
+
+    /// When the next iteration is due without an event. A retry that cannot be sent yet is left out: it waits for a leader or a connection,
+    /// which arrive as events, and an expired timer would cause a busy loop until then.
+    fn next_timer(&self) -> Instant {
+        let inner = self.shared.inner.borrow();
+        let resend = inner.outbox.resend_at().filter(|_| self.can_send(&inner));
+        let timers = [resend, inner.blocked.next_timer(), inner.hosting.due(inner.keyspace.index())];
+        timers.into_iter().flatten().fold(inner.next_sweep, Instant::min)
+    }
+
+    /// Whether a leader is known and reachable.
+    fn can_send(&self, inner: &Inner) -> bool {
+        let me = self.shared.consensus.identity.node_id();
+        !inner.is_witness
+            && inner.target.leader.is_some_and(|leader| leader == me || inner.is_forwarder_connected)
+    }
+
+    pub(super) fn set_target(&self, target: Target) {
+        let mut inner = self.shared.inner.borrow_mut();
+        if inner.target != target {
+            inner.stats.leader_changes += u64::from(target.leader.is_some());
+            if !is_injected(Bug::CachesOutliveLeader) {
+                inner.dispatcher.invalidate_all();
+            }
+            inner.gateways.reset();
+            if let Some(leader) = target.leader.filter(|leader| inner.target.leader != Some(*leader)) {
+                (inner.options.on_leader)(leader);
+            }
+            inner.target = target;
+            let Inner { hosting, keyspace, .. } = &mut *inner;
+            hosting.send(keyspace);
+            hosting.close_subscriptions();
+            inner.outbox.new_target();
+            if target.leader.is_some() && is_injected(Bug::BlockedCommandResubmitted) {
+                inner.register_again();
+            }
+            inner.reads.cancel_requests();
+            inner.is_forwarder_connected = false;
+            let me = self.shared.consensus.identity.node_id();
+            inner.forwarder =
+                target.leader.filter(|id| *id != me).map(|id| self.shared.consensus.forwarder(id));
+        }
+    }
+
+    /// The second half of an iteration: acts on the events that were handled.
+    fn finish_iteration(&self) {
+        let mut inner = self.shared.inner.borrow_mut();
+        let queued = inner.outbox.bytes() + inner.reads.bytes();
+        inner.queued.set(queued);
+        self.sweep_if_due(&mut inner);
+        self.service_blocked_clients(&mut inner);
+        self.enforce_maxmemory(&mut inner);
+        self.update_proposal_flags(&mut inner);
+        self.reclaim(&mut inner);
+        self.send(&mut inner);
+        self.request_read_indexes(&mut inner);
+        let Inner { hosting, keyspace, .. } = &mut *inner;
+        if hosting.is_on {
+            hosting.send(keyspace);
+        }
+    }
+
+    /// Fetches the data that is ready for blocked commands, and proposes to unblock those that have timed out.
+    fn service_blocked_clients(&self, inner: &mut Inner) {
+        for (waiter, release) in self.shared.released.take() {
+            inner.blocked.release(waiter, release);
+        }
+        let (waiting, outbox) = (&mut inner.blocked, &mut inner.outbox);
+        waiting.fetch(|client, waiter| outbox.write(client, 0, &[b"\0fetch", &waiter.to_bytes()]).is_ok());
+        waiting.send_unblocks(|client, waiter, release| {
+            outbox.write(client, 0, &[b"\0unblock", &waiter.to_bytes(), release.as_arg()]).is_ok()
+        });
+    }
+
+    /// On the leader: evicts keys, or has commands refused, while memory is above `maxmemory`.
+    fn enforce_maxmemory(&self, inner: &mut Inner) {
+        let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
+        let (evictor, outbox) = (&mut inner.evictor, &mut inner.outbox);
+        let is_short = leads
+            && !inner.is_witness
+            && evictor.check(&inner.keyspace, &(inner.options.memory)(), |client, db, args| {
+                outbox.write(client, db, args).is_ok()
+            });
+        if !leads {
+            evictor.on_not_leading();
+        }
+        self.shared.consensus.proposer.memory_short.store(is_short, Ordering::Relaxed);
+    }
+
+    /// Active expiry. While no client writes, the leader reclaims expired keys as fast as it can. If another entry arrived since the last
+    /// check, it waits for the next sweep, because client entries reclaim keys too.
+    fn reclaim(&self, inner: &mut Inner) {
+        let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
+        let index = inner.keyspace.index();
+        if leads && inner.outbox.is_idle() && index <= inner.reclaimed_at + 1 && inner.keyspace.has_expired()
+        {
+            inner.reclaimed_at = index;
+            let _ = inner.outbox.write(Rc::new(InternalClient::default()), 0, &[b"\0reclaim"]);
+        }
+    }
+
+    /// Updates two values that the leader stamps on batches: whether there are too few replicas for scripts to write, and the cluster
+    /// version.
+    fn update_proposal_flags(&self, inner: &mut Inner) {
+        let wanted = inner.keyspace.replicas_to_write();
+        let lacks = wanted > 0 && inner.membership.voter_ids().count() <= wanted;
+        let proposer = &self.shared.consensus.proposer;
+        proposer.few_replicas.store(lacks, Ordering::Relaxed);
+        proposer.level.store(inner.keyspace.level().level, Ordering::Relaxed);
+    }
+
+    /// Whether a command that may need memory would be refused now. The leader checks its own memory. Other nodes use the flag of the last
+    /// batch, but only if it is recent: while all writes are refused, no batch arrives to clear it.
+    #[must_use]
+    pub fn memory_is_short(&self) -> bool {
+        let inner = self.shared.inner.borrow();
+        let (keyspace, memory) = (&inner.keyspace, (inner.options.memory)());
+        if inner.target.leader == Some(self.shared.consensus.identity.node_id()) {
+            return inner.evictor.is_short(keyspace, &memory);
+        }
+        let age_ms = self.shared.consensus.clock().now_ms().saturating_sub(keyspace.time_ms());
+        memory.limit > 0 && keyspace.memory_is_short() && age_ms < MEMORY_FLAG_TTL_MS
+            || inner.leader_memory_is_short()
+    }
+
+    /// The values that this node, as leader, stamps on a batch.
+    fn stamp(&self) -> Stamp {
+        let consensus = &self.shared.consensus;
+        Stamp {
+            time_ms: consensus.clock.now_ms(),
+            seed: consensus.env.random.next_u64(),
+            memory_short: consensus.proposer.memory_short.load(Ordering::Relaxed),
+            few_replicas: consensus.proposer.few_replicas.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Passes the log's time to the clock, and this node's time to the keyspace for LRU and LFU data.
+    pub(super) fn note_clock(&self, inner: &mut Inner) {
+        let consensus = &self.shared.consensus;
+        consensus.clock.record_log_time(inner.keyspace.time_ms());
+        inner.keyspace.set_access_clock(consensus.clock.now_ms() / 1000, usage_seed(&consensus.identity));
+    }
+
+    /// Sends the pending batches, if the leader is reachable and not too many are in flight.
+    fn send(&self, inner: &mut Inner) {
+        let me = self.shared.consensus.identity.node_id();
+        let leads = inner.target.leader == Some(me);
+        let stamp = || match leads {
+            true => self.stamp(),
+            false => Stamp::default(),
+        };
+        if !self.can_send(inner) {
+            return;
+        }
+        let batches = inner.outbox.take_sendable(inner.target, inner.keyspace.level().level, stamp);
+        if batches.is_empty() {
+            return;
+        }
+        if let Some(forwarder) = &inner.forwarder {
+            batches.into_iter().for_each(|b| forwarder.send(b));
+        } else {
+            let consensus = self.shared.consensus.clone();
+            tokio::task::spawn_local(async move {
+                for batch in batches {
+                    consensus.propose(batch).await;
+                }
+            });
+        }
+    }
+
+    fn request_read_indexes(&self, inner: &mut Inner) {
+        while let Some(number) = inner.reads.start_request(inner.keyspace.index()) {
+            let (shared, leader) = (self.shared.clone(), inner.target.leader);
+            tokio::task::spawn_local(async move {
+                let answer = shared.consensus.read_index(leader).await;
+                if answer.is_none() {
+                    shared.consensus.pause(Duration::from_millis(10)).await;
+                }
+                let _ = shared.read_indexes.send((number, answer));
+            });
+        }
+    }
+
+    fn sweep(&self, inner: &mut Inner) {
+        let allowance = self.transfer_allowance(inner);
+        let limit = self.shared.consensus.timing.write_timeout + allowance;
+        let lost = inner.outbox.expire(limit, inner.applied_term);
+        for (batch, failure) in lost {
+            inner.fail_batch(batch, failure);
+        }
+        for chunk in inner.reads.expire(limit) {
+            inner.fail_reads(chunk);
+        }
+        for run in inner.parked.expire(limit) {
+            inner.fail_parked(run);
+        }
+        let lease = self.shared.consensus.timing.election.1;
+        inner.reads.probe_if_idle(if inner.identity.is_shard_zero() {
+            IDLE_READ_INTERVAL
+        } else {
+            IDLE_READ_INTERVAL.max(lease)
+        });
+        let log = inner.identity.is_shard_zero().then(|| self.shared.consensus.log.stats());
+        match log.and_then(|log| inner.stall_detector.check_disk(&log)) {
+            Some(Notice::DiskHangs(time)) => tracing::warn!(
+                ms = time.as_millis() as u64,
+                "the disk is stalled: a write or fsync of the log has taken this long and has not completed"
+            ),
+            Some(Notice::DiskDone(time)) => {
+                tracing::warn!(ms = time.as_millis() as u64, "the stalled disk operation has completed");
+                (inner.options.on_milestone)(Milestone::DiskDone(time));
+            }
+            None => {}
+        }
+        inner.reclaimed_at = inner.keyspace.index();
+        let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
+        self.reconnect_stuck_forwarder(inner, leads, allowance);
+        if leads && !inner.is_witness {
+            let now = self.shared.consensus.clock.now_ms();
+            if inner.keyspace.next_expiry().is_some_and(|d| d <= now) {
+                inner.outbox.tick();
+            }
+            self.record_starts(inner);
+            self.drop_orphaned_blocked_clients(inner);
+        }
+        if inner.keyspace.take_expired_seen() {
+            // If this write is lost, the next access to the key triggers it again.
+            let _ = inner.outbox.write(Rc::new(InternalClient::default()), 0, &[b"\0reclaim"]);
+        }
+        let identity = &self.shared.consensus.identity;
+        inner.blocked.retry_failed(inner.keyspace.index());
+        let (me, start) = (identity.node_id(), identity.start());
+        for waiter in inner
+            .keyspace
+            .overdue_fetches(&inner.hosting.subscribers().chain([(me, start)]).collect::<Vec<_>>())
+        {
+            inner.blocked.mark_ready(waiter);
+            inner.hosting.notify_ready(waiter);
+        }
+
+        if inner.keyspace.has_blocked_before(me, start) || inner.keyspace.has_txns_before(me, start) {
+            // Any batch of this run cleans up after earlier runs.
+            inner.outbox.tick();
+        }
+        let grown = inner.growth.total - inner.growth.at_snapshot;
+        let due = inner.options.snapshot_log_bytes.max(inner.growth.last_snapshot_bytes);
+        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
+        let due = if inner.snapshots.is_sending() { due * 4 } else { due };
+        // A snapshot allows log compaction, which frees disk space.
+        let room = self.shared.consensus.disk_space();
+        let is_short = room.is_some_and(|room| room.is_short);
+        let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
+        // Repeat the request until the snapshot starts, because openraft silently ignores it while the previous one is being fsynced.
+        if grown >= due
+            && inner.non_hosting.is_none()
+            && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
+            && inner.snapshot_in_progress.is_none()
+            && inner.fits_snapshot(room)
+        {
+            inner.growth.requested = true;
+            self.shared.consensus.trigger_snapshot();
+        }
+        let mut probe = self.shared.consensus.probe.lock().expect("not poisoned");
+        probe.applied = inner.keyspace.index();
+        probe.digest = (inner.keyspace.index(), inner.keyspace.digest());
+        probe.term = inner.target.term;
+        probe.leader = leads;
+        let view = self.shared.consensus.view();
+        self.limit_follower_log(inner, &view);
+        self.publish_copy_status(inner);
+        inner.send_keepalive();
+        inner.hosting.send_heartbeat(
+            &inner.keyspace,
+            &view,
+            self.shared.consensus.proposer.memory_short.load(Ordering::Relaxed),
+        );
+        inner.dispatcher.non_hosting_interest = inner.hosting.interest();
+        probe.last = view.last;
+        if !view.is_leader {
+            self.shared.consensus.identity.forget_acknowledged(view.term);
+        }
+        probe.matched = view.matched;
+    }
+
+    /// The extra timeout for pending commands, because large entries of this node and of others are ahead of them.
+    fn transfer_allowance(&self, inner: &Inner) -> Duration {
+        let bytes = inner.outbox.bytes() + self.memory().used_by(MemoryUse::Bus);
+        Duration::from_nanos(bytes as u64 * NS_PER_BYTE)
+    }
+
+    /// Reconnects the forwarder if it seems stuck. TCP would take minutes to notice a dead connection.
+    fn reconnect_stuck_forwarder(&self, inner: &mut Inner, leads: bool, allowance: Duration) {
+        let stuck = inner.outbox.oldest_in_flight().is_some_and(|age| age > FORWARD_TIMEOUT + allowance);
+        if let Some(leader) = inner.target.leader.filter(|_| stuck && !leads && inner.is_forwarder_connected)
+        {
+            tracing::info!(leader, "forwarded writes get no response from the leader: reconnecting");
+            inner.is_forwarder_connected = false;
+            inner.forwarder = Some(self.shared.consensus.forwarder(leader));
+        }
+    }
+
+    /// On the leader: records each member's start count in the log, so that an older copy of a data directory can be detected (R5).
+    fn record_starts(&self, inner: &mut Inner) {
+        for (id, start, nonce) in self.shared.consensus.identity.unrecorded_starts() {
+            // Propose once per term, because a proposal may be lost with its leader.
+            if inner.starts_proposed.insert((inner.target.term, id, start, nonce)) {
+                let [name, value] = start_records::encode(id, (start, nonce));
+                let client: Rc<dyn Client> = Rc::new(InternalClient::default());
+                let _ = inner.outbox.write(
+                    client,
+                    0,
+                    &[start_records::RECORD, name.as_bytes(), value.as_bytes()],
+                );
+            }
+        }
+    }
+
+    /// On the leader: unblocks the commands of gateway nodes that have exited, have been silent for long, or were removed. Those commands
+    /// must not consume elements that no client would receive.
+    fn drop_orphaned_blocked_clients(&self, inner: &mut Inner) {
+        let consensus = &self.shared.consensus;
+        let waiting = inner.keyspace.blocked_gateways();
+        if waiting.is_empty() {
+            return;
+        }
+        let max_wait = consensus.timing.write_timeout * 2;
+        let (heard, down) = (consensus.last_contacts(), consensus.peers.down());
+        for (node, start) in inner.gateways.gone(waiting, &heard, &down, max_wait) {
+            tracing::info!(
+                node,
+                "dropping the blocked clients of a node that is down or has been silent for too long"
+            );
+            let [node, start, term] = [node, start, inner.target.term].map(|n| n.to_string());
+            let client: Rc<dyn Client> = Rc::new(InternalClient::default());
+            let line: [&[u8]; 4] = [b"\0drop-waiters", node.as_bytes(), start.as_bytes(), term.as_bytes()];
+            // If this write is lost, a later sweep repeats it.
+            let _ = inner.outbox.write(client, 0, &line);
+        }
+    }
+
+    fn can_write_snapshot(&self) -> bool {
+        self.shared.inner.borrow().snapshot_in_progress.as_ref().is_some_and(|b| b.writer.has_capacity())
+    }
+}
+
+impl Inner {
+    /// Whether background work is ready to run.
+    fn is_busy(&self) -> bool {
+        self.digests.is_busy() || self.keyspace.has_garbage()
+    }
+
+    /// The number of writes of this node's clients that got a reply since the last call.
+    fn take_replied_count(&mut self) -> usize {
+        let writes = self.stats.writes;
+        let answered = writes - std::mem::replace(&mut self.writes_seen, writes);
+        usize::try_from(answered).unwrap_or(usize::MAX)
+    }
+}

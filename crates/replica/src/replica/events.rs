@@ -1,0 +1,135 @@
+//! Delivers events to this node's clients: the effects of applied entries, and messages published on other nodes (R18).
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent};
+
+use crate::transport::{InboxPermit, Publication};
+
+/// Receives events in order: those of each applied entry, and messages from other nodes. The second argument has the client ID of each
+/// command in the entry, with 0 for clients of other nodes.
+pub type OnEvents = Rc<dyn Fn(&[KeyspaceEvent], &[u64])>;
+
+/// The sink for a node's events.
+#[derive(Clone)]
+pub struct EventSink {
+    /// The kinds of events that are currently wanted.
+    pub interest: Rc<Cell<Interest>>,
+    /// Receives the events.
+    pub on_events: OnEvents,
+    /// Whether finding the subscribers of a channel name of this length may be slow.
+    pub is_slow: Rc<dyn Fn(usize) -> bool>,
+    /// The messages that await delivery, shared by all shards of a node.
+    pub pending: PendingMessages,
+}
+
+/// Messages from other nodes, in arrival order. Each waits until this node has applied the writes that its publisher made before it.
+#[derive(Clone, Default)]
+pub struct PendingMessages(Rc<RefCell<Waiting>>);
+
+#[derive(Default)]
+struct Waiting {
+    messages: VecDeque<(Publication, InboxPermit)>,
+    /// The applied index of each shard.
+    applied: Vec<u64>,
+}
+
+impl PendingMessages {
+    fn put(&self, publication: Publication, held: InboxPermit) {
+        self.0.borrow_mut().messages.push_back((publication, held));
+    }
+
+    fn note_applied(&self, shard: usize, index: u64) {
+        let mut waiting = self.0.borrow_mut();
+        if waiting.applied.len() <= shard {
+            waiting.applied.resize(shard + 1, 0);
+        }
+        waiting.applied[shard] = index;
+    }
+
+    /// Takes the first message, if every shard has applied its publisher's writes.
+    fn take_due(&self) -> Option<(Publication, InboxPermit)> {
+        let Waiting { messages, applied } = &mut *self.0.borrow_mut();
+        messages.pop_front_if(|(publication, _)| {
+            let mut applied = applied.iter().copied().chain(std::iter::repeat(0));
+            publication.after.iter().all(|after| *after <= applied.next().expect("endless"))
+                || is_injected(Bug::MessageBeforeWrite)
+        })
+    }
+}
+
+impl Default for EventSink {
+    fn default() -> Self {
+        let (on_news, takes_time) = (Rc::new(|_: &[KeyspaceEvent], _: &[u64]| ()), Rc::new(|_| false));
+        Self {
+            interest: Rc::default(),
+            on_events: on_news,
+            is_slow: takes_time,
+            pending: PendingMessages::default(),
+        }
+    }
+}
+
+/// Dispatches the events of one shard to the node's sink.
+pub(crate) struct EventDispatcher {
+    sink: EventSink,
+    shard: usize,
+    /// The kinds of events that non-hosting nodes want.
+    pub(crate) non_hosting_interest: Interest,
+}
+
+impl EventDispatcher {
+    pub(crate) fn new(sink: EventSink, shard: usize) -> Self {
+        Self { sink, shard, non_hosting_interest: Interest::default() }
+    }
+
+    /// Call before applying an entry. Returns whether the client ID of each command is needed.
+    pub(crate) fn before_apply(&self, keyspace: &mut Keyspace) -> bool {
+        let interest = self.sink.interest.get();
+        let Interest { messages, keys } = self.non_hosting_interest;
+        keyspace
+            .set_interest(Interest { messages: messages || interest.messages, keys: keys || interest.keys });
+        interest.keys
+    }
+
+    /// Call after applying an entry. `authors` has the local client ID of each command.
+    pub(crate) fn after_apply(&mut self, keyspace: &mut Keyspace, authors: &[u64]) -> Vec<KeyspaceEvent> {
+        let news = keyspace.take_events();
+        if !news.is_empty() {
+            (self.sink.on_events)(&news, authors);
+        }
+        self.deliver(keyspace.index());
+        news
+    }
+
+    /// Whether delivering a message may be slow.
+    pub(crate) fn is_slow(&self, publication: &Publication) -> bool {
+        (self.sink.is_slow)(publication.channel.len())
+    }
+
+    /// Queues a message that was published on another node.
+    pub(crate) fn published(&mut self, publication: Publication, held: InboxPermit, index: u64) {
+        self.sink.pending.put(publication, held);
+        self.deliver(index);
+    }
+
+    /// Invalidates all client-side caches, because changes may have been missed.
+    pub(crate) fn invalidate_all(&self) {
+        if self.sink.interest.get().keys {
+            (self.sink.on_events)(&[KeyspaceEvent::AnyChanged], &[]);
+        }
+    }
+
+    /// Delivers the messages that waited for this shard to apply `index`.
+    pub(crate) fn deliver(&mut self, index: u64) {
+        self.sink.pending.note_applied(self.shard, index);
+        while let Some((publication, _held)) = self.sink.pending.take_due() {
+            let Publication { channel, message, sharded, .. } = publication;
+            let (channel, message) = (channel.as_ref().into(), message.as_ref().into());
+            (self.sink.on_events)(&[KeyspaceEvent::Message { channel, message, sharded }], &[]);
+        }
+    }
+}

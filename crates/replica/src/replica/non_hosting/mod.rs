@@ -1,0 +1,235 @@
+//! Non-hosting nodes: how a node serves clients for a shard of which it has no copy.
+//!
+//! It forwards its batches to the leader like any gateway node, but they include its reads. The replicas record the replies that apply
+//! produces for its clients, and the leader streams them back. So each batch executes once, and a failover is only a pause.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | this one | switching between hosting and non-hosting |
+//! | `subscription` | the non-hosting node's end of the connection to the leader |
+//! | `hosting` | the leader's end, and the replies that replicas retain |
+//! | `recorded_replies` | recording and replaying replies |
+//! | `queries`, `remote_requests` | requests outside the log that work wherever the shard is hosted |
+//! | `messages` | the wire format |
+
+mod hosting;
+mod messages;
+pub(crate) mod queries;
+pub(crate) mod recorded_replies;
+pub(crate) mod remote_requests;
+pub(crate) mod subscription;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Weak;
+
+use bytes::Bytes;
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::{BlockedId, DatabaseStats, GatewayCursor, Keyspace, NoHost};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, spawn_local};
+
+use super::{Inner, Replica};
+use crate::raft::consensus::RaftView;
+use crate::raft::state_machine::{CommittedEntry, CommittedPayload};
+use crate::transport::messages::CopyStatus;
+use crate::write::outbox::Target;
+
+pub(super) use hosting::Hosting;
+pub use messages::ShardSize;
+pub(super) use recorded_replies::RecordingHost;
+
+/// The state of a non-hosting replica. While it exists, sessions see a metadata-only keyspace at the position that the leader last
+/// reported.
+pub(super) struct NonHosting {
+    /// The state of this node's own log. It is metadata-only until the node receives a copy and catches up.
+    own: Keyspace,
+    subscription: AbortHandle,
+    /// Sends to the leader.
+    sender: Option<mpsc::Sender<Bytes>>,
+    /// The pending requests, by ID.
+    pending: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    last_request_id: u64,
+    /// The snapshots that backups are downloading from the leader.
+    pins: Vec<Weak<u64>>,
+    figures: ShardSize,
+    /// By database, the number of keys that have a member with a TTL.
+    expiring_members: BTreeMap<usize, usize>,
+    /// Whether the leader was asked to report every key change.
+    tracks: bool,
+    /// The leader's reported index at the last sweep, and whether the local log has reached it since.
+    catch_up_target: (u64, bool),
+}
+
+impl Drop for NonHosting {
+    fn drop(&mut self) {
+        self.subscription.abort();
+    }
+}
+
+impl Replica {
+    /// Whether this node has no copy of the shard. Its keyspace then has the settings and the position, but no keys.
+    #[must_use]
+    pub fn is_non_hosting(&self) -> bool {
+        self.shared.inner.borrow().non_hosting.is_some()
+    }
+
+    /// The size of the shard. On a non-hosting node it is a moment old.
+    #[must_use]
+    pub fn shard_size(&self) -> ShardSize {
+        let inner = self.shared.inner.borrow();
+        inner
+            .non_hosting
+            .as_ref()
+            .map_or_else(|| ShardSize::of(&inner.keyspace), |non_hosting| non_hosting.figures.clone())
+    }
+
+    /// The statistics of one database. On a non-hosting node they are a moment old.
+    #[must_use]
+    pub fn stats_of(&self, db: usize) -> DatabaseStats {
+        let inner = self.shared.inner.borrow();
+        match &inner.non_hosting {
+            Some(non_hosting) => non_hosting.figures.databases.get(&db).copied().unwrap_or_default(),
+            None => inner.keyspace.stats(db),
+        }
+    }
+
+    /// The number of keys in a database that have a member with a TTL. Below cluster version 7, a non-hosting node reports 0.
+    #[must_use]
+    pub fn keys_with_expiring_members(&self, db: usize) -> usize {
+        let inner = self.shared.inner.borrow();
+        match &inner.non_hosting {
+            Some(non_hosting) => non_hosting.expiring_members.get(&db).copied().unwrap_or(0),
+            None => inner.keyspace.keys_with_expiring_members(db),
+        }
+    }
+
+    /// Switches to non-hosting, with `own` as the state of the local log.
+    pub(super) fn become_non_hosting(&self, own: Keyspace) {
+        let mut inner = self.shared.inner.borrow_mut();
+        if let Some(non_hosting) = &mut inner.non_hosting {
+            non_hosting.own = own;
+            return self.publish_copy_status(&inner);
+        }
+        tracing::info!("this node does not host this shard: other nodes serve it");
+        let figures = ShardSize::of(&inner.keyspace);
+        inner.keyspace.drop_data();
+        inner.digests = Default::default();
+        inner.hosting.close_subscriptions();
+        let subscription = spawn_local(tracing::Instrument::instrument(
+            self.clone().run_subscription(),
+            self.consensus().span(),
+        ))
+        .abort_handle();
+        let (line, asked, questions, pins, tracks) = Default::default();
+        inner.non_hosting = Some(Box::new(NonHosting {
+            own,
+            subscription,
+            sender: line,
+            pending: asked,
+            last_request_id: questions,
+            pins,
+            figures,
+            expiring_members: BTreeMap::new(),
+            tracks,
+            catch_up_target: (u64::MAX, false),
+        }));
+        inner.reset_for_new_keyspace();
+        self.consensus().host_state.set_leader_view(Some(RaftView {
+            leader: None,
+            is_leader: false,
+            ..self.consensus().view()
+        }));
+        self.publish_copy_status(&inner);
+        drop(inner);
+        self.set_target(Target::default());
+    }
+
+    /// Applies an entry of the local log, whose replies the clients get from the leader. Returns the entry unapplied once the node hosts
+    /// the shard again.
+    pub(super) fn apply_as_non_hosting(&self, entry: CommittedEntry) -> io::Result<Option<CommittedEntry>> {
+        self.host_if_caught_up()?;
+        let mut inner = self.shared.inner.borrow_mut();
+        let Inner { non_hosting: Some(non_hosting), membership, growth, identity, .. } = &mut *inner else {
+            return Ok(Some(entry));
+        };
+        match entry.payload {
+            CommittedPayload::Batch(bytes) if !non_hosting.own.is_metadata_only() => {
+                super::apply::header_of(entry.index, &bytes, identity.max_level())?;
+                growth.add(entry.index, bytes.len() as u64);
+                non_hosting.own.apply(entry.index, entry.term, &bytes, &mut NoHost);
+                non_hosting.own.take_displaced();
+                non_hosting.own.take_script_lines();
+            }
+            payload => {
+                if let CommittedPayload::Membership(new) = payload {
+                    *membership = new;
+                }
+                non_hosting.own.apply_blank(entry.index, entry.term);
+            }
+        }
+        non_hosting.catch_up_target.1 =
+            !non_hosting.own.is_metadata_only() && entry.index >= non_hosting.catch_up_target.0;
+        drop(inner);
+        self.host_if_caught_up().map(|()| None)
+    }
+
+    /// Switches to hosting once the local state has everything that clients have seen.
+    fn host_if_caught_up(&self) -> io::Result<()> {
+        let mut inner = self.shared.inner.borrow_mut();
+        let seen = if is_injected(Bug::NewReplicaServesEarly) { 0 } else { inner.keyspace.index() };
+        let Some(mut non_hosting) = inner
+            .non_hosting
+            .take_if(|non_hosting| !non_hosting.own.is_metadata_only() && non_hosting.own.index() >= seen)
+        else {
+            return Ok(());
+        };
+        tracing::info!(shard = inner.shard, "this node now hosts the shard");
+        self.consensus().host_state.set_leader_view(None);
+        self.replace_state(&mut inner, std::mem::replace(&mut non_hosting.own, Keyspace::new(1)))?;
+        let target = inner.elected;
+        drop(inner);
+        self.set_target(target);
+        Ok(())
+    }
+
+    /// Publishes the status of this node's copy, for the leader to query.
+    pub(super) fn publish_copy_status(&self, inner: &Inner) {
+        let own = inner.non_hosting.as_ref().map_or(&inner.keyspace, |non_hosting| &non_hosting.own);
+        let status = CopyStatus {
+            applied: own.index(),
+            is_metadata_only: own.is_metadata_only(),
+            is_non_hosting: inner.non_hosting.is_some(),
+            ..CopyStatus::default()
+        };
+        self.consensus().host_state.set_status(status);
+    }
+}
+
+impl Inner {
+    /// Resynchronizes after entries were skipped, given this node's last applied batch and its commands that are still blocked. The replies
+    /// of all other skipped commands are lost (R14).
+    pub(super) fn reconcile(&mut self, last: Option<GatewayCursor>, waiters: &[BlockedId]) {
+        last.into_iter().for_each(|last| self.fail_lost_replies(last));
+        self.blocked.reconcile(waiters, self.keyspace.index());
+    }
+
+    fn fail_lost_replies(&mut self, upto: GatewayCursor) {
+        for (batch, failure) in self.outbox.covered_by_snapshot(upto.start, upto.epoch, upto.seq) {
+            self.fail_batch(batch, failure);
+        }
+    }
+
+    /// Resets what depends on the old keyspace. The new one has its own change counts, and locks may have been released.
+    pub(super) fn reset_for_new_keyspace(&mut self) {
+        for run in self.parked.take_all() {
+            self.outbox.resubmit(run);
+        }
+        (self.metadata_seen, self.shared_metadata_seen) = (None, None);
+    }
+
+    /// On a non-hosting node: whether the leader has reported that it is out of memory.
+    pub(super) fn leader_memory_is_short(&self) -> bool {
+        self.non_hosting.as_ref().is_some_and(|non_hosting| non_hosting.figures.memory_is_short)
+    }
+}

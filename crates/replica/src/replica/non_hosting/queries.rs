@@ -1,0 +1,101 @@
+//! Queries of a shard's state that work on any node. They see a state at least as new as this node has seen.
+
+use bytes::Bytes;
+use quorate_keyspace::batch::only_element;
+use quorate_keyspace::{
+    BlockedOn, CommandError, Keyspace, ReadOutcome, RemoteRead, Reply, SlotMap, TxnId, Weights,
+};
+use quorate_resp::Protocol;
+use serde::{Deserialize, Serialize};
+
+use super::messages::ToHost;
+use crate::codec::encode;
+use crate::replica::Replica;
+
+/// Defines each query as a method of [`Replica`], which a non-hosting node forwards to the leader. The order is part of the wire format, so
+/// add new queries at the end.
+macro_rules! queries {
+    ($($(#[$doc:meta])* $variant:ident: fn $name:ident($state:ident $(, $arg:ident: $kind:ty)*) -> $answer:ty $body:block)*) => {
+        #[derive(Serialize, Deserialize)]
+        pub(super) enum Query {
+            $($variant($($kind),*),)*
+        }
+
+        $(fn $name($state: &Keyspace $(, $arg: $kind)*) -> $answer $body)*
+
+        impl Query {
+            pub(super) fn answer(self, state: &Keyspace) -> Bytes {
+                match self {
+                    $(Self::$variant($($arg),*) => encode(&$name(state $(, $arg)*)),)*
+                }
+            }
+        }
+
+        impl Replica {$(
+            $(#[$doc])*
+            pub async fn $name(&self $(, $arg: $kind)*) -> Result<$answer, CommandError> {
+                let query = |number| ToHost::Query(number, Query::$variant($(Clone::clone(&$arg)),*));
+                if self.is_non_hosting() && let Some(answer) = self.request_from_leader(self.consensus().timing.write_timeout, query).await? {
+                    return Ok(answer);
+                }
+                Ok(self.with_keyspace(|state| $name(state $(, $arg)*)))
+            }
+        )*}
+    };
+}
+
+queries! {
+    /// Whether the only element of a payload would hit a lock.
+    WouldStop: fn would_stop(state, payload: Bytes) -> bool {
+        state.would_conflict(&only_element(&payload))
+    }
+
+    /// Whether any of these transactions has a lock.
+    IsHeldBy: fn is_held_by(state, tids: Vec<TxnId>) -> bool {
+        tids.into_iter().any(|tid| state.is_locked_by(tid))
+    }
+
+    /// The transactions that have locked any of these keys or, with `None`, any key.
+    Holders: fn holders(state, keys: Option<Vec<Vec<u8>>>) -> Vec<TxnId> {
+        match keys {
+            Some(keys) => keys.iter().filter_map(|key| state.lock_holder(key)).collect(),
+            None => state.stale_locks(u64::MAX).into_iter().map(|(tid, _)| tid).collect(),
+        }
+    }
+
+    /// On a transaction's coordinator shard: its commit time, and the writes of a participant that has not confirmed them.
+    PartOf: fn part_of(state, tid: TxnId, shard: u64) -> Option<(u64, Vec<u8>)> {
+        let (time_ms, parts) = state.commit_record(tid)?;
+        parts.into_iter().find(|(number, _)| *number == shard).map(|(_, steps)| (time_ms, steps.to_vec()))
+    }
+
+    /// The WATCH token of each key.
+    Tokens: fn watch_tokens(state, db: usize, keys: Vec<Vec<u8>>, now_ms: u64) -> Vec<(u64, bool)> {
+        keys.iter().map(|key| state.watch_token(db, key, now_ms)).collect()
+    }
+
+    /// For each key, whether it may be able to serve a blocked command.
+    MayServe: fn may_serve(state, places: Vec<(usize, Vec<u8>, BlockedOn)>) -> Vec<Option<u64>> {
+        places.iter().map(|(db, key, kind)| state.may_serve(*db, key, *kind)).collect()
+    }
+
+    /// Performs a remote read for a cross-shard transaction.
+    RemoteRead: fn remote_read(state, wanted: RemoteRead) -> Option<Bytes> {
+        state.remote_read(&wanted).map(Bytes::from)
+    }
+
+    /// Executes a read on the keys that this shard owns. Returns the slot map and the reply in RESP2, or `None` if the read needs a later
+    /// entry.
+    ReadOwn: fn read_own(state, user: u64, db: usize, args: Vec<Vec<u8>>, now_ms: u64, seed: u64) -> Option<(String, Bytes)> {
+        let (mut bytes, args) = (Vec::new(), args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let outcome = state.read_as_user(user, db, &args, now_ms, seed, &mut Reply::new(&mut bytes, Protocol::Resp2));
+        (outcome == ReadOutcome::Done).then_some((state.slot_map()?.to_string(), bytes.into()))
+    }
+
+    /// Adds this shard's sampled slot weights to `weights`.
+    Weigh: fn weigh(state, slot_map: String, samples: usize, weights: Weights) -> Weights {
+        let mut weights = weights;
+        state.weigh(&SlotMap::parse(slot_map.as_bytes()).unwrap_or_default(), samples, &mut weights);
+        weights
+    }
+}

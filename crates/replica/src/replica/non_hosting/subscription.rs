@@ -1,0 +1,276 @@
+//! The subscription of a non-hosting node: finds the shard's leader and processes its stream of replies and events.
+
+use std::cell::Cell;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_env::{Instant, clock, timeout};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::parse_header;
+use quorate_keyspace::{CommandError, GatewayCursor, Keyspace, KeyspaceEvent, Position};
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::task::spawn_local;
+
+use super::messages::{ToHost, ToNonHost};
+use super::recorded_replies::Recording;
+use crate::codec::{decode, decode_first, encode};
+use crate::raft::consensus::RaftView;
+use crate::replica::event_loop::SWEEP_INTERVAL;
+use crate::replica::{Inner, Milestone, Replica, apply};
+use crate::transport::Pipe;
+use crate::types::NodeId;
+use crate::write::outbox::{Failure, Target};
+use crate::write::parked::{ParkedItem, ParkedPipeline};
+
+/// A leader that has been silent, or without a quorum, for this long may have been replaced.
+const LEADER_SUSPECT_AFTER: Duration = Duration::from_millis(250);
+/// If no other leader is found, the node reconnects after this long.
+const RECONNECT_AFTER: Duration = Duration::from_secs(3);
+/// The initial and the maximum retry delay.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(8));
+
+impl Replica {
+    /// Keeps a subscription open for as long as this node does not host the shard.
+    pub(super) async fn run_subscription(self) {
+        let consensus = self.consensus();
+        loop {
+            if let Some(leader) = consensus.find_leader().await {
+                let heard = Cell::new(Instant::now());
+                tokio::select! {
+                    biased;
+                    ended = self.receive_from_leader(leader, &heard) => tracing::debug!(leader, ?ended, "the subscription to the leader ended"),
+                    () = self.until_replaced(leader, &heard) => {}
+                }
+                let mut inner = self.shared.inner.borrow_mut();
+                let Some(non_hosting) = &mut inner.non_hosting else { return };
+                (non_hosting.sender, non_hosting.pending, non_hosting.tracks) = Default::default();
+                consensus.host_state.set_leader_view(Some(RaftView { leader: None, ..consensus.view() }));
+                drop(inner);
+                self.set_target(Target::default());
+            }
+            consensus.pause(RETRY_BACKOFF.1).await;
+        }
+    }
+
+    async fn until_replaced(&self, leader: NodeId, heard: &Cell<Instant>) {
+        let consensus = self.consensus();
+        while heard.get().elapsed() < consensus.request_timeout(leader, RECONNECT_AFTER) {
+            clock::sleep_until(heard.get() + LEADER_SUSPECT_AFTER).await;
+            if heard.get().elapsed() >= LEADER_SUSPECT_AFTER
+                && consensus.find_leader().await.is_some_and(|now| now != leader)
+            {
+                return;
+            }
+            consensus.pause(RETRY_BACKOFF.1).await;
+        }
+    }
+
+    async fn receive_from_leader(&self, leader: NodeId, heard: &Cell<Instant>) -> io::Result<()> {
+        let Pipe { tx, mut rx } = self.consensus().connect_as_non_hosting(leader);
+        let _has_room = tx.try_send(encode(&ToHost::Subscribe(self.with_keyspace(Keyspace::index))));
+        if let Some(non_hosting) = &mut self.shared.inner.borrow_mut().non_hosting {
+            non_hosting.sender = Some(tx.clone());
+        }
+        self.shared.inner.borrow_mut().send_keepalive();
+        while let Some(message) = rx.recv().await {
+            // The local log always lags the leader's stream a little. Pause the stream so that the log can catch up.
+            if self
+                .shared
+                .inner
+                .borrow_mut()
+                .non_hosting
+                .as_mut()
+                .is_some_and(|non_hosting| std::mem::take(&mut non_hosting.catch_up_target.1))
+            {
+                clock::sleep(SWEEP_INTERVAL).await;
+            }
+            let (this, line) = (self.clone(), tx.downgrade());
+            // The subscription may end before the executor runs this.
+            let hear = move || {
+                if line.strong_count() > 1 { this.handle_leader_message(&message) } else { Ok(false) }
+            };
+            if self.on_executor(hear).await? {
+                heard.set(Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    /// Processes a message from the leader. Returns whether it confirms that the leader has a quorum.
+    fn handle_leader_message(&self, mut message: &[u8]) -> io::Result<bool> {
+        let (copies, mut authors, mut pulse) = (&self.consensus().host_state, Vec::new(), None);
+        let mut inner = self.shared.inner.borrow_mut();
+        (inner.options.on_milestone)(Milestone::Begin(None));
+        let before = inner.keyspace.index();
+        while !message.is_empty()
+            && let Some(non_hosting) = &mut inner.non_hosting
+        {
+            let told;
+            (told, message) = decode_first(message)?;
+            match told {
+                ToNonHost::Metadata(snapshot) => {
+                    inner.keyspace.install_metadata(
+                        Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?.shard_metadata(),
+                    );
+                    inner.report_metadata_changes()?;
+                }
+                ToNonHost::Entry(at, recording) => authors = self.replay(&mut inner, at, &recording),
+                ToNonHost::Events(items, is_own) => {
+                    let news: Vec<KeyspaceEvent> = items.into_iter().map(Into::into).collect();
+                    (inner.options.event_sink.on_events)(&news, if is_own { &authors } else { &[] });
+                }
+                ToNonHost::Displaced(waiter, payload) => inner.displace(waiter, payload.into()),
+                ToNonHost::Ready(waiter) => inner.blocked.mark_ready(waiter),
+                ToNonHost::CaughtUp(..) if is_injected(Bug::NonHostingMissesNothing) => {}
+                ToNonHost::CaughtUp(last, waiters) => inner.reconcile(last, &waiters),
+                ToNonHost::ExpiringMembers(keys) => non_hosting.expiring_members = keys,
+                ToNonHost::Tracks => inner.dispatcher.invalidate_all(),
+                ToNonHost::Progress(at) => {
+                    inner.keyspace.set_position(at);
+                    inner.applied_term = at.term;
+                    inner.dispatcher.deliver(at.index);
+                    copies.set_commit_index(at.index);
+                }
+                ToNonHost::Heartbeat { view, figures, has_leftovers } => {
+                    non_hosting.figures = figures;
+                    if has_leftovers {
+                        inner.outbox.tick();
+                    }
+                    let has_majority = view.voters.len() == 1
+                        || view.quorum_ms.is_some_and(|ms| {
+                            Duration::from_millis(ms)
+                                < view.leader.map_or(LEADER_SUSPECT_AFTER, |id| {
+                                    self.consensus().request_timeout(id, LEADER_SUSPECT_AFTER)
+                                })
+                        });
+                    pulse = Some((Target { term: view.term, leader: view.leader }, has_majority));
+                    copies.set_leader_view(Some(RaftView { is_leader: false, ..view }));
+                }
+                ToNonHost::Response(number, answer) => {
+                    drop(non_hosting.pending.remove(&number).map(|asker| asker.send(answer)))
+                }
+            }
+        }
+        // Client tracking was switched on or off, and the leader does not know yet.
+        if inner
+            .non_hosting
+            .as_ref()
+            .is_some_and(|non_hosting| non_hosting.tracks != inner.options.event_sink.interest.get().keys)
+        {
+            inner.send_keepalive();
+        }
+        if inner.keyspace.index() != before {
+            (inner.options.on_milestone)(Milestone::Applied);
+        }
+        drop(inner);
+        self.shared.wakeup.notify_one();
+        Ok(pulse
+            .inspect(|(target, _)| self.set_target(*target))
+            .is_some_and(|(_, has_majority)| has_majority))
+    }
+
+    /// Replays an entry's replies to its clients. Returns the client ID of each command.
+    fn replay(&self, inner: &mut Inner, at: Position, recording: &Recording) -> Vec<u64> {
+        let header = parse_header(&recording.header).unwrap_or_default();
+        inner.keyspace.set_position(at);
+        if recording.is_skipped() {
+            inner.outbox.on_skipped(&header);
+        } else {
+            inner.fail_lost_replies(GatewayCursor {
+                start: header.gateway_start,
+                epoch: header.gateway_epoch,
+                seq: header.gateway_seq.saturating_sub(1),
+            });
+        }
+        let batch = inner.outbox.to_be_applied(&header).and_then(|batch| batch.wire.clone());
+        let mut host = apply::GatewayHost::new(
+            &mut inner.outbox,
+            &mut inner.blocked,
+            header,
+            at.index,
+            &*inner.options.on_milestone,
+        );
+        host.names_authors = true;
+        recording.replay(&mut host, batch.as_deref(), &inner.keyspace);
+        host.count(&mut inner.stats, &mut inner.latencies.0);
+        let apply::GatewayHost { parked, authors, .. } = host;
+        if recording.is_abridged() {
+            inner.dispatcher.invalidate_all();
+        }
+        for run in parked {
+            if run.is_rerouted {
+                inner.reroute(run)
+            } else {
+                drop(spawn_local(self.clone().park_until_unlocked(run)))
+            }
+        }
+        authors
+    }
+
+    /// Parks commands that hit a lock, and resubmits them once it is released.
+    async fn park_until_unlocked(self, run: ParkedPipeline) {
+        let Some(ParkedItem::Write(payload, _)) = run.items.first() else {
+            unreachable!("a parked run starts with a write")
+        };
+        let (payload, mut pause) = (Bytes::copy_from_slice(payload), RETRY_BACKOFF.0);
+        let is_free = async {
+            while self.would_stop(payload.clone()).await.unwrap_or(true) {
+                clock::sleep(pause).await;
+                pause = (pause * 2).min(RETRY_BACKOFF.1);
+            }
+        };
+        match timeout(self.consensus().timing.write_timeout.saturating_sub(run.since.elapsed()), is_free)
+            .await
+        {
+            Ok(()) => self.resubmit(run),
+            Err(_) => self.shared.inner.borrow_mut().fail_parked(run),
+        }
+    }
+
+    /// Sends a request to the leader, retrying for up to `limit`. Returns `None` if this node hosts the shard.
+    pub(super) async fn request_from_leader<T: DeserializeOwned>(
+        &self,
+        limit: Duration,
+        message: impl Fn(u64) -> ToHost,
+    ) -> Result<Option<T>, CommandError> {
+        let send = || {
+            let mut inner = self.shared.inner.borrow_mut();
+            let (non_hosting, (asker, answer)) = (inner.non_hosting.as_mut()?, oneshot::channel());
+            non_hosting.last_request_id += 1;
+            if non_hosting
+                .sender
+                .as_ref()
+                .is_some_and(|line| line.try_send(encode(&message(non_hosting.last_request_id))).is_ok())
+            {
+                non_hosting.pending.insert(non_hosting.last_request_id, asker);
+            }
+            Some(answer)
+        };
+        let asking = async {
+            loop {
+                if let Ok(Ok(answer)) = send()?.await.map(|bytes| decode(&bytes)) {
+                    return Some(answer);
+                }
+                clock::sleep(RETRY_BACKOFF.1).await;
+            }
+        };
+        timeout(limit, asking).await.map_err(|_| Failure::NoQuorum.error())
+    }
+}
+
+impl Inner {
+    /// Sends the leader a keepalive with this node's tracking state and pinned snapshots.
+    pub(in crate::replica) fn send_keepalive(&mut self) {
+        let Some(non_hosting) = &mut self.non_hosting else { return };
+        non_hosting.catch_up_target.0 = self.keyspace.index();
+        non_hosting.tracks = self.options.event_sink.interest.get().keys;
+        non_hosting.pins.retain(|pin| pin.strong_count() > 0);
+        let pins = non_hosting.pins.iter().filter_map(|pin| pin.upgrade().as_deref().copied()).collect();
+        if let Some(line) = &non_hosting.sender {
+            let _said_again_soon =
+                line.try_send(encode(&ToHost::Keepalive { tracks: non_hosting.tracks, pins }));
+        }
+    }
+}

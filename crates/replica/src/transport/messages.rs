@@ -1,0 +1,249 @@
+//! Requests and responses between nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::raft::{
+    AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
+};
+use quorate_keyspace::slot;
+use serde::{Deserialize, Serialize};
+
+use crate::disk_space::DiskSpace;
+use crate::identity::credentials::{Refusal, ShardPrefix};
+use crate::timing::SharedTiming;
+use crate::types::{LogId, Member, NodeId, SnapshotMeta, TypeConfig, Vote};
+
+/// The status of a node's copy of a shard.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct CopyStatus {
+    /// The applied index of its local state.
+    pub applied: u64,
+    /// The local state has no data.
+    pub is_metadata_only: bool,
+    /// Other nodes serve its clients for this shard.
+    pub is_non_hosting: bool,
+    /// It has a snapshot that is not loaded yet, so the other fields are about to change.
+    pub is_loading: bool,
+    /// It accepts only snapshots after this index.
+    pub(crate) committed: u64,
+}
+
+/// Sampled keys are truncated to this length.
+pub(crate) const KEY_BYTES_MAX: usize = 256;
+
+/// A hot-key sample: the key of a randomly picked command.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct HotKeySample {
+    /// The key, possibly truncated.
+    pub key: Vec<u8>,
+    /// The key's hash slot.
+    pub slot: u16,
+    /// The number of commands that the sample represents.
+    pub commands: u32,
+}
+
+impl HotKeySample {
+    /// Creates a sample that represents `commands` commands.
+    #[must_use]
+    pub fn new(key: &[u8], commands: u32) -> Self {
+        Self { key: key[..key.len().min(KEY_BYTES_MAX)].to_vec(), slot: slot(key), commands }
+    }
+
+    /// Whether the key is certainly not truncated.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.key.len() < KEY_BYTES_MAX
+    }
+}
+
+/// The log status that a node reports to a recovering voter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogStatus {
+    /// Its run: the start count and the nonce of this start.
+    pub(crate) run: (u64, u64),
+    /// Why the node is recovering. Empty if its log is trusted.
+    pub(crate) doubts: LogDoubts,
+    /// Whether it is the leader.
+    pub(crate) leads: bool,
+    /// The greatest term that it has seen.
+    pub(crate) term: u64,
+    /// The last entry of its log.
+    #[serde(with = "crate::codec::v5")]
+    pub(crate) last: Option<LogId>,
+    /// The voters of the last membership in its log; two sets for a joint configuration.
+    pub(crate) voters: Vec<BTreeSet<NodeId>>,
+    /// All members of that membership.
+    pub(crate) members: BTreeSet<NodeId>,
+}
+
+/// A request on a control connection. Each is sent with an ID that its response repeats.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Vote(#[serde(with = "crate::codec::v5")] VoteRequest<TypeConfig>),
+    PreVote(#[serde(with = "crate::codec::v5")] VoteRequest<TypeConfig>),
+    Heartbeat(#[serde(with = "crate::codec::v5")] AppendEntriesRequest<TypeConfig>),
+    Transfer(#[serde(with = "crate::codec::v5")] TransferLeaderRequest<TypeConfig>),
+    ReadIndex,
+    Join(JoinRequest),
+    Admin(Admin),
+    /// Requests the node's status, for status pages.
+    Probe,
+    /// Requests the node's log status; see [`crate::raft::recovering_voter`].
+    LogStatus,
+    /// Makes the node fsync its log.
+    Sync,
+    /// Requests the node's free disk space. Since cluster version 6.
+    DiskSpace,
+    /// Asks whether the node would lead a shard other than shard 0.
+    WouldLead,
+    /// A prefix: the request that follows is for this shard.
+    ForShard(ShardPrefix),
+    /// Requests hot-key samples. Since cluster version 6.
+    HotKeys,
+    /// A witness requests the settings and users, which it has as of this index.
+    Metadata(u64),
+    /// Requests the status of the node's copy of a shard.
+    CopyStatus,
+}
+
+/// A node's request to become a member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct JoinRequest {
+    /// The desired node ID, or 0 for the next free one.
+    pub(crate) id: NodeId,
+    pub(crate) member: Member,
+    /// Must match the cluster's.
+    pub(crate) pace: SharedTiming,
+    /// The highest cluster version that the node supports, taken from its handshake.
+    #[serde(skip)]
+    pub(crate) newest: u16,
+}
+
+/// An operator's request, which any node forwards to the leader.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Admin {
+    /// Promotes a learner to a voter.
+    Promote(NodeId),
+    /// Removes a member.
+    Remove(NodeId),
+    /// Transfers leadership to the given voter, or to the most up-to-date one.
+    Transfer(Option<NodeId>),
+    /// Updates the addresses of a member that has restarted with new ones.
+    Readdress(NodeId, Member),
+    /// Reports the cluster version and the next upgrade step, or raises the version. Since cluster version 6 (R86).
+    Upgrade {
+        /// Raise the version immediately.
+        now: bool,
+    },
+}
+
+/// The status that a node reports about itself.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Probe {
+    /// Whether it believes that it is the leader.
+    pub leader: bool,
+    /// Its current term.
+    pub term: u64,
+    /// Its applied index.
+    pub applied: u64,
+    /// Its last log index.
+    pub last: u64,
+    /// An index, and the running digest at that index (R10).
+    pub digest: (u64, u64),
+    /// On the leader: each other member's match index.
+    pub matched: BTreeMap<NodeId, u64>,
+    /// The timing that all members must share.
+    pub pace: SharedTiming,
+}
+
+/// A response on a control connection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Response {
+    Vote(#[serde(with = "crate::codec::v5")] VoteResponse<TypeConfig>),
+    Append(#[serde(with = "crate::codec::v5")] StreamAppendResult<TypeConfig>),
+    Transfer(#[serde(with = "crate::codec::v5")] TransferLeaderResponse<TypeConfig>),
+    ReadIndex(ReadIndex),
+    Joined {
+        id: NodeId,
+        cluster: u64,
+    },
+    Done(String),
+    Probe(Probe),
+    LogStatus(LogStatus),
+    /// The log is durable up to this index.
+    Synced(u64),
+    /// This node is not the leader. Names the leader if it is known.
+    NotLeader(Option<(NodeId, Member)>),
+    /// The request failed. The text gives the cause and the remedy.
+    Failed(String),
+    /// The request can never succeed as it is.
+    Refused(String),
+    /// The free disk space, or `None` if it is unknown.
+    DiskSpace(Option<DiskSpace>),
+    /// The node's round-trip time to a majority in milliseconds, or `None` if it would not lead.
+    WouldLead(Option<u64>),
+    /// A prefix: the response that follows is from this shard.
+    ForShard(ShardPrefix),
+    /// The shard rejects the caller.
+    ShardRefused(Refusal),
+    HotKeys(Vec<HotKeySample>),
+    /// The index that the response is valid for and, if settings or users have changed, a metadata-only snapshot.
+    Metadata(u64, Option<Vec<u8>>),
+    CopyStatus(CopyStatus),
+}
+
+/// The leader's response to a read index request.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ReadIndex {
+    /// The index that must be applied before the read executes.
+    pub(crate) index: u64,
+    /// The leader's time in Unix milliseconds, which decides key expiry (R2).
+    pub(crate) now_ms: u64,
+}
+
+/// The first message of a snapshot transfer. The file follows in chunks, and then the receiver responds.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SnapshotHeader {
+    #[serde(with = "crate::codec::v5")]
+    pub(crate) vote: Vote,
+    #[serde(with = "crate::codec::v5")]
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) bytes: u64,
+}
+
+/// Why a log may lack entries that it acknowledged; see `quorate_log::Recovery`. A log without any doubt is *trusted*.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LogDoubts {
+    /// The last group commit before an operating system crash is incomplete or damaged.
+    pub torn: bool,
+    /// The operating system crashed under `everysec`: about the last second of writes may be gone (R8).
+    pub unsynced: bool,
+    /// The last vote cannot be read.
+    pub vote: bool,
+    /// Damaged entries were discarded.
+    pub discarded: bool,
+    /// Another member reports that the data directory is an older copy or lacks acknowledged entries (R5).
+    pub distrusted: bool,
+}
+
+impl LogDoubts {
+    /// The doubts that follow from a log's recovery. Corruption of durable entries is not among them, because it prevents the node from
+    /// starting.
+    #[must_use]
+    pub fn of(recovery: &quorate_log::Recovery) -> Self {
+        Self {
+            torn: recovery.torn_by_crash,
+            unsynced: recovery.unsynced_lost,
+            vote: recovery.vote_lost,
+            discarded: recovery.discarded,
+            distrusted: false,
+        }
+    }
+
+    /// Whether the log certainly has every entry that it ever acknowledged.
+    #[must_use]
+    pub fn is_trusted(&self) -> bool {
+        *self == Self::default()
+    }
+}

@@ -1,0 +1,127 @@
+//! The types that openraft is instantiated with. There is only one instantiation, so no code above this module is generic.
+//!
+//! `responder` reports the outcome of a proposal.
+
+pub(crate) mod responder;
+
+use std::fmt;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use openraft::impls::leader_id_std;
+use serde::{Deserialize, Serialize};
+
+use crate::runtime::Runtime;
+
+/// Identifies a member. 0 is never used.
+pub type NodeId = u64;
+/// Term and candidate.
+pub(crate) type LeaderId = leader_id_std::LeaderId<u64, NodeId>;
+/// The term of an elected leader.
+type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
+/// A vote: a leader id, and whether a majority granted it.
+pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
+/// Term and index of an entry.
+pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
+/// An entry as openraft sees it.
+pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
+/// The voters and all members.
+pub(crate) type Membership = openraft::Membership<NodeId, Member>;
+/// A membership and the entry that set it.
+pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+/// A snapshot's last entry and membership.
+pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+/// The payload of a log entry.
+pub(crate) type Payload = EntryPayload<Batch, NodeId, Member>;
+
+/// The cluster version that added witnesses.
+pub const WITNESS_LEVEL: u16 = 6;
+
+/// The role of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum Role {
+    /// Stores the data, and may become a voter.
+    #[default]
+    Data,
+    /// Replicates the log and serves reads, but never votes.
+    Reader,
+    /// Votes and stores the log, but has no data.
+    Witness,
+}
+
+/// A cluster member, as recorded in the replicated membership.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Member {
+    /// The address for clients, `host:port`.
+    pub addr: String,
+    /// The cluster bus address, `host:port`.
+    pub bus: String,
+    /// The HTTP endpoint, `host:port`.
+    pub http: String,
+    /// The random ID of its data directory (R5).
+    pub incarnation: u64,
+    /// Its failure domain; empty if not given.
+    pub zone: String,
+    /// Its role.
+    pub role: Role,
+}
+
+/// The commands of one log entry, encoded by `quorate_keyspace::batch`.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Batch {
+    pub(crate) bytes: Bytes,
+}
+
+impl Batch {
+    pub(crate) fn new(bytes: Bytes) -> Self {
+        Self { bytes }
+    }
+}
+
+impl fmt::Debug for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "batch of {} bytes", self.bytes.len())
+    }
+}
+
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// Quorate's type configuration for openraft.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TypeConfig;
+
+impl openraft::RaftTypeConfig for TypeConfig {
+    type D = Batch;
+    type R = ();
+    type NodeId = NodeId;
+    type Node = Member;
+    type Term = u64;
+    type LeaderId = LeaderId;
+    type Vote = Vote;
+    type Payload = Payload;
+    type Entry = openraft::Entry<CommittedLeaderId, Payload>;
+    type AsyncRuntime = Runtime;
+    type Responder<T>
+        = responder::Responder<T>
+    where
+        T: Send + 'static;
+    type Batch<T>
+        = openraft::impls::InlineBatch<T>
+    where
+        T: Send + 'static;
+    type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+/// The log id of an index in a term.
+pub(crate) fn log_id(term: u64, index: u64) -> LogId {
+    LogId::new(CommittedLeaderId::new(term), index)
+}
+
+/// The term of a log id.
+pub(crate) fn term_of(id: &LogId) -> u64 {
+    id.committed_leader_id().term
+}

@@ -1,0 +1,349 @@
+//! Enforces `maxmemory` on the leader (R12).
+//!
+//! Before it sends a batch, the leader compares its memory usage with the limit. Above the limit it picks keys and evicts them with an
+//! entry that names them. If no key can be evicted, it sets `memory_short` in the batch header, and every replica refuses the commands that
+//! may need memory. The memory of other nodes plays no part.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, Victim, VictimSelector};
+
+use crate::client::Client;
+use quorate_keyspace::ReplyFormat;
+
+/// A node's memory usage and its eviction settings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// The bytes that count towards the limit.
+    pub used: u64,
+    /// The limit in bytes, or 0 for none.
+    pub limit: u64,
+    /// The number of keys sampled per evicted key.
+    pub samples: usize,
+    /// How much is evicted at a time, from 0 to 100.
+    pub tenacity: u32,
+    /// The number of evictable keys in other shards.
+    pub elsewhere: u64,
+}
+
+impl Memory {
+    /// Bytes above the limit.
+    #[must_use]
+    pub fn over(&self) -> u64 {
+        if self.limit == 0 { 0 } else { self.used.saturating_sub(self.limit) }
+    }
+
+    /// The maximum number of keys evicted at a time, in addition to those that offset new writes. Picking one takes about 1 µs.
+    fn keys_max(&self) -> usize {
+        match self.tenacity {
+            n @ 0..=10 => 64 + 100 * n as usize,
+            n @ 11..=99 => 1064 + 1000 * (n as usize - 10),
+            _ => usize::MAX,
+        }
+    }
+}
+
+/// Returns the node's memory usage. Must be cheap.
+pub type MemoryProbe = Rc<dyn Fn() -> Memory>;
+
+/// Beyond this many bytes above the limit, reads wait for the first eviction.
+const FAR_ABOVE_BYTES: u64 = 64 << 10;
+
+/// The number of keys per eviction command.
+const KEYS_PER_COMMAND: usize = 16;
+
+/// Picks keys to evict, and tracks the evictions in flight.
+pub(crate) struct Evictor {
+    chooser: VictimSelector,
+    pending: Rc<PendingEvictions>,
+    /// Whether memory was short at the last check.
+    was_short: bool,
+    /// The keyspace's write count at the last check.
+    seen_version: u64,
+}
+
+/// The evictions that are proposed but not applied yet.
+#[derive(Default)]
+struct PendingEvictions {
+    /// The approximate number of bytes that they will free.
+    bytes: Cell<u64>,
+    /// Memory went far above the limit, and no eviction has completed since.
+    is_first: Cell<bool>,
+    /// The keys whose eviction command has completed.
+    answered: RefCell<Vec<(usize, Vec<u8>)>>,
+}
+
+impl Evictor {
+    /// Creates an evictor whose random choices follow from `seed`.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { chooser: VictimSelector::new(seed), pending: Rc::default(), was_short: false, seen_version: 0 }
+    }
+
+    /// Checks the leader's memory, and submits eviction commands to `write` as needed. Returns true if memory is short and no key can be
+    /// evicted.
+    pub(crate) fn check(
+        &mut self,
+        keyspace: &Keyspace,
+        memory: &Memory,
+        mut write: impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
+    ) -> bool {
+        for (db, key) in self.pending.answered.take() {
+            self.chooser.forget(db, &key);
+        }
+        let over = over(keyspace, memory);
+        let mut frees = |lead: &mut Self| {
+            keyspace.policy() != EvictionPolicy::NoEviction
+                && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
+                    || memory.elsewhere > 0)
+        };
+        let is_short = over > 0 && !frees(self);
+        self.seen_version = keyspace.version();
+        if is_short != self.was_short {
+            self.was_short = is_short;
+            match is_short {
+                true => tracing::warn!(
+                    used = memory.used,
+                    maxmemory = memory.limit,
+                    "memory is above maxmemory and no key can be evicted: refusing commands that may need more memory"
+                ),
+                false => tracing::info!("commands are no longer refused for lack of memory"),
+            }
+        }
+        is_short
+    }
+
+    /// Whether the leader is far above its limit and has evicted nothing since. A read would now find keys that Redis would already have
+    /// evicted.
+    pub(crate) fn is_far_above(&self) -> bool {
+        self.pending.is_first.get()
+    }
+
+    /// Call while another node leads.
+    pub(crate) fn on_not_leading(&self) {
+        self.pending.is_first.set(false);
+    }
+
+    /// Whether memory is short, without searching for evictable keys.
+    pub(crate) fn is_short(&self, keyspace: &Keyspace, memory: &Memory) -> bool {
+        over(keyspace, memory) > 0 && (self.was_short || keyspace.policy() == EvictionPolicy::NoEviction)
+    }
+
+    /// Submits evictions. Returns false if there is nothing to evict.
+    fn evict(
+        &mut self,
+        keyspace: &Keyspace,
+        over: u64,
+        memory: &Memory,
+        write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
+    ) -> bool {
+        if keyspace.garbage_len() > 0 {
+            // Deleted values are still being freed.
+            return true;
+        }
+        // A burst of small writes must not outrun eviction.
+        let writes = keyspace.version().saturating_sub(self.seen_version);
+        let keys_max = memory.keys_max().saturating_add(2 * writes as usize);
+        let was_waiting = self.chooser.has_pending();
+        let mut victims = Vec::new();
+        let before = self.pending.bytes.get();
+        let mut bytes = before;
+        while bytes < over && victims.len() < keys_max {
+            let Some(victim) = self.chooser.choose(keyspace, memory.samples) else { break };
+            bytes += victim.bytes as u64;
+            victims.push(victim);
+        }
+        victims.sort_by_key(|victim| victim.db);
+        let found =
+            was_waiting || !victims.is_empty() || keyspace.has_txn_locks() && keyspace.evictable() > 0;
+        for of_database in victims.chunk_by(|a, b| a.db == b.db) {
+            for some in of_database.chunks(KEYS_PER_COMMAND) {
+                self.send(some, write);
+            }
+        }
+        if before == 0 && over >= FAR_ABOVE_BYTES && self.pending.bytes.get() > 0 {
+            self.pending.is_first.set(true);
+        }
+        found
+    }
+
+    fn send(&self, victims: &[Victim], write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool) {
+        let bytes = victims.iter().map(|victim| victim.bytes as u64).sum();
+        let keys = victims.iter().map(|victim| (victim.db, victim.key.clone())).collect();
+        let going =
+            Rc::new(EvictionClient { pending: self.pending.clone(), bytes, keys: RefCell::new(keys) });
+        self.pending.bytes.set(self.pending.bytes.get() + bytes);
+        let mut line: Vec<&[u8]> = vec![b"\0evict"];
+        line.extend(victims.iter().map(|victim| &victim.key[..]));
+        if !write(going.clone(), victims[0].db, &line) {
+            // The outbox is full. The keys may be picked again.
+            going.end();
+        }
+    }
+}
+
+/// The bytes above the limit that eviction can free.
+fn over(keyspace: &Keyspace, memory: &Memory) -> u64 {
+    memory.over().saturating_sub(keyspace.retained_bytes() as u64)
+}
+
+/// This shard's share of the bytes to free. The leaders of the other shards free the rest.
+fn share(keyspace: &Keyspace, over: u64, memory: &Memory) -> u64 {
+    let own = u128::from(keyspace.evictable().max(1));
+    (u128::from(over) * own).div_ceil(own + u128::from(memory.elsewhere)) as u64
+}
+
+/// The internal client of one eviction command.
+struct EvictionClient {
+    pending: Rc<PendingEvictions>,
+    bytes: u64,
+    keys: RefCell<Vec<(usize, Vec<u8>)>>,
+}
+
+impl EvictionClient {
+    /// Completes the eviction, whether or not it succeeded.
+    fn end(&self) {
+        self.pending.is_first.set(false);
+        self.pending.bytes.set(self.pending.bytes.get() - self.bytes);
+        self.pending.answered.borrow_mut().append(&mut self.keys.borrow_mut());
+    }
+}
+
+impl Client for EvictionClient {
+    fn reply_format(&self) -> Option<ReplyFormat> {
+        Some(ReplyFormat::PLAIN)
+    }
+
+    fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        run(&mut Reply::discard());
+    }
+
+    fn done(&self, _index: u64) {
+        self.end();
+    }
+
+    fn postpone(&self) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_keyspace::NoHost;
+    use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
+
+    use super::*;
+
+    /// Applies each command in its own entry.
+    struct State {
+        keyspace: Keyspace,
+        index: u64,
+    }
+
+    impl State {
+        fn new(policy: &str) -> Self {
+            let mut this = Self { keyspace: Keyspace::new(16), index: 0 };
+            this.run(0, &[b"\0directory.set", b"config.maxmemory-policy", policy.as_bytes()]);
+            this
+        }
+
+        fn run(&mut self, db: usize, args: &[&[u8]]) {
+            let mut batch = BatchBuilder::new();
+            batch.command(db, args);
+            self.index += 1;
+            let header = Header {
+                semantics: SEMANTICS,
+                term: 1,
+                gateway_node: 1,
+                gateway_start: 1,
+                gateway_seq: self.index,
+                time_ms: 1000,
+                ..Header::default()
+            };
+            self.keyspace.apply(self.index, 1, &batch.finish(&header), &mut NoHost);
+        }
+    }
+
+    type Line = (Rc<dyn Client>, usize, Vec<Vec<u8>>);
+
+    fn look(evictor: &mut Evictor, state: &State, over: u64) -> (bool, Vec<Line>) {
+        let memory = Memory { elsewhere: 0, used: 1000 + over, limit: 1000, samples: 5, tenacity: 10 };
+        let mut lines = Vec::new();
+        let short = evictor.check(&state.keyspace, &memory, |client, db, args| {
+            lines.push((client, db, args.iter().map(|arg| arg.to_vec()).collect()));
+            true
+        });
+        (short, lines)
+    }
+
+    #[test]
+    fn eviction_frees_the_excess_and_picks_no_key_twice() {
+        let mut state = State::new("allkeys-lru");
+        for n in 0..400 {
+            state.run(n % 3, &[b"SET", format!("k{n}").as_bytes(), &[b'x'; 1000]]);
+        }
+        let mut evictor = Evictor::new(1);
+        assert!(look(&mut evictor, &state, 0).1.is_empty());
+        assert!(!evictor.is_far_above());
+        let (short, lines) = look(&mut evictor, &state, 100_000);
+        assert!(evictor.is_far_above());
+        let keys: usize = lines.iter().map(|line| line.2.len() - 1).sum();
+        assert!(!short && (80..=100).contains(&keys), "{keys}");
+        assert!(lines.iter().all(|line| line.2.len() <= 1 + KEYS_PER_COMMAND));
+        // These evictions are in flight, so no more are needed.
+        assert!(look(&mut evictor, &state, 100_000).1.is_empty());
+        let (_, more) = look(&mut evictor, &state, 150_000);
+        let names = |lines: &[Line]| -> std::collections::BTreeSet<(usize, Vec<u8>)> {
+            lines.iter().flat_map(|line| line.2[1..].iter().map(|key| (line.1, key.clone()))).collect()
+        };
+        assert!(!more.is_empty() && names(&more).is_disjoint(&names(&lines)));
+        for (client, db, line) in lines.iter().chain(&more) {
+            state.run(*db, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            client.done(1);
+            assert!(!evictor.is_far_above(), "an eviction has completed");
+        }
+        look(&mut evictor, &state, FAR_ABOVE_BYTES - 1);
+        assert!(!evictor.is_far_above());
+        let left: usize = (0..16).map(|db| state.keyspace.stats(db).keys).sum();
+        assert_eq!(left, 400 - names(&lines).len() - names(&more).len());
+        assert_eq!(state.keyspace.usage().evicted as usize, 400 - left);
+    }
+
+    #[test]
+    fn memory_is_short_when_nothing_is_evictable() {
+        for policy in ["noeviction", "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
+            let mut state = State::new(policy);
+            state.run(0, &[b"SET", b"k", b"v"]);
+            let mut evictor = Evictor::new(1);
+            assert!(!look(&mut evictor, &state, 0).0, "{policy}");
+            let (short, lines) = look(&mut evictor, &state, 1);
+            assert!(short && lines.is_empty(), "{policy}");
+            let at = |used| Memory { used, limit: 1000, ..Memory::default() };
+            assert!(evictor.is_short(&state.keyspace, &at(1001)), "{policy}");
+            assert!(!evictor.is_short(&state.keyspace, &at(1000)), "{policy}: no longer short");
+            state.run(0, &[b"SET", b"goes", b"v", b"EX", b"100"]);
+            let (short, lines) = look(&mut evictor, &state, 1);
+            assert_eq!((short, lines.len()), (policy == "noeviction", usize::from(policy != "noeviction")));
+            for (client, _, line) in &lines {
+                assert_eq!(line[1..], [b"goes".to_vec()]);
+                // Memory does not count as short while an eviction is in flight.
+                assert!(!look(&mut evictor, &state, 1).0);
+                client.done(1);
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_whose_eviction_was_not_queued_can_be_picked_again() {
+        let mut state = State::new("allkeys-random");
+        state.run(0, &[b"SET", b"k", b"v"]);
+        let mut evictor = Evictor::new(1);
+        let memory = Memory { elsewhere: 0, used: 2, limit: 1, samples: 5, tenacity: 10 };
+        assert!(!evictor.check(&state.keyspace, &memory, |_, _, _| false));
+        assert_eq!(look(&mut evictor, &state, 1).1.len(), 1);
+    }
+
+    #[test]
+    fn no_limit_is_never_exceeded() {
+        let unlimited = Memory { used: u64::MAX, ..Memory::default() };
+        assert_eq!(unlimited.over(), 0);
+    }
+}

@@ -1,0 +1,19 @@
+//! The write path on the gateway node, from a client's command to its log entry.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `outbox` | batches writes, retries them, and tracks them until they are applied |
+//! | `adaptive_batching` | delays a batch briefly for returning clients |
+//! | `command_buffer` | the in-memory encoding of queued commands |
+//! | `parked` | commands that hit a transaction's lock or need another shard |
+//! | `blocked_clients` | clients that are blocked on keys |
+//! | `gateways` | on the leader: detects dead gateway nodes with blocked clients |
+//! | `maxmemory` | on the leader: eviction |
+
+pub(crate) mod adaptive_batching;
+pub(crate) mod blocked_clients;
+pub(crate) mod command_buffer;
+pub(crate) mod gateways;
+pub(crate) mod maxmemory;
+pub(crate) mod outbox;
+pub(crate) mod parked;

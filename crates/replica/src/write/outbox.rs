@@ -1,0 +1,815 @@
+//! The outbox: tracks the writes of this node's clients from the open batch to the reply.
+//!
+//! Commands that arrive while a batch is in flight collect in the next batch. Each batch carries its gateway node, start count, epoch and
+//! sequence number. Apply executes a gateway's batches in exactly that order, and each only once. So the gateway node can safely resend a
+//! batch whenever it is in doubt, to the same leader or to the next (R15). It replies to its clients from its own apply, so no reply
+//! travels between replicas.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use quorate_env::Instant;
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::acl::NODE_USER;
+use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
+use quorate_keyspace::{BlockedId, CommandError, Reply};
+
+use super::blocked_clients::DiscardingClient;
+use super::command_buffer::{self, CommandBuffer, CopyPacer};
+use super::parked::{ParkedItem, ParkedPipeline, PipelinesByClient, put_again};
+use crate::client::{Client, OrderedCallback};
+
+/// The maximum number of batches in flight.
+pub(crate) const IN_FLIGHT_MAX: usize = 4;
+/// While a batch is in flight, the next one is sent only if it has this many bytes. Each batch costs a wake-up and an fsync on three nodes,
+/// so a few large batches beat many small ones.
+const FOLLOW_BYTES_MIN: usize = 128 << 10;
+/// The overhead charged per item, in addition to its bytes.
+const ITEM_BYTES: usize = 64;
+/// A batch is closed when it reaches this size.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The maximum entry size: the log's limit, minus space for the header. A larger command is refused.
+pub(crate) const ENTRY_BYTES_MAX: usize = quorate_log::PAYLOAD_BYTES_MAX - (1 << 20);
+/// The delay before resending batches that the leader rejected.
+const RESEND_DELAY: Duration = Duration::from_millis(20);
+
+/// One position in a batch, with the client that waits for it.
+pub(crate) enum Item {
+    /// The next command of the entry.
+    Write(Rc<dyn Client>, Vec<LocalStep>),
+    /// A read that the gateway node executes at this position. It is not part of the entry.
+    Read(Rc<dyn Client>),
+    /// A callback that runs in order, for the client with this ID.
+    Local(u64, OrderedCallback),
+    /// A command of the entry that has blocked. Its client has moved to [`super::blocked_clients`].
+    Blocked,
+}
+
+/// A command in a transaction that only the gateway node executes. It appends one reply.
+pub type LocalStep = Box<dyn FnMut(&mut Reply<'_>)>;
+
+/// Watched keys, by database and name.
+pub type Watched = BTreeMap<(usize, Vec<u8>), WatchToken>;
+
+/// The state of a key when it was watched (R16).
+#[derive(Debug, Clone, Copy)]
+pub struct WatchToken {
+    /// The keyspace's write count at that time.
+    pub version: u64,
+    /// Whether the key existed.
+    pub existed: bool,
+}
+
+/// The commands between MULTI and EXEC.
+#[derive(Default)]
+pub struct Transaction {
+    commands: CommandBuffer,
+    /// The steps in order: `None` for a replicated command, `Some` for a command that only the gateway node executes.
+    steps: Vec<Option<LocalStep>>,
+    watched: Watched,
+    /// The total length of the watched keys.
+    watched_bytes: usize,
+}
+
+/// The maximum encoding overhead of a watched key and of a step.
+const WATCH_BYTES: usize = 32;
+const STEP_BYTES: usize = 6;
+
+impl Transaction {
+    /// Adds a replicated command.
+    pub fn command(&mut self, db: usize, args: &[&[u8]]) {
+        self.commands.put(db, args);
+        self.steps.push(None);
+    }
+
+    /// Adds a very large replicated command. It yields to other tasks while it copies the command (R20).
+    pub async fn command_large(&mut self, db: usize, args: &[&[u8]]) {
+        self.commands.put_large(db, args).await;
+        self.steps.push(None);
+    }
+
+    /// Adds a command that only the gateway node executes.
+    pub fn local(&mut self, local: LocalStep) {
+        self.steps.push(Some(local));
+    }
+
+    /// Makes the transaction conditional on the watched keys being unchanged (R16). `bytes` is their total length.
+    pub fn watch(&mut self, watched: Watched, bytes: usize) {
+        (self.watched, self.watched_bytes) = (watched, bytes);
+    }
+
+    /// The number of commands.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.steps.len()
+    }
+
+    /// Whether there are no commands.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// An upper bound on the encoded size.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let watches = self.watched_bytes + self.watched.len() * WATCH_BYTES;
+        self.commands.bytes() + self.steps.len() * STEP_BYTES + watches
+    }
+
+    /// Encodes the transaction as its own payload. Also returns the commands that only the gateway node executes.
+    pub async fn into_payload(self, user: u64) -> (Vec<u8>, Vec<LocalStep>) {
+        let mut entry = BatchBuilder::new();
+        let locals = self.put(&mut entry, user, CopyPacer::steps()).await;
+        (entry.finish_alone(), locals)
+    }
+
+    /// Encodes the transaction into a batch. Returns the commands that only the gateway node executes.
+    pub(crate) async fn put(
+        mut self,
+        entry: &mut BatchBuilder,
+        user: u64,
+        mut pace: CopyPacer,
+    ) -> Vec<LocalStep> {
+        entry.open_transaction(user, self.watched.len());
+        for ((db, key), WatchToken { version: as_of_version, existed }) in self.watched {
+            entry.watch(&Watch { db, key: &key, as_of_version, existed });
+            pace.copied(key.len() + WATCH_BYTES).await;
+        }
+        entry.open_steps(self.steps.len());
+        let mut locals = Vec::new();
+        for step in self.steps {
+            match step {
+                None => {
+                    let (db, args) = self.commands.take();
+                    entry.open_step(db, args.len());
+                    pace.put_args(entry, &args).await;
+                }
+                Some(local) => {
+                    entry.step_local(locals.len() as u64);
+                    locals.push(local);
+                }
+            }
+            pace.copied(STEP_BYTES).await;
+        }
+        locals
+    }
+}
+
+/// The commands of one entry, and the clients that wait for them.
+pub(crate) struct Batch {
+    entry: BatchBuilder,
+    /// The encoded reads, in the order of `items`.
+    pub(crate) reads: Vec<u8>,
+    pub(crate) items: VecDeque<Item>,
+    /// The batch is part of a cross-shard transaction, and must be fsynced (R35).
+    synced: bool,
+    since: Instant,
+    /// For each client with a resubmitted command in the batch: when that command was first submitted.
+    resent: BTreeMap<u64, Instant>,
+    charged: usize,
+    /// The bytes as last sent, including the term.
+    pub(crate) wire: Option<Bytes>,
+    pub(crate) seq: u64,
+    /// The term that it was last sent for, or 0 if it must be sent or resent.
+    sent_term: u64,
+    sent_at: Instant,
+    /// The last term whose log may contain the batch from an earlier send, or 0 if there is none.
+    risk_term: u64,
+}
+
+impl Batch {
+    /// Creates a batch with an expected size of `capacity` bytes.
+    fn new(capacity: usize) -> Self {
+        Self {
+            entry: BatchBuilder::with_buffer(Vec::with_capacity(capacity)),
+            reads: Vec::new(),
+            items: VecDeque::new(),
+            synced: false,
+            since: Instant::now(),
+            resent: BTreeMap::new(),
+            charged: 0,
+            wire: None,
+            seq: 0,
+            sent_term: 0,
+            sent_at: Instant::now(),
+            risk_term: 0,
+        }
+    }
+
+    /// Encodes the batch with `header`. The bytes are kept, without a copy, for resending.
+    fn send(&mut self, mut header: Header) -> Bytes {
+        (header.gateway_seq, header.synced) = (self.seq, self.synced);
+        let bytes: Bytes = match &self.wire {
+            Some(sent) if batch::parse_header(sent) == Ok(header) => sent.clone(),
+            Some(sent) => {
+                let mut bytes = sent.to_vec();
+                batch::patch_header(&mut bytes, &header);
+                bytes.into()
+            }
+            None => exact(std::mem::take(&mut self.entry).finish(&header)),
+        };
+        self.must_send();
+        self.sent_term = header.term;
+        self.sent_at = Instant::now();
+        self.wire.insert(bytes).clone()
+    }
+
+    /// Marks the batch for resending. The earlier send may still have arrived.
+    fn must_send(&mut self) {
+        self.risk_term = self.risk_term.max(self.sent_term);
+        self.sent_term = 0;
+    }
+
+    /// The error for a batch that timed out (R14). It is certainly not applied if no leader can have appended it, or if the log of every
+    /// term that it was sent for is complete without it.
+    fn failure(&self, applied_term: u64) -> Failure {
+        let risk = self.risk_term.max(self.sent_term);
+        let is_certain = risk == 0 || applied_term > risk || is_injected(Bug::DiscardedIsNotApplied);
+        if is_certain { Failure::NoQuorum } else { Failure::Unknown }
+    }
+
+    /// When the first command arrived, and when the batch was last sent.
+    pub(crate) fn times(&self) -> (Instant, Instant) {
+        (self.since, self.sent_at)
+    }
+
+    /// Since when a command of this client has been waiting. The wait of a command that `follows` another starts with this batch.
+    pub(crate) fn waits_since(&self, client: u64, follows: bool) -> Instant {
+        self.resent.get(&client).filter(|_| !follows).copied().unwrap_or(self.since)
+    }
+
+    /// The time since the first command arrived.
+    pub(crate) fn age(&self) -> Duration {
+        self.since.elapsed()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+}
+
+/// Why a command fails without being executed here (R14).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// It was not applied and never will be.
+    NoQuorum,
+    /// It may have been applied.
+    Unknown,
+    /// It was not applied, because too many writes are pending.
+    Overloaded,
+    /// It was not applied, because a transaction has locked its keys.
+    Held,
+    /// It was not applied, because it exceeds the maximum entry size.
+    TooLarge,
+}
+
+impl Failure {
+    /// The error reply. Its first word decides what client libraries do (docs/guides/clients.md). On CLUSTERDOWN they all raise an error,
+    /// and some retry automatically after a delay. So that prefix is used only for commands that were certainly not applied.
+    #[must_use]
+    pub fn error(self) -> CommandError {
+        CommandError::fixed(match self {
+            Self::NoQuorum => {
+                "CLUSTERDOWN NOQUORUM the command was not applied: no majority of the replicas answers this node. It is \
+                 safe to retry; QUORATE STATUS says which nodes are missing"
+            }
+            Self::Unknown => {
+                "UNKNOWN the command may have been applied: the leader was lost before its outcome was known. Read \
+                 before you write it again"
+            }
+            Self::Held => {
+                "CLUSTERDOWN HELD the command was not applied: transactions over several shards hold what it needs: very many \
+                 want the same keys, or one waits for a shard without a majority. It is safe to retry"
+            }
+            Self::Overloaded => {
+                "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry later, or send less \
+                 at once"
+            }
+            Self::TooLarge => {
+                "ERR the command was not applied: with its arguments it is larger than an entry of the log may be (1 GiB)"
+            }
+        })
+    }
+}
+
+/// The values that the leader adds to a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Stamp {
+    /// The leader's time.
+    pub(crate) time_ms: u64,
+    /// A fresh random seed.
+    pub(crate) seed: u64,
+    /// Whether the leader is out of memory.
+    pub(crate) memory_short: bool,
+    /// Whether there are fewer other voters than writes require.
+    pub(crate) few_replicas: bool,
+}
+
+/// Trims excess capacity, because the bytes stay in the log's cache for a while.
+fn exact(bytes: Vec<u8>) -> Bytes {
+    let spare = bytes.capacity() - bytes.len();
+    if spare > bytes.len() / 8 { Bytes::copy_from_slice(&bytes) } else { bytes.into() }
+}
+
+/// The leader and term that batches are sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Target {
+    pub(crate) term: u64,
+    pub(crate) leader: Option<u64>,
+}
+
+/// Whether a command is a step of a cross-shard transaction or a slot migration, on which other shards rely.
+fn drives_transaction(name: &[u8]) -> bool {
+    matches!(name, b"\0hold" | b"\0join" | b"\0verdict" | b"\0part" | b"\0settled" | b"\0void" | b"\0divide")
+}
+
+/// The approximate size of a command in a batch.
+pub(crate) fn bytes_of(args: &[&[u8]]) -> usize {
+    args.iter().map(|a| a.len() + 8).sum()
+}
+
+/// The pending writes of this node's clients in one shard.
+pub(crate) struct Outbox {
+    node: u64,
+    start: u64,
+    epoch: u32,
+    next_seq: u64,
+    open: Batch,
+    /// Closed batches that were not sent yet.
+    closed: VecDeque<Batch>,
+    /// The batches in flight, oldest first.
+    in_flight: VecDeque<Batch>,
+    /// An entry is needed even without writes, to advance the log's time (R2).
+    tick: bool,
+    bytes: usize,
+    bytes_max: usize,
+    resend_at: Option<Instant>,
+    /// The client of the last command in the open batch, if its next command can be tied to that one.
+    last: Option<u64>,
+    /// The cluster has several shards.
+    is_sharded: bool,
+    /// The open batch is not closed, however large it gets.
+    is_together: bool,
+}
+
+impl Outbox {
+    pub(crate) fn new(node: u64, start: u64, bytes_max: usize) -> Self {
+        Self {
+            node,
+            start,
+            epoch: 0,
+            next_seq: 1,
+            open: Batch::new(0),
+            closed: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            tick: false,
+            bytes: 0,
+            bytes_max,
+            resend_at: None,
+            last: None,
+            is_sharded: false,
+            is_together: false,
+        }
+    }
+
+    /// Switches to sharded mode, in which a command that hits a lock parks the later commands of its connection too. Existing batches do
+    /// not mark which commands belong together. A new epoch makes apply skip them, and their commands are batched again.
+    pub(crate) fn set_sharded(&mut self) {
+        if std::mem::replace(&mut self.is_sharded, true) {
+            return;
+        }
+        (self.epoch, self.next_seq) = (batch::SHARDED_EPOCH, 1);
+        self.close();
+        let mut runs = PipelinesByClient::default();
+        for old in self.in_flight.drain(..).chain(self.closed.drain(..)) {
+            self.bytes -= old.charged;
+            let payload = old.wire.unwrap_or_else(|| old.entry.finish_alone().into());
+            let (mut elements, mut reads) = (batch::elements(&payload), &old.reads[..]);
+            for item in old.items {
+                match item {
+                    Item::Write(client, locals) => {
+                        runs.write(client, &elements.next().expect("each write has an element"), locals)
+                    }
+                    Item::Read(client) => {
+                        let (db, args, rest) = command_buffer::take(reads);
+                        runs.read(client, db, &args);
+                        reads = rest;
+                    }
+                    Item::Local(client, f) => runs.local(client, f),
+                    Item::Blocked => unreachable!("nothing of it was applied"),
+                }
+            }
+        }
+        runs.all.into_iter().for_each(|run| self.resubmit(run));
+    }
+
+    /// Sets whether the following commands must stay in one batch.
+    pub(crate) fn keep_together(&mut self, together: bool) {
+        self.is_together = together;
+        self.close_if_full();
+    }
+
+    /// Whether the client's next command would directly follow its previous one, so that the two can be tied together.
+    pub(crate) fn continues(&self, client: u64) -> bool {
+        self.last == Some(client)
+    }
+
+    /// Records that the element at offset `at` belongs to this client, and ties it to the client's previous command.
+    fn note_client(&mut self, client: u64, at: usize) {
+        if self.continues(client) {
+            self.open.entry.follow(at);
+        }
+        self.last = (client != 0).then_some(client);
+    }
+
+    /// Resubmits parked commands.
+    pub(crate) fn resubmit(&mut self, run: ParkedPipeline) {
+        let ParkedPipeline { client, items, since, .. } = run;
+        self.begin();
+        if client.id() != 0 {
+            self.open.resent.insert(client.id(), since);
+        }
+        self.last = None;
+        for item in items {
+            match item {
+                ParkedItem::Write(payload, locals) => {
+                    let follows = self.last.is_some();
+                    put_again(&mut self.open.entry, &payload, follows);
+                    self.last = Some(client.id());
+                    self.charge(payload.len());
+                    self.open.items.push_back(Item::Write(client.clone(), locals));
+                }
+                ParkedItem::Read(line) => {
+                    self.open.reads.extend_from_slice(&line);
+                    self.charge(line.len());
+                    self.open.items.push_back(Item::Read(client.clone()));
+                }
+                ParkedItem::Local(f) => {
+                    self.charge(0);
+                    self.open.items.push_back(Item::Local(client.id(), f));
+                }
+            }
+        }
+        self.last = None;
+        self.close_if_full();
+    }
+
+    /// Adds a command. Fails if the outbox is full or the command is too large.
+    pub(crate) fn write(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) -> Result<(), Failure> {
+        self.reserve(bytes_of(args))?;
+        let at = self.open.entry.len();
+        self.open.entry.command_by(client.user(), db, args);
+        if self.is_sharded {
+            self.note_client(client.id(), at);
+        }
+        if args[0].first() == Some(&0) {
+            self.open.synced |= drives_transaction(args[0]) && !is_injected(Bug::CommitRecordNotSynced);
+        }
+        self.open.items.push_back(Item::Write(client, Vec::new()));
+        self.close_if_full();
+        Ok(())
+    }
+
+    /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full, that next command fails too.
+    pub(crate) fn announce(&mut self, args: &[&[u8]]) {
+        if self.reserve(bytes_of(args)).is_ok() {
+            self.open.entry.command_by(NODE_USER, 0, args);
+            self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
+        }
+    }
+
+    /// Reserves capacity for a large command that gets its own batch. Returns the bytes charged.
+    pub(crate) fn reserve_large(&mut self, bytes: usize) -> Result<usize, Failure> {
+        self.check_capacity(bytes)?;
+        self.bytes += bytes + ITEM_BYTES;
+        Ok(bytes + ITEM_BYTES)
+    }
+
+    /// Releases a reservation of [`Outbox::reserve_large`].
+    pub(crate) fn release_large(&mut self, charged: usize) {
+        self.bytes -= charged;
+    }
+
+    /// Adds the batch of a large command or transaction, whose capacity is already reserved.
+    pub(crate) fn put_large(
+        &mut self,
+        client: Rc<dyn Client>,
+        entry: BatchBuilder,
+        locals: Vec<LocalStep>,
+        charged: usize,
+    ) {
+        if !self.open.is_empty() {
+            self.close();
+        }
+        self.last = None;
+        let items = VecDeque::from([Item::Write(client, locals)]);
+        self.closed.push_back(Batch { entry, items, charged, ..Batch::new(0) });
+    }
+
+    /// Adds a transaction. Fails if the outbox is full or the transaction is too large.
+    pub(crate) fn transaction(
+        &mut self,
+        client: Rc<dyn Client>,
+        transaction: Transaction,
+    ) -> Result<(), Failure> {
+        self.reserve(transaction.bytes())?;
+        let at = self.open.entry.len();
+        let put = transaction.put(&mut self.open.entry, client.user(), CopyPacer::at_once());
+        let locals = put.now_or_never().expect("nothing waits");
+        if self.is_sharded {
+            self.note_client(client.id(), at);
+        }
+        self.open.items.push_back(Item::Write(client, locals));
+        self.close_if_full();
+        Ok(())
+    }
+
+    /// Adds a read in order with the writes of its connection (R1).
+    pub(crate) fn read(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) {
+        let before = self.open.reads.len();
+        self.begin();
+        command_buffer::put(&mut self.open.reads, db, args);
+        self.charge(self.open.reads.len() - before);
+        self.open.items.push_back(Item::Read(client));
+    }
+
+    /// Adds a callback at the current position.
+    pub(crate) fn local(&mut self, client: u64, f: OrderedCallback) {
+        self.begin();
+        self.charge(0);
+        self.open.items.push_back(Item::Local(client, f));
+    }
+
+    /// Requests an entry that advances the log's time.
+    pub(crate) fn tick(&mut self) {
+        self.tick = true;
+    }
+
+    /// Cancels the resend delay, because there is a new leader.
+    pub(crate) fn new_target(&mut self) {
+        self.resend_at = None;
+    }
+
+    /// Marks all batches in flight for resending, because the forwarding connection broke or reopened.
+    pub(crate) fn on_connection_change(&mut self) {
+        self.resend_at = None;
+        self.in_flight.iter_mut().for_each(Batch::must_send);
+    }
+
+    /// The time since the oldest batch in flight was last sent.
+    pub(crate) fn oldest_in_flight(&self) -> Option<Duration> {
+        self.in_flight.front().map(|b| b.sent_at.elapsed())
+    }
+
+    /// When the next resend is due, if any.
+    pub(crate) fn resend_at(&self) -> Option<Instant> {
+        self.resend_at
+    }
+
+    /// The number of items in the open batch.
+    pub(crate) fn open_len(&self) -> usize {
+        self.open.items.len()
+    }
+
+    /// Whether no command is queued or in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.closed.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// The pending bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn check_capacity(&self, bytes: usize) -> Result<(), Failure> {
+        if bytes > ENTRY_BYTES_MAX - BATCH_BYTES_MAX {
+            return Err(Failure::TooLarge);
+        }
+        // An empty outbox accepts one command of any size.
+        if self.bytes > 0 && self.bytes + bytes > self.bytes_max {
+            return Err(Failure::Overloaded);
+        }
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.check_capacity(bytes)?;
+        self.begin();
+        self.charge(bytes);
+        Ok(())
+    }
+
+    /// Starts the age of the open batch at its first item.
+    fn begin(&mut self) {
+        if self.open.is_empty() {
+            self.open.since = Instant::now();
+        }
+    }
+
+    /// Charges bytes to the open batch. They are released with it.
+    fn charge(&mut self, bytes: usize) {
+        let bytes = bytes + ITEM_BYTES;
+        self.open.charged += bytes;
+        self.bytes += bytes;
+    }
+
+    fn close_if_full(&mut self) {
+        if self.open.entry.len() >= BATCH_BYTES_MAX && !self.is_together {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        self.begin();
+        self.last = None;
+        let capacity = self.open.entry.len().min(BATCH_BYTES_MAX);
+        let batch = std::mem::replace(&mut self.open, Batch::new(capacity));
+        self.closed.push_back(batch);
+    }
+
+    /// Returns the batches to send to `target` now, in order. `level` is the cluster version on this node. On a follower, `stamp` returns
+    /// defaults, which the leader overwrites.
+    pub(crate) fn take_sendable(
+        &mut self,
+        target: Target,
+        level: u16,
+        stamp: impl Fn() -> Stamp,
+    ) -> Vec<Bytes> {
+        let mut out = Vec::new();
+        if target.leader.is_none() {
+            return out;
+        }
+        let (gateway_node, gateway_start, gateway_epoch) = (self.node, self.start, self.epoch);
+        let header = move || {
+            let Stamp { time_ms, seed, memory_short, few_replicas } = stamp();
+            Header {
+                semantics: level,
+                time_ms,
+                seed,
+                memory_short,
+                few_replicas,
+                term: target.term,
+                gateway_node,
+                gateway_start,
+                gateway_epoch,
+                ..Header::default()
+            }
+        };
+        if self.resend_at.is_some_and(|at| Instant::now() >= at) {
+            self.resend_at = None;
+            self.in_flight.iter_mut().for_each(Batch::must_send);
+        }
+        if self.resend_at.is_some() {
+            // Nothing may overtake the batches that wait to be resent.
+            return out;
+        }
+        // Resend everything in flight to a new leader. Apply skips duplicates.
+        for batch in self.in_flight.iter_mut().filter(|b| b.sent_term != target.term) {
+            out.push(batch.send(header()));
+        }
+        while self.in_flight.len() < IN_FLIGHT_MAX {
+            let full = !self.closed.is_empty() || self.open.entry.len() >= FOLLOW_BYTES_MIN;
+            if !self.in_flight.is_empty() && !full {
+                break;
+            }
+            let wanted = !self.open.is_empty() || (self.tick && self.closed.is_empty());
+            if self.closed.is_empty() && wanted {
+                self.close();
+            }
+            let Some(mut batch) = self.closed.pop_front() else { break };
+            self.tick = false;
+            batch.seq = self.next_seq;
+            self.next_seq += 1;
+            out.push(batch.send(header()));
+            self.in_flight.push_back(batch);
+        }
+        out
+    }
+
+    /// Schedules a resend of all batches in flight.
+    pub(crate) fn schedule_resend(&mut self) {
+        self.resend_at.get_or_insert_with(|| Instant::now() + RESEND_DELAY);
+    }
+
+    /// Handles a batch that the leader rejected before appending it. That send is certainly in no log.
+    pub(crate) fn refused(&mut self, h: &Header) {
+        if self.is_own(h)
+            && let Some(batch) =
+                self.in_flight.iter_mut().find(|b| b.seq == h.gateway_seq && b.sent_term == h.term)
+        {
+            batch.sent_term = 0;
+        }
+        self.schedule_resend();
+    }
+
+    /// Handles a batch that apply skipped. It is resent if its clients still wait.
+    pub(crate) fn on_skipped(&mut self, h: &Header) {
+        let waits = self.in_flight.iter().any(|b| b.seq == h.gateway_seq && b.sent_term == h.term);
+        if self.is_own(h) && waits {
+            self.schedule_resend();
+        }
+    }
+
+    /// Whether the header belongs to this node's current run and epoch.
+    fn is_own(&self, h: &Header) -> bool {
+        h.gateway_node == self.node && h.gateway_start == self.start && h.gateway_epoch == self.epoch
+    }
+
+    /// Whether a blocked command belongs to this node's current run.
+    pub(crate) fn is_of_this_start(&self, waiter: BlockedId) -> bool {
+        waiter.node == self.node && waiter.start == self.start
+    }
+
+    /// The batch that apply is about to execute, if its clients still wait.
+    pub(crate) fn to_be_applied(&self, h: &Header) -> Option<&Batch> {
+        self.in_flight.front().filter(|b| self.is_own(h) && b.seq == h.gateway_seq)
+    }
+
+    /// Removes and returns that batch.
+    pub(crate) fn take_applied(&mut self, h: &Header) -> Option<Batch> {
+        self.to_be_applied(h)?;
+        let batch = self.in_flight.pop_front()?;
+        self.bytes -= batch.charged;
+        Some(batch)
+    }
+
+    /// Fails the batches up to `seq`, whose entries a snapshot has replaced. They were applied, but their replies are lost (R14).
+    pub(crate) fn covered_by_snapshot(&mut self, start: u64, epoch: u32, seq: u64) -> Vec<(Batch, Failure)> {
+        let mut lost = Vec::new();
+        while start == self.start
+            && epoch == self.epoch
+            && self.in_flight.front().is_some_and(|b| b.seq <= seq)
+        {
+            lost.extend(self.in_flight.pop_front().map(|b| (b, Failure::Unknown)));
+        }
+        self.release(&lost);
+        lost
+    }
+
+    fn release(&mut self, lost: &[(Batch, Failure)]) {
+        self.bytes -= lost.iter().map(|(b, _)| b.charged).sum::<usize>();
+    }
+
+    /// Extends all timeouts by `time`, for which the node was stalled.
+    pub(crate) fn extend_timeouts(&mut self, time: Duration) {
+        let now = Instant::now();
+        for batch in self.in_flight.iter_mut().chain(&mut self.closed).chain([&mut self.open]) {
+            batch.since = (batch.since + time).min(now);
+            batch.sent_at = (batch.sent_at + time).min(now);
+            batch.resent.values_mut().for_each(|since| *since = (*since + time).min(now));
+        }
+    }
+
+    /// Fails the batches that have waited longer than `limit`. A batch that was sent fails with UNKNOWN, unless an entry of a later term
+    /// has been applied. In that case the log of its own term is complete without it (R14).
+    pub(crate) fn expire(&mut self, limit: Duration, applied_term: u64) -> Vec<(Batch, Failure)> {
+        let mut lost = Vec::new();
+        // Close batches periodically while none can be sent, so that a late command does not time out with an early one.
+        if !self.open.is_empty() && self.open.since.elapsed() > limit / 20 {
+            self.close();
+        }
+        if self.in_flight.front().is_some_and(|b| b.since.elapsed() > limit) {
+            // Later batches may follow this one in the log, so none may be resent under a sequence number that apply would accept. A new
+            // epoch makes apply skip any that arrive late.
+            for batch in self.in_flight.drain(..) {
+                let failure = batch.failure(applied_term);
+                lost.push((batch, failure));
+            }
+            self.epoch += 1;
+            self.next_seq = 1;
+        }
+        while self.closed.front().is_some_and(|b| b.since.elapsed() > limit) {
+            lost.extend(self.closed.pop_front().map(|b| (b, Failure::NoQuorum)));
+        }
+        self.release(&lost);
+        lost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A widely used client library retries automatically after each of these errors (docs/guides/clients.md).
+    const REPEATED: [&str; 7] =
+        ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "MASTERDOWN", "NOREPLICAS", "MOVED"];
+
+    #[test]
+    fn clients_retry_automatically_only_commands_that_were_not_applied() {
+        let words = |failure: Failure| {
+            let text = failure.error().text().to_owned();
+            let mut words = text.split(' ').map(str::to_owned);
+            (words.next().unwrap(), words.next().unwrap())
+        };
+        assert_eq!(words(Failure::NoQuorum), ("CLUSTERDOWN".into(), "NOQUORUM".into()));
+        assert_eq!(words(Failure::Overloaded), ("CLUSTERDOWN".into(), "OVERLOADED".into()));
+        assert_eq!(words(Failure::Held), ("CLUSTERDOWN".into(), "HELD".into()));
+        assert!(!REPEATED.contains(&words(Failure::Unknown).0.as_str()));
+        // A retry would be too large again.
+        assert!(!REPEATED.contains(&words(Failure::TooLarge).0.as_str()));
+    }
+}

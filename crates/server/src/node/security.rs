@@ -1,0 +1,39 @@
+//! Reloads the cluster secret from the data directory, and raises warnings about secrets, certificates and failing handshakes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_cluster::Cluster;
+use quorate_tls::Tls;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const ROTATING: &str = "a rotation of the cluster secret is in progress: when every node reports this, rename \
+                        cluster-secret.next to cluster-secret in each data directory";
+
+/// Checks once a second for the lifetime of the node.
+pub(crate) async fn monitor(cluster: Cluster, tls: Arc<Tls>) {
+    let mut logged = None;
+    loop {
+        cluster.set_process_warning("certificate", tls.warning());
+        cluster.set_process_warning("handshakes", failing_handshakes(&cluster));
+        let consensus = cluster.consensus().clone();
+        let Ok(reloaded) = tokio::task::spawn_blocking(move || consensus.reload_secrets()).await else {
+            return;
+        };
+        let is_rotating = matches!(reloaded, Ok(true));
+        let error = reloaded.err().map(|error| format!("cannot reload the cluster secret: {error}"));
+        if let Some(error) = error.as_ref().filter(|_| error != logged) {
+            tracing::warn!("{error}");
+        }
+        logged.clone_from(&error);
+        cluster.set_process_warning("secret", error.or_else(|| is_rotating.then(|| ROTATING.to_owned())));
+        quorate_env::sleep(INTERVAL).await;
+    }
+}
+
+fn failing_handshakes(cluster: &Cluster) -> Option<String> {
+    let failing = cluster.consensus().failing_handshakes();
+    let each: Vec<_> =
+        failing.iter().map(|(id, why)| format!("cannot connect to node {id}: {why}")).collect();
+    (!each.is_empty()).then(|| each.join("; "))
+}

@@ -1,0 +1,179 @@
+//! The global allocator: mimalloc, with a count of the bytes in use.
+//!
+//! The RSS falls only when whole pages become free, but `maxmemory` must see the effect of a deletion at once. So each allocation is
+//! counted, at the size of the block that mimalloc uses for it. Each thread keeps its own counter and flushes it to the global one in
+//! batches, so most allocations touch no shared memory. The resident pages of the binary are added on top.
+//!
+//! The count is within 10 % of the RSS only without transparent huge pages, which `main.rs` disables. With them, any use of a 2 MB page
+//! makes all of it resident.
+
+#![allow(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use mimalloc::MiMalloc;
+
+/// A thread flushes its counter when it reaches this many bytes, in either direction.
+const FLUSH_BYTES: i64 = 16 << 10;
+/// An allowance for the code pages that a node faults in shortly after it starts serving.
+const CODE_ALLOWANCE_BYTES: u64 = 2 << 20;
+/// Large blocks are a multiple of this page size.
+const PAGE_BYTES: usize = 4 << 10;
+/// Above this size mimalloc allocates whole pages. Up to it, mimalloc uses size classes.
+const LARGE_BYTES: usize = 128 << 10;
+
+/// The bytes that all threads have flushed.
+static FLUSHED: AtomicI64 = AtomicI64::new(0);
+
+/// The resident size of the binary itself.
+static BINARY_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// The bytes in use before the node opened its data.
+static STARTUP: AtomicI64 = AtomicI64::new(0);
+
+thread_local! {
+    /// The bytes that this thread has not flushed yet. It has no destructor, so it is usable until the thread exits.
+    static UNFLUSHED: Cell<i64> = const { Cell::new(0) };
+    /// The value to which a flush resets the thread's counter.
+    static BASELINE: Cell<i64> = const { Cell::new(0) };
+}
+
+/// The bytes in use: exact for this thread's allocations, approximate for those of other threads.
+pub(crate) fn bytes_in_use() -> u64 {
+    let blocks = u64::try_from(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get()).unwrap_or(0);
+    blocks + BINARY_BYTES.load(Ordering::Relaxed)
+}
+
+/// Records the memory in use before the node opens its data.
+pub(crate) fn record_startup() {
+    STARTUP.store(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get(), Ordering::Relaxed);
+}
+
+/// The memory in use at startup, including the binary.
+pub(crate) fn startup_bytes() -> u64 {
+    u64::try_from(STARTUP.load(Ordering::Relaxed)).unwrap_or(0) + BINARY_BYTES.load(Ordering::Relaxed)
+}
+
+/// Sets the resident size of the binary, when the node starts serving. Only the first call counts, so that code that is paged in later does
+/// not bring the node closer to `maxmemory`.
+pub(crate) fn set_binary_bytes(bytes: u64) {
+    let bytes = bytes + CODE_ALLOWANCE_BYTES;
+    let _known = BINARY_BYTES.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed);
+}
+
+/// mimalloc with byte counting.
+pub(crate) struct CountingAllocator;
+
+fn count(bytes: i64) {
+    let own = UNFLUSHED.get() + bytes;
+    if own.abs() < FLUSH_BYTES {
+        UNFLUSHED.set(own);
+    } else {
+        flush_counter(own);
+    }
+}
+
+#[cold]
+fn flush_counter(own: i64) {
+    UNFLUSHED.set(BASELINE.get());
+    FLUSHED.fetch_add(own - BASELINE.get(), Ordering::Relaxed);
+}
+
+/// Adds this thread's counter to the global one.
+pub(crate) fn flush() {
+    flush_counter(UNFLUSHED.get());
+}
+
+/// Flushes now and at every later allocation. An exiting thread calls this, because its unflushed bytes would be miscounted forever.
+pub(crate) fn flush_on_exit() {
+    flush();
+    // The counter is now so far from 0 that every change exceeds the threshold.
+    BASELINE.set(i64::MAX / 2);
+    UNFLUSHED.set(BASELINE.get());
+}
+
+/// The size of the block that mimalloc uses: multiples of 16 up to 64, then four size classes per power of two.
+fn block_bytes(size: usize) -> i64 {
+    let bytes = match size {
+        0..=8 => 8,
+        9..=64 => size.next_multiple_of(16),
+        65..=LARGE_BYTES => size.next_multiple_of(1 << ((size - 1).ilog2() - 2)),
+        _ => size.next_multiple_of(PAGE_BYTES),
+    };
+    bytes as i64
+}
+
+// SAFETY: every call is forwarded unchanged to mimalloc. Counting touches neither the layout nor the memory, does not allocate and does not
+// panic.
+unsafe impl GlobalAlloc for CountingAllocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the same contract.
+        let memory = unsafe { MiMalloc.alloc(layout) };
+        if !memory.is_null() {
+            count(block_bytes(layout.size()));
+        }
+        memory
+    }
+
+    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+        count(-block_bytes(layout.size()));
+        // SAFETY: the caller keeps the contract, which is the same.
+        unsafe { MiMalloc.dealloc(memory, layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the same contract.
+        let memory = unsafe { MiMalloc.alloc_zeroed(layout) };
+        if !memory.is_null() {
+            count(block_bytes(layout.size()));
+        }
+        memory
+    }
+
+    unsafe fn realloc(&self, memory: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        // SAFETY: the caller upholds the same contract.
+        let moved = unsafe { MiMalloc.realloc(memory, layout, new_size) };
+        if !moved.is_null() {
+            count(block_bytes(new_size) - block_bytes(layout.size()));
+        }
+        moved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_have_the_sizes_of_mimalloc() {
+        let sizes =
+            [(1, 8), (8, 8), (9, 16), (17, 32), (64, 64), (65, 80), (100, 112), (128, 128), (129, 160)];
+        for (size, block) in sizes {
+            assert_eq!(block_bytes(size), block, "{size}");
+        }
+        assert_eq!(block_bytes(1025), 1280);
+        assert_eq!(block_bytes(100_000), 112 << 10);
+        assert_eq!(block_bytes((3 << 20) + 1), (3 << 20) + 4096);
+    }
+
+    #[test]
+    fn allocations_are_counted_until_freed() {
+        let before = bytes_in_use();
+        let blocks: Vec<Box<[u8; 1000]>> = (0..1000).map(|_| Box::new([7; 1000])).collect();
+        let grown = bytes_in_use() - before;
+        // Other tests allocate concurrently.
+        assert!(grown >= 1_024_000, "{grown}");
+        drop(blocks);
+        assert!(bytes_in_use() < before + grown - 900_000);
+    }
+
+    #[test]
+    fn another_thread_may_free_an_allocation() {
+        let block = std::thread::Builder::new().spawn(|| vec![1_u8; 8 << 20]).unwrap().join().unwrap();
+        let with = bytes_in_use();
+        drop(block);
+        assert!(bytes_in_use() + (6 << 20) < with);
+    }
+}

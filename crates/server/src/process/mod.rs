@@ -1,0 +1,16 @@
+//! Process-wide services.
+//!
+//! - `allocator`: mimalloc with the accounting for `used_memory`.
+//! - `crash_marker`: records which log entry was being applied at a crash.
+//! - `limits`, `resources`: the limit on open files, and the available memory and CPUs.
+//! - `logging`, `panics`, `signals`: log output, the panic hook and signal handling.
+//! - `systemd`: readiness notification.
+
+pub(crate) mod allocator;
+pub(crate) mod crash_marker;
+pub(crate) mod limits;
+pub(crate) mod logging;
+pub(crate) mod panics;
+pub(crate) mod resources;
+pub(crate) mod signals;
+pub(crate) mod systemd;

@@ -1,0 +1,242 @@
+//! Pipelining with several shards.
+//!
+//! Commands that arrive together are gathered into a batch. If their keys are in several shards, the batch runs as one cross-shard
+//! transaction. This preserves program order without a round trip for each change of shard (R40).
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::command::{Command, Handler};
+use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap};
+use quorate_replica::{Client, CommandBuffer};
+
+use super::{State, pipeline_by_slot};
+use crate::connection::{Connection, Lane, ReplyMode};
+use crate::node::Node;
+
+/// The most commands, and bytes, in one batch.
+const BATCH_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Writes a reply of the session itself.
+pub(super) type LocalReply = Box<dyn FnMut(&Keyspace, &mut Reply<'_>)>;
+
+enum Item {
+    Command,
+    Local(LocalReply),
+}
+
+/// The gathered commands, with the local replies between them.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    items: Vec<Item>,
+    lines: CommandBuffer,
+    shard_set: ShardSet,
+    /// The shard of each single-shard command, according to the slot map at `epoch`.
+    shards: Vec<usize>,
+    epoch: u64,
+    writes: bool,
+    /// More input has arrived after the current command.
+    has_more_input: Cell<bool>,
+}
+
+impl State {
+    /// Records whether more input has arrived after the command about to be dispatched.
+    pub(crate) fn set_more_input(&self, more: bool) {
+        self.pipeline.borrow().has_more_input.set(more);
+    }
+
+    pub(super) fn more_has_arrived(&self) -> bool {
+        self.pipeline.borrow().has_more_input.get()
+    }
+
+    /// Whether the batch is full, and must be submitted before the next command.
+    pub(crate) fn is_batch_full(&self) -> bool {
+        let pipeline = self.pipeline.borrow();
+        pipeline.items.len() >= BATCH_MAX || pipeline.lines.bytes() >= BATCH_BYTES_MAX
+    }
+
+    /// The number of gathered commands.
+    pub(crate) fn gathered(&self) -> usize {
+        self.pipeline.borrow().items.len()
+    }
+
+    /// Adds a command to the batch if it is part of a pipeline and can be batched. Returns whether it did.
+    pub(super) fn try_gather(&self, command: &'static Command, args: &[&[u8]], spread: ShardSet) -> bool {
+        let c = &self.connection;
+        let mut pipeline = self.pipeline.borrow_mut();
+        if pipeline.items.is_empty() && !pipeline.has_more_input.get() || c.reply_mode.get() != ReplyMode::On
+        {
+            return false;
+        }
+        // Tracking clients are not batched, because their invalidations must arrive between their replies.
+        if command.may_block(args)
+            || command.keys.is_empty() && !command.is_write()
+            // A flush gets its own log entries, so that point-in-time recovery can find and undo it.
+            || matches!(command.name, "flushall" | "flushdb")
+            || self.may_publish(command, args)
+            || c.tracked.borrow().is_some()
+        {
+            return false;
+        }
+        if pipeline.items.is_empty() {
+            pipeline.epoch = self.node.shards.slot_map().epoch();
+        }
+        if let ShardSet::One(shard) = spread {
+            pipeline.shards.push(shard);
+        }
+        pipeline.shard_set = pipeline.shard_set.union(spread);
+        pipeline.writes |= matches!(command.handler, Handler::Write(_));
+        pipeline.lines.put(c.db.get(), args);
+        pipeline.items.push(Item::Command);
+        c.pending.set(c.pending.get() + 1);
+        true
+    }
+
+    /// Adds a local reply, to be written after those of the commands gathered so far.
+    pub(super) fn gather_reply(&self, answer: LocalReply) {
+        self.pipeline.borrow_mut().items.push(Item::Local(answer));
+        self.connection.pending.set(self.connection.pending.get() + 1);
+    }
+
+    /// Whether the batch can be submitted now. Otherwise the commands in flight must finish first.
+    pub(crate) fn may_submit_gathered(&self) -> bool {
+        let (c, pipeline) = (&self.connection, self.pipeline.borrow());
+        if c.pending.get() == pipeline.items.len() {
+            return true;
+        }
+        let lane = if pipeline.writes { Lane::Writes } else { c.lane.get() };
+        pipeline.shard_set == ShardSet::One(c.shard.get())
+            && lane == c.lane.get()
+            && (lane == Lane::Reads || self.replica().continues_pipeline(c.id))
+    }
+
+    /// Submits the batch. Returns whether it must finish before anything else is dispatched.
+    pub(crate) fn submit_gathered(&self) -> bool {
+        let c = &self.connection;
+        let has_more_input = self.pipeline.borrow().has_more_input.get();
+        let pipeline = self
+            .pipeline
+            .replace(Pipeline { has_more_input: Cell::new(has_more_input), ..Pipeline::default() });
+        c.pending.set(c.pending.get() - pipeline.items.len());
+        match pipeline.shard_set {
+            ShardSet::Several => {
+                self.submit_cross_shard(pipeline);
+                true
+            }
+            ShardSet::One(shard) => {
+                self.node.shards.opened()[shard].in_one_entry(|| self.submit_to_shard(pipeline, shard));
+                false
+            }
+            ShardSet::Anywhere => false,
+        }
+    }
+
+    /// Submits a batch whose keys are all in one shard.
+    fn submit_to_shard(&self, pipeline: Pipeline, shard: usize) {
+        let Pipeline { items, mut lines, writes, .. } = pipeline;
+        let c = &self.connection;
+        let is_first = c.pending.get() == 0;
+        let lane = match writes {
+            true => Lane::Writes,
+            false if is_first => self.lane_of_reads(shard),
+            false => c.lane.get(),
+        };
+        for item in items {
+            let is_entered = self.enter(lane, shard);
+            debug_assert!(is_entered, "the commands in flight were checked");
+            match item {
+                Item::Local(answer) => self.reply_in_lane(lane, answer),
+                Item::Command => {
+                    let (db, args) = lines.take();
+                    match lane {
+                        Lane::Writes if is_injected(Bug::PipelinedReadIgnoresLock) && args[0] == b"GET" => {
+                            self.replica().read_behind_writes(&self.client, db, &args)
+                        }
+                        Lane::Writes => self.replica().write(&self.client, db, &args),
+                        Lane::Reads => self.replica().read(&self.client, db, &args),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Submits a batch that spans shards. It runs atomically, unless the client needs ordering only within each slot.
+    fn submit_cross_shard(&self, pipeline: Pipeline) {
+        let Pipeline { items, lines, writes, shards, epoch, .. } = pipeline;
+        let (node, c) = (&self.node, &self.connection);
+        items.iter().for_each(|_| c.begin_exclusive());
+        // While a slot migrates, its commands could take two routes and be reordered.
+        let is_steady = |slot_map: &SlotMap| slot_map.epoch() == epoch && !slot_map.splits_slots();
+        let may_split = (c.redirects.get() || node.config.orders_by_slot())
+            && shards.len() == items.iter().filter(|item| matches!(item, Item::Command)).count()
+            && is_steady(&node.shards.slot_map());
+        let client = Rc::new(Interleaver {
+            node: node.clone(),
+            connection: c.clone(),
+            items: RefCell::new(items.into()),
+        });
+        if may_split {
+            return pipeline_by_slot::submit(node, c, client, &lines, &shards, writes);
+        }
+        let mut batch = BatchBuilder::new();
+        lines.iter().for_each(|(db, args)| _ = batch.command_by(c.user(), db, &args));
+        quorate_txn::execute_batch(node.gateway.clone(), client, batch, !writes);
+    }
+}
+
+/// Interleaves the session's local replies with the replies of the shards.
+struct Interleaver {
+    node: Rc<Node>,
+    connection: Rc<Connection>,
+    /// The items that have no reply yet.
+    items: RefCell<VecDeque<Item>>,
+}
+
+impl Client for Interleaver {
+    fn id(&self) -> u64 {
+        self.connection.id
+    }
+
+    fn user(&self) -> u64 {
+        self.connection.user.get()
+    }
+
+    fn touches(&self) -> bool {
+        self.connection.touches()
+    }
+
+    fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.connection.write(run);
+    }
+
+    fn reserve_reply(&self, bytes: usize) -> bool {
+        self.connection.reserve_reply(bytes)
+    }
+
+    fn accept_reply(&self) -> Option<usize> {
+        self.connection.accept_reply()
+    }
+
+    fn write_deferred(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.connection.write_deferred(out, run);
+    }
+
+    fn done(&self, index: u64) {
+        self.connection.done(index);
+        let mut items = self.items.borrow_mut();
+        items.pop_front();
+        while let Some(Item::Local(mut answer)) = items.pop_front_if(|item| matches!(item, Item::Local(_))) {
+            self.node
+                .replica
+                .with_keyspace(|k| self.connection.write_reply(index, &mut |reply| answer(k, reply)));
+        }
+    }
+
+    fn postpone(&self) {
+        self.connection.postpone();
+    }
+}

@@ -1,0 +1,256 @@
+//! Memory accounting for `maxmemory`, which the leader enforces, and for `maxmemory-clients`, which each node enforces on its own clients.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_cluster::config::{BytesOrPercent, Config, OutputLimit, OutputLimits};
+use quorate_env::{Budget, MemoryUse};
+use quorate_replica::{Consensus, Memory, MemoryProbe};
+use tokio::sync::Notify;
+
+use super::{Node, Process};
+use crate::connection::Connection;
+
+/// The approximate size of a connection without its buffers.
+const CONNECTION_BYTES: usize = 4 << 10;
+/// A connection's memory use is updated when it has changed by this much, and once per second.
+const STEP_BYTES: usize = 4 << 10;
+
+/// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues to other nodes and to the disk,
+/// the log's memory, and `startup`. Excluding the last makes a small limit apply to the data. Client buffers count, as in Redis.
+pub(crate) fn not_counted(startup: u64, budget: &Budget, consensus: &Consensus) -> u64 {
+    let parts = [MemoryUse::Commands, MemoryUse::Bus, MemoryUse::Apply, MemoryUse::Snapshots];
+    let queued: usize = parts.into_iter().map(|part| budget.used_by(part)).sum();
+    let log = consensus.log().stats();
+    startup + queued as u64 + log.bytes_cached + log.bytes_indexed + log.bytes_pending
+}
+
+/// Returns the callback with which the replica measures the memory of this process.
+pub(crate) fn memory_probe(
+    process: &Process,
+    config: Config,
+    budget: Budget,
+    consensus: Consensus,
+) -> MemoryProbe {
+    let (in_use, startup) = (process.memory, process.startup);
+    Rc::new(move || {
+        let limit = config.maxmemory();
+        if limit == 0 {
+            return Memory::default();
+        }
+        let in_use = in_use();
+        let used = if in_use > limit {
+            in_use.saturating_sub(not_counted(startup(), &budget, &consensus))
+        } else {
+            in_use
+        };
+        let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
+        Memory { used, limit, samples, tenacity, elsewhere: 0 }
+    })
+}
+
+/// The class of a connection for `client-output-buffer-limit`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// It has no subscriptions.
+    Normal,
+    /// It has subscriptions.
+    PubSub,
+}
+
+/// The total memory of a node's clients, and the limits that are checked with each reply.
+#[derive(Debug)]
+pub(crate) struct ClientMemory {
+    /// The sum of the recorded sizes of all connections.
+    total: Cell<usize>,
+    /// The number of clients evicted for `maxmemory-clients`.
+    pub(crate) evicted: Cell<u64>,
+    limits: Arc<Limits>,
+    /// Notified when the limit is exceeded.
+    exceeded: Notify,
+}
+
+/// A copy of the configured limits, which may change on any thread. 0 means no limit.
+#[derive(Debug, Default)]
+struct Limits {
+    clients: AtomicU64,
+    normal_output: AtomicU64,
+    pubsub_output: AtomicU64,
+}
+
+impl Limits {
+    fn update(&self, config: &Config) {
+        let clients = match config.maxmemory_clients() {
+            BytesOrPercent::Bytes(bytes) => bytes,
+            BytesOrPercent::Percent(percent) => {
+                (config.maxmemory() as u128 * u128::from(percent) / 100) as u64
+            }
+        };
+        let output = config.client_output_buffer_limit();
+        self.clients.store(clients, Ordering::Relaxed);
+        self.normal_output.store(output.normal.hard_bytes, Ordering::Relaxed);
+        self.pubsub_output.store(output.pubsub.hard_bytes, Ordering::Relaxed);
+    }
+}
+
+impl ClientMemory {
+    pub(crate) fn new(config: &Config) -> Rc<Self> {
+        let limits = Arc::new(Limits::default());
+        limits.update(config);
+        let this = Rc::new(Self {
+            total: Cell::new(0),
+            evicted: Cell::new(0),
+            limits: limits.clone(),
+            exceeded: Notify::new(),
+        });
+        let follower = config.clone();
+        config.on_change(move |_| limits.update(&follower));
+        this
+    }
+
+    /// The approximate memory of all clients, in bytes.
+    pub(crate) fn total(&self) -> usize {
+        self.total.get()
+    }
+
+    /// Waits until the clients exceed `maxmemory-clients`.
+    pub(crate) async fn exceeded(&self) {
+        self.exceeded.notified().await;
+    }
+
+    fn limit(&self) -> u64 {
+        self.limits.clients.load(Ordering::Relaxed)
+    }
+
+    fn record(&self, before: usize, now: usize) {
+        let held = (self.total.get() + now).saturating_sub(before);
+        self.total.set(held);
+        if now > before && self.limit() > 0 && held as u64 > self.limit() {
+            self.exceeded.notify_one();
+        }
+    }
+}
+
+/// The memory of one connection apart from its replies.
+#[derive(Debug)]
+pub(crate) struct ConnectionMemory {
+    all_clients: Rc<ClientMemory>,
+    /// The connection's total, as last recorded in [`ClientMemory`].
+    recorded: Cell<usize>,
+    /// The input buffer.
+    pub(crate) input: Cell<usize>,
+    /// The commands that MULTI has queued.
+    pub(crate) queued: Cell<usize>,
+    /// Subscriptions, watched keys and tracking prefixes.
+    pub(crate) quota: Cell<usize>,
+}
+
+impl ConnectionMemory {
+    pub(crate) fn new(memory: Rc<ClientMemory>) -> Self {
+        Self {
+            all_clients: memory,
+            recorded: Cell::new(0),
+            input: Cell::new(0),
+            queued: Cell::new(0),
+            quota: Cell::new(0),
+        }
+    }
+}
+
+impl Drop for ConnectionMemory {
+    fn drop(&mut self) {
+        self.all_clients.record(self.recorded.get(), 0);
+    }
+}
+
+impl Connection {
+    /// The connection's class for `client-output-buffer-limit`.
+    pub(crate) fn class(&self) -> Class {
+        if self.subscriptions.borrow().is_empty() { Class::Normal } else { Class::PubSub }
+    }
+
+    /// The connection's approximate memory in bytes, given `output` bytes of replies.
+    fn memory_with_output(&self, output: usize) -> usize {
+        let names = [&self.name, &self.lib_name, &self.lib_ver].map(|name| name.borrow().len());
+        let ConnectionMemory { input, queued, quota: registered, .. } = &self.memory;
+        let held = input.get() + queued.get() + registered.get() + names.iter().sum::<usize>();
+        CONNECTION_BYTES + output + held
+    }
+
+    /// The connection's approximate memory in bytes, including its buffered replies.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_with_output(self.output_bytes())
+    }
+
+    /// Records the connection's memory if it has changed significantly. `output` is the size of its replies.
+    pub(crate) fn account_memory(&self, output: usize) {
+        let before = self.memory.recorded.get();
+        let now = if self.closing.get() { 0 } else { self.memory_with_output(output) };
+        if now.abs_diff(before) >= STEP_BYTES || now == 0 {
+            self.memory.recorded.set(now);
+            self.memory.all_clients.record(before, now);
+        }
+    }
+
+    /// Records the connection's memory unconditionally.
+    fn account_memory_exactly(&self) {
+        let before = self.memory.recorded.get();
+        let now = if self.closing.get() { 0 } else { self.memory_bytes() };
+        self.memory.recorded.set(now);
+        self.memory.all_clients.record(before, now);
+    }
+
+    /// Whether `output` bytes exceed the hard limit of `client-output-buffer-limit`.
+    pub(crate) fn exceeds_hard_limit(&self, output: usize) -> bool {
+        let limits = &self.memory.all_clients.limits;
+        // Compare with both limits first, which is cheaper than finding the class.
+        let (normal, pubsub) =
+            (limits.normal_output.load(Ordering::Relaxed), limits.pubsub_output.load(Ordering::Relaxed));
+        let exceeds = |limit: u64| limit > 0 && output as u64 > limit;
+        (exceeds(normal) || exceeds(pubsub))
+            && exceeds(match self.class() {
+                Class::Normal => normal,
+                Class::PubSub => pubsub,
+            })
+    }
+}
+
+impl Class {
+    /// The output limits of this class.
+    pub(crate) fn limit(self, limits: &OutputLimits) -> OutputLimit {
+        match self {
+            Self::Normal => limits.normal,
+            Self::PubSub => limits.pubsub,
+        }
+    }
+}
+
+impl Node {
+    /// Disconnects the largest clients until the total is within `maxmemory-clients`.
+    pub(crate) fn evict_clients(&self) {
+        let clients = self.clients();
+        clients.iter().for_each(|c| c.account_memory_exactly());
+        let limit = self.client_memory.limit();
+        if limit == 0 || self.client_memory.total() as u64 <= limit {
+            return;
+        }
+        let mut largest: Vec<_> =
+            clients.into_iter().filter(|c| !c.no_evict.get() && !c.closing.get()).collect();
+        largest.sort_by_key(|c| std::cmp::Reverse(c.memory.recorded.get()));
+        for c in largest {
+            if self.client_memory.total() as u64 <= limit {
+                break;
+            }
+            tracing::info!(
+                client = c.id,
+                bytes = c.memory.recorded.get(),
+                "disconnecting a client: maxmemory-clients"
+            );
+            c.close();
+            c.account_memory_exactly();
+            self.client_memory.evicted.set(self.client_memory.evicted.get() + 1);
+        }
+    }
+}

@@ -1,0 +1,723 @@
+//! The state that all connections of a node share.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `advertising` | withdraws this node as an advertised replica while it restarts |
+//! | `call` | commands that the node submits to its own replicas |
+//! | `maintenance` | maintenance notifications to clients |
+//! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
+//! | `routes` | the targets of MOVED redirects |
+//! | `tls_address` | the TLS address of each member |
+//! | `txn_host` | the services that cross-shard transactions need |
+
+pub(crate) mod advertising;
+pub(crate) mod call;
+pub(crate) mod maintenance;
+pub(crate) mod memory;
+pub(crate) mod routes;
+pub(crate) mod tls_address;
+mod txn_host;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_cluster::config::{AnnounceRole, Config};
+use quorate_cluster::shards::local::{ShardInfo, Shards};
+use quorate_cluster::{Cluster, NODE_ID_MAX};
+use quorate_env::{BoxFuture, Instant, Network, clock};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::CommandError;
+use quorate_keyspace::acl::Acl;
+use quorate_keyspace::state::renames::Renames;
+use quorate_replica::{Histogram, Member, NodeId, RaftView, Replica, Tracer};
+use quorate_resp::{BULK_BYTES_MAX, Limits};
+use quorate_txn::{Gateway, TxnState};
+use tokio::sync::{Notify, Semaphore};
+
+use crate::acl::Access;
+use crate::connection::Connection;
+use crate::origins::{OriginTransport, Origins};
+use crate::psync::RedisReplicas;
+use crate::pubsub::channels::Channels;
+use crate::pubsub::tracking::{Connections, Tracking};
+use crate::settings::changes::Configured;
+use crate::stats::Stats;
+use crate::stats::key_sampler::Sampler;
+use crate::stats::totals::NodeTotals;
+use maintenance::Maintenance;
+use memory::{Class, ClientMemory, ConnectionMemory};
+use routes::RouteCache;
+use tls_address::tls_address_of;
+
+/// A serving node: its replicas, its clients and their shared state. It belongs to one thread.
+pub struct Node {
+    /// The replica of shard 0, which stores the settings and the users.
+    pub(crate) replica: Replica,
+    /// The replicas of all shards.
+    pub(crate) shards: Rc<Shards>,
+    pub(crate) cluster: Cluster,
+    pub(crate) config: Config,
+    pub(crate) started: Instant,
+    /// A witness stores no data, and serves only status commands.
+    pub(crate) is_witness: bool,
+    pub(crate) run_id: String,
+    pub(crate) connections: Rc<Connections>,
+    next_client: Cell<u64>,
+    /// Executes cross-shard commands.
+    pub(crate) gateway: Rc<Gateway>,
+    /// The targets of MOVED redirects. They are kept up to date once a client has opted in.
+    pub(crate) routes: RouteCache,
+    pub(crate) uses_redirects: Cell<bool>,
+    pub(crate) sampler: Sampler,
+    /// The totals at the last CONFIG RESETSTAT.
+    stats_baseline: Cell<NodeTotals>,
+    /// Whether the node has reconciled its settings with the cluster's (see [`crate::settings::initial`]).
+    pub(crate) is_configured: Cell<bool>,
+    /// The table of `rename-command`.
+    pub(crate) renamed: Renames,
+    pause: Cell<Option<Pause>>,
+    /// DEBUG PAUSE-CRON has suspended the once-per-second client maintenance.
+    pub(crate) is_cron_paused: Cell<bool>,
+    pub(crate) maintenance: Maintenance,
+    resumed: Notify,
+    /// Notified when a client sends SHUTDOWN.
+    pub(crate) shutdown: Notify,
+    pub(crate) counters: Counters,
+    /// The ACL users and the ACL log.
+    pub(crate) access: Rc<Access>,
+    /// Command statistics.
+    pub(crate) stats: Rc<Stats>,
+    /// Pub/Sub subscriptions.
+    pub(crate) channels: Rc<Channels>,
+    /// The tracking table of client-side caching.
+    pub(crate) tracking: Rc<Tracking>,
+    pub(crate) process: Process,
+    /// The memory of all clients.
+    pub(crate) client_memory: Rc<ClientMemory>,
+    /// For connections to servers outside of the cluster.
+    pub(crate) network: Arc<dyn Network>,
+    /// Limits the number of concurrent MIGRATE connections.
+    pub(crate) migrations: Semaphore,
+    pub(crate) redis_replicas: RedisReplicas,
+    /// The HTTP origins for read-through and write-through caching, if any are configured.
+    pub(crate) origins: Option<Rc<Origins>>,
+}
+
+/// Process-level measurements and services. The server binary provides them, and a simulation uses the defaults.
+pub struct Process {
+    /// The bytes currently allocated.
+    pub memory: fn() -> u64,
+    /// The bytes in use before the data was loaded, including the binary.
+    pub startup: fn() -> u64,
+    /// The resident set size in bytes.
+    pub resident: fn() -> u64,
+    /// User and system CPU time in seconds.
+    pub cpu: fn() -> (f64, f64),
+    /// The allocator's name.
+    pub allocator: &'static str,
+    /// Called with the log entry that is being applied, and with `None` afterwards.
+    pub on_entry: fn(Option<quorate_replica::EntryId>),
+    /// How many clients the open-file limit allows, after the node's own files.
+    pub clients_max: usize,
+    /// Traces writes.
+    pub tracer: Option<Tracer>,
+    /// The HTTP client for origins.
+    pub origin_transport: Option<Rc<dyn OriginTransport>>,
+    /// The highest number of allocated bytes observed.
+    pub memory_peak: Cell<u64>,
+    /// The configuration file, if there is one.
+    pub config_file: Option<ConfigFile>,
+    /// Tracks changes of the file and the environment from one start to the next.
+    pub configured: Option<Configured>,
+}
+
+/// The configuration file that the node was started with.
+pub struct ConfigFile {
+    /// The path of the file.
+    pub path: String,
+    /// Implements CONFIG REWRITE.
+    pub rewrite: Rewrite,
+}
+
+/// Writes the current parameters and users to the configuration file. An error is sent to the client.
+pub type Rewrite = Box<dyn Fn(Config, Arc<Acl>) -> BoxFuture<'static, Result<(), String>>>;
+
+impl Default for Process {
+    fn default() -> Self {
+        Self {
+            memory: || 0,
+            startup: || 0,
+            resident: || 0,
+            cpu: || (0.0, 0.0),
+            allocator: "unknown",
+            on_entry: |_| (),
+            clients_max: usize::MAX,
+            tracer: None,
+            origin_transport: None,
+            memory_peak: Cell::new(0),
+            config_file: None,
+            configured: None,
+        }
+    }
+}
+
+impl Process {
+    pub(crate) fn used(&self) -> u64 {
+        let used = (self.memory)();
+        self.memory_peak.set(self.memory_peak.get().max(used));
+        used
+    }
+
+    pub(crate) fn peak(&self) -> u64 {
+        self.memory_peak.get().max(self.used())
+    }
+
+    pub(crate) fn cpu_seconds(&self) -> (f64, f64) {
+        (self.cpu)()
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Pause {
+    until: Instant,
+    writes_only: bool,
+}
+
+/// Counters for INFO.
+#[derive(Default)]
+pub(crate) struct Counters {
+    pub(crate) accepted: Cell<u64>,
+    pub(crate) rejected: Cell<u64>,
+    pub(crate) commands: Cell<u64>,
+    pub(crate) errors: Cell<u64>,
+    pub(crate) bytes_in: Cell<u64>,
+    pub(crate) bytes_out: Cell<u64>,
+    /// Commands refused because there was no memory to read them.
+    pub(crate) overloaded: Cell<u64>,
+    /// The rates of commands and bytes, as of the last sample.
+    pub(crate) ops_per_second: Cell<u64>,
+    pub(crate) bytes_in_per_second: Cell<u64>,
+    pub(crate) bytes_out_per_second: Cell<u64>,
+}
+
+/// The buffers of a client are freed after it has been idle for this long.
+const FREE_BUFFERS_AFTER: Duration = Duration::from_secs(2);
+/// A client ID is the 16-bit node ID followed by a counter of this many bits. IDs are thus unique in the cluster, and below 2^53 for
+/// libraries that store numbers as doubles.
+const CLIENT_COUNTER_BITS: u32 = 37;
+/// Each restart of a node offsets the counter by this much, so that the IDs of the previous run are not reused soon.
+const CLIENTS_PER_START: u64 = 1 << 20;
+
+/// Truncates a number to the counter bits of a client ID.
+fn client_counter(n: u64) -> u64 {
+    n & ((1 << CLIENT_COUNTER_BITS) - 1)
+}
+
+impl Node {
+    /// Creates a node around an open replica of shard 0.
+    #[must_use]
+    pub(crate) fn new(
+        replica: Replica,
+        cluster: Cluster,
+        config: Config,
+        memory: Process,
+        network: Arc<dyn Network>,
+        stats: Rc<Stats>,
+        channels: Rc<Channels>,
+        tracking: Rc<Tracking>,
+        connections: Rc<Connections>,
+        access: Rc<Access>,
+        origins: Option<Rc<Origins>>,
+        shards: Rc<Shards>,
+        txn_state: Rc<TxnState>,
+    ) -> Rc<Self> {
+        let client_memory = ClientMemory::new(&config);
+        let identity = replica.consensus().identity();
+        let first_client = client_counter(identity.start().wrapping_mul(CLIENTS_PER_START));
+        let run_id = format!(
+            "{:016x}{:016x}{:08x}",
+            identity.cluster(),
+            identity.incarnation(),
+            identity.start() as u32
+        );
+        Rc::new_cyclic(|node: &Weak<Self>| Self {
+            gateway: Rc::new(Gateway::new(
+                replica.clone(),
+                shards.clone(),
+                cluster.clone(),
+                config.clone(),
+                txn_state,
+                node.clone(),
+            )),
+            is_configured: Cell::new(false),
+            is_witness: cluster.is_witness(),
+            renamed: Renames::new(config.renamed_commands()),
+            replica,
+            shards,
+            cluster,
+            config,
+            started: Instant::now(),
+            run_id,
+            connections,
+            next_client: Cell::new(first_client),
+            routes: RouteCache::default(),
+            uses_redirects: Cell::new(false),
+            sampler: Sampler::default(),
+            stats_baseline: Cell::default(),
+            pause: Cell::new(None),
+            is_cron_paused: Cell::new(false),
+            maintenance: Maintenance::default(),
+            resumed: Notify::new(),
+            shutdown: Notify::new(),
+            counters: Counters::default(),
+            access,
+            stats,
+            channels,
+            tracking,
+            process: memory,
+            client_memory,
+            network,
+            migrations: Semaphore::new(MIGRATIONS_MAX),
+            redis_replicas: RedisReplicas::default(),
+            origins,
+        })
+    }
+
+    /// The cluster, as this node knows it.
+    #[must_use]
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// The replica of shard 0.
+    #[must_use]
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The replicas of all shards, starting with shard 0.
+    #[must_use]
+    pub fn replicas(&self) -> &[Replica] {
+        self.shards.all()
+    }
+
+    /// The number of slots that have yet to migrate. It is 0 only when every migration has finished.
+    #[must_use]
+    pub fn slots_to_move(&self) -> usize {
+        quorate_rebalance::slots_to_move(&self.gateway)
+    }
+
+    /// The shards as this node sees them, without the retired shards that own no keys.
+    #[must_use]
+    pub fn shard_statuses(&self) -> Vec<ShardInfo> {
+        let (mut seen, slot_map) = (self.shards.status(), self.shards.visible_slot_map());
+        for (shard, replica) in seen.iter_mut().zip(self.shards.all()) {
+            shard.leader = self.cluster.leader_of(replica.consensus());
+            shard.advertised = shard.leader;
+        }
+        if let Some(table) = self.shards.table() {
+            seen = self.shards.table_status(&table, &seen, &self.cluster.latest_key_samples());
+        }
+        seen.retain(|shard| shard.number < self.config.shards() || slot_map.uses(shard.number));
+        seen
+    }
+
+    /// Resolves when a client has asked the node to stop (SHUTDOWN).
+    pub async fn shutdown_requested(&self) {
+        self.shutdown.notified().await;
+    }
+
+    /// The bytes in use that do not count towards `maxmemory`.
+    #[must_use]
+    pub fn uncounted_memory(&self) -> u64 {
+        let startup = (self.process.startup)();
+        memory::not_counted(startup, self.replica.memory(), self.replica.consensus())
+    }
+
+    /// The number of connected clients.
+    #[must_use]
+    pub fn connected(&self) -> usize {
+        self.connections.borrow().len()
+    }
+
+    /// The maximum number of clients: `maxclients`, or fewer if the open-file limit requires it.
+    #[must_use]
+    pub fn clients_max(&self) -> usize {
+        self.config.maxclients().min(self.process.clients_max)
+    }
+
+    /// Whether another client may connect. If not, counts a rejected connection.
+    #[must_use]
+    pub fn accepts_client(&self) -> bool {
+        let room = self.connected() < self.clients_max();
+        if !room {
+            self.counters.rejected.set(self.counters.rejected.get() + 1);
+        }
+        room
+    }
+
+    pub(crate) fn open(&self, addr: String, local_addr: String) -> Rc<Connection> {
+        let id = self.new_client_id();
+        self.counters.accepted.set(self.counters.accepted.get() + 1);
+        let (authenticated, stats, access) =
+            (self.is_passwordless(), self.stats.clone(), self.access.clone());
+        let connection = Connection::new(
+            id,
+            addr,
+            local_addr,
+            authenticated,
+            self.replica.memory(),
+            stats,
+            access,
+            ConnectionMemory::new(self.client_memory.clone()),
+            self.tracking.clone(),
+        );
+        connection.redirects.set(self.config.redirect());
+        self.connections.borrow_mut().insert(id, Rc::downgrade(&connection));
+        connection
+    }
+
+    /// The view of shard 0, with the addresses that this client can use: a TLS client gets TLS ports.
+    pub(crate) fn view_for(&self, connection: &Connection) -> RaftView {
+        self.view_of_shard(0, connection)
+    }
+
+    /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients.
+    pub(crate) fn view_of_shard(&self, shard: usize, connection: &Connection) -> RaftView {
+        let mut view =
+            if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
+        let witnesses: Vec<NodeId> = view.members.keys().copied().filter(|id| view.is_witness(*id)).collect();
+        for id in witnesses.iter().filter(|_| !self.is_witness) {
+            view.members.remove(id);
+            view.matched.remove(id);
+            view.leader.take_if(|leader| leader == id);
+        }
+        if connection.is_tls.get() {
+            view.members.iter_mut().for_each(|(id, member)| self.use_tls_address(*id, member));
+        }
+        view
+    }
+
+    pub(crate) fn use_tls_address(&self, id: NodeId, member: &mut Member) {
+        if let Some(addr) = tls_address_of(self, id) {
+            member.addr = addr;
+        }
+    }
+
+    fn new_client_id(&self) -> u64 {
+        let node = (self.cluster.node_id() & NODE_ID_MAX) << CLIENT_COUNTER_BITS;
+        loop {
+            let n = self.next_client.get() + 1;
+            self.next_client.set(n);
+            let id = node | client_counter(n);
+            // After the counter wraps around, an old client may still have this ID.
+            if client_counter(n) > 0 && !self.connections.borrow().contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    pub(crate) fn closed(&self, connection: &Connection) {
+        let c = &self.counters;
+        c.commands.set(c.commands.get() + connection.commands.get());
+        c.errors.set(c.errors.get() + connection.errors.get());
+        c.bytes_in.set(c.bytes_in.get() + connection.bytes_in.get());
+        c.bytes_out.set(c.bytes_out.get() + connection.bytes_out.get());
+        self.connections.borrow_mut().remove(&connection.id);
+        self.channels.remove_client(connection);
+        self.tracking.disable(connection);
+        self.channels.quota.release_all(connection);
+    }
+
+    /// All connections, oldest first.
+    pub(crate) fn clients(&self) -> Vec<Rc<Connection>> {
+        self.connections.borrow().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// The counters since the start or the last CONFIG RESETSTAT. Must not be called during apply.
+    #[must_use]
+    pub fn totals_since_reset(&self) -> NodeTotals {
+        self.totals() - self.stats_baseline.get()
+    }
+
+    /// The number of calls and their total nanoseconds, by command family.
+    #[must_use]
+    pub fn families(&self) -> BTreeMap<&'static str, (u64, u64)> {
+        self.stats.commands.families()
+    }
+
+    /// The latency histogram of each command family.
+    #[must_use]
+    pub fn family_times(&self) -> BTreeMap<&'static str, Histogram> {
+        self.stats.commands.times()
+    }
+
+    /// The bytes in use, and `maxmemory` (0 for no limit).
+    #[must_use]
+    pub fn memory_use(&self) -> (u64, u64) {
+        (self.process.used(), self.config.maxmemory())
+    }
+
+    /// Resets the counters, for CONFIG RESETSTAT.
+    pub(crate) fn reset_stats(&self) {
+        self.stats.reset();
+        self.access.acl_log.reset_counts();
+        self.stats_baseline.set(self.totals());
+    }
+
+    /// Excludes the expirations and evictions of log replay from the counters. They were counted in an earlier run.
+    pub(crate) fn forget_replay(&self) {
+        let usage = self.totals().usage;
+        let mut since = self.stats_baseline.get();
+        (since.usage.expired, since.usage.evicted) = (usage.expired, usage.evicted);
+        since.usage.expired_members = usage.expired_members;
+        self.stats_baseline.set(since);
+    }
+
+    /// The counters since the start.
+    pub(crate) fn totals(&self) -> NodeTotals {
+        let c = &self.counters;
+        let mut t = NodeTotals {
+            accepted: c.accepted.get(),
+            rejected: c.rejected.get(),
+            commands: c.commands.get(),
+            errors: c.errors.get(),
+            bytes_in: c.bytes_in.get(),
+            bytes_out: c.bytes_out.get(),
+            overloaded: c.overloaded.get(),
+            usage: self.shards.usage() + self.gateway.txn_state.usage(),
+            stats: self.shards.stats(),
+        };
+        for c in self.clients() {
+            t.commands += c.commands.get();
+            t.errors += c.errors.get();
+            t.bytes_in += c.bytes_in.get();
+            t.bytes_out += c.bytes_out.get();
+        }
+        t
+    }
+
+    pub(crate) fn limits(&self, connection: &Connection) -> Limits {
+        let limits = Limits {
+            bulk_bytes: self.config.proto_max_bulk_len().min(BULK_BYTES_MAX),
+            query_bytes: self.config.client_query_buffer_limit(),
+            ..Limits::default()
+        };
+        // A loading node that knows of no password replies LOADING. Its sessions skip large requests unread.
+        let open = self.known_users().is_none_or(|users| users.allows_anonymous());
+        if open || connection.authenticated.get() { limits } else { limits.unauthenticated() }
+    }
+
+    /// Runs once per second: frees idle buffers, and closes connections that exceed `timeout` or their output buffer limits.
+    pub(crate) fn clients_cron(&self) {
+        self.tracking.limit_keys(self.config.tracking_table_max_keys());
+        let silence = self.config.timeout();
+        let limits = self.config.client_output_buffer_limit();
+        let exceeds = |bytes: usize, limit: u64| limit > 0 && bytes as u64 > limit;
+        for c in self.clients() {
+            let (waiting, class) = (c.output_bytes(), c.class());
+            let limit = class.limit(&limits);
+            let is_quiet = c.pending.get() == 0 && waiting == 0 && !c.is_waiting.get();
+            if is_quiet
+                && c.buffered.get() == 0
+                && c.memory.input.get() > 0
+                && c.last_active.get().elapsed() > FREE_BUFFERS_AFTER
+            {
+                c.frees_buffers.set(true);
+                c.wake.notify_one();
+            }
+            let is_idle = is_quiet && class != Class::PubSub;
+            let silent = silence > Duration::ZERO && is_idle && c.last_active.get().elapsed() > silence;
+            let since = exceeds(waiting, limit.soft_bytes)
+                .then(|| c.over_soft_limit.get().unwrap_or_else(Instant::now));
+            c.over_soft_limit.set(since);
+            let unread =
+                exceeds(waiting, limit.hard_bytes) || since.is_some_and(|since| since.elapsed() > limit.soft);
+            if silent || unread {
+                tracing::info!(client = c.id, silent, waiting, "closing a connection");
+                c.close();
+            }
+        }
+    }
+
+    /// The error for writes, if they are currently refused.
+    pub(crate) fn refuses_writes(&self) -> Option<CommandError> {
+        if self.lacks_replicas() {
+            return Some(CommandError::NOREPLICAS);
+        }
+        // MISCONF is Redis's error for a full disk.
+        let is_full = self.cluster.is_out_of_space() && !is_injected(Bug::WritesFillDisks);
+        is_full.then(|| {
+            CommandError::new(format!(
+                "MISCONF the command was not applied: {}",
+                self.cluster.disk_warning().unwrap_or_else(|| "the disks are full".to_owned())
+            ))
+        })
+    }
+
+    /// Whether the cluster has fewer voters besides the leader than `min-replicas-to-write` requires.
+    fn lacks_replicas(&self) -> bool {
+        let wanted = self.config.min_replicas_to_write();
+        wanted > 0 && self.cluster.view().voters.len() <= wanted
+    }
+
+    /// Whether the node has caught up with the data and the users, and may serve clients.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_configured.get() && self.replica.is_ready()
+    }
+
+    /// The current users, or the cached ones until the node is ready (see [`Access::cached`]).
+    pub(crate) fn known_users(&self) -> Option<Arc<Acl>> {
+        if self.is_ready() { Some(self.access.users()) } else { self.access.cached() }
+    }
+
+    /// The users, kept current for other threads.
+    #[must_use]
+    pub fn watch_users(&self) -> tokio::sync::watch::Receiver<Arc<Acl>> {
+        self.access.published.subscribe()
+    }
+
+    pub(crate) fn requires_password(&self) -> bool {
+        self.known_users().is_none_or(|users| !users.allows_anonymous())
+    }
+
+    /// Handles a change of the ACL. Disconnects the clients whose user was deleted or may no longer use one of their channels. Other
+    /// permissions are checked with each command.
+    ///
+    /// Called during apply, so it must not borrow the replica.
+    pub(crate) fn users_changed(&self, before: &Acl, now: &Acl) {
+        for connection in self.clients() {
+            if connection.early_login.borrow().is_some() {
+                // This login is revalidated when the node has caught up.
+                continue;
+            }
+            let number = connection.user.get();
+            let user = now.by_number(number);
+            let is_same = |user| before.by_number(number).is_some_and(|old: &Arc<_>| Arc::ptr_eq(old, user));
+            if user.is_some_and(|user| user.is_unrestricted() || is_same(user)) {
+                continue;
+            }
+            let may_subscribe =
+                |name: &[u8], is_pattern| user.is_some_and(|user| user.may_use_channel(name, is_pattern));
+            if user.is_none() && is_injected(Bug::UserStaysConnected) {
+                continue;
+            }
+            let checks_channels = !is_injected(Bug::ChannelPermissionStays);
+            if user.is_none() || checks_channels && !connection.subscriptions.borrow().all(may_subscribe) {
+                connection.close_after_reply();
+            }
+        }
+    }
+
+    /// The replica of a connection's commands in flight, or of its last ones.
+    pub(crate) fn replica_of(&self, connection: &Connection) -> &Replica {
+        match connection.shard.get() {
+            0 => &self.replica,
+            shard => &self.shards.opened()[shard],
+        }
+    }
+
+    /// The log index of each shard that a replica must reach to have all writes of a connection (R41).
+    ///
+    /// With several shards these are this node's applied indexes. They cover the acknowledged writes, and the locks of transactions that
+    /// participants have yet to commit.
+    pub(crate) fn written_by(&self, connection: &Connection) -> Vec<u64> {
+        match (connection.written.get(), self.shards.all()) {
+            (0, _) => vec![0],
+            (written, [_]) => vec![written],
+            (_, all) => all.iter().map(|shard| shard.with_keyspace(|k| k.index())).collect(),
+        }
+    }
+
+    /// An unpredictable random number.
+    pub(crate) fn random(&self) -> u64 {
+        self.replica.seed()
+    }
+
+    /// Whether the node knows that no password is required. It does not know before it has caught up.
+    pub(crate) fn is_passwordless(&self) -> bool {
+        self.is_ready() && !self.requires_password()
+    }
+
+    pub(crate) fn databases(&self) -> usize {
+        self.config.databases()
+    }
+
+    /// Whether this node leads shard 0, as far as it knows. Must not be called during apply, unlike [`Self::is_called_master`].
+    pub(crate) fn leads(&self) -> bool {
+        self.replica.leads()
+    }
+
+    /// Whether this node reports its role as master to a client. It always does to a proxy's client, which has no other address to try. May
+    /// be called during apply.
+    pub(crate) fn is_called_master(&self, by: &Connection) -> bool {
+        by.is_proxied.get()
+            || self.config.announce_role() == AnnounceRole::Master
+            || self.cluster.view().is_leader
+    }
+
+    /// Whether `name` is one of the cluster's Sentinel master names.
+    pub(crate) fn is_name_of_master(&self, name: &[u8]) -> bool {
+        self.config.sentinel_master_name().split_whitespace().any(|known| known.as_bytes() == name)
+    }
+
+    /// Unix time in milliseconds by this node's clock.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.replica.consensus().clock().now_ms()
+    }
+
+    pub(crate) fn pause(&self, duration: Duration, writes_only: bool) {
+        let until = Instant::now() + duration;
+        let until = self.pause.get().map_or(until, |p| p.until.max(until));
+        self.pause.set(Some(Pause { until, writes_only }));
+        self.resumed.notify_waiters();
+    }
+
+    pub(crate) fn unpause(&self) {
+        self.pause.set(None);
+        self.resumed.notify_waiters();
+    }
+
+    /// Whether CLIENT PAUSE holds a command back. `is_write` is called only if the pause is limited to writes.
+    pub(crate) fn is_paused(&self, is_write: impl FnOnce() -> bool) -> bool {
+        let Some(pause) = self.pause.get() else { return false };
+        if Instant::now() >= pause.until {
+            self.pause.set(None);
+            return false;
+        }
+        !pause.writes_only || is_write()
+    }
+
+    /// Waits until the pause ends or changes.
+    pub(crate) async fn resumed(&self) {
+        let Some(pause) = self.pause.get() else { return };
+        tokio::select! {
+            biased;
+            () = self.resumed.notified() => {}
+            () = clock::sleep_until(pause.until) => {}
+        }
+    }
+}
+
+/// The maximum number of concurrent MIGRATE connections. Further commands wait.
+pub(crate) const MIGRATIONS_MAX: usize = 64;
+
+/// The error reply with which `protected-mode` rejects a connection, if it does.
+pub(crate) fn protected_mode_error(node: &Node, is_local: bool) -> Option<&'static str> {
+    if is_local || !node.config.protected_mode() {
+        return None;
+    }
+    match node.known_users() {
+        None => Some(
+            "-LOADING this node has not caught up with the cluster since it was started, and does not know yet whether there is \
+             a password: until then it takes only clients of its own machine\r\n",
+        ),
+        Some(users) => users.allows_anonymous().then_some(
+            "-DENIED this node is in protected mode: it has no password and takes only clients of its own machine. Set one \
+             with CONFIG SET requirepass, or switch protected-mode off if the network is trusted\r\n",
+        ),
+    }
+}

@@ -1,0 +1,74 @@
+//! The leader of each shard, for MOVED redirects.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_env::Instant;
+use quorate_keyspace::SlotMap;
+use quorate_replica::NodeId;
+
+use super::Node;
+use super::tls_address::tls_address_of;
+
+/// How long a shard's leader and slots must have been stable before clients are redirected there.
+pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(1);
+
+pub(crate) struct Route {
+    term: u64,
+    advertised: Option<NodeId>,
+    since: Instant,
+    /// The leader's plain and TLS addresses. `None` if clients are not redirected.
+    pub(crate) addrs: Option<[String; 2]>,
+}
+
+/// The routes as of the last refresh.
+pub(crate) type RouteCache = RefCell<Rc<Routes>>;
+
+impl Node {
+    /// Recomputes the targets of redirects.
+    pub(crate) fn update_routes(&self) {
+        let (before, slot_map, liveness) =
+            (self.routes.borrow().clone(), self.shards.visible_slot_map(), self.cluster.liveness());
+        // A table keeps no epoch for each shard.
+        let is_same_map = |shard| match self.shards.table() {
+            Some(table) => Arc::ptr_eq(&before.slot_map, &table),
+            None => before.slot_map.agrees_on(&slot_map, shard),
+        };
+        let route = |shard: usize| {
+            let (view, advertised) = (
+                self.shards.all()[self.shards.log_of(shard)].consensus().view(),
+                self.shards.advertised(shard),
+            );
+            let same = before.shards.get(shard).filter(|route| {
+                (route.term, route.advertised) == (view.term, advertised) && is_same_map(shard)
+            });
+            let since = same.map_or_else(Instant::now, |route| route.since);
+            let leader = advertised.or(view.leader).filter(|id| {
+                *id != self.cluster.node_id()
+                    && since.elapsed() >= STABLE_AFTER
+                    && liveness.is_up(*id)
+                    && !view.is_witness(*id)
+            });
+            let addrs = leader.and_then(|id| {
+                let plain = &view.members.get(&id)?.addr;
+                // Remove IPv6 brackets: clients take everything before the last colon as the host.
+                Some(
+                    [plain, tls_address_of(self, id).as_ref().unwrap_or(plain)]
+                        .map(|addr| addr.replace(['[', ']'], "")),
+                )
+            });
+            Route { term: view.term, advertised, since, addrs }
+        };
+        let shards = (0..slot_map.count()).map(route).collect();
+        self.routes.replace(Rc::new(Routes { slot_map, shards }));
+    }
+}
+
+/// The redirect target of each shard, and the slot map that it is based on.
+#[derive(Default)]
+pub(crate) struct Routes {
+    pub(crate) slot_map: Arc<SlotMap>,
+    pub(crate) shards: Vec<Route>,
+}

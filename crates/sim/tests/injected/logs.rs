@@ -1,0 +1,167 @@
+//! Scenarios in which the log grows too long or contradicts a snapshot (R6, R9).
+
+use quorate_inject::Bug;
+use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::{DiskProfile, Link, Settings, SimCluster};
+
+use super::lab::{Lab, MS, SECOND};
+
+fn small() -> Settings {
+    let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
+    settings.with("follower-log-max", "1mb")
+}
+
+/// One follower takes less than is written.
+pub(crate) fn slow_follower(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, small());
+    let [leader, slow, _] = lab.roles()[..] else { unreachable!("three nodes") };
+    let (from, to) = (lab.c.machine(leader), lab.c.machine(slow));
+    let link = Link { bandwidth: Some(1 << 20), ..Link::default() };
+    lab.c.world().network().set_link(from, to, Some(link));
+    let line = lab.connect(leader);
+    lab.padding = 30 << 10;
+    for _ in 0..300 {
+        lab.write(line, "r");
+    }
+    lab.padding = 0;
+    lab.run_for(2 * SECOND);
+    let kept = lab.c.view(leader).map_or(0, |view| view.last - view.purged);
+    if kept > 150 {
+        let what = format!("the leader keeps {kept} entries");
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.check_history(&[1, 2, 3])
+}
+
+/// Syncing a snapshot takes so long that the next snapshot becomes due.
+fn snapshot_due_behind_a_slow_one(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 1, small().with("appendfsync", "everysec"));
+    let machine = lab.c.machine(1);
+    lab.c
+        .world()
+        .disk(machine)
+        .set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
+    let line = lab.connect(1);
+    lab.padding = 100 << 10;
+    for _ in 0..100 {
+        lab.write(line, "r");
+        lab.run_for(10 * MS);
+    }
+    lab.padding = 0;
+    lab.run_for(5 * SECOND);
+    let kept = lab.c.view(1).map_or(0, |view| view.last - view.purged);
+    if kept > 40 {
+        let what = format!("the node keeps {kept} entries");
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.check_history(&[1])
+}
+
+/// A former leader's log ends with many entries that no other node has. The next leader truncates them and appends a few, one of them large
+/// enough to trigger a snapshot. Then this machine loses power.
+pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, small().with("appendfsync", "everysec").with("write-timeout", "500"));
+    let leader = lab.roles()[0];
+    let line = lab.connect(leader);
+    lab.write(line, "u:before");
+    lab.isolate(leader);
+    for i in 0..25 {
+        lab.set(line, &format!("u:cut{i}"));
+        lab.run_for(5 * MS);
+    }
+    // They are on its disk by then.
+    lab.run_for(2 * SECOND);
+    let others: Vec<usize> = lab.c.numbers().filter(|n| *n != leader).collect();
+    let line = lab.connect(others[0]);
+    lab.padding = 1100 << 10;
+    lab.write(line, "r");
+    lab.padding = 0;
+    lab.heal();
+    let has_one = |c: &SimCluster| c.stats(leader).is_some_and(|stats| stats.snapshots + stats.installs > 0);
+    assert!(lab.run_until(has_one, 5 * SECOND), "it has a snapshot{}", lab.c.describe());
+    lab.c.power_loss(leader);
+    lab.c.start(leader);
+    lab.run_for(2 * SECOND);
+    if !lab.c.is_running(leader) {
+        let what = format!("node {leader} does not start: {:?}", lab.c.exit(leader));
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.check_history(&others)
+}
+
+/// A node is killed after its first snapshot is renamed and before the directory is synced. After its restart it compacts the log that the
+/// snapshot covers, for the sake of the other shard (R48). Then the machine loses power.
+fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("shard-logs", "separate").with("shards", "2"));
+    lab.run_for(2 * SECOND);
+    let [leader, other, killed] = lab.roles()[..] else { unreachable!("three nodes") };
+    let line = lab.connect(leader);
+    lab.padding = 100 << 10;
+    for _ in 0..40 {
+        lab.write(line, "r");
+    }
+    lab.padding = 0;
+    lab.run_for(SECOND);
+    let machine = lab.c.machine(killed);
+    let disk = lab.c.world().disk(machine);
+    disk.set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
+    let line = lab.connect(killed);
+    lab.tell(line, &[b"BGSAVE"]);
+    let is_named = |_: &SimCluster| disk.list("data/snapshots").iter().any(|name| name.ends_with(".snap"));
+    assert!(lab.run_until(is_named, 10 * SECOND), "it has a snapshot{}", lab.c.describe());
+    lab.c.crash(killed);
+    disk.set_profile(DiskProfile::default());
+    // With more entries it would make another snapshot.
+    lab.cut(killed, leader);
+    lab.c.start_with(killed, &[("snapshot-log-size", "1mb"), ("log-keep-size", "0")]);
+    lab.run_for(3 * SECOND);
+    lab.c.power_loss(killed);
+    lab.heal();
+    lab.c.start(killed);
+    lab.run_for(2 * SECOND);
+    if !lab.c.is_running(killed) {
+        let what = format!("node {killed} does not start: {:?}", lab.c.exit(killed));
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.check_history(&[leader, other, killed])
+}
+
+/// The bug that each scenario is for.
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
+    (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
+    (Bug::LogKeptForever, slow_follower, 1),
+    (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
+    (Bug::SnapshotBeforeLog, cut_entries_return, 8),
+    (Bug::FoundSnapshotNotSynced, killed_behind_the_rename, 12),
+];
+
+/// The only voter loses its last second, beside a learner that loses nothing.
+fn only_voter_loses_power(seed: u64) -> Vec<Violation> {
+    let mut lab =
+        Lab::new(seed, 2, Settings { learners: 1, ..Settings::default() }.with("appendfsync", "everysec"));
+    let line = lab.connect(1);
+    (0..50).for_each(|_| _ = lab.tell(line, &[b"INCR", b"n"]));
+    lab.c.power_loss(1);
+    lab.c.start(1);
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[1, 2], "k")
+}
+
+/// All nodes lose power. The new leader transfers leadership while all voters are still recovering.
+fn transfer_among_recovering_voters(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("appendfsync", "everysec"));
+    lab.run_for(2 * SECOND);
+    let term = lab.c.view(1).expect("it runs").term;
+    (1..=3).for_each(|n| lab.c.power_loss(n));
+    (1..=3).for_each(|n| lab.c.start(n));
+    let elected = |c: &quorate_sim::SimCluster| {
+        (1..=3).find(|n| c.view(*n).is_some_and(|view| view.is_leader && view.term > term))
+    };
+    assert!(lab.run_until(|c| elected(c).is_some(), 10 * SECOND));
+    let leader = elected(&lab.c).expect("just seen");
+    let line = lab.connect(leader);
+    lab.ask_to_hand_over(line, leader % 3 + 1);
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[1, 2, 3], "k")
+}

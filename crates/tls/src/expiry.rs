@@ -1,0 +1,81 @@
+//! The validity period of a node's own certificate, and the warning before it expires.
+
+use jiff::Timestamp;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
+use crate::x509;
+
+const HOUR_S: i64 = 3600;
+const DAY_S: i64 = 24 * HOUR_S;
+/// The warning begins this long before expiry at the earliest.
+const NOTICE_MAX_S: i64 = 14 * DAY_S;
+/// The warning covers at most the last 20 % of the lifetime, so that automatic renewal can come first.
+const NOTICE_PARTS: i64 = 5;
+
+/// A validity period in Unix seconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Validity {
+    /// The parameter that names the certificate.
+    parameter: &'static str,
+    pub(crate) not_before: i64,
+    pub(crate) not_after: i64,
+}
+
+impl Validity {
+    /// Returns `None` if the certificate is malformed.
+    pub(crate) fn of(parameter: &'static str, certificate: &CertificateDer<'_>) -> Option<Self> {
+        let parsed = x509::parse(certificate)?;
+        let validity = parsed.validity();
+        Some(Self {
+            parameter,
+            not_before: validity.not_before.timestamp(),
+            not_after: validity.not_after.timestamp(),
+        })
+    }
+
+    /// When the warning begins.
+    pub(crate) fn renewal_due(&self) -> i64 {
+        self.not_after - ((self.not_after - self.not_before) / NOTICE_PARTS).clamp(0, NOTICE_MAX_S)
+    }
+
+    /// The warning for the operator at the time `now`, if any.
+    pub(crate) fn warning(&self, now: i64) -> Option<String> {
+        let (start, end) = (date(self.not_before), date(self.not_after));
+        let state = if now > self.not_after {
+            format!("expired at {end}: clients refuse it, and other nodes do so 30 days later. Renew it")
+        } else if now < self.not_before {
+            format!("is not valid before {start}: clients and other nodes refuse it. Check the clocks")
+        } else if now >= self.renewal_due() {
+            format!("expires at {end}: renew it")
+        } else {
+            return None;
+        };
+        Some(format!("the certificate in {} {state}", self.parameter))
+    }
+}
+
+/// Formats Unix seconds as RFC 3339.
+pub(crate) fn date(seconds: i64) -> String {
+    Timestamp::from_second(seconds).map_or_else(|_| "the end of 9999".to_owned(), |at| at.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notice_scales_with_the_lifetime() {
+        const END: i64 = 1_800_000_000;
+        for (lifetime, notice) in
+            [(730 * DAY_S, 14 * DAY_S), (90 * DAY_S, 14 * DAY_S), (5 * DAY_S, DAY_S), (HOUR_S, 720)]
+        {
+            let validity =
+                Validity { parameter: "tls-cert-file", not_before: END - lifetime, not_after: END };
+            let warning = |now| validity.warning(now).unwrap_or_default();
+            assert!(warning(END - lifetime - 1).contains("not valid before"));
+            assert_eq!(warning(END - lifetime) + &warning(END - notice - 1), "");
+            assert!(warning(END - notice).contains("expires at 2027-01-15T08:00:00Z"));
+            assert!(warning(END + 1).contains("expired at"));
+        }
+    }
+}

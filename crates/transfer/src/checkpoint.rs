@@ -1,0 +1,178 @@
+//! The checkpoint of an import. It is stored in a key of the cluster, and updated in the same transaction as the imported commands.
+//!
+//! That transaction watches the key. After a lost reply, the importer reads the key to learn whether the transaction committed, and a
+//! delayed duplicate has no effect. Another importer takes over by writing its own run ID to the key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use anyhow::{Context, bail, ensure};
+use quorate_resp::Value;
+use serde::{Deserialize, Serialize};
+
+use crate::connection::{Commands, Connection};
+
+/// A hash in database 0, with the fields `run` and `state`.
+pub(crate) const KEY: &[u8] = b"quorate:import";
+
+#[derive(Debug, thiserror::Error)]
+#[error("another `quorate import` has taken over")]
+pub(crate) struct TakenOver;
+
+/// A position in the replication stream of a primary.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) id: String,
+    pub(crate) offset: u64,
+    pub(crate) db: u64,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct State {
+    pub(crate) source: String,
+    pub(crate) is_live: bool,
+    /// Incremented by every commit, so that no two states are equal.
+    step: u64,
+    /// For a file: all keys before this offset are imported.
+    pub(crate) offset: u64,
+    /// For a live source: the position of each primary, by its slot ranges. `None` if its full sync is incomplete.
+    pub(crate) positions: BTreeMap<String, Option<Position>>,
+    /// The names of the imported ACL users.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) users: BTreeSet<String>,
+    /// Replication has ended, and only the TTLs remain to be restored.
+    pub(crate) is_finishing: bool,
+    /// A live import that has not started a full sync yet. It does not block another import.
+    pub(crate) is_untouched: bool,
+    /// See [`Translator`](crate::translate::Translator).
+    pub(crate) has_late_ttls: bool,
+}
+
+/// The checkpoint of this run, and the connection that commits it.
+pub(crate) struct Checkpoint {
+    pub(crate) conn: Connection,
+    pub(crate) run: String,
+    /// Changes to it are written with the next commit.
+    pub(crate) state: State,
+    /// The serialized state that is currently in the key.
+    written: Option<Vec<u8>>,
+    /// See [`Connection::delete_command`].
+    pub(crate) delete: &'static [u8],
+}
+
+impl Checkpoint {
+    /// Returns the state of an unfinished import, if there is one.
+    pub(crate) fn load(conn: &mut Connection) -> anyhow::Result<Option<State>> {
+        conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(parse).transpose()
+    }
+
+    /// Resumes the import of this source, or starts a new one. A new import needs an empty cluster unless `merges` is set.
+    pub(crate) fn begin(
+        mut conn: Connection,
+        source: &str,
+        is_live: bool,
+        anew: bool,
+        merges: bool,
+    ) -> anyhow::Result<Self> {
+        if let Some(old) = Self::load(&mut conn)?.filter(|old| !old.is_untouched) {
+            let is_same_kind = old.is_live == is_live;
+            let or_anew = if is_same_kind { "restart it with --anew, or " } else { "" };
+            ensure!(
+                is_same_kind && (old.source == source || anew),
+                "the import of {} is not finished. Resume it, or {or_anew}end it with --finish",
+                old.source
+            );
+        } else if !merges {
+            let own = conn.call(0, &[b"EXISTS", KEY])?.as_int().unwrap_or(0).cast_unsigned();
+            let keys = conn.databases()?.values().sum::<u64>().saturating_sub(own);
+            let way = if is_live {
+                "An import from a running server needs an empty one"
+            } else {
+                "Use --merge to import into it anyway"
+            };
+            ensure!(keys == 0, "the cluster has {keys} keys, and nothing was written. {way}");
+        }
+        let mut checkpoint = Self::take_over(conn)?;
+        if anew || checkpoint.state.source != source {
+            let is_untouched = is_live && (checkpoint.written.is_none() || checkpoint.state.is_untouched);
+            let State { step, users, .. } = checkpoint.state;
+            checkpoint.state =
+                State { source: source.to_owned(), is_live, is_untouched, step, users, ..State::default() };
+            checkpoint.save()?;
+        }
+        Ok(checkpoint)
+    }
+
+    pub(crate) fn take_over(mut conn: Connection) -> anyhow::Result<Self> {
+        let run = format!("{:016x}{:x}", fastrand::u64(..), std::process::id());
+        let delete = conn.delete_command()?;
+        conn.call(0, &[b"HSET", KEY, b"run", run.as_bytes()])?;
+        let written = conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(<[u8]>::to_vec);
+        let state = written.as_deref().map(parse).transpose()?.unwrap_or_default();
+        Ok(Self { conn, run, state, written, delete })
+    }
+
+    pub(crate) fn save(&mut self) -> anyhow::Result<()> {
+        self.commit(&Commands::default()).map(drop)
+    }
+
+    /// Executes `commands` exactly once, starting in database 0, and writes the state in the same transaction. Returns their replies, or an
+    /// empty list if the replies were lost.
+    pub(crate) fn commit(&mut self, commands: &Commands) -> anyhow::Result<Vec<Value>> {
+        // A client may have written any number into the key.
+        self.state.step = self.state.step.wrapping_add(1);
+        let new = serde_json::to_vec(&self.state)?;
+        let (mut look, mut head, mut tail) = (Commands::in_db(0), Commands::default(), Commands::in_db(0));
+        look.push(&[b"WATCH", KEY]);
+        look.push(&[b"HGET", KEY, b"run"]);
+        look.push(&[b"HGET", KEY, b"state"]);
+        head.push(&[b"MULTI"]);
+        // Delete the key first, or a SWAPDB among the commands would move it to another database.
+        head.push(&[self.delete, KEY]);
+        tail.push(&[b"HSET", KEY, b"run", self.run.as_bytes(), b"state", &new]);
+        tail.push(&[b"EXEC"]);
+        let done = self.conn.with_retries(|client| {
+            let seen = look.send(client)?;
+            check_run(&seen[2], &self.run)?;
+            if seen[3].as_bytes() == Some(&new) {
+                client.call(&["UNWATCH"])?;
+                return Ok(Vec::new());
+            }
+            ensure!(
+                seen[3].as_bytes() == self.written.as_deref(),
+                "the key quorate:import was modified by another client"
+            );
+            match commands.send_transaction(&head, &tail, client)? {
+                Value::Array(replies) => Ok(replies.into_iter().skip(1).take(commands.count).collect()),
+                _ => bail!(io::Error::other("the key quorate:import has changed")),
+            }
+        });
+        // Also after an error: if this commit did not take effect, later commits must fail, because their state would cover these commands.
+        self.written = Some(new);
+        // Retries are exhausted. Flatten the error, so that callers do not retry it as an I/O error.
+        done.map_err(|error| if error.is::<TakenOver>() { error } else { anyhow::anyhow!("{error:#}") })
+    }
+
+    pub(crate) fn end(&mut self) -> anyhow::Result<()> {
+        check_owner(&mut self.conn, &self.run)?;
+        self.conn.call(0, &[self.delete, KEY]).map(drop)
+    }
+}
+
+fn parse(bytes: &[u8]) -> anyhow::Result<State> {
+    serde_json::from_slice(bytes).context("the key quorate:import was not written by an import")
+}
+
+/// Fails unless this run still owns the import.
+pub(crate) fn check_owner(conn: &mut Connection, run: &str) -> anyhow::Result<()> {
+    check_run(&conn.call(0, &[b"HGET", KEY, b"run"])?, run)
+}
+
+pub(crate) fn check_run(found: &Value, run: &str) -> anyhow::Result<()> {
+    let found = found.as_str().context(
+        "the key quorate:import is gone: the import was finished, or the key was deleted or evicted",
+    )?;
+    ensure!(found == run, TakenOver);
+    Ok(())
+}

@@ -1,0 +1,212 @@
+//! `quorate compare`: compares each key of A with its counterpart in B, and checks that each key of B exists in A.
+//!
+//! Clients may write to both sides meanwhile. A key that differs is therefore rechecked three times before it is reported.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::Duration;
+
+use quorate_resp::Value;
+
+use crate::checkpoint::KEY;
+use crate::connection::{Commands, Connection};
+use crate::endpoint::{Endpoint, Slots};
+use crate::fingerprint::{self, KeyState};
+use crate::options::Compare;
+use crate::progress::{ProgressMeter, print_line, quote_key};
+
+const BATCH_KEYS: u64 = 500;
+/// When this many keys appear to differ, they are rechecked after each of the delays below.
+const SUSPECTS_MAX: usize = 20_000;
+const RECHECK_DELAYS_MS: [u64; 3] = [20, 200, 800];
+/// The number of differing keys that are printed. Further ones are only counted.
+const PRINTED_MAX: u64 = 1000;
+
+/// Runs `quorate compare`. The exit code is 1 if any key differs.
+pub fn compare(command: &Compare) -> anyhow::Result<ExitCode> {
+    let a = Side::connect(&Endpoint::discover(&command.a, command.password_a.as_deref())?)?;
+    let b = Side::connect(&Endpoint::discover(&command.b, command.password_b.as_deref())?)?;
+    let differences = run([a, b], command.samples, command.rate, command.skip_unsupported)?;
+    Ok(if differences == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints and counts the keys that differ.
+#[derive(Default)]
+pub(crate) struct Differences {
+    pub(crate) count: u64,
+}
+
+impl Differences {
+    pub(crate) fn record(&mut self, db: u64, key: &[u8], how: &str) {
+        self.count += 1;
+        if self.count <= PRINTED_MAX {
+            print_line(format!("db {db} {}: {how}", quote_key(key)));
+        }
+    }
+}
+
+/// One side of a comparison: a connection to each of its primaries.
+pub(crate) struct Side(Vec<(Slots, Connection)>);
+
+impl Side {
+    pub(crate) fn connect(endpoint: &Endpoint) -> anyhow::Result<Self> {
+        let lines = endpoint
+            .primaries()?
+            .into_iter()
+            .map(|one| Ok((one.slots, Connection::open(&one.addr, &endpoint.login)?)));
+        lines.collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    pub(crate) fn single(conn: Connection) -> Self {
+        Self(vec![(Slots::all(), conn)])
+    }
+
+    /// Calls `ask` for each primary with the keys in its slots.
+    fn ask<'a, T>(
+        &mut self,
+        keys: &'a [Vec<u8>],
+        mut ask: impl FnMut(&mut Connection, &[&[u8]]) -> anyhow::Result<Vec<T>>,
+    ) -> anyhow::Result<BTreeMap<&'a [u8], T>> {
+        let mut answers = BTreeMap::new();
+        for (slots, conn) in &mut self.0 {
+            let own: Vec<&[u8]> = keys.iter().map(Vec::as_slice).filter(|key| slots.contains(key)).collect();
+            answers.extend(own.iter().copied().zip(ask(conn, &own)?));
+        }
+        Ok(answers)
+    }
+}
+
+struct Comparison {
+    sides: [Side; 2],
+    rate: u64,
+    skips_unsupported: bool,
+    /// Counts key lookups, for progress and rate limiting.
+    meter: ProgressMeter,
+    compared: usize,
+    /// The keys of the current database that appear to differ, each with its latest difference.
+    suspects: BTreeMap<Vec<u8>, String>,
+    differences: Differences,
+}
+
+/// Prints the keys that differ, and returns their number. `rate` is in keys per second; 0 means no limit.
+pub(crate) fn run(
+    mut sides: [Side; 2],
+    samples: Option<u64>,
+    rate: u64,
+    skips_unsupported: bool,
+) -> anyhow::Result<u64> {
+    let mut scans = Vec::new();
+    for (is_b, side) in [false, true].into_iter().zip(&mut sides) {
+        let sizes =
+            side.0.iter_mut().map(|(_, conn)| conn.databases()).collect::<anyhow::Result<Vec<_>>>()?;
+        let total: u64 = sizes.iter().flat_map(BTreeMap::values).sum();
+        for ((_, conn), sizes) in side.0.iter().zip(sizes) {
+            for (db, size) in sizes {
+                let wanted =
+                    samples.map_or(size, |samples| samples.saturating_mul(size).div_ceil(total).min(size));
+                scans.push((db, is_b, conn.duplicate(), wanted, wanted < size));
+            }
+        }
+    }
+    scans.sort_by_key(|(db, is_b, ..)| (*db, *is_b));
+    let meter = ProgressMeter::new("comparing both ways", scans.iter().map(|(.., wanted, _)| wanted).sum());
+    let (suspects, differences) = Default::default();
+    let mut all = Comparison { sides, rate, skips_unsupported, meter, compared: 0, suspects, differences };
+    let (batch_size, mut scans) = (all.batch_size(), scans.into_iter().peekable());
+    while let Some((db, is_b, mut conn, wanted, is_sample)) = scans.next() {
+        if is_sample {
+            for done in (0..wanted).step_by(batch_size as usize) {
+                all.process_batch(db, is_b, random_keys(&mut conn, db, batch_size.min(wanted - done))?)?;
+            }
+        } else {
+            conn.scan(db, batch_size, |_, keys| all.process_batch(db, is_b, keys))?;
+        }
+        if scans.peek().is_none_or(|(next, ..)| *next != db) {
+            all.recheck_suspects(db)?;
+        }
+    }
+    print_line(format!("compared {} keys: {} differences", all.compared, all.differences.count));
+    Ok(all.differences.count)
+}
+
+fn random_keys(conn: &mut Connection, db: u64, count: u64) -> anyhow::Result<Vec<Vec<u8>>> {
+    let mut commands = Commands::in_db(db);
+    (0..count).for_each(|_| commands.push(&[b"RANDOMKEY"]));
+    let replies = conn.with_retries(|client| commands.send(client))?;
+    Ok(replies[1..].iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect())
+}
+
+fn exist(conn: &mut Connection, db: u64, keys: &[&[u8]]) -> anyhow::Result<Vec<bool>> {
+    if !conn.has_database(db)? {
+        return Ok(vec![false; keys.len()]);
+    }
+    let mut commands = Commands::in_db(db);
+    keys.iter().for_each(|key| commands.push(&[b"EXISTS", key]));
+    Ok(conn.with_retries(|client| commands.send(client))?[1..]
+        .iter()
+        .map(|reply| reply.as_int() == Some(1))
+        .collect())
+}
+
+impl Comparison {
+    fn batch_size(&self) -> u64 {
+        if self.rate == 0 { BATCH_KEYS } else { (self.rate / 10).clamp(1, BATCH_KEYS) }
+    }
+
+    fn throttle(&mut self, keys: usize) {
+        self.meter.add(keys as u64);
+        if let Some(due_ms) = (self.meter.done * 1000).checked_div(self.rate) {
+            sleep(Duration::from_millis(due_ms).saturating_sub(self.meter.began.elapsed()));
+        }
+    }
+
+    /// Processes a batch of keys from one side.
+    fn process_batch(&mut self, db: u64, is_b: bool, mut keys: Vec<Vec<u8>>) -> anyhow::Result<()> {
+        keys.retain(|key| db != 0 || key != KEY);
+        if is_b {
+            self.throttle(keys.len());
+            let known = self.sides[0].ask(&keys, |conn, keys| exist(conn, db, keys))?;
+            keys = known.into_iter().filter(|(_, exists)| !exists).map(|(key, _)| key.to_vec()).collect();
+        }
+        self.compared += keys.len();
+        self.compare_batch(db, &keys)?;
+        if self.suspects.len() >= SUSPECTS_MAX { self.recheck_suspects(db) } else { Ok(()) }
+    }
+
+    fn compare_batch(&mut self, db: u64, keys: &[Vec<u8>]) -> anyhow::Result<()> {
+        self.throttle(keys.len());
+        let by_ms = fingerprint::expiry_horizon_ms();
+        let [a, b] = self
+            .sides
+            .each_mut()
+            .map(|side| side.ask(keys, |conn, keys| fingerprint::fetch(conn, db, keys, by_ms)));
+        for ((key, a), b) in a?.into_iter().zip(b?.into_values()) {
+            let pair = match (a.supported(), b.supported()) {
+                _ if !self.skips_unsupported => Some((a, b)),
+                // A skipped key must not have a different value on the other side.
+                (None, Some(KeyState::Key(_))) | (Some(KeyState::Key(_)), None) => Some((a, b)),
+                (a, b) => a.zip(b),
+            };
+            if let Some((a, b)) = pair {
+                self.suspects.extend(a.differs_from(&b).map(|how| (key.to_vec(), how)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Rechecks the suspects, and reports those that differ every time.
+    fn recheck_suspects(&mut self, db: u64) -> anyhow::Result<()> {
+        for pause_ms in RECHECK_DELAYS_MS {
+            if !self.suspects.is_empty() {
+                sleep(Duration::from_millis(pause_ms));
+            }
+            let keys: Vec<_> = std::mem::take(&mut self.suspects).into_keys().collect();
+            keys.chunks(self.batch_size() as usize).try_for_each(|keys| self.compare_batch(db, keys))?;
+        }
+        std::mem::take(&mut self.suspects)
+            .iter()
+            .for_each(|(key, how)| self.differences.record(db, key, how));
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! `quorate export`: writes the RDB file that a Redis replica would receive in a full sync, from a running cluster or from a backup.
+
+use std::fs;
+use std::io::{Seek, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use quorate_backup::location;
+use quorate_keyspace::psync::{LEFT_OUT, RdbFile};
+use quorate_replica::recovery::point_in_time::{self, RecoveryTarget};
+use tempfile::NamedTempFile;
+
+use crate::checkpoint::KEY;
+use crate::options::Export;
+use crate::progress::{ProgressMeter, print_line};
+use crate::rdb::{self, Item};
+use crate::replication_link::ReplicationLink;
+
+/// Runs `quorate export`. The file gets its final name only when it is complete and synced.
+pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
+    let (path, name) = (&command.file, command.file.display());
+    ensure!(!path.exists(), "{name} already exists, and was not overwritten");
+    let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let mut file = NamedTempFile::new_in(dir).with_context(|| format!("cannot write {name}"))?;
+    let (mut meter, mut lacks) = (ProgressMeter::new("exporting", 0), Vec::new());
+    let look = |item: Item<'_>| {
+        match item {
+            Item::Key(key) => {
+                ensure!(
+                    *key.name != *KEY,
+                    "an import into this cluster is not finished: keys may be missing, and TTLs may be postponed"
+                );
+                meter.add(1);
+            }
+            Item::Aux(name, text) if name == LEFT_OUT.as_bytes() => {
+                lacks.push(text.escape_ascii().to_string())
+            }
+            _ => {}
+        }
+        Ok(())
+    };
+    let end = if let Some(addr) = &command.addr {
+        let (addr, login) = command.login.resolve_all_databases("--addr", addr)?;
+        let mut link = ReplicationLink::open(&addr, &login, true, &|| false)?;
+        link.psync(None)
+            .and_then(|_| link.read_rdb(&mut file, look))
+            .with_context(|| format!("no file was written: {addr}"))?
+    } else {
+        export_backup(command, &mut file)?;
+        file.rewind()?;
+        rdb::read(&mut file, None, look)?
+    };
+    if !lacks.is_empty() {
+        let lacks = lacks.join(", and ");
+        ensure!(
+            command.skip_unsupported,
+            "no file was written: an RDB file cannot hold {lacks}. Use --skip-unsupported to skip them"
+        );
+        print_line(format!("left out: {lacks}"));
+    }
+    file.as_file().set_len(end.len)?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path)?;
+    fs::File::open(dir)?.sync_all()?;
+    print_line(format!("{name}: {} keys, {} bytes", meter.done, end.len));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn export_backup(command: &Export, out: &mut impl Write) -> anyhow::Result<()> {
+    let env = quorate_env::real::env().context("cannot start the disk threads")?;
+    let from = location::open(&env, command.from.as_deref().context("--addr or --from")?, &command.read)?;
+    let mut state = point_in_time::state_at(&env, from, RecoveryTarget::Newest)?;
+    let (mut file, mut is_done) = (RdbFile::new(&state), false);
+    state.psync_source().begin_full_sync(0);
+    while !is_done {
+        let slice = state.psync_source().slice(0)?;
+        is_done = slice.is_last;
+        out.write_all(&file.write(slice))?;
+    }
+    Ok(out.write_all(&file.finish().0)?)
+}

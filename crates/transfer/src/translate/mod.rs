@@ -1,0 +1,213 @@
+//! Translates a command from a replication stream or an AOF into client commands that have the same effect on Quorate.
+//!
+//! | module | translates |
+//! |---|---|
+//! | [`ttls`] | TTLs, which are [postponed](crate::postponed_ttls), and their conditions |
+//! | [`streams`] | options that only a primary may send |
+//! | [`bitmaps`] | the operators that Redis 8.2 added to BITOP |
+//! | [`lenient`] | malformed commands that a server accepts |
+
+mod bitmaps;
+mod lenient;
+mod streams;
+mod ttls;
+
+use std::borrow::Cow;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+use anyhow::ensure;
+use quorate_data::rdb::file::payload;
+use quorate_keyspace::{command, keys_of};
+use quorate_resp::{ARGS_MAX, Value};
+
+use crate::options::Import;
+use crate::postponed_ttls::postponed_in;
+use crate::progress::{LeftOut, quote_key};
+use crate::rdb::{ARRAY, MODULE};
+
+type Words<'a> = Vec<Cow<'a, [u8]>>;
+
+/// Where translated commands go: the cluster, or the keyspace in which an AOF is replayed.
+pub(super) trait Destination {
+    /// False if `rename-command` has removed the command.
+    fn has(&mut self, name: &[u8]) -> anyhow::Result<bool>;
+
+    /// Executes a write, now or later. If it fails, the destination calls [`Translator::failed`].
+    fn push(&mut self, args: &[&[u8]]) -> anyhow::Result<()>;
+
+    /// Executes a read after all writes so far. In the cluster this costs a commit.
+    fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value>;
+}
+
+/// The options and state for translating the commands of one import.
+pub(super) struct Translator<'a> {
+    pub(super) options: &'a Import,
+    pub(super) left_out: &'a LeftOut,
+    /// A field or member may have a TTL that is [too late to be postponed](crate::postponed_ttls::is_late).
+    pub(super) has_late_ttls: AtomicBool,
+}
+
+impl Translator<'_> {
+    /// Translates one command and sends the result to `to`. The caller handles SELECT, MULTI and EXEC.
+    pub(super) fn translate(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
+        let name = args[0][..args[0].len().min(64)].to_ascii_lowercase();
+        match &name[..] {
+            b"ping" | b"replconf" | b"publish" | b"spublish" => return Ok(()),
+            b"function" if !self.options.functions => {
+                self.left_out.functions();
+                return Ok(());
+            }
+            b"xidmprecord" => {
+                self.left_out.record(streams::PRODUCERS, args.get(1).copied());
+                return Ok(());
+            }
+            // SCRIPT matters only for a Redis 6.2 that replicates scripts verbatim, and without it EVALSHA fails visibly.
+            b"script" if !to.has(b"SCRIPT")? => return Ok(()),
+            _ => {}
+        }
+        let is_replicated = |command: &&command::Command| {
+            let is_known_write = command.is_write() || command.name == "pfcount";
+            is_known_write && !command.may_block(args) && !command.name.starts_with("debug")
+        };
+        match command::resolve(args).ok().filter(is_replicated) {
+            Some(command) => self.translate_known(command.name, args, to),
+            None => {
+                let kind = format!("the command {}", name.to_ascii_uppercase().escape_ascii());
+                self.unsupported(&kind, args.get(1).copied())
+            }
+        }
+    }
+
+    /// `name` is in lower case, and the arity of the command has been checked.
+    fn translate_known(&self, name: &str, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
+        let mut words: Words<'_> = args.iter().copied().map(Cow::Borrowed).collect();
+        lenient::normalize(name, &mut words);
+        match name {
+            "restore" | "restore-asking" if matches!(args[3], [MODULE | ARRAY, ..]) => {
+                return self.skip_result("arrays and values of modules", args[1], to);
+            }
+            "restore" | "restore-asking" => {
+                let (value, has_late_ttls) = postponed_in(with_checksum(args[3]));
+                self.has_late_ttls.fetch_or(has_late_ttls, SeqCst);
+                let ttl = ttls::restore_ttl(args);
+                words =
+                    vec![word("RESTORE"), args[1].into(), ttl, value.into(), word("REPLACE"), word("ABSTTL")];
+            }
+            "geosearchstore" if is_by_polygon(args) => {
+                return self.skip_result("GEOSEARCHSTORE BYPOLYGON", args[1], to);
+            }
+            // The source key may have been skipped. The old value of the destination must be removed in any case.
+            "rename" | "copy" if self.options.skip_unsupported && args[1] != args[2] && args.len() < 5 => {
+                self.send(&[b"DEL", args[2]], to)?;
+            }
+            "bitop" => return bitmaps::bitop(args, &mut |args| self.send(args, to)),
+            "xadd" | "xtrim" => return self.add_or_trim(args, to),
+            "xsetid" => self.allow_last_id(args, to)?,
+            // Each primary of a Redis Cluster replicates the same library.
+            "function|load" if args.len() == 3 => words.insert(2, word("REPLACE")),
+            "function|restore" if args.get(3).is_none_or(|policy| is(policy, "append")) => {
+                words.truncate(3);
+                words.push(word("REPLACE"));
+            }
+            "hsetex" | "hgetex" | "saddex" => self.postpone_option_of_members(name, &mut words),
+            _ if ttls::expires_members(name) => return self.expire_members(name, args, to),
+            _ => ttls::postpone(name, args, &mut words),
+        }
+        self.send(&words.iter().map(|word| &**word).collect::<Vec<_>>(), to)
+    }
+
+    /// Sends a translated command. Substitutes a synonym if the command is disabled, and splits it if it has too many arguments.
+    fn send(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
+        let mut name = args[0];
+        if !to.has(name)? {
+            let synonym = [("del", "UNLINK"), ("unlink", "DEL")].into_iter().find(|(old, _)| is(name, old));
+            match synonym {
+                Some((_, synonym)) if to.has(synonym.as_bytes())? => name = synonym.as_bytes(),
+                _ => {
+                    let kind = format!(
+                        "the command {} (see rename-command)",
+                        name.to_ascii_uppercase().escape_ascii()
+                    );
+                    return self.unsupported(&kind, keys_of(args).next());
+                }
+            }
+        }
+        let (head, elements) = args.split_at(split_point(args).unwrap_or(args.len()));
+        if elements.is_empty() {
+            return to.push(&[&[name], &head[1..]].concat());
+        }
+        elements.chunks(ARGS_MAX / 2).try_for_each(|chunk| to.push(&[&[name], &head[1..], chunk].concat()))
+    }
+
+    /// Stops the import or, with `--skip-unsupported`, reports what is skipped.
+    pub(super) fn unsupported(&self, kind: &str, key: Option<&[u8]>) -> anyhow::Result<()> {
+        self.left_out.unsupported(self.options.skip_unsupported, kind, key)
+    }
+
+    /// Like [`Self::unsupported`] for a command that replaces `key`. Also deletes the old value.
+    fn skip_result(&self, kind: &str, key: &[u8], to: &mut impl Destination) -> anyhow::Result<()> {
+        self.unsupported(kind, Some(key))?;
+        self.send(&[b"DEL", key], to)
+    }
+
+    /// Decides whether a failed command is skipped. It may have an option that Quorate lacks, or need a key that was skipped. Errors about
+    /// the state of the cluster, such as OOM and NOPERM, are never skipped.
+    pub(super) fn failed(&self, args: &[&[u8]], error: &str) -> anyhow::Result<()> {
+        // Another primary has deleted that library.
+        if error == "ERR Library not found" {
+            return Ok(());
+        }
+        let (name, key) = (args[0].to_ascii_uppercase(), keys_of(args).next());
+        let (name, code) = (name.escape_ascii(), error.split(' ').next().unwrap_or_default());
+        let may_skip =
+            matches!(code, "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "NOSCRIPT" | "INVALIDOBJ");
+        ensure!(
+            may_skip && self.options.skip_unsupported,
+            "{name} {} has failed: {}{}",
+            quote_key(key.unwrap_or_default()),
+            error.trim_end_matches('.'),
+            if may_skip { ". Use --skip-unsupported to skip it" } else { "" }
+        );
+        self.left_out.record(&format!("the command {name} where it fails with \"{error}\""), key);
+        Ok(())
+    }
+}
+
+fn is(arg: &[u8], word: &str) -> bool {
+    arg.eq_ignore_ascii_case(word.as_bytes())
+}
+
+fn word(text: &'static str) -> Cow<'static, [u8]> {
+    Cow::Borrowed(text.as_bytes())
+}
+
+fn is_by_polygon(args: &[&[u8]]) -> bool {
+    args[2..].windows(2).any(|pair| is(pair[1], "bypolygon") && !is(pair[0], "frommember"))
+}
+
+/// For a command with more arguments than Quorate accepts, returns the index of its first element if the elements can be split over several
+/// commands.
+fn split_point(args: &[&[u8]]) -> Option<usize> {
+    if args.len() <= ARGS_MAX {
+        return None;
+    }
+    match &args[0].to_ascii_lowercase()[..] {
+        b"del" | b"unlink" | b"mset" => Some(1),
+        b"lpush" | b"rpush" | b"lpushx" | b"rpushx" | b"sadd" | b"srem" | b"hset" | b"hmset" | b"hdel"
+        | b"zrem" | b"pfadd" | b"xdel" => Some(2),
+        b"xack" => Some(3),
+        b"zadd" => {
+            (2..args.len()).find(|at| !["nx", "xx", "gt", "lt", "ch"].iter().any(|flag| is(args[*at], flag)))
+        }
+        _ => None,
+    }
+}
+
+/// Computes the checksum of a `RESTORE` payload if the primary has left it zero.
+fn with_checksum(sent: &[u8]) -> Vec<u8> {
+    match sent.strip_suffix(&[0; 8]) {
+        Some([kind, value @ .., low, high]) => payload(*kind, value, u16::from_le_bytes([*low, *high])),
+        _ => sent.to_vec(),
+    }
+}

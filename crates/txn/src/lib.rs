@@ -1,0 +1,95 @@
+//! Cross-shard transactions: two-phase commit, lock contention and lock resolution.
+//!
+//! This crate executes the commands, scripts and MULTI/EXEC transactions whose keys are in several shards. The *gateway node*, which the
+//! client is connected to, drives each transaction:
+//!
+//! 1. **Prepare.** It locks the keys through the Raft log of each participating shard. The first shard locked is the *coordinator shard*.
+//! 2. **Execute.** It runs the commands in a [`Workspace`](quorate_keyspace::Workspace), on the locked keys. This yields the replies and
+//!    the writes of each participant.
+//! 3. **Commit.** It writes the *commit record* to the coordinator shard. That entry is the commit point. The other participants then apply
+//!    their writes and release their locks.
+//!
+//! **Lock contention.** No transaction waits while it holds a lock, so there are no deadlocks (R32). On a conflict it releases all its
+//! locks, backs off and retries. A released key goes to the oldest transaction that was refused it (R33). A command that cannot get its
+//! locks within `write-timeout` fails with `CLUSTERDOWN HELD`.
+//!
+//! **Lock resolution.** Locks never expire (R25). If a gateway node fails, the leader of each locked shard asks the coordinator shard for
+//! the outcome, and then commits or aborts.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `gateway` | the state of the gateway node, and what it needs from the connection layer |
+//! | `request` | a client's request, its execution in the workspace, and its buffered replies |
+//! | `execute` | the retry loop: lock, execute, commit, reply |
+//! | [`two_phase_commit`] | the messages to the shards: prepare, commit record, commit at a participant, abort |
+//! | `lock_queue` | queues the transactions of one node that contend for the same keys |
+//! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs |
+//! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
+//! | [`remote_read`] | fetches keys from shards that this node does not host |
+//! | `blocking` | blocking commands on keys of several shards |
+//! | `consistent_cut` | a view of all shards at one instant |
+
+pub(crate) mod blocking;
+pub(crate) mod consistent_cut;
+pub(crate) mod execute;
+mod gateway;
+pub(crate) mod lock_queue;
+pub mod read;
+pub mod remote_read;
+pub(crate) mod request;
+pub(crate) mod resolve_locks;
+pub mod two_phase_commit;
+
+use std::rc::Rc;
+
+use quorate_keyspace::ShardSet;
+use quorate_keyspace::batch::{BatchBuilder, only_element};
+use quorate_replica::{Client, Rerouted, Transaction};
+use tokio::task::spawn_local;
+
+use request::Request;
+
+pub use consistent_cut::with_consistent_cut;
+pub use gateway::{Gateway, Host, TxnState};
+pub use read::{read_barrier, watch};
+
+/// Starts the background tasks: lock resolution, waking of blocked clients, and counting of evictable keys.
+pub fn spawn_tasks(node: &Rc<Gateway>) {
+    spawn_local(resolve_locks::run_lock_resolver(node.clone()));
+    spawn_local(blocking::wake_blocked_clients(node.clone()));
+    let node = node.clone();
+    spawn_local(async move { node.shards.count_while_full().await });
+}
+
+/// Executes a batch of commands atomically. Each command gets its own reply.
+pub fn execute_batch(node: Rc<Gateway>, client: Rc<dyn Client>, commands: BatchBuilder, are_reads: bool) {
+    let request = Request::new(node, client, commands.finish_alone(), Vec::new());
+    spawn_local(async move {
+        if !are_reads || !matches!(read::run(&request).await, read::ReadResult::Replied) {
+            execute::run(request).await;
+        }
+    });
+}
+
+/// Executes a command that `shard` has rerouted, in the right shard or across shards. Then resumes the commands pipelined behind it.
+pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Rerouted) {
+    let spread = only_element(&rerouted.payload).shard_set(&node.shards.slot_map());
+    match spread {
+        ShardSet::One(other) if other != shard => {
+            node.shards.opened()[other].resubmit(rerouted.into_pipeline())
+        }
+        _ => {
+            let (since, Rerouted { client, payload, locals, rest }) = (rerouted.since(), rerouted);
+            let request = Request::new(node.clone(), client, payload, locals);
+            request.start_timeout_at(since);
+            execute::run(request).await;
+            node.shards.opened()[shard].resubmit(rest.restart_timeout());
+        }
+    }
+}
+
+/// Executes a MULTI/EXEC transaction of `user` that touches several shards.
+pub async fn exec(node: Rc<Gateway>, client: Rc<dyn Client>, user: u64, transaction: Transaction) {
+    let (payload, locals) = transaction.into_payload(user).await;
+    execute::run(Request::new(node, client, payload, locals)).await;
+}

@@ -1,0 +1,291 @@
+//! A cross-shard request: its commands, their execution in the workspace, and the delivery of their replies.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::{Instant, timeout};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::acl::NODE_USER;
+use quorate_keyspace::batch::{BatchBuilder, Header, elements};
+use quorate_keyspace::command::resolve;
+use quorate_keyspace::{AllKeys, CommandError, Element, Host, Keyspace, Reply, RunResult};
+use quorate_replica::{Client, Failure, LocalStep, report_script_line};
+use tokio::sync::Notify;
+
+use crate::gateway::Gateway;
+use crate::remote_read::RemoteReads;
+
+/// Commands or a transaction, encoded as elements of a log entry, and the client that waits for them.
+pub(crate) struct Request {
+    pub(crate) node: Rc<Gateway>,
+    pub(crate) client: Rc<dyn Client>,
+    payload: Vec<u8>,
+    locals: RefCell<Vec<LocalStep>>,
+    /// From this instant the request has one `write-timeout` for all steps before its commit.
+    since: Cell<Instant>,
+}
+
+/// Key names. A lock covers its name in all databases.
+pub(crate) type Keys = BTreeSet<Rc<[u8]>>;
+
+/// The input of one execution in the workspace.
+pub(crate) struct RunInput {
+    pub(crate) keys: Keys,
+    pub(crate) all: Option<AllKeys>,
+    /// The shard whose settings, users and scripts apply.
+    pub(crate) base: usize,
+    pub(crate) time_ms: u64,
+    pub(crate) remote_reads: RemoteReads,
+}
+
+/// Replies that are buffered until the transaction commits.
+#[derive(Default)]
+pub(crate) struct Replies {
+    bytes: Vec<u8>,
+    /// The end offset of each reply.
+    ends: Vec<usize>,
+}
+
+impl Request {
+    pub(crate) fn new(
+        node: Rc<Gateway>,
+        client: Rc<dyn Client>,
+        payload: Vec<u8>,
+        locals: Vec<LocalStep>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            node,
+            client,
+            payload,
+            locals: RefCell::new(locals),
+            since: Cell::new(Instant::now()),
+        })
+    }
+
+    /// Sets the start of the timeout, after the request has waited in a shard or has been blocked on a key.
+    pub(crate) fn start_timeout_at(&self, since: Instant) {
+        self.since.set(since);
+    }
+
+    /// The rest of the timeout.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.node.config.write_timeout().saturating_sub(self.since.get().elapsed())
+    }
+
+    /// Runs a step that waits for shards and changes no data, within the timeout.
+    ///
+    /// The step gets a grace period of 20 % of `write-timeout`, by default enough for a failover. The time may have been spent in scripts
+    /// or in the lock queue, and a step that is making progress should not be cut short.
+    pub(crate) async fn with_timeout<T>(&self, step: impl Future<Output = T>) -> Result<T, CommandError> {
+        if is_injected(Bug::TimeoutForEachStep) {
+            return Ok(step.await);
+        }
+        let mut step = pin!(step);
+        if let Ok(done) = timeout(self.time_left(), &mut step).await {
+            return Ok(done);
+        }
+        timeout(self.node.config.write_timeout() / 5, step).await.map_err(|_| Failure::NoQuorum.error())
+    }
+
+    pub(crate) fn elements(&self) -> impl Iterator<Item = Element<'_>> {
+        elements(&self.payload)
+    }
+
+    /// The keys that the request names or watches.
+    pub(crate) fn keys(&self) -> Keys {
+        let mut keys = Vec::new();
+        self.elements()
+            .for_each(|element| keys.extend(element.keys().chain(element.watched()).map(Rc::from)));
+        keys.into_iter().collect()
+    }
+
+    /// Runs `f` on the executor, where long work does not delay Raft heartbeats (R20).
+    pub(crate) async fn on_executor<T: 'static>(self: &Rc<Self>, f: impl FnOnce(&Self) -> T + 'static) -> T {
+        let this = self.clone();
+        self.node.replica.with_keyspace_on_executor(move |_| f(&this)).await
+    }
+
+    /// Executes the request in the node's workspace, on the current contents of the shards. Returns its replies and its writes, and changes
+    /// no shard.
+    pub(crate) fn run(&self, input: &RunInput) -> (Replies, RunResult) {
+        let (node, shards) = (&self.node, self.node.shards.all());
+        let mut workspace = node.txn_state.workspace.borrow_mut();
+        let listeners = self.subscriber_counts();
+        let first = (!listeners.is_empty()).then(|| {
+            let words = listeners.iter().flatten().map(Vec::as_slice);
+            let args = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
+            Element::Command { user: NODE_USER, follows: false, db: 0, args }
+        });
+        let mut draft =
+            ReplyCollector { request: self, internal: first.iter().len(), replies: Replies::default() };
+        let elements: Vec<_> = first.into_iter().chain(self.elements()).collect();
+        workspace.begin(node.shards.slot_map(), &elements);
+        let mut touched = BTreeSet::from([input.base]);
+        let tracking = node.host().filter(|host| host.tracks_keys());
+        for key in &input.keys {
+            let shard = node.shards.of(key);
+            touched.insert(shard);
+            input.remote_reads.with(node, shard, |k| {
+                workspace.load(k, key);
+                // The shard deletes an expired key only after the lock is released, which is after the reply.
+                if let Some(host) = &tracking
+                    && (0..k.databases()).any(|db| k.has_expired_data(db, key, input.time_ms))
+                {
+                    host.report_expiry(self.client.id(), key);
+                }
+            });
+        }
+        if input.all.is_some() {
+            workspace.mark_all_locked();
+        }
+        for number in (0..shards.len()).filter(|_| input.all == Some(AllKeys::Loaded)) {
+            input.remote_reads.with(node, number, |k| workspace.load_all(number, k));
+        }
+        let header = Header {
+            time_ms: input.time_ms,
+            seed: node.random(),
+            memory_short: touched.iter().any(|shard| shards[*shard].memory_is_short()),
+            few_replicas: shards[if shards[input.base].is_non_hosting() { 0 } else { input.base }]
+                .with_keyspace(Keyspace::lacks_replicas),
+            ..Header::default()
+        };
+        node.restart_timer();
+        let mut ran =
+            input.remote_reads.with(node, input.base, |base| workspace.run(base, &header, &mut draft));
+        for shard in touched.into_iter().filter(|shard| *shard != input.base) {
+            let steps = shards[shard].with_keyspace(|k| workspace.scripts_for(&elements, k));
+            if !steps.is_empty() {
+                ran.steps.entry(shard).or_default().extend(steps);
+            }
+        }
+        workspace.take_script_lines().iter().for_each(report_script_line);
+        if ran.is_complete()
+            && let Some(host) = node.host()
+        {
+            host.report_jobs(workspace.take_reports());
+        }
+        workspace.clear();
+        (draft.replies, ran)
+    }
+
+    /// The subscriber counts of the channels that the request may publish to.
+    fn subscriber_counts(&self) -> Vec<[Vec<u8>; 3]> {
+        let node = &self.node;
+        let Some(host) = node.host().filter(|host| host.has_subscribers()) else { return Vec::new() };
+        let may_publish = |args: &&[&[u8]]| {
+            resolve(args).is_ok_and(|command| node.replica.with_keyspace(|k| k.may_publish(command, args)))
+        };
+        let elements: Vec<_> = self.elements().collect();
+        let mut lines = elements.iter().flat_map(Element::lines).filter(may_publish).peekable();
+        match lines.peek() {
+            Some(_) => host.subscribers(&mut lines.flat_map(|args| args[1..].iter().copied())),
+            None => Vec::new(),
+        }
+    }
+
+    /// The database of a blocked command, and the request that retries it as `line`.
+    pub(crate) fn blocked_request(&self, line: &[Vec<u8>]) -> (usize, Rc<Self>) {
+        let Some(Element::Command { user, db, .. }) = self.elements().next() else {
+            unreachable!("transactions do not block")
+        };
+        let mut batch = BatchBuilder::new();
+        batch.command_by(user, db, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        (db, Self::new(self.node.clone(), self.client.clone(), batch.finish_alone(), Vec::new()))
+    }
+
+    /// Executes the commands one after the other, each in the shard of its first key.
+    pub(crate) async fn execute_individually(&self) {
+        for element in self.elements() {
+            let Element::Command { db, args, .. } = &element else {
+                unreachable!("a transaction is never batched with other commands")
+            };
+            let shard = element.keys().next().map_or(0, |key| self.node.shards.of(key));
+            let step = Rc::new(SingleReply {
+                client: self.client.clone(),
+                reply: RefCell::default(),
+                done: Notify::new(),
+            });
+            self.node.shards.opened()[shard].write(&(step.clone() as Rc<dyn Client>), *db, args);
+            step.done.notified().await;
+            self.reply(&mut |reply| reply.raw(&step.reply.borrow()));
+        }
+    }
+
+    /// Sends the client its next reply.
+    pub(crate) fn reply(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.client.write_reply(self.node.replica.with_keyspace(Keyspace::index), run);
+    }
+
+    /// Sends the client all buffered replies.
+    pub(crate) fn deliver(&self, replies: &Replies) {
+        let mut from = 0;
+        for end in &replies.ends {
+            self.reply(&mut |reply| reply.raw(&replies.bytes[from..*end]));
+            from = *end;
+        }
+    }
+
+    /// Replies to every command with `error`.
+    pub(crate) fn fail(&self, error: &CommandError) {
+        self.elements().for_each(|_| self.reply(&mut |reply| reply.error(error)));
+    }
+}
+
+/// Captures the reply to one command of a pipeline that is executed command by command.
+struct SingleReply {
+    client: Rc<dyn Client>,
+    reply: RefCell<Vec<u8>>,
+    done: Notify,
+}
+
+impl Client for SingleReply {
+    fn user(&self) -> u64 {
+        self.client.user()
+    }
+
+    fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.write_deferred(&mut self.reply.borrow_mut(), run);
+    }
+
+    fn write_deferred(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.client.write_deferred(out, run);
+    }
+
+    fn done(&self, _index: u64) {
+        self.done.notify_one();
+    }
+
+    fn postpone(&self) {}
+}
+
+/// Collects the replies of an execution in the workspace.
+struct ReplyCollector<'a> {
+    request: &'a Request,
+    /// The number of leading elements that are internal, and whose replies are discarded.
+    internal: usize,
+    replies: Replies,
+}
+
+impl Host for ReplyCollector<'_> {
+    fn before(&mut self, n: usize, _: &Keyspace) {
+        if n > self.internal {
+            self.replies.ends.push(self.replies.bytes.len());
+        }
+    }
+
+    fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        match n < self.internal {
+            true => run(&mut Reply::discard()),
+            false => self.request.client.write_deferred(&mut self.replies.bytes, run),
+        }
+    }
+
+    fn local(&mut self, _n: usize, number: u64) {
+        if let Some(local) = self.request.locals.borrow_mut().get_mut(number as usize) {
+            self.request.client.write_deferred(&mut self.replies.bytes, local);
+        }
+    }
+}

@@ -1,0 +1,235 @@
+"""Encryption: clients, HTTP and the bus, with certificates that are renewed, wrong, or as people save them."""
+
+import json
+import shutil
+import socket
+import ssl
+import subprocess
+import time
+import urllib.request
+
+import pytest
+import redis
+from cluster import Node, binary, eventually, free_ports
+
+pytestmark = pytest.mark.slow_elections
+
+
+@pytest.fixture
+def certificates(tmp_path):
+    folder = tmp_path / "tls"
+    make(folder, "init", "localhost")
+    make(folder, "user", "app")
+    return folder
+
+
+def make(folder, what, *names):
+    subprocess.run([binary(), "tls", what, "--dir", folder, *names], check=True, stdout=subprocess.DEVNULL)
+
+
+def settings(folder, port, **more):
+    given = {
+        "tls-port": port,
+        "tls-cert-file": folder / "localhost.crt",
+        "tls-key-file": folder / "localhost.key",
+        "tls-ca-cert-file": folder / "ca.crt",
+        "tls-auth-clients": "optional",
+        **{name.replace("_", "-"): value for name, value in more.items()},
+    }
+    return [word for name, value in given.items() for word in ("--set", f"{name}={value}")]
+
+
+def client(folder, port, user=None, **more):
+    shown = {"ssl_certfile": folder / f"{user}.crt", "ssl_keyfile": folder / f"{user}.key"} if user else {}
+    return redis.Redis(
+        host="localhost", port=port, ssl=True, ssl_ca_certs=str(folder / "ca.crt"), **shown, **more
+    )
+
+
+class TlsOnlyNode(Node):
+    """A node with `port 0`. Its `port` is the TLS port, which HTTP follows."""
+
+    def launch(self):
+        line = [binary(), "server", "--found", "--data-dir", self.folder, "--set", "port=0", *self.args]
+        with self.log_path.open("ab") as log:
+            self.process = subprocess.Popen(line, stdout=log, stderr=log)
+        return self
+
+
+def tls_only(cluster, folder, **more):
+    port = port_of(cluster)
+    cluster.nodes.append(TlsOnlyNode(1, "127.0.0.1", port, cluster.folder / "tls-only", settings(folder, port, **more)))
+    return cluster.nodes[-1].launch()
+
+
+def port_of(cluster):
+    return next(cluster.ports)
+
+
+def test_clients_encrypt_beside_those_that_do_not(make_cluster, certificates):
+    cluster = make_cluster()
+    port = port_of(cluster)
+    node = cluster.add(*settings(certificates, port))
+    node.wait_answers()
+    with client(certificates, port) as encrypted:
+        assert encrypted.set("key", b"x" * (5 << 20))
+        assert encrypted.get("key") == b"x" * (5 << 20)
+        pipeline = encrypted.pipeline(transaction=False)
+        for n in range(10_000):
+            pipeline.set(f"key:{n}", n)
+        assert all(pipeline.execute())
+        with encrypted.pubsub() as listener:
+            listener.subscribe("news")
+            assert listener.get_message(timeout=5)["type"] == "subscribe"
+            node.call("PUBLISH", "news", "hello")
+            assert listener.get_message(timeout=5)["data"] == b"hello"
+    assert node.call("STRLEN", "key") == 5 << 20
+    line = ["redis-cli", "--tls", "--cacert", certificates / "ca.crt", "-h", "localhost", "-p", str(port), "GET", "key:7"]
+    assert subprocess.run(line, capture_output=True, check=True).stdout == b"7\n"
+    # Whoever does not encrypt is not answered there, and harms nobody.
+    with socket.create_connection(("127.0.0.1", port)) as plain:
+        plain.sendall(b"PING\r\n")
+        assert b"PONG" not in plain.recv(100)
+    context = ssl.create_default_context(cafile=certificates / "ca.crt")
+    with urllib.request.urlopen(f"https://localhost:{node.port + 3000}/status", context=context) as answer:
+        assert json.load(answer)["certificate_ends"] > time.time() + 700 * 24 * 3600
+    with urllib.request.urlopen(f"http://localhost:{node.port + 3000}/health/live") as answer:
+        assert answer.status == 200
+
+
+def test_certificates_of_clients(make_cluster, certificates, tmp_path):
+    cluster = make_cluster()
+    port = port_of(cluster)
+    node = cluster.add(*settings(certificates, port, tls_auth_clients="yes", tls_auth_clients_user="CN"))
+    node.wait_answers()
+    node.call("ACL", "SETUSER", "app", "on", "~*", "+@all")
+    with client(certificates, port, "app") as known:
+        assert known.acl_whoami() == "app"
+    with pytest.raises(redis.ConnectionError), client(certificates, port) as unknown:
+        unknown.ping()
+    # Of another authority.
+    make(tmp_path / "others", "init", "localhost")
+    make(tmp_path / "others", "user", "app")
+    shutil.copy(certificates / "ca.crt", tmp_path / "others" / "ca.crt")
+    with pytest.raises(redis.ConnectionError), client(tmp_path / "others", port, "app") as stranger:
+        stranger.ping()
+    node.call("CONFIG", "SET", "tls-auth-clients", "no")
+    with client(certificates, port) as anybody:
+        assert anybody.acl_whoami() == "default"
+
+
+def test_certificates_are_renewed_and_wrong_ones_refused(make_cluster, certificates, tmp_path):
+    cluster = make_cluster()
+    port = port_of(cluster)
+    node = cluster.add(*settings(certificates, port))
+    node.wait_answers()
+
+    def shown():
+        return ssl.get_server_certificate(("localhost", port))
+
+    old = shown()
+    with client(certificates, port) as encrypted:
+        assert encrypted.ping()
+        make(certificates, "init", "localhost")
+        eventually(lambda: shown() != old, "the new certificate is shown", timeout=20)
+        assert encrypted.ping()
+    new = shown()
+    # Only half of a pair.
+    make(tmp_path / "others", "init", "localhost")
+    other = tmp_path / "others" / "localhost.key"
+    with pytest.raises(redis.ResponseError, match="not the key of the certificate"):
+        redis.Redis(port=node.port).config_set("tls-key-file", str(other))
+    shutil.copy(other, certificates / "localhost.key")
+    eventually(lambda: "not the key" in node.log(), "it is reported", timeout=20)
+    assert shown() == new
+    with client(certificates, port) as encrypted:
+        assert encrypted.ping()
+
+
+def test_files_as_people_save_them(make_cluster, certificates):
+    text = (certificates / "localhost.crt").read_text()
+    (certificates / "localhost.crt").write_bytes(text.replace("\n", "\r\n").encode("utf-16"))
+    key = (certificates / "localhost.key").read_text()
+    (certificates / "localhost.key").write_bytes(b"\xef\xbb\xbf" + ("A note.\n" + key).encode())
+    authority = (certificates / "ca.crt").read_text()
+    (certificates / "ca.der").write_bytes(ssl.PEM_cert_to_DER_cert(authority))
+    cluster = make_cluster()
+    port = port_of(cluster)
+    cluster.add(*settings(certificates, port, tls_ca_cert_file=certificates / "ca.der")).wait_answers()
+    with client(certificates, port, "app") as encrypted:
+        assert encrypted.ping()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "told"),
+    [
+        ({"tls_cert_file": "missing.crt"}, "missing.crt"),
+        ({"tls_cert_file": ""}, "need a certificate"),
+        ({"tls_protocols": "TLSv1.1"}, "there are TLSv1.2 and TLSv1.3"),
+        ({"tls_ca_cert_file": "", "tls_auth_clients": "yes"}, "tls-ca-cert-file"),
+    ],
+)
+def test_what_does_not_fit_is_said_at_start(certificates, tmp_path, wrong, told):
+    line = [binary(), "server", "--listen", "127.0.0.1:0", "--data-dir", tmp_path / "data"]
+    line[3] = f"127.0.0.1:{next(free_ports())}"
+    ended = subprocess.run([*line, *settings(certificates, next(free_ports()), **wrong)], capture_output=True, timeout=20)
+    assert ended.returncode == 1 and told in ended.stderr.decode(), ended.stderr
+
+
+def test_a_cluster_goes_over_to_encryption_node_by_node(make_cluster, certificates):
+    cluster = make_cluster()
+    ports = [port_of(cluster) for _ in range(3)]
+    for port in ports:
+        cluster.add(*settings(certificates, port)).wait_answers()
+    cluster.wait_voters(3)
+    for wanted in ("both", "yes"):
+        for node in cluster.nodes:
+            node.terminate()
+            node.args += ["--set", f"tls-cluster={wanted}"]
+            node.launch().wait_answers()
+            # From every node, whatever it speaks to the leader.
+            for writer in cluster.nodes:
+                writer.call("INCR", "writes")
+    assert cluster.nodes[0].call("GET", "writes") == b"18"
+    cluster.assert_digests_equal()
+    # Clients that encrypt hear of ports that do.
+    with client(certificates, ports[0]) as encrypted:
+        assert {int(address.rsplit(":")[1]) for address in encrypted.cluster("nodes")} == set(ports)
+    line = [binary(), "status", "--tls", "--cacert", certificates / "ca.crt", "--addr", f"localhost:{ports[1]}", "--json"]
+    shown = json.loads(subprocess.run(line, capture_output=True, check=True).stdout)
+    assert [node["state"] for node in shown["nodes"]] == ["up"] * 3
+
+
+def test_a_node_that_does_not_encrypt_is_not_let_in(make_cluster, certificates):
+    cluster = make_cluster()
+    encrypts = [*settings(certificates, 0, tls_cluster="yes")]
+    cluster.add(*encrypts).wait_answers()
+    plain = cluster.add()
+    time.sleep(2)
+    assert len(cluster.nodes[0].members()) == 1
+    plain.kill()
+    plain.args += encrypts
+    plain.launch().wait_answers()
+    assert len(cluster.nodes[0].members()) == 2
+
+
+def test_clients_may_be_left_no_other_port(make_cluster, certificates):
+    cluster = make_cluster()
+    line = [binary(), "server", "--data-dir", cluster.folder / "only", "--found", "--set", "port=0"]
+    ended = subprocess.run(line, capture_output=True, timeout=20)
+    assert ended.returncode == 1 and b"no port: set tls-port or unixsocket" in ended.stderr
+    port = port_of(cluster)
+    with subprocess.Popen([*line, *settings(certificates, port)], stderr=subprocess.DEVNULL) as node:
+        try:
+            with client(certificates, port) as encrypted:
+                eventually(lambda: answers(encrypted), "it answers")
+                assert list(encrypted.cluster("nodes")) == [f"127.0.0.1:{port}"]
+        finally:
+            node.terminate()
+
+
+def answers(connection):
+    try:
+        return connection.ping()
+    except (redis.ConnectionError, redis.ResponseError):
+        return False

@@ -1,0 +1,129 @@
+"""`quorate torture` keeps its own promises: it attacks, it finds nothing where nothing is, and it sees what is broken."""
+
+import json
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+from cluster import binary, eventually
+from resp_client import Connection
+
+KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
+DISK_KINDS = {"power-loss", "disk-full", "damage"}
+# Judges promises, not the machine: nodes may take their time to start when it is busy.
+PATIENT = ["--heal-within", "120"]
+
+
+def torture(folder, *args):
+    """Starts it; it writes JSON to its output, and progress beside it."""
+    command = [binary(), "torture", "--json", "--keep", str(folder), *PATIENT, *args]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def result(process, timeout=300):
+    out, err = process.communicate(timeout=timeout)
+    assert process.returncode in (0, 1), err
+    assert out, err
+    return process.returncode, json.loads(out)
+
+
+def verdicts(report):
+    return {row["promise"]: row["verdict"] for row in report["verdicts"]}
+
+
+def broken(report):
+    return {promise for promise, verdict in verdicts(report).items() if verdict != "kept"}
+
+
+def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
+    code, report = result(torture(tmp_path / "run", "--seconds", "20", "--seed", "1"))
+    assert (code, report["violations"], broken(report)) == (0, 0, set()), report["verdicts"]
+    assert set(verdicts(report)) == {
+        "no-lost-ack",
+        "linearizable",
+        "honest-errors",
+        "one-leader",
+        "session-reads",
+        "equal-digests",
+        "heals",
+        "no-silent-corruption",
+        "bounded",
+    }
+    assert sum(report["faults"].values()) >= 6, report["faults"]
+    assert set(report["faults"]) <= KINDS | DISK_KINDS and len(report["faults"]) >= 4, report["faults"]
+    assert set(report["faults_left_out"]) <= DISK_KINDS | {"move", "zone-loss"} and all(report["faults_left_out"].values())
+    assert 0 < report["memory"]["peak_bytes"] < report["memory"]["limit_bytes"]
+    operations = report["operations"]
+    assert operations["acknowledged"] > 500 and operations["lost"] == 0, operations
+    assert len(operations["by_kind"]) == 19, operations
+    assert 0 <= report["restored_ms"] < 60_000
+    history = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
+    assert len(history) == operations["total"]
+    figures(faults=report["faults"], operations=operations["total"], longest_pause_ms=report["pauses"]["longest_ms"])
+    shutil.rmtree(tmp_path / "run")
+
+
+def test_transactions_over_shards_keep_every_promise(tmp_path):
+    code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4", "--set", "shard-logs=separate", "--network", "proxy"))
+    assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
+    assert report["restored_ms"] is not None and "--shards 4" in (tmp_path / "run" / "README.txt").read_text()
+    shutil.rmtree(tmp_path / "run")
+
+
+def test_writes_that_vanish_are_noticed(tmp_path):
+    """Somebody deletes everything behind its back, which looks as if acknowledged writes were lost."""
+    process = torture(tmp_path / "run", "--seconds", "8", "--faults", "transfer", "--seed", "2", "--network", "proxy")
+    started = process.stderr.readline()
+    host, port = re.search(r"first one on ([\d.]+):(\d+)", started).groups()
+    until = time.monotonic() + 6
+    with Connection((host, int(port)), 10) as saboteur:
+        eventually(lambda: len(saboteur.call("KEYS", "note:*")) >= 10, "clients have written")
+        assert saboteur.call("FLUSHALL") == "OK"
+        # A READONLY connection would notice that only by using one counter right before and behind. So the counters keep going back.
+        for value in range(1_000_000, 0, -1000):
+            assert saboteur.call("MSET", *[word for n in range(3) for word in (f"counter:{n}", value)]) == "OK"
+            if time.monotonic() > until:
+                break
+            time.sleep(0.02)
+    code, report = result(process)
+    assert code == 1
+    assert {"no-lost-ack", "linearizable", "session-reads"} <= broken(report), report["verdicts"]
+    assert verdicts(report)["one-leader"] == verdicts(report)["equal-digests"] == "kept", "the nodes agree about it"
+    assert report["operations"]["lost"] > 0
+    folder = tmp_path / "run"
+    lines = (folder / "violations.txt").read_text().splitlines()
+    note = int(re.search(r"note:(\d+)", next(line for line in lines if line.startswith("no-lost-ack")))[1])
+    assert f'"note":{note}' in (folder / "history.jsonl").read_text(), "the way that README.txt shows"
+    assert "--seed 2" in (folder / "README.txt").read_text()
+    assert report["folder"] == str(folder)
+    shutil.rmtree(folder)
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server")
+@pytest.mark.extended
+def test_redis_with_sentinel_loses_acknowledged_writes_in_partitions(tmp_path, figures):
+    """The attack is one: a primary that is cut off acknowledges what its successor never gets."""
+    args = ["--seconds", "45", "--faults", "partition", "--seed", "1", "--target", "redis-sentinel"]
+    code, report = result(torture(tmp_path / "run", *args))
+    if code == 0:
+        assert report["operations"]["lost"] == 0, report["operations"]
+        pytest.skip("on this machine Sentinel named no successor while a primary was cut off: Redis had nothing to lose")
+    assert "no-lost-ack" in broken(report), report["verdicts"]
+    operations = report["operations"]
+    assert 0 < operations["lost"] < operations["unique_acknowledged"], operations
+    figures(lost=operations["lost"], of=operations["unique_acknowledged"], faults=report["faults"])
+    shutil.rmtree(tmp_path / "run")
+
+
+def test_what_cannot_be_done_is_refused_at_once(tmp_path):
+    (tmp_path / "file").write_text("")
+    for args, reason in (
+        (["--faults", "earthquake"], "one-way"),
+        (["--target", "redis-sentinel", "--shards", "2"], "only for Quorate"),
+        (["--keep", str(tmp_path)], "not empty"),
+        (["--target", "redis-sentinel", "--nodes", "2"], "at least 3"),
+    ):
+        done = subprocess.run([binary(), "torture", *args], capture_output=True, text=True, timeout=60)
+        assert done.returncode != 0 and reason in done.stderr, (args, done.stderr)
