@@ -28,7 +28,7 @@ LAYERS = {
         "fuzzing",
     ],
     "server": ["process", "startup", "node subcommands", "cli"],
-    "session": ["acl", "connection node origins psync pubsub settings stats", "commands dispatch", "session", "serve"],
+    "session": ["acl", "connection node origins psync pubsub settings stats", "commands dispatch", "offload", "session", "serve"],
 }
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Looks whether what documents link to is there: files, folders, and headings within documents. Other hosts are not asked."""
+"""Checks what documents refer to: files, directories, headings, and the constants that define limits. It contacts no other host."""
 import re
 import subprocess
 import sys
@@ -7,6 +7,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LINK = re.compile(r"\]\(([^)\s]+)\)")
+# `crate/module.rs` `NAME`, `NAME`
+CONSTANTS = re.compile(r"`(\w+)/([\w/]+\.rs)`((?:,? `\w+`)+)")
 FENCE = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 
@@ -39,14 +41,25 @@ def broken(document: Path) -> list[str]:
     return wrong
 
 
+def missing_constants(document: Path) -> list[str]:
+    """The names that a document attributes to a source file which does not define them."""
+    wrong = []
+    for crate, module, names in CONSTANTS.findall(document.read_text()):
+        source = ROOT / "crates" / crate / "src" / module
+        code = source.read_text() if source.exists() else ""
+        absent = [name for name in re.findall(r"\w+", names) if not re.search(rf"\b{name}[:(]", code)]
+        wrong += [f"{document.relative_to(ROOT)}: {crate}/{module} does not define {name}" for name in absent]
+    return wrong
+
+
 def main() -> None:
     """Exits with 1 if a link leads nowhere."""
     listed = subprocess.run(["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md"], cwd=ROOT, check=True, capture_output=True, text=True)
     # These are parts of another document, whose links are looked at.
     names = [name for name in listed.stdout.splitlines() if not name.endswith(("introduction.md", "newer.md"))]
     documents = [ROOT / name for name in names if (ROOT / name).exists()]
-    wrong = [text for document in documents for text in broken(document)]
-    print("\n".join(wrong) or f"the links of {len(documents)} documents lead somewhere")
+    wrong = [text for document in documents for text in broken(document) + missing_constants(document)]
+    print("\n".join(wrong) or f"the links of {len(documents)} documents are valid")
     sys.exit(bool(wrong))
 
 

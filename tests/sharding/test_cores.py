@@ -5,6 +5,7 @@ import random
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def test_pipelines_and_large_values_go_through_moves(restless):
             assert [connection.receive() for _ in values] == ["OK"] * len(values)
             assert [connection.receive() for _ in values] == values
             sending.join()
-    assert "loop-2" in threads(node)
+    assert "io-1" in threads(node)
 
 
 def test_messages_reach_clients_that_move(restless):
@@ -118,7 +119,7 @@ def test_encrypted_clients_move(restless, make_cluster, certificates):  # noqa: 
         for n in range(5_000):
             pipeline.set(f"key:{n}", n)
         assert all(pipeline.execute())
-    assert "loop-2" in threads(node)
+    assert "io-1" in threads(node)
 
 
 def test_a_stop_answers_what_was_acknowledged_by_the_socket(restless):
@@ -139,6 +140,113 @@ def together(connection, *commands):
     """The replies to a pipeline, with errors as values."""
     connection.sock.sendall(b"".join(encode(*command) for command in commands))
     return [connection.receive() for _ in commands]
+
+
+def move(node, connection, key="own"):
+    """Reads until an I/O thread has served the connection. It then stays there for 100 ms."""
+
+    def is_moved():
+        before = node.info("stats")["quorate_io_thread_reads"]
+        connection.call("GET", key)
+        return node.info("stats")["quorate_io_thread_reads"] != before
+
+    eventually(is_moved, "an I/O thread executes the read")
+
+
+def test_reads_on_io_threads_are_counted_like_others(restless):
+    node = restless("--set", "slowlog-log-slower-than=-1")
+    with node.connect() as connection:
+        connection.call("SET", "own", "value")
+        move(node, connection)
+        node.call("CONFIG", "RESETSTAT")
+        for _ in range(20):
+            assert together(connection, ("GET", "own"), ("GET", "missing"), ("STRLEN", "own")) == [b"value", None, 5]
+            replies = together(connection, ("GET", "own"), ("LLEN", "own"), ("GET", "own"))
+            assert (replies[0], str(replies[1])[:9], replies[2]) == (b"value", "WRONGTYPE", b"value")
+            assert connection.call("PING") == "PONG"
+        info = node.info("everything")
+        assert int(info["quorate_io_thread_reads"]) > 0
+        assert [info[f"cmdstat_{name}"].split(",")[0] for name in ("get", "strlen", "llen")] == ["calls=80", "calls=20", "calls=20"]
+        assert (info["keyspace_hits"], info["keyspace_misses"], info["errorstat_WRONGTYPE"]) == ("100", "20", "count=20")
+        assert node.call("LATENCY", "HISTOGRAM", "strlen")[1][1] == 20
+        connection.call("CLIENT", "SETNAME", "moved")
+        move(node, connection)
+        node.call("CONFIG", "SET", "slowlog-log-slower-than", "0")
+        assert together(connection, ("STRLEN", "own"), ("GET", "own")) == [5, b"value"]
+        assert [slow[3][0] for slow in node.call("SLOWLOG", "GET", "-1") if slow[5] == b"moved"] == [b"GET", b"STRLEN"]
+
+
+def test_changes_of_the_node_reach_connections_on_io_threads(restless):
+    node = restless()
+    node.call("ACL", "SETUSER", "limited", "on", ">secret", "~own*", "+@all")
+    with node.connect() as connection:
+        connection.call("AUTH", "limited", "secret")
+        number = connection.call("CLIENT", "ID")
+        move(node, connection)
+        assert "NOPERM" in str(together(connection, ("GET", "foreign"))[0])
+        move(node, connection)
+        node.call("ACL", "SETUSER", "limited", "-set")
+        assert "NOPERM" in str(together(connection, ("SET", "own", "1"))[0])
+        move(node, connection)
+        node.call("CONFIG", "SET", "min-replicas-to-write", "1")
+        assert "NOREPLICAS" in str(together(connection, ("INCR", "own"))[0])
+        node.call("CONFIG", "SET", "min-replicas-to-write", "0")
+        move(node, connection)
+        with node.connect() as monitor:
+            monitor.call("MONITOR")
+            connection.call("INCR", "own")
+            assert '"INCR" "own"' in monitor.receive()
+        move(node, connection)
+        node.call("CLIENT", "PAUSE", "60000", "WRITE")
+        connection.send("INCR", "own")
+        eventually(lambda: b"flags=b" in node.call("CLIENT", "LIST", "ID", str(number)), "the write is paused")
+        assert node.call("GET", "own") == b"1"
+        node.call("CLIENT", "UNPAUSE")
+        assert connection.receive() == 2
+        move(node, connection)
+        node.call("ACL", "DELUSER", "limited")
+        assert connection.sock.recv(10) == b""
+
+
+def test_reads_on_io_threads_see_whole_writes_in_order_while_the_keyspace_is_copied(restless):
+    node = restless()
+    keys, acknowledged, is_done = [f"own{n}" for n in range(50)], [0], threading.Event()
+
+    def read():
+        with node.connect(60) as connection:
+            while not is_done.is_set():
+                oldest = acknowledged[0]
+                values = {int(value or 0) for value in connection.call("MGET", *keys)}
+                assert len(values) == 1
+                assert values.pop() >= oldest
+
+    with ThreadPoolExecutor(3) as pool, node.connect(60) as connection:
+        readers = [pool.submit(read) for _ in range(3)]
+        try:
+            for n in range(1, 301):
+                connection.call("MSET", *(word for key in keys for word in (key, str(n))))
+                acknowledged[0] = n
+                if n % 60 == 0:
+                    node.call("SAVE")
+                    node.call("QUORATE", "DIGEST", "FULL")
+                    with node.connect(60) as replica:
+                        replica.send("SYNC")
+                        assert replica.sock.recv(1)
+        finally:
+            is_done.set()
+        for reader in readers:
+            reader.result()
+    assert int(node.info("stats")["quorate_io_thread_reads"]) > 0
+
+
+def test_an_io_thread_never_returns_an_expired_key(restless):
+    node = restless()
+    with node.connect() as connection:
+        for _ in range(10):
+            move(node, connection)
+            connection.call("SET", "brief", "value", "PX", "5")
+            time.sleep(0.01)
+            assert connection.call("GET", "brief") is None
 
 
 def test_parallel_commands_are_answered_and_counted(restless):

@@ -6,6 +6,7 @@
 //! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`] and [`timeout`]. The clocks are
 //!   read through a thread-local source, because the Raft library needs a `now()` without a handle.
 //! - [`disk`]: completion-based writes and fsyncs ([`Disk`]).
+//! - [`io_threads`]: additional event loops for client connections ([`IoThreads`]).
 //! - [`net`]: listeners, connections and byte streams ([`Network`]).
 //! - [`random`]: the only source of randomness ([`Random`]).
 //! - [`real`]: the implementations that use the operating system.
@@ -13,6 +14,7 @@
 pub mod budget;
 pub mod clock;
 pub mod disk;
+pub mod io_threads;
 pub mod net;
 pub mod random;
 pub mod real;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 pub use budget::{Budget, Charge, MemoryUse};
 pub use clock::{Elapsed, Instant, Sleep, Timeout, sleep, sleep_until, timeout, timeout_at, wall_ms};
 pub use disk::{Completion, Disk, Op, Queue, Space};
+pub use io_threads::{IoTask, IoThreads};
 pub use net::{
     BoxFuture, Duplex, Keepalive, ListenOptions, Listener, LocalBoxFuture, Network, Stream, TlsPeer,
 };

@@ -196,6 +196,10 @@ ExpiryInvalidatedLate,
     ChannelPermissionStays,
     /// Pub/Sub messages of a log entry, and those waiting for it, are delivered before that entry's ACL changes take effect.
     MessageBeforeAclChange,
+    /// An I/O thread executes a linearizable read without waiting for a read index (R4).
+    IoThreadSkipsReadIndex,
+    /// A connection that returns from an I/O thread while its writes are in flight submits them again.
+    ReturnedWritesRepeat,
     /// An ACL user that is deleted and recreated under the same name is treated as the original user.
     UserKnownByName,
     /// A disabled ACL user can authenticate.

@@ -89,6 +89,7 @@ pub use replica::backup::{Backup, PinnedSnapshot};
 pub use replica::events::{EventSink, OnEvents, PendingMessages};
 pub use replica::executor::{Executor, Inline, Work, on_executor};
 pub use replica::full_digest::FullDigest;
+pub use replica::shared_keyspace::{KeyspaceLock, KeyspaceReader};
 pub use replica::{Cores, EntryId, ShardSize};
 pub use replica::{
     EventLoop, Milestone, OnLeader, OnMetadata, OnMilestone, OnUsers, Options, Replica, Stats,
@@ -108,6 +109,7 @@ pub use transport::{
 };
 pub use types::{Member, NodeId, Role, WITNESS_LEVEL};
 pub use write::command_buffer::{Args, CommandBuffer};
+pub use write::encoded_commands::EncodedCommands;
 pub use write::maxmemory::{Memory, MemoryProbe};
 pub use write::outbox::{Failure, LocalStep, Transaction, WatchToken, Watched};
 pub use write::parked::{ParkedPipeline, Rerouted};

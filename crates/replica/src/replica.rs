@@ -8,6 +8,7 @@
 //! | `event_loop` | the event loop and its periodic work |
 //! | `apply` | applies entries, on several cores where that pays |
 //! | `replies` | executes reads, and fails commands that time out |
+//! | `shared_keyspace` | lets the I/O threads execute reads |
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
@@ -27,6 +28,7 @@ pub(crate) mod log_compaction;
 pub(crate) mod non_hosting;
 pub(crate) mod parallel;
 mod replies;
+pub(crate) mod shared_keyspace;
 pub(crate) mod stall_detection;
 mod witness;
 
@@ -54,7 +56,7 @@ use crate::identity::Identity;
 use crate::raft::consensus::{Consensus, ReplicaFeed};
 use crate::raft::forwarder::Forwarder;
 use crate::raft::witness::WitnessMetadata;
-use crate::read::read_index::ReadQueue;
+use crate::read::read_index::{OnReadIndex, ReadQueue};
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::load::load_as;
 use crate::trace::Tracer;
@@ -64,6 +66,7 @@ use crate::types::{NodeId, StoredMembership};
 use crate::write::adaptive_batching::BatchPacer;
 use crate::write::blocked_clients::BlockedClientTable;
 use crate::write::command_buffer::CopyPacer;
+use crate::write::encoded_commands::EncodedCommands;
 use crate::write::gateways::GatewayMonitor;
 use crate::write::maxmemory::{Evictor, Memory, MemoryProbe};
 use crate::write::outbox::{LocalStep, Outbox, Target, Transaction, bytes_of};
@@ -75,6 +78,7 @@ use full_digest::Digests;
 use log_compaction::{LogGrowth, SnapshotInProgress, check_level, must_be_metadata_only, usage_seed};
 use non_hosting::{Hosting, NonHosting};
 use quorate_keyspace::ReplyFormat;
+use shared_keyspace::SharedKeyspace;
 use stall_detection::StallDetector;
 
 pub use event_loop::EventLoop;
@@ -194,7 +198,7 @@ struct Shared {
 }
 
 pub(crate) struct Inner {
-    pub(crate) keyspace: Keyspace,
+    pub(crate) keyspace: SharedKeyspace,
     pub(crate) digests: Digests,
     /// The recent cost of entries and of reads, on a node with several cores.
     apply_cost: CostEstimate,
@@ -327,7 +331,7 @@ impl Replica {
         let inner = Inner {
             applied_term: keyspace.term(),
             identity: consensus.identity.clone(),
-            keyspace,
+            keyspace: SharedKeyspace::new(keyspace),
             digests: Digests::default(),
             apply_cost: CostEstimate::default(),
             read_cost: CostEstimate::default(),
@@ -442,6 +446,13 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
+    /// Like [`Self::write`] and [`Self::read_behind_writes`] for each of the commands. Returns false if the caller must use those instead.
+    #[must_use]
+    pub fn write_encoded(&self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
+        self.shared.wakeup.notify_one();
+        self.shared.inner.borrow_mut().outbox.append(client, commands)
+    }
+
     /// Like [`Self::write`], for a very large command. It yields to other tasks while it copies the command (R20).
     pub async fn write_large(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         let copy = async |batch: &mut BatchBuilder| {
@@ -510,7 +521,10 @@ impl Replica {
 
     /// Takes the next due job whose command needs a cross-shard transaction.
     pub fn take_due_call(&self) -> Option<DueCall> {
-        self.shared.inner.borrow_mut().keyspace.take_due_call()
+        let keyspace = &mut self.shared.inner.borrow_mut().keyspace;
+        // A keyspace with a slot map is not shared.
+        keyspace.slot_map()?;
+        keyspace.exclusive().take_due_call()
     }
 
     /// The number of other replicas that have the entry `index` on disk, according to the leader.
@@ -634,6 +648,13 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
+    /// Calls `f` with the leader's time when `count` reads that have arrived by now can be executed linearizably by a
+    /// [`KeyspaceReader`](crate::KeyspaceReader). Without a quorum, `f` is dropped.
+    pub fn after_read_index(&self, count: u64, f: OnReadIndex) {
+        self.shared.inner.borrow_mut().reads.elsewhere(count, f);
+        self.shared.wakeup.notify_one();
+    }
+
     /// Calls `f` with the keyspace and the applied index, after the pending writes of the connection.
     pub fn local_behind_writes(&self, client: u64, f: OrderedCallback) {
         self.shared.inner.borrow_mut().outbox.local(client, f);
@@ -664,9 +685,9 @@ impl Replica {
         on_executor(&*executor, f).await
     }
 
-    /// Gives access to the state that serves Redis replicas (PSYNC). Do not call it from within apply.
+    /// Gives access to the state that serves Redis replicas (PSYNC). While there is one log, the caller must [lock](Self::lock_keyspace) it.
     pub fn mirroring<R>(&self, f: impl FnOnce(&mut PsyncSource<'_>) -> R) -> R {
-        f(&mut self.shared.inner.borrow_mut().keyspace.psync_source())
+        f(&mut self.shared.inner.borrow_mut().keyspace.exclusive().psync_source())
     }
 
     /// Calls `f` with the pending full digest requests, and wakes the event loop.

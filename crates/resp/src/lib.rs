@@ -10,7 +10,7 @@
 //! incremental: a message may arrive in any number of fragments without being parsed twice. Both bound their memory: it follows the bytes
 //! that a peer actually sends, not the lengths that it announces, up to configured limits.
 //!
-//! The modules are `request` and `inline` (commands), `reply` (the writer), `value` and `value_decoder` (the client side), `number`
+//! The modules are `request`, `split` and `inline` (commands), `reply` (the writer), `value` and `value_decoder` (the client side), `number`
 //! (integers and doubles) and `inbox` (the input buffer).
 //!
 //! ```
@@ -31,6 +31,7 @@ mod inline;
 mod number;
 mod reply;
 mod request;
+mod split;
 mod value;
 mod value_decoder;
 
@@ -41,6 +42,7 @@ pub use request::{
     ARGS_MAX, Args, BULK_BYTES_MAX, Decoder, INLINE_BYTES_MAX, Limits, ProtocolError, QUERY_BYTES_MAX,
     Request, UNAUTHENTICATED_ARGS_MAX, UNAUTHENTICATED_BULK_BYTES_MAX,
 };
+pub use split::{Split, split_request};
 pub use value::{Value, encode_command};
 pub use value_decoder::{ValueDecoder, ValueError, ValueLimits};
 

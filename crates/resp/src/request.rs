@@ -371,6 +371,25 @@ impl Decoder {
         true
     }
 
+    /// The buffered bytes that follow the last returned request, for [`split_request`]. `None` if [`next`](Self::next) has started to
+    /// decode them.
+    #[must_use]
+    pub fn unparsed(&self) -> Option<&[u8]> {
+        match self.progress {
+            _ if self.failed.is_some() => None,
+            Progress::Start => Some(self.inbox.unread()),
+            Progress::Complete => Some(&self.inbox.unread()[self.decoded..]),
+            Progress::Bulks { .. } | Progress::Skipping { .. } => None,
+        }
+    }
+
+    /// Removes whole requests of `bytes` bytes from the start of [`unparsed`](Self::unparsed).
+    pub fn consume(&mut self, bytes: usize) {
+        self.take_complete();
+        self.searched = 0;
+        self.inbox.consume(bytes);
+    }
+
     /// Releases the bytes of the last returned request.
     pub fn release(&mut self) {
         self.take_complete();
@@ -558,7 +577,7 @@ impl Decoder {
 }
 
 /// Carriage return, line feed.
-const LINE_END_BYTES: usize = 2;
+pub(crate) const LINE_END_BYTES: usize = 2;
 
 /// Parses `$LEN\r\n` at the start of `bytes`, which is at offset `at` of its request. Returns the announced length and the length of the
 /// header, or `None` if the header is incomplete.
@@ -594,7 +613,7 @@ fn bulk_header(
 /// The fast path: parses a canonical number of at most 7 digits and its line end. Returns the number and the bytes consumed, or `None` if
 /// the slow path is needed.
 #[inline]
-fn short_number(line: &[u8]) -> Option<(usize, usize)> {
+pub(crate) fn short_number(line: &[u8]) -> Option<(usize, usize)> {
     let mut value = 0;
     for (count, &byte) in line.iter().take(8).enumerate() {
         let digit = byte.wrapping_sub(b'0');

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `admission` | ACL, renamed-command and DEBUG checks |
+//! | `fast_path` | handles runs of simple commands at once |
 //! | `multi` | MULTI, EXEC, DISCARD and WATCH |
 //! | `cross_shard` | starts commands that touch several shards |
 //! | `pipeline`, `pipeline_by_slot` | batches pipelined commands when there are several shards |
@@ -10,6 +11,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod cross_shard;
+pub(crate) mod fast_path;
 mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_by_slot;
@@ -19,6 +21,7 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
@@ -75,7 +78,7 @@ pub(crate) struct State {
     /// Pipelined commands that have been gathered and not yet submitted.
     pipeline: RefCell<pipeline::Pipeline>,
     /// The routes by which the current pipeline is redirected.
-    routes: Option<Rc<crate::node::routes::Routes>>,
+    routes: Option<Arc<crate::node::routes::Routes>>,
     queue: Option<Queue>,
     /// A large transaction that waits to be submitted.
     large: Option<Transaction>,
@@ -83,6 +86,8 @@ pub(crate) struct State {
     /// A transaction in flight may change connection state, such as the selected database.
     selects: bool,
     was_authenticated: bool,
+    /// Set by each command that is not [simple](fast_path).
+    pub(crate) has_seen_other: bool,
     /// The command being dispatched. A refusal counts in its statistics.
     dispatching: Option<&'static Command>,
     /// The command that the session itself is executing. It is counted when its reply is written. Empty arguments stand for its name.
@@ -105,6 +110,7 @@ impl State {
             watches,
             selects: false,
             was_authenticated,
+            has_seen_other: false,
             dispatching: None,
             current: None,
         }
@@ -170,6 +176,7 @@ impl State {
             }
             Err(error) => return self.refuse(&error),
         };
+        self.has_seen_other |= fast_path::Kind::of(command).is_none();
         if let Some(refused) = self.check_client(command, args) {
             return refused;
         }

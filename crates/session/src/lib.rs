@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `serve` | startup, listeners, periodic tasks and shutdown |
 //! | `session` | the event loop of one connection |
+//! | `offload` | serves a connection on an I/O thread |
 //! | `dispatch`, `commands` | checks and routes commands; the commands that a node executes itself |
 //! | `connection`, `node`, `pubsub`, `stats`, `settings`, `origins`, `psync` | shared state, and the services built on it |
 //! | `acl` | the node's copy of the users, and ACL LOG |
@@ -26,6 +27,7 @@ mod commands;
 mod connection;
 mod dispatch;
 mod node;
+mod offload;
 mod origins;
 pub(crate) mod psync;
 pub(crate) mod pubsub;

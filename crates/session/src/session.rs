@@ -18,15 +18,13 @@ use crate::connection::output::{
     OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, free_buffers, may_execute, wait_for_event,
 };
 use crate::connection::{Connection, READS_PENDING_MAX};
+use crate::dispatch::fast_path::Rules;
 use crate::dispatch::{Dispatch, LOADING, State};
 use crate::node::Node;
+use crate::offload;
 
-/// The maximum number of commands in flight per connection.
-const PENDING_MAX: usize = 16 << 10;
 /// The maximum size of the commands in flight per connection. A single command may be larger.
 const PENDING_BYTES_MAX: usize = 32 << 20;
-/// The pipelining window is sized so that the replies in flight total about this much, judging by the largest recent reply.
-const WINDOW_BYTES: usize = 16 << 20;
 /// The initial window, before any reply size is known.
 const FIRST_WINDOW: usize = 16;
 /// The read-ahead during a slow command, which lets the session notice a disconnect.
@@ -103,7 +101,7 @@ impl Session {
     }
 
     /// Serves the connection until it ends.
-    pub fn run(mut self) -> LocalBoxFuture<'static, ()> {
+    pub fn run(self) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
             let registered = Registration(self.state.node.clone(), self.state.connection.clone());
             if let Err(error) = self.serve().await {
@@ -112,10 +110,20 @@ impl Session {
         })
     }
 
-    async fn serve(&mut self) -> io::Result<()> {
+    async fn serve(mut self) -> io::Result<()> {
+        while let Some(destination) = self.serve_here().await? {
+            let moved = Box::pin(offload::serve(&self.state, destination, self.stream, self.decoder));
+            (self.stream, self.decoder) = moved.await?;
+        }
+        Ok(())
+    }
+
+    /// Serves the connection on the main thread until it ends, or should move to an I/O thread.
+    async fn serve_here(&mut self) -> io::Result<Option<(usize, Rules)>> {
         let Self { stream, decoder, state } = self;
         let connection = state.connection.clone();
         let mut window = FIRST_WINDOW;
+        let (mut streak, mut commands_seen) = (0_u32, connection.commands.get());
         let mut postponed = None;
         let mut incoming = Incoming::new(state.node.replica.memory());
         let mut ahead = ReadAhead::new(state.node.replica.memory());
@@ -146,7 +154,7 @@ impl Session {
                     };
                     run_async_command(stream, decoder, &connection, Box::pin(resumed)).await?;
                     if connection.input_closed.get() || connection.closing.get() {
-                        return drain(stream, &connection).await;
+                        return drain(stream, &connection).await.map(|()| None);
                     }
                     postponed = Some(args);
                     continue;
@@ -163,19 +171,24 @@ impl Session {
             flush(stream, &connection).await?;
             if connection.closing.get() || connection.quit.get() {
                 drain(stream, &connection).await?;
-                return stream.shutdown().await;
+                return stream.shutdown().await.map(|()| None);
             }
             if needs_input && connection.input_closed.get() {
                 // The client has closed its sending side, but may still read.
                 until_idle(stream, &connection).await?;
                 drain(stream, &connection).await?;
-                return stream.shutdown().await;
+                return stream.shutdown().await.map(|()| None);
             }
             if connection.pending.get() == 0 {
-                // Size the window by the largest recent reply, with exponential decay.
-                let largest = connection.largest_reply.get().max(1);
-                connection.largest_reply.set(largest / 2);
-                window = (WINDOW_BYTES / largest).clamp(1, PENDING_MAX);
+                window = connection.next_window();
+                // A pipeline has been answered.
+                if std::mem::replace(&mut commands_seen, connection.commands.get()) != commands_seen {
+                    streak =
+                        if std::mem::take(&mut state.has_seen_other) { 0 } else { streak.wrapping_add(1) };
+                    if let Some(destination) = offload::destination(state, decoder, streak) {
+                        return Ok(Some(destination));
+                    }
+                }
             }
             if connection.frees_buffers.take() {
                 decoder.free_buffers();
@@ -258,7 +271,7 @@ async fn dispatch_buffered(
             Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
         }
     }
-    let mut taken = 0;
+    let (mut taken, mut tries_fast_path) = (0, true);
     loop {
         if connection.closing.get() || connection.quit.get() {
             return Ok(Progress::Backpressure);
@@ -271,6 +284,21 @@ async fn dispatch_buffered(
         }
         if connection.pending.get() >= window || connection.pending_bytes.get() > PENDING_BYTES_MAX {
             return Ok(Progress::Backpressure);
+        }
+        if taken >= STEP_BYTES {
+            // A client that sends continuously would otherwise monopolize the thread, because its reads and writes rarely block.
+            taken = 0;
+            tokio::task::yield_now().await;
+            continue;
+        }
+        if std::mem::take(&mut tries_fast_path)
+            && let Some((bytes, needs_input)) = state.try_fast_writes(decoder, window)
+        {
+            (taken, tries_fast_path) = (taken + bytes, true);
+            if needs_input {
+                return Ok(Progress::NeedsInput);
+            }
+            continue;
         }
         let arrived = decoder.buffered_bytes();
         let request = match decoder.next() {
@@ -301,11 +329,6 @@ async fn dispatch_buffered(
             incoming.charge_queued(state.queued_bytes());
         }
         taken += bytes;
-        if taken >= STEP_BYTES {
-            // A client that sends continuously would otherwise monopolize the thread, because its reads and writes rarely block.
-            taken = 0;
-            tokio::task::yield_now().await;
-        }
         if connection.may_block.get() {
             return Ok(Progress::Blocked);
         }

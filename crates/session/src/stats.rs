@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `commands`, `errors`, `totals` | counters per command, per error prefix, and for the whole node |
 //! | `slow_log`, `latency`, `monitors` | SLOWLOG, LATENCY and MONITOR |
+//! | `io_thread` | the counters of an I/O thread |
 //! | `jobs` | statistics and audit events of the commands that jobs execute |
 //! | `key_sampler` | hot-key sampling |
 //! | `availability` | the cluster's outages, which are recorded in the log |
@@ -17,6 +18,7 @@
 pub(crate) mod availability;
 mod commands;
 mod errors;
+pub(crate) mod io_thread;
 pub(crate) mod jobs;
 pub(crate) mod key_sampler;
 mod latency;
@@ -25,6 +27,8 @@ mod slow_log;
 pub(crate) mod totals;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::config::Config;
@@ -37,7 +41,9 @@ use quorate_replica::Milestone;
 use crate::connection::Connection;
 use commands::Commands;
 use errors::Errors;
+use io_thread::IoThreadStats;
 use slow_log::SlowCommand;
+use totals::NodeTotals;
 
 pub(crate) use commands::CommandStats;
 pub(crate) use latency::{Event, Latency, Sample};
@@ -71,7 +77,8 @@ pub(crate) struct Stats {
     last: Cell<u64>,
     /// The start of the entry that is being applied.
     entry: Cell<u64>,
-    pub(crate) commands: Commands,
+    commands: Commands,
+    io_threads: RefCell<BTreeMap<usize, Arc<IoThreadStats>>>,
     pub(crate) errors: RefCell<Errors>,
     /// The last error of a command called by a script. If the script propagates it, it is counted only once.
     script_error: RefCell<Option<Vec<u8>>>,
@@ -87,6 +94,7 @@ impl Stats {
             last: Cell::new(0),
             entry: Cell::new(0),
             commands: Commands::new(),
+            io_threads: RefCell::default(),
             errors: RefCell::default(),
             script_error: RefCell::default(),
             slow: RefCell::default(),
@@ -95,9 +103,33 @@ impl Stats {
         }
     }
 
+    /// The counters of all commands, including those that I/O threads have executed.
+    pub(crate) fn commands(&self) -> &Commands {
+        self.io_threads.borrow().values().for_each(|thread| thread.collect_into(&self.commands));
+        &self.commands
+    }
+
+    /// The counters that the I/O thread with this number updates.
+    pub(crate) fn of_io_thread(&self, number: usize) -> Arc<IoThreadStats> {
+        self.io_threads.borrow_mut().entry(number).or_insert_with(|| IoThreadStats::new().into()).clone()
+    }
+
+    pub(crate) fn add_io_threads_to(&self, totals: &mut NodeTotals) {
+        self.io_threads.borrow().values().for_each(|thread| thread.add_to(totals));
+    }
+
+    /// The shortest duration, in nanoseconds, at which a command is recorded by SLOWLOG or LATENCY.
+    pub(crate) fn slow_ns(&self) -> u64 {
+        let slow_log = u64::try_from(self.config.slowlog_log_slower_than())
+            .map_or(u64::MAX, |us| us.saturating_mul(1000));
+        let latency =
+            u64::try_from(self.config.latency_monitor_threshold().as_nanos()).ok().filter(|ns| *ns > 0);
+        slow_log.min(latency.unwrap_or(u64::MAX))
+    }
+
     /// CONFIG RESETSTAT.
     pub(crate) fn reset(&self) {
-        self.commands.reset();
+        self.commands().reset();
         *self.errors.borrow_mut() = Errors::default();
     }
 

@@ -822,6 +822,7 @@ async fn run(
     let listen = SocketAddr::new(args.bus.ip(), PORT);
     let (cluster, feed) = quorate_cluster::start(env.clone(), args).await?;
     let executor = cores::executor(config.cores(), env.random.clone());
+    let process = Process { io_threads: cores::io_threads(config.cores(), env.random.clone()), ..process };
     let serve_args = ServeArgs {
         env,
         cluster: cluster.clone(),

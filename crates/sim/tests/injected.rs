@@ -14,6 +14,7 @@ mod disks;
 mod groups;
 mod health;
 mod high_latency;
+mod io_threads;
 mod lab;
 mod leases;
 mod locks;
@@ -131,6 +132,13 @@ fn bugs_of_shards_in_one_log_are_caught() {
         Bug::AdvertisedReplicaReadsLocally => Promise::Linearizable,
         Bug::ShardTableUpdateLost => Promise::NoLostAck,
         _ => Promise::Heals,
+    });
+}
+
+#[test]
+fn bugs_of_io_threads_are_caught() {
+    prove(io_threads::SCENARIOS, |bug| {
+        if bug == Bug::ReturnedWritesRepeat { Promise::ExactlyOnce } else { Promise::Linearizable }
     });
 }
 

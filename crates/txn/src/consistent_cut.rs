@@ -25,9 +25,11 @@ pub async fn with_consistent_cut<T>(
     mut look: impl FnMut() -> T,
 ) -> Result<T, CommandError> {
     read_barrier(node, [0]).await?;
+    let lock = node.shards.all()[0].lock_keyspace().await;
     if !node.shards.is_multi_shard() {
         return Ok(look());
     }
+    drop(lock);
     let (began, age_ms) = (Instant::now(), node.now_ms());
     loop {
         if node.shards.all().iter().any(|shard| shard.is_non_hosting()) {

@@ -460,6 +460,11 @@ impl Collector for NodeMetrics {
             ),
             ("leader_changes", "Leader changes seen by this node", stats.leader_changes),
             ("parallel_commands", "Commands that this node executed in parallel with others", stats.parallel),
+            (
+                "io_thread_reads",
+                "Reads that the I/O threads of this node executed",
+                figures.tally.io_thread_reads,
+            ),
             ("replies_not_applied", "Commands that failed with NOQUORUM (not applied)", stats.not_applied),
             ("replies_unknown", "Commands that failed with UNKNOWN (may have been applied)", stats.unknown),
             (

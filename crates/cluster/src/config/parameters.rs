@@ -180,7 +180,7 @@ const GENERAL: &[Parameter] = &[
         default: "0",
         mutability: Mutability::AtStart,
         doc: "Sets the number of CPU cores that serve clients; `--cores` also sets it. While the first core is busy, the others take \
-         over socket I/O and TLS, and execute expensive commands in parallel. 0 uses all cores of the host, up to 8.",
+         over connections and execute their reads. Expensive writes are executed in parallel. 0 uses all cores of the host, up to 8.",
     },
     Parameter {
         name: "cluster-announce-ip",

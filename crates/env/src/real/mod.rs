@@ -4,13 +4,13 @@
 //! - `gradual_delete`: frees the space of large deleted files in steps.
 //! - `net`: TCP.
 //! - `local`: Unix sockets.
-//! - `loops`: I/O threads for client sockets.
+//! - `io_threads`: threads that serve client connections.
 //! - `random`: the random number generator.
 
 mod disk;
 pub(crate) mod gradual_delete;
+mod io_threads;
 mod local;
-mod loops;
 mod net;
 mod random;
 
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use crate::{Budget, Env};
 
 pub use disk::{BOOT_ID_FILE, RealDisk};
-pub use loops::{Loops, RESTLESS};
+pub use io_threads::{RESTLESS, RealIoThreads};
 pub use net::{RealNetwork, bound_socket, listen_on};
 pub use random::RealRandom;
 

@@ -316,8 +316,9 @@ impl Keyspace {
 
     /// Counts hits and misses, only for clients of this node. Other nodes discard the reply.
     fn count_lookups(&self, lookups: &LookupStats, reply: &Reply<'_>) {
-        if reply.has_client() {
-            let (hits, misses) = lookups.counts();
+        let (hits, misses) = lookups.counts();
+        let is_taken = || reply.meter().is_some_and(|meter| meter.takes_lookups(hits, misses));
+        if hits + misses > 0 && reply.has_client() && !is_taken() {
             self.counters.looked_up(hits, misses);
         }
     }

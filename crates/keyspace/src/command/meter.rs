@@ -27,6 +27,12 @@ pub trait Meter {
         let _ = key;
     }
 
+    /// A command has looked up keys. Returns true if the meter counts them itself, and adds them to the keyspace's counters later.
+    fn takes_lookups(&self, hits: u64, misses: u64) -> bool {
+        let _ = (hits, misses);
+        false
+    }
+
     /// A command was denied by the user's ACL permissions.
     fn denied(&self, denial: &Denial<'_>, context: CallContext) {
         let _ = (denial, context);

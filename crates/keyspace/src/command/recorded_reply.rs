@@ -181,6 +181,10 @@ impl Meter for Recorder {
         self.put_other(key, move |meter| meter.expired(&own));
     }
 
+    fn takes_lookups(&self, _: u64, _: u64) -> bool {
+        false
+    }
+
     fn denied(&self, denial: &Denial<'_>, context: CallContext) {
         let (user, reason, object) = (denial.user.to_vec(), denial.reason, denial.object.to_vec());
         self.put_other(denial.object, move |meter| {

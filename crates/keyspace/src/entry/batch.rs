@@ -337,6 +337,18 @@ impl BatchBuilder {
         self.commands - 1
     }
 
+    /// Adds all elements of another batch.
+    pub fn append(&mut self, other: &Self) {
+        self.payload.extend_from_slice(&other.payload[HEADER_LEN..]);
+        self.commands += other.commands;
+    }
+
+    /// Removes all elements.
+    pub fn clear(&mut self) {
+        self.payload.truncate(HEADER_LEN);
+        self.commands = 0;
+    }
+
     /// Marks the element at offset `at` as following the previous one: both come from one connection, and if the first is rejected, so is
     /// the second. `at` is the [length](Self::len) before the element was added.
     pub fn follow(&mut self, at: usize) {

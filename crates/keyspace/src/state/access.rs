@@ -7,7 +7,8 @@
 //! by 1 every `lfu-decay-time` minutes (Morris, "Counting large numbers of events in small registers", CACM 1978). Otherwise they hold the
 //! second of the last access. 0 means no access since this node started tracking.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use quorate_data::random::Random;
 
@@ -24,21 +25,18 @@ const SECONDS: u64 = 1 << ACCESS_BITS;
 const MINUTES: u64 = 1 << 16;
 
 /// The clock and the random state with which a node records key accesses.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AccessTracker {
     /// The node's clock when tracking started.
     started_s: Option<u64>,
     now_s: u64,
     /// Random state for the LFU counters.
     random: AtomicU64,
-    /// Reads are not recorded while this is set.
-    no_touch: AtomicBool,
 }
 
-impl Default for AccessTracker {
-    fn default() -> Self {
-        Self { started_s: None, now_s: 0, random: AtomicU64::new(0), no_touch: AtomicBool::new(false) }
-    }
+thread_local! {
+    /// Reads are not recorded while this is set. It must not affect the reads on other threads (R126).
+    static NO_TOUCH: Cell<bool> = const { Cell::new(false) };
 }
 
 impl AccessTracker {
@@ -50,7 +48,7 @@ impl AccessTracker {
 
     /// Records an access to a record.
     pub(crate) fn record_access(&self, settings: &Settings, record: &Record) {
-        if self.no_touch.load(Relaxed) {
+        if NO_TOUCH.get() {
             return;
         }
         let next = match settings.policy.is_lfu() {
@@ -136,9 +134,9 @@ impl Keyspace {
 
     /// Calls `f` without recording its reads as accesses (CLIENT NO-TOUCH).
     pub fn without_touch<R>(&self, f: impl FnOnce() -> R) -> R {
-        self.access.no_touch.store(true, Relaxed);
+        NO_TOUCH.set(true);
         let result = f();
-        self.access.no_touch.store(false, Relaxed);
+        NO_TOUCH.set(false);
         result
     }
 

@@ -425,6 +425,11 @@ impl Keyspace {
         self.counters.usage()
     }
 
+    /// Adds the keyspace hits and misses that a [meter](crate::Meter::takes_lookups) has counted.
+    pub fn add_lookups(&self, hits: u64, misses: u64) {
+        self.counters.looked_up(hits, misses);
+    }
+
     /// Adds the statistics of the keyspace that this one replaces.
     pub fn inherit_usage(&self, usage: Usage) {
         self.counters.inherit(usage);

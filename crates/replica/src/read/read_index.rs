@@ -24,7 +24,12 @@ pub(crate) enum Read {
     Command(Rc<dyn Client>),
     /// A callback for the client with this ID.
     Local(u64, OrderedCallback),
+    /// This many reads that another thread executes.
+    Elsewhere(u64, OnReadIndex),
 }
+
+/// Called with the leader's time when a read index is applied.
+pub(crate) type OnReadIndex = Box<dyn FnOnce(u64)>;
 
 /// Reads that share one read index request.
 pub(crate) struct ReadBatch {
@@ -152,6 +157,13 @@ impl ReadQueue {
         command_buffer::put(&mut chunk.lines, db, args);
         chunk.items.push_back(Read::Command(client));
         chunk.commands += 1;
+    }
+
+    /// Adds `count` reads that another thread executes once `f` is called.
+    pub(crate) fn elsewhere(&mut self, count: u64, f: OnReadIndex) {
+        let chunk = self.open_batch();
+        chunk.items.push_back(Read::Elsewhere(count, f));
+        chunk.commands += count;
     }
 
     /// Adds a callback at the current position.

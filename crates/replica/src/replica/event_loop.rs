@@ -109,7 +109,9 @@ impl EventLoop {
                     return Ok(());
                 }
             }
-            self.replica.finish_iteration();
+            let sweeps = Instant::now() >= shared.inner.borrow().next_sweep;
+            let _lock = if busy || sweeps { Some(self.replica.lock_keyspace().await) } else { None };
+            self.replica.finish_iteration(sweeps);
             if busy {
                 self.run_background_work(is_idle, logged);
             }
@@ -127,7 +129,7 @@ impl EventLoop {
         let grown = inner.growth.total.saturating_sub(logged);
         self.replica.snapshot_slice(&mut inner, grown);
         inner.digest_slice();
-        inner.keyspace.free_garbage(GARBAGE_SLICE);
+        inner.keyspace.exclusive().free_garbage(GARBAGE_SLICE);
         let ended = Instant::now();
         self.background_due = ended + (ended - began) * (BACKGROUND_SHARE_DIVISOR - 1);
     }
@@ -177,6 +179,7 @@ impl Replica {
                 return Ok(());
             }
         }
+        let _lock = if work.is_empty() { None } else { Some(self.lock_keyspace().await) };
         let executor = self.shared.inner.borrow().options.executor.clone();
         let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
         for (more, room) in work {
@@ -221,6 +224,8 @@ impl Replica {
     }
 
     async fn handle_event(&self, event: Event) -> io::Result<()> {
+        let is_frequent = matches!(event, Event::Published(..));
+        let _lock = if is_frequent { None } else { Some(self.lock_keyspace().await) };
         match event {
             Event::Apply(..) | Event::Stopped => unreachable!("the caller handles these events"),
             Event::BuildSnapshot(ack) => self.shared.inner.borrow_mut().begin_snapshot(ack),
@@ -340,12 +345,14 @@ impl Replica {
         }
     }
 
-    /// The second half of an iteration: acts on the events that were handled.
-    fn finish_iteration(&self) {
+    /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the keyspace lock.
+    fn finish_iteration(&self, sweeps: bool) {
         let mut inner = self.shared.inner.borrow_mut();
         let queued = inner.outbox.bytes() + inner.reads.bytes();
         inner.queued.set(queued);
-        self.sweep_if_due(&mut inner);
+        if sweeps {
+            self.sweep_if_due(&mut inner);
+        }
         self.service_blocked_clients(&mut inner);
         self.enforce_maxmemory(&mut inner);
         self.update_proposal_flags(&mut inner);
@@ -436,7 +443,10 @@ impl Replica {
     pub(super) fn note_clock(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
         consensus.clock.record_log_time(inner.keyspace.time_ms());
-        inner.keyspace.set_access_clock(consensus.clock.now_ms() / 1000, usage_seed(&consensus.identity));
+        inner
+            .keyspace
+            .exclusive()
+            .set_access_clock(consensus.clock.now_ms() / 1000, usage_seed(&consensus.identity));
     }
 
     /// Sends the pending batches, if the leader is reachable and not too many are in flight.
@@ -530,6 +540,7 @@ impl Replica {
         let (me, start) = (identity.node_id(), identity.start());
         for waiter in inner
             .keyspace
+            .exclusive()
             .overdue_fetches(&inner.hosting.subscribers().chain([(me, start)]).collect::<Vec<_>>())
         {
             inner.blocked.mark_ready(waiter);

@@ -56,10 +56,10 @@ impl Inner {
         if self.digests.running.is_none() {
             self.digests.waiting = std::mem::take(&mut self.digests.next);
             self.digests.running = Some(self.keyspace.index());
-            self.keyspace.content_digest_begin();
+            self.keyspace.exclusive().content_digest_begin();
         }
         let (Some(index), Some(digest)) =
-            (self.digests.running, self.keyspace.content_digest_slice(SLICE_BYTES))
+            (self.digests.running, self.keyspace.exclusive().content_digest_slice(SLICE_BYTES))
         else {
             return;
         };

@@ -137,7 +137,7 @@ impl Replica {
             return;
         }
         let bytes = grown.clamp(SNAPSHOT_SLICE_BYTES as u64, SNAPSHOT_SLICE_BYTES_MAX as u64) as usize;
-        let done = inner.keyspace.snapshot_slice(&mut building.chunk, bytes);
+        let done = inner.keyspace.exclusive().snapshot_slice(&mut building.chunk, bytes);
         if building.chunk.len() >= SNAPSHOT_PIECE_BYTES || (done && !building.chunk.is_empty()) {
             building.writer.write_chunk(&building.chunk);
             building.chunk.clear();
@@ -381,7 +381,7 @@ impl Replica {
         if inner.is_witness {
             keyspace.install_metadata(inner.keyspace.shard_metadata());
         }
-        inner.keyspace = keyspace;
+        *inner.keyspace.exclusive() = keyspace;
         self.note_clock(inner);
         let index = inner.keyspace.index();
         inner.users_seen = None;
@@ -428,7 +428,7 @@ impl Inner {
         let last_log_id = (index > 0 || self.applied_term > 0).then(|| log_id(self.applied_term, index));
         let meta = SnapshotMeta { last_log_id, last_membership: self.membership.clone() };
         let writer = self.snapshots.create(&meta);
-        self.keyspace.snapshot_begin();
+        self.keyspace.exclusive().snapshot_begin();
         let version = self.keyspace.version();
         self.snapshot_in_progress = Some(SnapshotInProgress {
             meta,

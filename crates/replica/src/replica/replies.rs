@@ -170,7 +170,7 @@ impl Inner {
             let Read::Command(client) = item else { return None };
             let (db, args, rest) = command_buffer::take(lines);
             lines = rest;
-            // NO-TOUCH is a flag of the keyspace, so it cannot differ between threads (R126).
+            // NO-TOUCH is a flag of the executing thread (R126).
             let format =
                 client.reply_format().filter(|_| client.touches() && !keyspace.cannot_serve_read(&args))?;
             let (user, seed) = (client.user(), Random::for_command(now_ms, number, keyspace.index()));
@@ -208,6 +208,10 @@ impl Inner {
             let recorded = ahead.pop_front().flatten();
             match item {
                 Read::Local(_, f) => f(&self.keyspace, index),
+                Read::Elsewhere(count, f) => {
+                    self.stats.reads += count;
+                    f(now_ms);
+                }
                 Read::Command(_)
                     if is_divided
                         && self
@@ -273,7 +277,7 @@ impl Inner {
         if self.keyspace.slot_map().is_some() || self.identity.shard().0 != 0 {
             self.outbox.set_sharded();
         }
-        for (id, payload) in self.keyspace.take_displaced() {
+        for (id, payload) in self.keyspace.exclusive().take_displaced() {
             if self.hosting.records_for(id.node, self.identity.node_id(), &self.membership) {
                 self.hosting.displaced(id, self.keyspace.index(), payload);
             } else {
@@ -330,6 +334,7 @@ impl Inner {
                     client.write_reply(index, &mut |reply| reply.error(&Failure::NoQuorum.error()));
                 }
                 Read::Local(_, f) => f(&self.keyspace, index),
+                Read::Elsewhere(..) => {}
             }
         }
     }

@@ -49,7 +49,7 @@ impl Replica {
         if let Some(snapshot) = snapshot.filter(|_| index > known.get()) {
             let state = Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?;
             let mut inner = self.shared.inner.borrow_mut();
-            inner.keyspace.install_metadata(state.shard_metadata());
+            inner.keyspace.exclusive().install_metadata(state.shard_metadata());
             inner.report_metadata_changes()?;
         }
         known.set(known.get().max(index));

@@ -5,6 +5,7 @@
 //! | `outbox` | batches writes, retries them, and tracks them until they are applied |
 //! | `adaptive_batching` | delays a batch briefly for returning clients |
 //! | `command_buffer` | the in-memory encoding of queued commands |
+//! | `encoded_commands` | runs of commands that are added to the outbox at once |
 //! | `parked` | commands that hit a transaction's lock or need another shard |
 //! | `blocked_clients` | clients that are blocked on keys |
 //! | `gateways` | on the leader: detects dead gateway nodes with blocked clients |
@@ -13,6 +14,7 @@
 pub(crate) mod adaptive_batching;
 pub(crate) mod blocked_clients;
 pub(crate) mod command_buffer;
+pub(crate) mod encoded_commands;
 pub(crate) mod gateways;
 pub(crate) mod maxmemory;
 pub(crate) mod outbox;

@@ -19,6 +19,7 @@ use quorate_keyspace::{BlockedId, CommandError, Reply};
 
 use super::blocked_clients::DiscardingClient;
 use super::command_buffer::{self, CommandBuffer, CopyPacer};
+use super::encoded_commands::EncodedCommands;
 use super::parked::{ParkedItem, ParkedPipeline, PipelinesByClient, put_again};
 use crate::client::{Client, OrderedCallback};
 
@@ -472,6 +473,26 @@ impl Outbox {
         self.open.items.push_back(Item::Write(client, Vec::new()));
         self.close_if_full();
         Ok(())
+    }
+
+    /// Adds encoded commands of one client. Returns false if they must be added one by one: some may not fit, or they must be tied together.
+    pub(crate) fn append(&mut self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
+        let EncodedCommands { writes, reads, is_write } = commands;
+        let bytes = writes.len() + reads.len() + is_write.len() * ITEM_BYTES;
+        let is_bypassed = !reads.is_empty() && is_injected(Bug::ReadOutOfOrder);
+        if self.is_sharded || self.bytes + bytes > self.bytes_max || is_bypassed {
+            return false;
+        }
+        self.begin();
+        self.charge(bytes);
+        self.open.entry.append(writes);
+        self.open.reads.extend_from_slice(reads);
+        self.open.items.extend(is_write.iter().map(|is_write| match is_write {
+            true => Item::Write(client.clone(), Vec::new()),
+            false => Item::Read(client.clone()),
+        }));
+        self.close_if_full();
+        true
     }
 
     /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full, that next command fails too.

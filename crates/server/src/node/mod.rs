@@ -26,7 +26,7 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Cluster, Keep, StartArgs, role};
 use quorate_env::{Env, Instant, real};
 use quorate_keyspace::level;
-use quorate_replica::{Executor, Member, Timing};
+use quorate_replica::{Executor, Member, STACK_BYTES, Timing};
 use quorate_session::{Configured, OriginTransport, Process, ServeArgs, record_outages, serve};
 use quorate_tls::{Tls, TlsNetwork};
 use tokio::sync::{mpsc, oneshot};
@@ -57,9 +57,6 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
         0 => resources::default_cores(),
         given => given,
     };
-    if cores > 1 {
-        env.net = Arc::new(real::Loops::new(env.net.clone(), cores));
-    }
     env.memory.set_limit(match args.config.queue_memory_limit() {
         0 => resources::default_queue_memory(),
         given => given,
@@ -76,7 +73,7 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
     if let Some(workers) = workers {
         local.spawn_local(workers.stop_when_idle());
     }
-    let mut node = local.spawn_local(serve_node(env, args, tls, executor.clone()));
+    let mut node = local.spawn_local(serve_node(env, args, tls, executor.clone(), cores));
     loop {
         let next = local.run_until(async {
             tokio::select! {
@@ -98,6 +95,7 @@ async fn serve_node(
     args: NodeArgs,
     tls: Arc<Tls>,
     executor: Rc<dyn Executor>,
+    cores: usize,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let start = args.lifecycle.prepare(start_args(&args)?)?;
@@ -175,6 +173,7 @@ async fn serve_node(
             allocator: ALLOCATOR,
             on_entry: crash_marker::record,
             clients_max: limits::clients_max(),
+            io_threads: (cores > 1).then(|| Rc::new(real::RealIoThreads::new(cores - 1, STACK_BYTES)) as _),
             tracer,
             origin_transport: origins.clone().map(|http| http as Rc<dyn OriginTransport>),
             memory_peak: Cell::new(0),

@@ -90,6 +90,11 @@ impl Access {
         }
     }
 
+    /// The users to check this user's commands against, or `None` if all commands are permitted.
+    pub(crate) fn restrictions(&self, user: u64) -> Option<Arc<Acl>> {
+        (user != DEFAULT_USER || !self.is_open.get()).then(|| self.users())
+    }
+
     /// Checks whether the user with this number may run a command.
     pub(crate) fn check(&self, user: u64, command: &'static Command, args: &[&[u8]]) -> Result<(), Denied> {
         if user == DEFAULT_USER && self.is_open.get() {

@@ -337,6 +337,7 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "quorate_replies_overloaded": stats.overloaded + c.overloaded,
         "quorate_leader_changes": stats.leader_changes,
         "quorate_parallel_commands": stats.parallel,
+        "quorate_io_thread_reads": c.io_thread_reads,
     );
 }
 

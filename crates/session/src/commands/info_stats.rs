@@ -7,7 +7,7 @@ use super::Cx;
 // Writing to a String cannot fail.
 
 pub(super) fn commands(cx: &Cx<'_>, out: &mut String) {
-    for stats in cx.node.stats.commands.iter() {
+    for stats in cx.node.stats.commands().iter() {
         let (calls, rejected, failed) = (stats.calls.get(), stats.rejected.get(), stats.failed.get());
         if calls + rejected + failed == 0 {
             continue;
@@ -31,7 +31,7 @@ pub(super) fn errors(cx: &Cx<'_>, out: &mut String) {
 
 pub(super) fn latencies(cx: &Cx<'_>, out: &mut String) {
     let percentiles = cx.node.config.latency_tracking_info_percentiles();
-    for stats in cx.node.stats.commands.iter() {
+    for stats in cx.node.stats.commands().iter() {
         let times = stats.times.borrow();
         let Some(times) = times.as_ref() else { continue };
         let shown = |percent: &str| {

@@ -49,7 +49,7 @@ pub(super) fn reset(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
 /// `LATENCY HISTOGRAM [command ...]`. A container command selects its subcommands, and unknown names are ignored.
 pub(super) fn histogram(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted: Vec<String> = args[2..].iter().map(|name| text(name).to_ascii_lowercase()).collect();
-    let commands = &cx.node.stats.commands;
+    let commands = cx.node.stats.commands();
     let found: Vec<&CommandStats> = if wanted.is_empty() {
         commands.iter().filter(|stats| is_counted(stats)).collect()
     } else {

@@ -40,6 +40,11 @@ pub(crate) const REPLY_TOO_LARGE: CommandError = CommandError::fixed(
     "ERR the reply has more than 1 GB and is not sent: ask for less at a time. What the command has written stays",
 );
 
+/// The maximum number of commands in flight.
+const PENDING_MAX: usize = 16 << 10;
+/// The pipelining window is sized so that the replies in flight total about this much.
+const WINDOW_BYTES: usize = 16 << 20;
+
 /// A larger reply to a read is refused when the memory budget has no space for it.
 pub(crate) const REFUSABLE_BYTES: usize = 1 << 20;
 
@@ -351,6 +356,13 @@ impl Connection {
         let mode = self.reply_mode.replace(ReplyMode::On);
         self.reply(run);
         self.reply_mode.set(if mode == ReplyMode::Skip { ReplyMode::On } else { mode });
+    }
+
+    /// The number of commands that may be in flight from now on, judging by the largest recent reply. That size decays with each call.
+    pub(crate) fn next_window(&self) -> usize {
+        let largest = self.largest_reply.get().max(1);
+        self.largest_reply.set(largest / 2);
+        (WINDOW_BYTES / largest).clamp(1, PENDING_MAX)
     }
 
     /// Starts a command. Each call must be matched by [`Self::finish_command`].

@@ -24,7 +24,7 @@ const OUTPUT_AHEAD_SHARE: usize = 16;
 /// The read-ahead of all such clients may use 1/8 of the budget, which leaves space for other clients' commands.
 const INPUT_AHEAD_SHARE: usize = 8;
 /// A larger output buffer is freed once it has been written.
-const OUTPUT_KEEP_BYTES: usize = 64 << 10;
+pub(crate) const OUTPUT_KEEP_BYTES: usize = 64 << 10;
 /// The size of the first read from a client that was idle.
 const FIRST_BYTES: usize = 1 << 10;
 
@@ -92,6 +92,12 @@ pub(crate) fn free_buffers(connection: &Connection) {
         connection.out.take();
         connection.sending.take();
     }
+}
+
+/// Puts the replies that an I/O thread could not write before all other output. Nothing else is being written.
+pub(crate) fn send_first(connection: &Connection, bytes: Vec<u8>) {
+    connection.writing.set(bytes.len());
+    connection.sending.replace(Sending { bytes, sent: 0 });
 }
 
 /// Writes as much output as the socket accepts without blocking.

@@ -27,7 +27,7 @@ use std::time::Duration;
 use quorate_cluster::config::{AnnounceRole, Config};
 use quorate_cluster::shards::local::{ShardInfo, Shards};
 use quorate_cluster::{Cluster, NODE_ID_MAX};
-use quorate_env::{BoxFuture, Instant, Network, clock};
+use quorate_env::{BoxFuture, Instant, IoThreads, Network, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::acl::Acl;
@@ -77,7 +77,7 @@ pub struct Node {
     /// Whether the node has reconciled its settings with the cluster's (see [`crate::settings::initial`]).
     pub(crate) is_configured: Cell<bool>,
     /// The table of `rename-command`.
-    pub(crate) renamed: Renames,
+    pub(crate) renamed: Arc<Renames>,
     pause: Cell<Option<Pause>>,
     /// DEBUG PAUSE-CRON has suspended the once-per-second client maintenance.
     pub(crate) is_cron_paused: Cell<bool>,
@@ -122,6 +122,8 @@ pub struct Process {
     pub on_entry: fn(Option<quorate_replica::EntryId>),
     /// How many clients the open-file limit allows, after the node's own files.
     pub clients_max: usize,
+    /// The threads that can take over connections, on a node with several cores.
+    pub io_threads: Option<Rc<dyn IoThreads>>,
     /// Traces writes.
     pub tracer: Option<Tracer>,
     /// The HTTP client for origins.
@@ -155,6 +157,7 @@ impl Default for Process {
             allocator: "unknown",
             on_entry: |_| (),
             clients_max: usize::MAX,
+            io_threads: None,
             tracer: None,
             origin_transport: None,
             memory_peak: Cell::new(0),
@@ -254,7 +257,7 @@ impl Node {
             )),
             is_configured: Cell::new(false),
             is_witness: cluster.is_witness(),
-            renamed: Renames::new(config.renamed_commands()),
+            renamed: Renames::new(config.renamed_commands()).into(),
             replica,
             shards,
             cluster,
@@ -446,13 +449,13 @@ impl Node {
     /// The number of calls and their total nanoseconds, by command family.
     #[must_use]
     pub fn families(&self) -> BTreeMap<&'static str, (u64, u64)> {
-        self.stats.commands.families()
+        self.stats.commands().families()
     }
 
     /// The latency histogram of each command family.
     #[must_use]
     pub fn family_times(&self) -> BTreeMap<&'static str, Histogram> {
-        self.stats.commands.times()
+        self.stats.commands().times()
     }
 
     /// The bytes in use, and `maxmemory` (0 for no limit).
@@ -490,7 +493,9 @@ impl Node {
             overloaded: c.overloaded.get(),
             usage: self.shards.usage() + self.gateway.txn_state.usage(),
             stats: self.shards.stats(),
+            io_thread_reads: 0,
         };
+        self.stats.add_io_threads_to(&mut t);
         for c in self.clients() {
             t.commands += c.commands.get();
             t.errors += c.errors.get();

@@ -1,12 +1,12 @@
 //! The leader of each shard, for MOVED redirects.
 
 use std::cell::RefCell;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::SlotMap;
+use quorate_keyspace::command::Command;
+use quorate_keyspace::{ShardSet, SlotMap};
 use quorate_replica::NodeId;
 
 use super::Node;
@@ -24,9 +24,15 @@ pub(crate) struct Route {
 }
 
 /// The routes as of the last refresh.
-pub(crate) type RouteCache = RefCell<Rc<Routes>>;
+pub(crate) type RouteCache = RefCell<Arc<Routes>>;
 
 impl Node {
+    /// The routes for a client that accepts redirects. From now on they are kept up to date.
+    pub(crate) fn current_routes(&self) -> Arc<Routes> {
+        self.uses_redirects.set(true);
+        self.routes.borrow().clone()
+    }
+
     /// Recomputes the targets of redirects.
     pub(crate) fn update_routes(&self) {
         let (before, slot_map, liveness) =
@@ -62,7 +68,7 @@ impl Node {
             Route { term: view.term, advertised, since, addrs }
         };
         let shards = (0..slot_map.count()).map(route).collect();
-        self.routes.replace(Rc::new(Routes { slot_map, shards }));
+        self.routes.replace(Arc::new(Routes { slot_map, shards }));
     }
 }
 
@@ -71,4 +77,15 @@ impl Node {
 pub(crate) struct Routes {
     pub(crate) slot_map: Arc<SlotMap>,
     pub(crate) shards: Vec<Route>,
+}
+
+impl Routes {
+    /// The slot of a command and the addresses of its shard's leader, if the command should be redirected there.
+    pub(crate) fn redirect(&self, command: &Command, args: &[&[u8]]) -> Option<(u16, &[String; 2])> {
+        let slot = command.slot(args)?;
+        let shard = self.slot_map.owner(slot);
+        let addrs = self.shards.get(shard)?.addrs.as_ref()?;
+        // Clients know only slots, so do not redirect keys that a range rule places in another shard.
+        (self.slot_map.shard_set(command, args) == ShardSet::One(shard)).then_some((slot, addrs))
+    }
 }

@@ -178,7 +178,9 @@ async fn write(
     for shard in node.shards.all() {
         let mut is_done = redis_replica.connection.replconf.get().only_functions;
         while !is_done {
+            let lock = node.replica.lock_keyspace().await;
             let slice = shard.mirroring(|m| m.slice(number)).map_err(|gap| gap.to_string())?;
+            drop(lock);
             is_done = slice.is_last;
             // Encode on the executor, because a large value takes long (R20).
             let bytes;

@@ -134,6 +134,7 @@ async fn stream_changes(node: Rc<Node>) {
     let mut pinged = Instant::now();
     while node.redis_replicas.merge.borrow().is_some() {
         clock::sleep(STREAM_INTERVAL).await;
+        let _lock = node.replica.lock_keyspace().await;
         send_changes(&node);
         // A partitioned node stops pinging, so that its Redis replicas time out.
         if pinged.elapsed() >= PING_EVERY && node.cluster.not_ready().is_none() {

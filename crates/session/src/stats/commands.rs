@@ -144,6 +144,17 @@ impl Commands {
         families
     }
 
+    /// Adds the successful calls to another table, and removes them from this one.
+    pub(crate) fn move_into(&self, all: &Self) {
+        for (own, sum) in self.stats.iter().zip(&all.stats).filter(|(own, _)| own.calls.get() > 0) {
+            sum.calls.set(sum.calls.get() + own.calls.take());
+            sum.nanos.set(sum.nanos.get() + own.nanos.take());
+            if let Some(times) = own.times.take() {
+                sum.times.borrow_mut().get_or_insert_default().add(&times);
+            }
+        }
+    }
+
     pub(crate) fn reset(&self) {
         self.stats.iter().for_each(CommandStats::reset);
     }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use quorate_keyspace::keys_of;
-use quorate_replica::HotKeySample;
+use quorate_replica::{Args, HotKeySample};
 
 use crate::node::Node;
 
@@ -29,6 +29,17 @@ impl Node {
             0 => self.pick(args),
             left => self.sampler.left.set(left - 1),
         }
+    }
+
+    /// Like [`Self::sample`] for each of `count` commands. It takes from `commands` only up to the last sample.
+    pub(crate) fn sample_among<'a>(&self, mut count: usize, mut commands: impl Iterator<Item = Args<'a>>) {
+        let left = &self.sampler.left;
+        while count > left.get() as usize {
+            count -= left.get() as usize + 1;
+            let Some(args) = commands.nth(left.get() as usize) else { return };
+            self.pick(&args);
+        }
+        left.set(left.get() - count as u32);
     }
 
     #[cold]

@@ -22,6 +22,8 @@ pub struct NodeTotals {
     pub bytes_out: u64,
     /// Commands refused because there was no memory for them.
     pub overloaded: u64,
+    /// Reads that I/O threads have executed.
+    pub io_thread_reads: u64,
     /// Lookups and expired keys.
     pub usage: Usage,
     /// The counters of the replicas.
@@ -43,6 +45,7 @@ impl Sub for NodeTotals {
             bytes_in: self.bytes_in - earlier.bytes_in,
             bytes_out: self.bytes_out - earlier.bytes_out,
             overloaded: self.overloaded - earlier.overloaded,
+            io_thread_reads: self.io_thread_reads - earlier.io_thread_reads,
             usage: Usage {
                 hits: usage.hits - then.hits,
                 misses: usage.misses - then.misses,

@@ -132,12 +132,18 @@ fn admit_by_arguments(
     if !matches!(route, Route::NewJob(_)) {
         caller.check_acl(command, args).map_err(|denied| Refusal::Denied(command, denied))?;
     }
-    let is_plain = !command.flags.intersects(Flags::BLOCKING.union(Flags::ADMIN))
-        && !command.categories.contains(Categories::QUEUE);
-    if is_plain || !caller.level().checks_nested_commands {
+    if is_plain(command) || !caller.level().checks_nested_commands {
         return Ok(());
     }
     admit_special(caller, route, command, args)
+}
+
+/// Whether the ACL alone decides if a client may send this command.
+#[inline]
+#[must_use]
+pub fn is_plain(command: &Command) -> bool {
+    !command.flags.intersects(Flags::BLOCKING.union(Flags::ADMIN))
+        && !command.categories.contains(Categories::QUEUE)
 }
 
 /// Checks the commands that are protected, have a limit, or contain other commands.

@@ -28,6 +28,15 @@ impl Renames {
         Ok(line)
     }
 
+    /// Whether this is the old or the new name of a renamed command.
+    #[must_use]
+    pub fn affects(&self, name: &[u8]) -> bool {
+        self.0
+            .iter()
+            .flat_map(|(old, new)| [old, new])
+            .any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
+    }
+
     /// Like [`Self::line`], for a stored job. The job keeps running under the real name, which was valid when it was added.
     pub(super) fn stored_line<'a>(&'a self, args: &'a [&'a [u8]]) -> Cow<'a, [&'a [u8]]> {
         self.line(args).unwrap_or(Cow::Borrowed(args))

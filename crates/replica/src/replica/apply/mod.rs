@@ -352,7 +352,7 @@ impl Inner {
         self.growth.add(entry.index, bytes.len() as u64);
         let header = header_of(entry.index, &bytes, self.identity.max_level())?;
         if self.is_witness {
-            self.keyspace.skip_entry((entry.index, entry.term), header.semantics, header.time_ms);
+            self.keyspace.exclusive().skip_entry((entry.index, entry.term), header.semantics, header.time_ms);
             self.dispatcher.deliver(entry.index);
             return Ok(AfterApply { pause: Duration::ZERO, parked: Vec::new() });
         }
@@ -366,7 +366,7 @@ impl Inner {
             GatewayHost::new(&mut self.outbox, &mut self.blocked, header, entry.index, &*on_milestone);
         let begun = self.options.tracer.as_ref().map(|_| Instant::now());
         host.traces = begun.map(|_| Vec::new());
-        host.names_authors = self.dispatcher.before_apply(&mut self.keyspace);
+        host.names_authors = self.dispatcher.before_apply(self.keyspace.exclusive());
         if is_injected(Bug::EntryCrashesProcess) && bytes.windows(FATAL.len()).any(|words| words == FATAL) {
             panic!("{}", String::from_utf8_lossy(FATAL));
         }
@@ -377,11 +377,12 @@ impl Inner {
         let applied = if self.hosting.is_on {
             let is_non_hosting = |id| self.hosting.records_for(id, self.identity.node_id(), &self.membership);
             let mut relay = RecordingHost::new(&mut host, &is_non_hosting, header.gateway_node, &bytes);
-            let applied = self.keyspace.apply_with(entry.index, entry.term, &bytes, &mut relay, workers);
+            let applied =
+                self.keyspace.exclusive().apply_with(entry.index, entry.term, &bytes, &mut relay, workers);
             recordings = Some(relay.recordings);
             applied
         } else {
-            self.keyspace.apply_with(entry.index, entry.term, &bytes, &mut host, workers)
+            self.keyspace.exclusive().apply_with(entry.index, entry.term, &bytes, &mut host, workers)
         };
         if let Some(attempt) = &attempt {
             self.apply_cost.end(attempt, applied.commands as u64);
@@ -392,12 +393,12 @@ impl Inner {
         if !is_injected(Bug::MessageBeforeAclChange) {
             report_user_changes(&self.options, &self.keyspace, &mut self.users_seen);
         }
-        let news = self.dispatcher.after_apply(&mut self.keyspace, &host.authors);
+        let news = self.dispatcher.after_apply(self.keyspace.exclusive(), &host.authors);
         if self.hosting.is_on {
             self.hosting.applied(&self.keyspace, recordings.unwrap_or_default(), &news);
         }
         on_milestone(Milestone::Applied);
-        self.keyspace.take_script_lines().iter().for_each(script_log::report);
+        self.keyspace.exclusive().take_script_lines().iter().for_each(script_log::report);
         if let (Some(tracer), Some(begun), Some(clients)) = (&self.options.tracer, begun, host.traces.take())
             && tracer.wants(&header, &clients)
         {
@@ -482,7 +483,7 @@ impl Inner {
         self.growth.add(index, 0);
         // The bootstrap entry has index 0, which is also the index of an empty state.
         if index > 0 {
-            self.keyspace.apply_blank(index, term);
+            self.keyspace.exclusive().apply_blank(index, term);
             self.dispatcher.deliver(index);
         }
         AfterApply { pause: Duration::ZERO, parked: Vec::new() }

@@ -113,7 +113,7 @@ impl Replica {
         }
         tracing::info!("this node does not host this shard: other nodes serve it");
         let figures = ShardSize::of(&inner.keyspace);
-        inner.keyspace.drop_data();
+        inner.keyspace.exclusive().drop_data();
         inner.digests = Default::default();
         inner.hosting.close_subscriptions();
         let subscription = spawn_local(tracing::Instrument::instrument(
@@ -195,7 +195,7 @@ impl Replica {
 
     /// Publishes the status of this node's copy, for the leader to query.
     pub(super) fn publish_copy_status(&self, inner: &Inner) {
-        let own = inner.non_hosting.as_ref().map_or(&inner.keyspace, |non_hosting| &non_hosting.own);
+        let own = inner.non_hosting.as_ref().map_or(&*inner.keyspace, |non_hosting| &non_hosting.own);
         let status = CopyStatus {
             applied: own.index(),
             is_metadata_only: own.is_metadata_only(),

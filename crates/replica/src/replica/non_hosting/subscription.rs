@@ -111,7 +111,7 @@ impl Replica {
             (told, message) = decode_first(message)?;
             match told {
                 ToNonHost::Metadata(snapshot) => {
-                    inner.keyspace.install_metadata(
+                    inner.keyspace.exclusive().install_metadata(
                         Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?.shard_metadata(),
                     );
                     inner.report_metadata_changes()?;
@@ -128,7 +128,7 @@ impl Replica {
                 ToNonHost::ExpiringMembers(keys) => non_hosting.expiring_members = keys,
                 ToNonHost::Tracks => inner.dispatcher.invalidate_all(),
                 ToNonHost::Progress(at) => {
-                    inner.keyspace.set_position(at);
+                    inner.keyspace.exclusive().set_position(at);
                     inner.applied_term = at.term;
                     inner.dispatcher.deliver(at.index);
                     copies.set_commit_index(at.index);
@@ -174,7 +174,7 @@ impl Replica {
     /// Replays an entry's replies to its clients. Returns the client ID of each command.
     fn replay(&self, inner: &mut Inner, at: Position, recording: &Recording) -> Vec<u64> {
         let header = parse_header(&recording.header).unwrap_or_default();
-        inner.keyspace.set_position(at);
+        inner.keyspace.exclusive().set_position(at);
         if recording.is_skipped() {
             inner.outbox.on_skipped(&header);
         } else {

@@ -1,11 +1,13 @@
-//! Measures the CPU load of an event loop.
+//! Measures the CPU load of a thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The length of a sampling window, in nanoseconds.
-const WINDOW_NS: u64 = 50_000_000;
+/// The length of a sampling window.
+pub(super) const WINDOW: Duration = Duration::from_millis(50);
+const WINDOW_NS: u64 = WINDOW.as_nanos() as u64;
 
 /// The CPU statistics that a thread records about itself while it is active.
 #[derive(Default)]

@@ -1,14 +1,14 @@
-//! The policy for moving connections between event loops, based on CPU load.
+//! The policy for moving connections between threads, based on CPU load.
 
 use super::load::Busy;
 
-/// At this CPU percentage or above, the main loop offloads connections.
+/// At this CPU percentage or above, the main thread offloads connections.
 const BUSY: u64 = 85;
-/// Below this percentage, the main loop takes connections back from an overloaded I/O loop.
+/// Below this percentage, the main thread takes connections back from an overloaded I/O thread.
 const FREE: u64 = 65;
-/// If all loops together use less than this percentage, all connections return to the main loop.
+/// If all threads together use less than this percentage, all connections return to the main thread.
 const QUIET: u64 = 50;
-/// A loop that waits for a CPU this percentage of the time gains nothing from more threads.
+/// A thread that waits for a CPU this percentage of the time gains nothing from more threads.
 const CROWDED: u64 = 20;
 /// One in this many eligible connections moves per sample.
 const PART: usize = 4;
@@ -17,18 +17,18 @@ const PART: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Advice {
     Stay,
-    /// Connections on the main loop move to the I/O loop with this index.
+    /// Connections on the main thread move to the I/O thread with this index.
     Leave(usize),
-    /// Connections on this I/O loop, or on any if `None`, move to the main loop.
+    /// Connections on this I/O thread, or on any if `None`, move to the main thread.
     Return(Option<usize>),
 }
 
-/// The current load of all loops.
+/// The current load of all threads.
 pub(super) struct Seen<'a> {
     pub(super) first: Busy,
-    /// `None` for a loop that has not been started.
+    /// `None` for a thread that has not been started.
     pub(super) others: &'a [Option<Busy>],
-    /// The number of connections on the main loop (`here`) and on all I/O loops (`away`).
+    /// The number of connections on the main thread (`here`) and on all I/O threads (`away`).
     pub(super) here: usize,
     pub(super) away: usize,
 }
@@ -45,10 +45,10 @@ pub(super) fn plan(seen: &Seen<'_>) -> (Advice, usize, bool) {
         return (Advice::Stay, 0, true);
     }
     let late = others.iter().position(|other| other.is_some_and(|one| one.works >= BUSY));
-    // Fill one loop before the next: with fewer loops, each wake-up serves more connections.
+    // Fill one thread before the next: with fewer threads, each wake-up serves more connections.
     let free = others.iter().position(|other| other.is_none_or(|one| one.works < BUSY));
     match (free, late) {
-        // A single connection is no faster on two loops.
+        // A single connection is no faster on two threads.
         (Some(free), _) if first.works >= BUSY && here > 1 => {
             (Advice::Leave(free), here.div_ceil(PART), false)
         }
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_leave_a_busy_loop_and_come_back_to_a_quiet_one() {
+    fn connections_leave_a_busy_thread_and_come_back_to_a_quiet_one() {
         assert_eq!(advice(80, &[None], 50, 0), Advice::Stay);
         assert_eq!(advice(90, &[None], 50, 0), Advice::Leave(0));
         assert_eq!(advice(90, &[None], 1, 0), Advice::Stay);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn no_loop_is_left_behind() {
+    fn an_overloaded_thread_gets_help() {
         assert_eq!(advice(95, &[Some(95)], 10, 40), Advice::Stay);
         assert_eq!(advice(95, &[Some(95), None], 10, 40), Advice::Leave(1));
         assert_eq!(advice(75, &[Some(95), Some(10)], 10, 40), Advice::Leave(1));
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_contention_returns_sockets_to_the_main_loop() {
+    fn cpu_contention_returns_connections_to_the_main_thread() {
         let first = Busy { works: 90, waits: 5 };
         let others = [Some(Busy { works: 60, waits: 30 })];
         let seen = Seen { first, others: &others, here: 10, away: 40 };

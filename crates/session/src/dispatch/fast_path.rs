@@ -1,0 +1,286 @@
+//! The fast path for runs of simple commands.
+//!
+//! A *simple* command reads or writes keys, and needs no check other than the ACL. The state of the node and the connection is then
+//! checked once per run, and not once per command. Parsing a run needs only [`Rules`], so an I/O thread can do it.
+//!
+//! The fast path produces no errors. It leaves every other case in the input, for [`State::dispatch`].
+
+use std::sync::Arc;
+
+use quorate_keyspace::acl::Acl;
+use quorate_keyspace::command::admission::{Renames, is_plain};
+use quorate_keyspace::command::{self, Categories, Command, Handler};
+use quorate_replica::{Args, EncodedCommands};
+use quorate_resp::{Decoder, Split, split_request};
+
+use super::State;
+use crate::connection::{Lane, READS_PENDING_MAX, ReplyMode};
+use crate::node::routes::Routes;
+
+/// A larger request is not simple. Parameters cannot set a limit below this.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// A run ends when it has this many bytes.
+const RUN_BYTES_MAX: usize = 256 << 10;
+
+/// The kind of a simple command. A run has the kind of its first command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A run of writes also takes the reads behind them.
+    Write,
+    Read,
+    /// PING needs no read index.
+    Ping,
+}
+
+impl Kind {
+    /// The kind of a command, if it is simple.
+    #[inline]
+    pub(crate) fn of(command: &Command) -> Option<Self> {
+        match command.handler {
+            _ if !is_plain(command) => None,
+            Handler::Write(_) => Some(Self::Write),
+            Handler::Read(_) => Some(Self::Read),
+            Handler::Connection(_) if command.name == "ping" => Some(Self::Ping),
+            _ => None,
+        }
+    }
+}
+
+/// What decides whether a connection's command is simple. `None` stands for no restriction.
+pub(crate) struct Rules {
+    pub(crate) user: u64,
+    pub(crate) db: usize,
+    users: Option<Arc<Acl>>,
+    renames: Option<Arc<Renames>>,
+    routes: Option<Arc<Routes>>,
+}
+
+impl Rules {
+    /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a network hop.
+    pub(crate) fn is_valid_under(&self, newer: &Self) -> bool {
+        self.users.as_ref().map(Arc::as_ptr) == newer.users.as_ref().map(Arc::as_ptr)
+    }
+
+    #[inline]
+    fn allows(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+        command.accepts_arg_count(args.len())
+            && self.users.as_ref().is_none_or(|users| users.check(self.user, command, args).is_ok())
+            && self.renames.as_ref().is_none_or(|renames| !renames.affects(args[0]))
+            && self.routes.as_ref().is_none_or(|routes| routes.redirect(command, args).is_none())
+    }
+}
+
+/// The simple commands at the start of a connection's input. They stay in the input until they are executed or submitted.
+#[derive(Default)]
+pub(crate) struct Run {
+    /// `None` if the run is empty.
+    pub(crate) kind: Option<Kind>,
+    pub(crate) count: usize,
+    /// The length of the requests.
+    pub(crate) bytes: usize,
+    /// Whether nothing follows, except the start of a request.
+    pub(crate) needs_input: bool,
+    last_name: &'static str,
+    has_scripts: bool,
+    /// The commands, if the kind is [`Kind::Write`].
+    encoded: EncodedCommands,
+}
+
+/// Limits a run.
+#[derive(Clone, Copy)]
+pub(crate) struct Window {
+    /// The number of commands that the connection has in flight, and the number that it may have.
+    pub(crate) pending: usize,
+    pub(crate) size: usize,
+}
+
+impl Run {
+    /// Parses the longest run at the start of `input`. It is empty unless its kind is `wanted`.
+    pub(crate) fn parse(
+        &mut self,
+        input: &[u8],
+        rules: &Rules,
+        window: Window,
+        wanted: impl Fn(Kind) -> bool,
+    ) {
+        (self.kind, self.count, self.bytes, self.needs_input, self.has_scripts) = (None, 0, 0, false, false);
+        self.encoded.clear();
+        let mut args = Args::new();
+        while self.bytes < RUN_BYTES_MAX {
+            let length = match split(&input[self.bytes..], &mut args) {
+                Split::Request(length) => length,
+                Split::Incomplete => return self.needs_input = true,
+                Split::Unusual => return,
+            };
+            let Some(command) = command::lookup(args[0]) else { return };
+            let Some(kind) = Kind::of(command) else { return };
+            let in_flight = window.pending + self.count;
+            let fits = match (self.kind, kind) {
+                (None, _) if !wanted(kind) => false,
+                (None | Some(Kind::Write), Kind::Write) => in_flight < window.size,
+                (Some(Kind::Write), Kind::Read) => in_flight < window.size.min(READS_PENDING_MAX),
+                (first, _) => first.is_none_or(|first| first == kind),
+            };
+            if !fits || !rules.allows(command, &args) {
+                return;
+            }
+            match (*self.kind.get_or_insert(kind), kind) {
+                (Kind::Write, Kind::Write) => self.encoded.write(rules.user, rules.db, &args),
+                (Kind::Write, _) => self.encoded.read(rules.db, &args),
+                _ => {}
+            }
+            self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
+            (self.count, self.bytes, self.last_name) = (self.count + 1, self.bytes + length, command.name);
+        }
+    }
+}
+
+#[inline]
+fn split<'a>(input: &'a [u8], args: &mut Args<'a>) -> Split {
+    args.clear();
+    split_request(input, REQUEST_BYTES_MAX, |arg| args.push(arg))
+}
+
+/// The arguments and the length of each request in the bytes of a run.
+pub(crate) fn requests(mut run: &[u8]) -> impl Iterator<Item = (Args<'_>, usize)> {
+    std::iter::from_fn(move || {
+        let mut args = Args::new();
+        let Split::Request(length) = split(run, &mut args) else { return None };
+        run = &run[length..];
+        Some((args, length))
+    })
+}
+
+impl State {
+    /// The rules of this connection, unless something requires that each command be dispatched separately.
+    pub(crate) fn fast_path_rules(&self) -> Option<Rules> {
+        let (node, c) = (&self.node, &self.connection);
+        let is_node_plain = !node.shards.is_multi_shard()
+            && node.is_ready()
+            && !node.is_witness
+            && node.origins.is_none()
+            && !node.stats.monitors.is_active()
+            && !node.is_paused(|| true);
+        let is_connection_plain = self.queue.is_none()
+            && !self.selects
+            && self.routes.is_none()
+            && c.authenticated.get()
+            && c.early_login.borrow().is_none()
+            && c.reply_mode.get() == ReplyMode::On
+            && c.tracked.borrow().is_none()
+            && c.subscriptions.borrow().is_empty()
+            && !c.closing.get()
+            && !c.quit.get();
+        (is_node_plain && is_connection_plain).then(|| Rules {
+            user: c.user.get(),
+            db: c.db.get(),
+            users: node.access.restrictions(c.user.get()),
+            renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
+            routes: c.redirects.get().then(|| node.current_routes()),
+        })
+    }
+
+    /// Submits the run of writes at the start of the input, if there is one. Returns its length, and whether more input is needed.
+    pub(crate) fn try_fast_writes(&self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
+        let c = &self.connection;
+        let input = decoder.unparsed().filter(|input| !input.is_empty())?;
+        if c.pending.get() > 0 && c.lane.get() != Lane::Writes {
+            return None;
+        }
+        let rules = self.fast_path_rules()?;
+        let window = Window { pending: c.pending.get(), size: window };
+        RUN.with_borrow_mut(|run| {
+            run.parse(input, &rules, window, |kind| kind == Kind::Write);
+            (run.count > 0)
+                .then_some(run)
+                .filter(|run| self.submit_writes(run, input))
+                .map(|run| (run.bytes, run.needs_input))
+        })
+        .inspect(|(bytes, _)| decoder.consume(*bytes))
+    }
+
+    /// Submits a run of writes, whose requests start `input`. Returns false if they must be dispatched one by one.
+    pub(crate) fn submit_writes(&self, run: &Run, input: &[u8]) -> bool {
+        let (node, c) = (&self.node, &self.connection);
+        // A script that may publish needs the subscriber counts in its entry.
+        let may_publish = run.has_scripts && node.channels.has_subscribers();
+        if may_publish
+            || node.refuses_writes().is_some()
+            || !node.replica.write_encoded(&self.client, &run.encoded)
+        {
+            return false;
+        }
+        c.lane.set(Lane::Writes);
+        c.shard.set(0);
+        c.begun.set(c.begun.get() + run.count as u64);
+        c.pending.set(c.pending.get() + run.count);
+        c.pending_bytes.set(c.pending_bytes.get() + run.bytes);
+        self.count_commands(run.count);
+        self.observe(run, input);
+        true
+    }
+
+    /// Records a run for CLIENT LIST and for hot-key sampling.
+    pub(crate) fn observe(&self, run: &Run, input: &[u8]) {
+        self.connection.last_command.set(run.last_name);
+        self.node.sample_among(run.count, requests(input).map(|(args, _)| args));
+    }
+}
+
+thread_local! {
+    /// The buffers that all sessions of the main thread use for their runs.
+    static RUN: std::cell::RefCell<Run> = std::cell::RefCell::default();
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_keyspace::acl::DEFAULT_USER;
+    use quorate_resp::encode_command;
+
+    use super::*;
+
+    /// The kind and the length of the run that starts these commands, with `pending` of at most 100 commands in flight.
+    fn run_of(lines: &[&str], pending: usize) -> (Option<Kind>, usize) {
+        let mut input = Vec::new();
+        for line in lines {
+            encode_command(&mut input, &line.split(' ').collect::<Vec<_>>());
+        }
+        let renames = Renames::new(vec![("append".to_owned(), "strlen".to_owned())]);
+        let rules =
+            Rules { user: DEFAULT_USER, db: 0, users: None, renames: Some(renames.into()), routes: None };
+        let mut run = Run::default();
+        run.parse(&input, &rules, Window { pending, size: 100 }, |_| true);
+        assert_eq!(requests(&input[..run.bytes]).count(), run.count);
+        assert_eq!(run.needs_input, run.count == lines.len());
+        (run.kind, run.count)
+    }
+
+    #[test]
+    fn a_run_keeps_program_order() {
+        assert_eq!(run_of(&["SET a 1", "GET a", "incr a"], 0), (Some(Kind::Write), 3));
+        assert_eq!(run_of(&["GET a", "HGET b c", "SET a 1"], 0), (Some(Kind::Read), 2));
+        assert_eq!(run_of(&["PING", "PING", "GET a"], 0), (Some(Kind::Ping), 2));
+    }
+
+    #[test]
+    fn a_run_ends_at_the_window() {
+        assert_eq!(run_of(&["SET a 1"; 5], 98), (Some(Kind::Write), 2));
+        assert_eq!(run_of(&["SET a 1", "GET a", "GET a"], READS_PENDING_MAX - 2), (Some(Kind::Write), 2));
+    }
+
+    #[test]
+    fn a_run_ends_before_a_command_that_needs_other_checks() {
+        let others = [
+            "MULTI",
+            "SELECT 1",
+            "BLPOP q 0",
+            "ONCE s 1 INCR a",
+            "PUBLISH c m",
+            "ACL SETUSER u >p",
+            "QADD q x",
+        ];
+        for other in others.into_iter().chain(["SET a", "NOSUCH", "APPEND a x", "STRLEN a"]) {
+            assert_eq!(run_of(&["SET a 1", other], 0), (Some(Kind::Write), 1), "{other}");
+        }
+    }
+}
