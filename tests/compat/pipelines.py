@@ -1,7 +1,6 @@
 """Random pipelines from a seed, and what their replies may differ in."""
 import random
 
-from cluster import SHARDS
 from resp import encode
 
 # What may differ between redis-server 7.0.15 (Debian's) and Quorate, which follows 7.2; each with its reason.
@@ -158,7 +157,7 @@ class Generator:
         options = [self.case(self.pick(["NX", "XX", "GT", "LT"])) for _ in range(self.pick([0, 0, 0, 1, 1, 2]))]
         if self.r.random() < 0.04:
             options.append(b"bogus")
-        if SHARDS > 1 and "AT" not in name:
+        if "AT" not in name:
             # Whether the same time to live is a later deadline depends on how long the commands between take.
             options = [word for word in options if word.upper() not in ("GT", "LT", b"GT", b"LT")]
         return [name, k, when, *options]
