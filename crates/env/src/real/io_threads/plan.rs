@@ -9,7 +9,7 @@ const FREE: u64 = 65;
 /// If all threads together use less than this percentage, all connections return to the main thread.
 const QUIET: u64 = 50;
 /// A thread that waits for a CPU this percentage of the time gains nothing from more threads.
-const CROWDED: u64 = 20;
+const CROWDED: u64 = 40;
 /// One in this many eligible connections moves per sample.
 const PART: usize = 4;
 
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn cpu_contention_returns_connections_to_the_main_thread() {
         let first = Busy { works: 90, waits: 5 };
-        let others = [Some(Busy { works: 60, waits: 30 })];
+        let others = [Some(Busy { works: 60, waits: 45 })];
         let seen = Seen { first, others: &others, here: 10, away: 40 };
         assert_eq!(plan(&seen), (Advice::Return(None), 10, true));
         assert_eq!(plan(&Seen { here: 50, away: 0, ..seen }), (Advice::Stay, 0, true));
