@@ -40,7 +40,8 @@ impl Keyspace {
                 return;
             }
             let ParallelRead { user, db, ref args, seed, format } = reads[at];
-            let mut recorder = Recorder::new(Some(format), self.interest().keys, now_ns);
+            // The keys are always recorded: a client may have turned tracking on since the last entry set the keyspace's interest.
+            let mut recorder = Recorder::new(Some(format), true, now_ns);
             let mut outcome = ReadOutcome::Done;
             recorder.write(&mut |reply| outcome = self.read_as_user(user, db, args, now_ms, seed, reply));
             let result = recorder.finish().filter(|_| outcome == ReadOutcome::Done);
