@@ -42,7 +42,8 @@ PYTHON_SOURCES := \
 	tests/configuration/test_changed_settings.py tests/configuration/test_configuration.py tests/configuration/test_parameters.py \
 	tests/configuration/test_redis_files.py tests/deploy/*.py tests/golden/*.py tests/injected_bugs.py tests/layers.py tests/links.py \
 	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py \
-	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py tests/routing/*.py \
+	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
+	tests/raft/test_repair.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py
 

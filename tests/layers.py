@@ -13,7 +13,7 @@ LAYERS = {
     "cluster": ["config failure_detector placement", "health hot_keys membership shards upgrade", "disk_space start"],
     "keyspace": ["state", "command", "entry", "psync restore"],
     "replica": [
-        "calendar client disk_space durable histogram runtime trace",
+        "calendar client disk_space durable histogram integrity runtime trace",
         "types",
         "clock codec timing",
         "snapshot",

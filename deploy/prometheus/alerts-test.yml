@@ -17,6 +17,20 @@ tests:
       - {eval_time: 30m, alertname: QuorateNoFailureToSpare}
       - {eval_time: 30m, alertname: QuorateCertificateEnds}
       - {eval_time: 30m, alertname: QuorateMemoryNearLimit}
+  - name: a node has repaired a file when it started
+    interval: 1m
+    input_series:
+      - {series: 'quorate_repairs_total{instance="a"}', values: "1x130"}
+      - {series: 'quorate_uptime_seconds{instance="a"}', values: "0+60x130"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: QuorateRepairedData
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: "a has repaired a damaged file: check its disk"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
+      - {eval_time: 2h, alertname: QuorateRepairedData}
   - name: two of three nodes fail, one after the other
     interval: 10s
     input_series:

@@ -45,6 +45,13 @@ groups:
         annotations:
           summary: "The cluster of {{ $labels.instance }} loses its quorum if one more voter fails"
           runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/node-failure.md
+      - alert: QuorateRepairedData
+        # A repair at startup precedes the first sample, so `increase` alone would miss it.
+        expr: "increase(quorate_repairs_total[1h]) > 0 or (quorate_repairs_total > 0 and quorate_uptime_seconds < 3600)"
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired a damaged file: check its disk"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
       - alert: QuorateWritesRefused
         expr: "quorate_writes_refused == 1"
         for: 10s

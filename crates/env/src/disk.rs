@@ -116,6 +116,17 @@ pub trait Disk: Send + Sync {
     /// Reads up to `len` bytes from `offset` on; fewer at the end of the file. Blocks.
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes>;
 
+    /// Like `read`, but from the device and not from the page cache, where possible. Never blocks: `done` is called like a completion.
+    fn read_uncached(
+        &self,
+        path: &Path,
+        offset: u64,
+        len: usize,
+        done: Box<dyn FnOnce(io::Result<Bytes>) + Send>,
+    ) {
+        done(self.read(path, offset, len));
+    }
+
     /// The sorted file names (not paths) in a directory. A missing directory counts as empty.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
 

@@ -200,6 +200,14 @@ ExpiryInvalidatedLate,
     IoThreadSkipsReadIndex,
     /// A connection that returns from an I/O thread while its writes are in flight submits them again.
     ReturnedWritesRepeat,
+    /// A node cuts its log at the damage although the other nodes may lack committed entries (R141).
+    DiscardWithoutLeader,
+    /// A node that has cut its log at the damage votes as if it had forgotten nothing (R141).
+    DiscardedLogIsTrusted,
+    /// A node that waits for its own repair does not serve its intact entries to other damaged nodes.
+    DamagedNodeHelpsNobody,
+    /// A lost snapshot is replaced by one that does not reach the start of the log (R142).
+    RepairTakesOldSnapshot,
     /// An ACL user that is deleted and recreated under the same name is treated as the original user.
     UserKnownByName,
     /// A disabled ACL user can authenticate.

@@ -10,7 +10,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// The most shards one log serves.
 pub const SHARDS_MAX: usize = 1 << 16;
 
-/// Which shard an entry belongs to. All shards of a node share one [`LogScan`](crate::Log).
+/// Which shard an entry belongs to. All shards of a node share one [`Log`](crate::Log).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 

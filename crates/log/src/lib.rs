@@ -17,6 +17,7 @@
 //! - `state`: all in-memory state, under one lock. LSNs are assigned here.
 //! - `read`: reading entries back from segments.
 //! - `scan`, `recover`: crash recovery and corruption detection.
+//! - `repair`, `scrub`: in-place repair of a corrupt log, and verification of an open one.
 //! - `log`: the interface, disk submissions and completions.
 
 mod entry;
@@ -26,9 +27,11 @@ mod options;
 mod read;
 mod record;
 mod recover;
+mod repair;
 mod report;
 mod run_file;
 mod scan;
+mod scrub;
 mod segment;
 mod shard;
 mod state;
@@ -37,5 +40,7 @@ mod votes;
 pub use entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, SHARDS_MAX, ShardId, ShardState};
 pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
+pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
+pub use scrub::SegmentCheck;
 pub use votes::VOTE_BYTES_MAX;

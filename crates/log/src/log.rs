@@ -16,6 +16,7 @@ use crate::read::IncrementalRead;
 use crate::record::{Record, RecordType};
 use crate::recover::{Recovered, recover};
 use crate::report::{OpenError, Recovery, Stats};
+use crate::scrub::SegmentCheck;
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, spare_number};
 use crate::shard::Shard;
 use crate::state::{
@@ -74,14 +75,35 @@ impl Log {
     ///
     /// A log whose durable part is corrupt opens read-only. See [`Recovery::damage`] and [`Log::discard_damaged`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Log, Recovery), OpenError> {
+        Self::open_unless(disk, dir, options, |_| false)
+    }
+
+    /// Like [`Log::open`], but a corrupt log opens like [`Log::open_read_only`], so that it can be repaired and recovered again.
+    pub fn open_if_intact(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+    ) -> Result<(Log, Recovery), OpenError> {
+        Self::open_unless(disk, dir, options, |report| report.corruption().is_some())
+    }
+
+    fn open_unless(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        only_inspects: fn(&Recovery) -> bool,
+    ) -> Result<(Log, Recovery), OpenError> {
         let at = |source| OpenError::Io { path: dir.to_owned(), source };
         disk.create_dir(dir).map_err(at)?;
         let mut recovered = recover(&*disk, dir, options.durability)?;
         let report = recovered.report.clone();
+        if only_inspects(&report) {
+            return Ok((Log::closed(disk, dir, options, recovered), report));
+        }
         // Persist the loss suspicion before a write can destroy its evidence, and the run number before any segment uses it.
         disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
         prepare_votes(&*disk, dir, &mut recovered).map_err(at)?;
-        if report.damage.as_ref().is_some_and(|damage| damage.below_durable) {
+        if report.corruption().is_some() {
             return Ok((Log::read_only(disk, dir, options, recovered), report));
         }
         recovered.rewrite_unsynced(&*disk).map_err(at)?;
@@ -98,9 +120,13 @@ impl Log {
     ) -> Result<(Log, Recovery), OpenError> {
         let recovered = recover(&*disk, dir, options.durability)?;
         let report = recovered.report.clone();
+        Ok((Log::closed(disk, dir, options, recovered), report))
+    }
+
+    fn closed(disk: Arc<dyn Disk>, dir: &Path, options: Options, recovered: Recovered) -> Log {
         let log = Log::read_only(disk, dir, options, recovered);
         log.shared.state().closed = true;
-        Ok((log, report))
+        log
     }
 
     /// Starts a new segment, whose start record cuts off anything after the recovered end of the log.
@@ -341,6 +367,30 @@ impl Log {
     /// requests are rejected.
     pub fn close_clean(&self, done: Completion) {
         self.request(|state| state.control(ControlOp::Close, done));
+    }
+
+    /// A check of the durable part of each segment, oldest first.
+    pub fn segment_checks(&self) -> Vec<SegmentCheck> {
+        let state = self.shared.state();
+        let ends = state.segments.iter().skip(1).map(|next| next.start).chain([state.durable]);
+        let written = state.segments.iter().zip(ends).filter(|(segment, _)| segment.start < state.durable);
+        written.map(|(segment, end)| SegmentCheck::new(segment.clone(), end.min(state.durable))).collect()
+    }
+
+    /// Whether this file is a segment of the log.
+    pub fn has_segment(&self, path: &Path) -> bool {
+        self.shared.state().segments.iter().any(|segment| *segment.path == *path)
+    }
+
+    /// Starts a new segment if this one is the last, so that log compaction can remove it.
+    pub fn end_segment(&self, path: &Path) {
+        self.request(|state| {
+            if state.segments.back().is_some_and(|last| *last.path == *path) && state.check_writable().is_ok()
+            {
+                state.roll();
+            }
+            state.sync(Box::new(|_| ()));
+        });
     }
 
     /// Counters and sizes.

@@ -66,7 +66,7 @@ pub struct Recovery {
     pub fresh: bool,
     /// How many times this log has been opened, including now. The value never repeats (R5).
     pub starts: u64,
-    /// The last run ended with [`LogScan::close_clean`](crate::Log::close_clean).
+    /// The last run ended with [`Log::close_clean`](crate::Log::close_clean).
     pub clean: bool,
     /// The last run did not shut down cleanly, and the operating system has rebooted since.
     pub os_crashed: bool,
@@ -75,7 +75,7 @@ pub struct Recovery {
     /// The size of the torn tail that was truncated.
     pub torn_tail_bytes: u64,
     /// The first damage, if any. With `below_durable`, the log is readable up to that point and read-only until
-    /// [`LogScan::discard_damaged`](crate::Log::discard_damaged).
+    /// [`Log::discard_damaged`](crate::Log::discard_damaged).
     pub damage: Option<Damage>,
     /// The last group commit is incomplete or damaged, and it is unknown whether it was acknowledged (R6).
     pub last_group_damaged: bool,
@@ -86,7 +86,7 @@ pub struct Recovery {
     pub unsynced_lost: bool,
     /// A saved vote is unreadable, so a replica that has no vote may still have voted (R6).
     pub vote_lost: bool,
-    /// [`LogScan::discard_damaged`](crate::Log::discard_damaged) discarded acknowledged entries.
+    /// [`Log::discard_damaged`](crate::Log::discard_damaged) discarded acknowledged entries.
     pub discarded: bool,
     /// The range of each shard's log.
     pub shards: Vec<(ShardId, ShardState)>,
@@ -95,13 +95,18 @@ pub struct Recovery {
 }
 
 impl Recovery {
+    /// The damage, if a crash cannot explain it.
+    pub fn corruption(&self) -> Option<&Damage> {
+        self.damage.as_ref().filter(|damage| damage.below_durable)
+    }
+
     /// Whether the log certainly still has everything it ever acknowledged. If not, its replicas must catch up before they vote.
     pub fn is_intact(&self) -> bool {
         !(self.last_group_damaged
             || self.unsynced_lost
             || self.vote_lost
             || self.discarded
-            || self.damage.as_ref().is_some_and(|damage| damage.below_durable))
+            || self.corruption().is_some())
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) const SEGMENT_HEADER_BYTES: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"QUORLOG\n";
 const HEADER_FIELDS_BYTES: usize = 32;
-const HEADER_USED_BYTES: usize = HEADER_FIELDS_BYTES + 4;
+pub(crate) const HEADER_USED_BYTES: usize = HEADER_FIELDS_BYTES + 4;
 const SUFFIX: &str = ".log";
 
 /// The file name prefix of spares, followed by a number. Releases that do not recycle segments ignore these files.

@@ -322,7 +322,7 @@ impl LogState {
         }
     }
 
-    fn check_writable(&self) -> Outcome {
+    pub(crate) fn check_writable(&self) -> Outcome {
         self.check_open()?;
         match &self.damage {
             Some(damage) => Err((io::ErrorKind::InvalidData, format!("the log is damaged: {damage}"))),

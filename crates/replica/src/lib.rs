@@ -59,6 +59,7 @@ pub(crate) mod durable;
 pub mod fuzzing;
 mod histogram;
 mod identity;
+mod integrity;
 pub(crate) mod raft;
 pub(crate) mod read;
 pub mod recovery;
@@ -77,6 +78,7 @@ pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::secret::Secret;
+pub use integrity::Integrity;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
 pub use quorate_keyspace::STACK_BYTES;
@@ -89,6 +91,7 @@ pub use replica::backup::{Backup, PinnedSnapshot};
 pub use replica::events::{EventSink, OnEvents, PendingMessages};
 pub use replica::executor::{Executor, Inline, Work, on_executor};
 pub use replica::full_digest::FullDigest;
+pub use replica::scrub::DamagedFile;
 pub use replica::shared_keyspace::{KeyspaceLock, KeyspaceReader};
 pub use replica::{Cores, EntryId, ShardSize};
 pub use replica::{

@@ -12,6 +12,7 @@
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
+//! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
 //! | `backup` | streams a backup |
 //! | `full_digest` | computes a digest of all contents |
 //! | `stall_detection` | reports disk and CPU stalls |
@@ -28,6 +29,7 @@ pub(crate) mod log_compaction;
 pub(crate) mod non_hosting;
 pub(crate) mod parallel;
 mod replies;
+pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;
 pub(crate) mod stall_detection;
 mod witness;

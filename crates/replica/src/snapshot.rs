@@ -119,14 +119,31 @@ impl SnapshotStore {
 
     /// The newest snapshot. A damaged one is an error, because the log no longer has the entries that it covers.
     pub(crate) fn newest(&self) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
-        let mut names = self.env.disk.list(&self.dir)?;
-        names.retain(|n| n.ends_with(".snap"));
-        let Some(name) = names.pop() else { return Ok(None) };
+        self.newest_file()?.map(|file| Ok((self.reader(&file)?.meta, file))).transpose()
+    }
+
+    /// The file of the newest snapshot, without reading it.
+    pub(crate) fn newest_file(&self) -> io::Result<Option<SnapshotFile>> {
+        let names = self.env.disk.list(&self.dir)?;
+        let Some(name) = names.iter().rfind(|n| n.ends_with(".snap")) else { return Ok(None) };
         let path: Arc<Path> = self.dir.join(name).into();
         let bytes = self.env.disk.len(&path)?.ok_or(io::ErrorKind::NotFound)?;
-        let file = SnapshotFile { path, bytes };
-        let meta = self.reader(&file)?.meta;
-        Ok(Some((meta, file)))
+        Ok(Some(SnapshotFile { path, bytes }))
+    }
+
+    /// The index and term of the last entry in the snapshot with this file name.
+    pub(crate) fn last_entry_of(name: &str) -> Option<(u64, u64)> {
+        let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
+        u64::from_str_radix(index, 16).ok().zip(u64::from_str_radix(term, 16).ok())
+    }
+
+    /// Removes a file in the background.
+    pub(crate) fn remove(&self, path: &Path) {
+        self.env.disk.submit(
+            Queue::Snapshot,
+            vec![Op::Remove { path: path.to_path_buf() }],
+            Box::new(|_| ()),
+        );
     }
 
     /// All snapshots, oldest first.

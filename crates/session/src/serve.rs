@@ -25,7 +25,7 @@ use tokio::task::{JoinSet, spawn_local};
 use crate::acl::Access;
 use crate::commands::{announcer, revalidate_logins, write_snapshot};
 use crate::node::tls_address::publish_tls_address;
-use crate::node::{Node, Process, advertising, maintenance, memory, protected_mode_error};
+use crate::node::{Node, Process, advertising, maintenance, memory, protected_mode_error, scrubber};
 use crate::origins::{Origins, send_writes};
 use crate::pubsub::channels::Channels;
 use crate::pubsub::events::event_sink;
@@ -178,6 +178,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         spawn_local(run_cron(node.clone()));
         spawn_local(limit_clients(node.clone()));
         spawn_local(run_cleanup(node.clone()));
+        spawn_local(scrubber::run(node.clone()));
         spawn_local(become_ready(node.clone(), on_ready));
         // Dropping the set ends the accept tasks and closes their ports.
         let mut accepting = JoinSet::new();

@@ -360,9 +360,9 @@ fn a_node_that_dies_right_behind_a_snapshot_is_no_older_copy() {
     }
 }
 
-/// A node whose snapshots are missing cannot rebuild its state, and reports that.
+/// A node whose snapshots are missing cannot rebuild its state from its own log (R142).
 #[test]
-fn a_node_without_its_snapshots_does_not_start() {
+fn a_node_without_its_snapshots_fetches_one() {
     log_if_asked();
     let small = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
     let mut c = SimCluster::with(8, 3, small);
@@ -380,8 +380,9 @@ fn a_node_without_its_snapshots_does_not_start() {
     c.world().disk(machine).clear("data/snapshots").unwrap();
     c.start(robbed);
     c.run_for(SECOND);
-    let Some(Err(why)) = c.exit(robbed) else { panic!("it runs{}", c.describe()) };
-    assert!(why.to_string().contains("a snapshot is missing in "), "{why}");
+    let mut client = c.connect(robbed);
+    assert_eq!(c.call(&mut client, &[b"STRLEN", b"k"], SECOND).unwrap().as_int(), Some(30_000));
+    c.check_contents();
 }
 
 /// A planned stop hands over leadership (R19) and leaves a log that needs no repair.

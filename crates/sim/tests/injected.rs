@@ -23,6 +23,7 @@ mod migration;
 mod non_hosting;
 mod patterns;
 mod proxies;
+mod repair;
 mod shared_log;
 mod subscribers;
 mod upgrades;
@@ -143,6 +144,14 @@ fn bugs_of_io_threads_are_caught() {
 }
 
 #[test]
+fn bugs_of_repair_are_caught() {
+    prove(repair::SCENARIOS, |bug| match bug {
+        Bug::DiscardWithoutLeader | Bug::DiscardedLogIsTrusted => Promise::NoLostAck,
+        _ => Promise::Heals,
+    });
+}
+
+#[test]
 fn bugs_of_non_hosting_nodes_are_caught() {
     prove(non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
@@ -199,7 +208,7 @@ fn bugs_of_logs_and_snapshots_are_caught() {
 #[test]
 fn bugs_of_the_groups_of_shards_are_caught() {
     prove(groups::SCENARIOS, |bug| match bug {
-        Bug::OnlyFirstLogIsChecked => Promise::Assertions,
+        Bug::OnlyFirstLogIsChecked => Promise::NoLostAck,
         _ => Promise::Heals,
     });
 }

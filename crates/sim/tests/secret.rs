@@ -70,7 +70,10 @@ fn a_member_has_the_secret_in_its_dir() {
     // Of a damaged one it says so; with a copy of another member's it goes on.
     c.crash(2);
     let machine = c.machine(2);
-    c.world().disk(machine).flip_bit("data/cluster-secret", 3, 1).expect("there is such a file");
+    // One wrong byte would be corrected.
+    for at in [3, 4] {
+        c.world().disk(machine).flip_bit("data/cluster-secret", at, 1).expect("there is such a file");
+    }
     c.start(2);
     let why = end_of(&mut c, 2);
     assert!(why.contains("is not what was written there") && why.contains("--cluster-secret-file"), "{why}");

@@ -450,6 +450,8 @@ impl Collector for NodeMetrics {
             ("reads", "Reads from this node's clients", stats.reads),
             ("snapshots_written", "Snapshots written", stats.snapshots),
             ("snapshots_installed", "Snapshots installed from a leader", stats.installs),
+            ("repairs", "Repairs of damaged files in this node's data directory", figures.tally.repairs),
+            ("scrubbed_bytes", "Bytes that scrubbing has read back from disk", figures.tally.scrubbed_bytes),
             ("backups", "Backups that this node has written to backup-to", figures.backups.backups),
             ("backup_bytes", "Bytes written to backup-to, before compression", figures.backups.bytes),
             ("backup_failures", "Failed attempts to write to backup-to", figures.backups.failures),

@@ -260,6 +260,10 @@ getters! {
     snapshot_log_size: u64 = "snapshot-log-size" bytes;
     /// The bytes of log retained after a snapshot.
     log_keep_size: u64 = "log-keep-size" bytes;
+    /// The time between two scrubs; zero for none.
+    scrub_interval: Duration = "scrub-interval" seconds;
+    /// The bytes per second that scrubbing reads.
+    scrub_rate: u64 = "scrub-rate" bytes;
     /// The maximum bytes of log retained for a slow follower.
     follower_log_max: u64 = "follower-log-max" bytes;
     /// The maximum bytes of uncommitted writes.

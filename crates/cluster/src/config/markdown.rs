@@ -190,7 +190,7 @@ const SUBJECTS: &[(&str, Members)] = &[
         "Storage",
         Members::Named(
             "dir appendfsync appendonly disk-free-min segment-size snapshot-log-size log-keep-size \
-             follower-log-max",
+             follower-log-max scrub-*",
         ),
     ),
     ("Memory and eviction", Members::Named("maxmemory* lfu-* pending-writes-max queue-memory-limit")),

@@ -664,6 +664,23 @@ const GENERAL: &[Parameter] = &[
          full snapshot.",
     },
     Parameter {
+        name: "scrub-interval",
+        scope: Scope::Node,
+        kind: seconds(0, INT_MAX),
+        default: "86400",
+        mutability: Mutability::Live,
+        doc: "Sets how often the node reads its log and its snapshots back from disk, to find and [repair](../operations/repair.md) \
+         damage. 0 disables periodic scrubbing.",
+    },
+    Parameter {
+        name: "scrub-rate",
+        scope: Scope::Node,
+        kind: bytes(MB, i64::MAX),
+        default: "8mb",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum amount of data that scrubbing reads per second.",
+    },
+    Parameter {
         name: "follower-log-max",
         scope: Scope::Node,
         kind: bytes(MB, i64::MAX),

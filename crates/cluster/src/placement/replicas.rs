@@ -10,6 +10,8 @@ use super::voters::{Candidate, PlacementPrefs, VoterSwap};
 pub const PLACEMENT_SETTING: &str = "member.places";
 /// The most shards that are copied at the same time (R51).
 const COPIES_MAX: usize = 2;
+/// A shard that is being removed counts as emptied once it has at most this many bytes.
+const EMPTIED_BYTES_MAX: u64 = 1 << 20;
 
 /// The planned voters of shards 1, 2 and so on. A shard that is not listed is on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,6 +102,21 @@ impl ReplicaPlacement {
         input: &PlacementInput,
     ) -> Option<(u8, Vec<NodeId>, &'static str)> {
         let (voters, ShardSizes { shards, node_capacity: most }) = (&self.0[at], &input.sizes);
+        if at + 1 >= prefs.shards && shards.get(at + 1).is_some_and(|bytes| *bytes <= EMPTIED_BYTES_MAX) {
+            // Commands for all shards still need this one's quorum. On the voters of shard 0 it cannot lose that alone (R144).
+            let stays = |m: &&Candidate| m.is_voter && input.leaving != Some(m.id);
+            let mut first: Vec<_> = input.members.iter().filter(stays).map(|m| m.id).collect();
+            first.sort_unstable();
+            let is_up =
+                |id: &NodeId| voters.contains(id) || input.member(*id).is_some_and(|m| m.down_for.is_none());
+            if first.iter().all(is_up) && input.has_data_in_each_majority(&first) {
+                return (first != *voters).then_some((
+                    1,
+                    first,
+                    "it is no longer used, and follows the voters of shard 0",
+                ));
+            }
+        }
         let has_room = |id: NodeId| {
             let would_hold = |shard: u32| {
                 shard as usize == at + 1 || self.of(shard).is_none_or(|voters| voters.contains(&id))

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quorate_env::{Env, Listener, LocalBoxFuture, clock};
 use quorate_log::{Durability, Log, Options as LogOptions};
+use quorate_replica::recovery::repair::Repair;
 use quorate_replica::{
     Admin, Consensus, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs, ReplicaFeed, Role,
     Secret, Timing, serve_empty,
@@ -104,8 +105,9 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     let bootstraps_cluster =
         join_or_bootstrap(&env, &identity, &secret, &args, &member, early.as_mut()).await?;
     data_directory::check_not_copied(&env, &identity, &args, &member)?;
-    let (log, doubts) = open_log(&env, &args, &identity)?;
-    let bus = match early {
+    let mut repair = Repair::new(&env, &identity, &secret, args.bus, &args.join);
+    let (log, doubts) = open_log(&mut repair, &args, &identity).await?;
+    let bus = match early.or(repair.into_listener()) {
         Some(bus) => bus,
         None => listen().await?,
     };
@@ -275,25 +277,30 @@ async fn join(
     }
 }
 
-/// Opens the log, refuses a corrupt or missing one, and reports whether acknowledged entries may have been lost (R6).
-fn open_log(env: &Env, args: &StartArgs, identity: &Identity) -> io::Result<(Log, LogDoubts)> {
+/// Opens the log, refuses one that is missing or beyond repair, and reports whether acknowledged entries may have been lost (R6).
+async fn open_log(
+    repair: &mut Repair,
+    args: &StartArgs,
+    identity: &Identity,
+) -> io::Result<(Log, LogDoubts)> {
     let options = LogOptions {
         segment_bytes: args.segment_bytes,
         durability: Durability::Always,
         ..LogOptions::default()
     };
-    let (log, recovery) = Log::open(env.disk.clone(), &args.data_dir.join("log"), options)
-        .map_err(|e| io::Error::other(e.to_string()))?;
+    let (log, recovery) = repair.open_log(options).await?;
     if recovery.torn_tail_bytes > 0 {
         tracing::info!(bytes = recovery.torn_tail_bytes, "truncated the unfinished tail of the log");
     }
-    if let Some(damage) = recovery.damage.as_ref().filter(|d| d.below_durable) {
+    if let Some(damage) = recovery.corruption() {
         return Err(data_loss_error(args, &format!("the log is damaged: {damage}")));
     }
     if recovery.fresh && identity.is_initialized() {
         return Err(data_loss_error(args, "the data directory has an identity and no log"));
     }
-    Ok((log, LogDoubts::of(&recovery)))
+    let doubts = LogDoubts::of(&recovery);
+    identity.set_recovery(!doubts.is_trusted(), recovery.last_group_damaged);
+    Ok((log, doubts))
 }
 
 fn data_loss_error(args: &StartArgs, what: &str) -> io::Error {

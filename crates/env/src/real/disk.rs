@@ -1,6 +1,7 @@
 //! The real disk, with one writer thread per queue.
 
 use std::io::{self, IoSlice};
+use std::num::NonZeroU64;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, thread};
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 use crate::clock::Instant;
@@ -90,6 +91,24 @@ impl Disk for RealDisk {
         let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
             .map_err(|errno| with_context("open", path, errno))?;
         read_at(&file, offset, len).map(Bytes::from).map_err(|errno| with_context("read", path, errno))
+    }
+
+    fn read_uncached(
+        &self,
+        path: &Path,
+        offset: u64,
+        len: usize,
+        done: Box<dyn FnOnce(io::Result<Bytes>) + Send>,
+    ) {
+        let path = path.to_owned();
+        let read = move || {
+            let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+            // The kernel drops the clean pages that lie wholly within the range. Without read-ahead, it caches no others.
+            let _ = rustix::fs::fadvise(&file, offset, NonZeroU64::new(len as u64), Advice::DontNeed);
+            let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
+            Ok(read_at(&file, offset, len)?.into())
+        };
+        self.snapshot.submit(Submission { ops: Vec::new(), done: Box::new(move |_| done(read())) });
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {

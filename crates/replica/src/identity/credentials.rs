@@ -19,6 +19,10 @@ pub(crate) struct HelloExtension {
 impl HelloExtension {
     /// The caller only wants to identify the node; see `transport::identify`.
     pub(crate) const IDENTIFY: u16 = 1;
+    /// Together with `IDENTIFY`: the caller wants a good copy of damaged data; see `transport::repair`.
+    pub(crate) const REPAIR: u16 = 2;
+    /// The sender knows that its log may lack acknowledged entries, and does not vote until it has caught up.
+    pub(crate) const RECOVERING: u16 = 4;
     /// The caller asks whether the node has no data; see `transport::bootstrap`.
     pub(crate) const ASKS_IF_EMPTY: u16 = 8;
     /// The bits from this one up hold the shard that the connection is for.
@@ -31,6 +35,10 @@ impl HelloExtension {
 
     pub(crate) fn shard(self) -> ShardId {
         ShardId((self.flags >> Self::SHARD).into())
+    }
+
+    pub(crate) fn is_repair(self) -> bool {
+        self.flags & Self::REPAIR != 0
     }
 
     pub(crate) fn is_identify(self) -> bool {

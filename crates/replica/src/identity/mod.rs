@@ -22,11 +22,12 @@ use bytes::Bytes;
 use quorate_env::{Env, Instant, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::level;
-use quorate_log::ShardId;
+use quorate_log::{ShardId, correct_one_byte};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use crate::codec::unsupported_version::other_version;
+use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
 use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use secret::Secret;
@@ -100,6 +101,19 @@ pub struct Identity {
     expelled: Arc<Mutex<Option<(Instant, Instant)>>>,
     /// Set when another member reports that this directory is a copy of a running node.
     copied: Arc<watch::Sender<Option<String>>>,
+    recovering: Arc<Mutex<Recovering>>,
+    integrity: Arc<Integrity>,
+}
+
+/// Which nodes know that their logs may be short. A leader accepts such a node even if it lacks entries that it has acknowledged (R143).
+#[derive(Default)]
+struct Recovering {
+    /// Crash recovery has made this node a recovering voter.
+    has_doubts: bool,
+    /// Crash recovery has cut a damaged tail off the log, which it took for an interrupted write.
+    has_cut_tail: bool,
+    /// The runs of other members that have declared themselves recovering.
+    others: BTreeMap<NodeId, RunId>,
 }
 
 /// One process lifetime on a data directory: the start count and the nonce of that start.
@@ -203,8 +217,15 @@ impl Identity {
             distrusted,
             expelled: Arc::default(),
             copied: Arc::default(),
+            recovering: Arc::default(),
+            integrity: Arc::default(),
         };
+        let is_damaged = !new && !has_valid_checksum(&env.disk.read(&identity.path, 0, FILE_BYTES_MAX)?);
         identity.save()?;
+        if is_damaged {
+            identity.integrity.repaired(identity.path.display(), "its checksum has corrected one byte");
+        }
+        identity.repair_secret()?;
         Ok(Arc::new(identity))
     }
 
@@ -227,7 +248,47 @@ impl Identity {
             all_distrusted: self.all_distrusted.clone(),
             expelled: self.expelled.clone(),
             copied: self.copied.clone(),
+            recovering: self.recovering.clone(),
+            integrity: self.integrity.clone(),
         })
+    }
+
+    /// Corrects one wrong byte in the stored cluster secret.
+    fn repair_secret(&self) -> io::Result<()> {
+        let is_valid = |file: &[u8]| Secret::parse(file).is_ok_and(|secret| self.matches_secret(&secret));
+        let path = Secret::path(self.dir());
+        let file =
+            secret::read(&self.env, &path)?.filter(|file| self.stored().secret.is_some() && !is_valid(file));
+        if let Some(Ok(secret)) =
+            file.and_then(|file| correct_one_byte(&file, is_valid)).map(|file| Secret::parse(&file))
+        {
+            secret.store(&self.env, self.dir())?;
+            self.integrity.repaired(path.display(), "its checksum has corrected one byte");
+        }
+        Ok(())
+    }
+
+    /// What was found and repaired in the data directory.
+    pub fn integrity(&self) -> &Arc<Integrity> {
+        &self.integrity
+    }
+
+    /// Records the result of crash recovery: whether this node starts as a recovering voter, and whether its log has lost a damaged tail.
+    pub fn set_recovery(&self, has_doubts: bool, has_cut_tail: bool) {
+        let recovering = &mut *self.recovering();
+        (recovering.has_doubts, recovering.has_cut_tail) = (has_doubts, has_cut_tail);
+    }
+
+    /// Records whether a member's run has declared itself recovering in a handshake. Call it before [`Self::check`].
+    pub(crate) fn note_recovering(&self, id: NodeId, run: RunId, extension: Option<HelloExtension>) {
+        let is_member = self.known().members.contains_key(&id);
+        if is_member && extension.is_some_and(|extension| extension.flags & HelloExtension::RECOVERING != 0) {
+            self.recovering().others.insert(id, run);
+        }
+    }
+
+    fn recovering(&self) -> std::sync::MutexGuard<'_, Recovering> {
+        self.recovering.lock().expect("not poisoned")
     }
 
     /// The shard that this instance is for.
@@ -365,7 +426,12 @@ impl Identity {
 
     /// This node's handshake extension.
     pub(crate) fn hello_extension(&self) -> HelloExtension {
-        HelloExtension { newest: self.max_level(), flags: HelloExtension::flags_of(self.shard) }
+        let Recovering { has_doubts, has_cut_tail, .. } = *self.recovering();
+        // A short log without such a cause is an older copy, whose vote may be outdated too.
+        let is_recovering = has_doubts || has_cut_tail && self.was_distrusted();
+        let flags =
+            HelloExtension::flags_of(self.shard) | if is_recovering { HelloExtension::RECOVERING } else { 0 };
+        HelloExtension { newest: self.max_level(), flags }
     }
 
     /// Records the cluster version that a peer reported in its handshake.
@@ -735,7 +801,8 @@ impl Identity {
         // A run cannot lose entries, but the position that it reports may predate its latest acknowledgement.
         let lacking = logs.acknowledged.1.get(&id).filter(|(index, by)| *by != run && last < *index);
         let Some((acknowledged, _)) = lacking else { return Ok(()) };
-        if !self.is_shard_zero() && is_injected(Bug::OnlyFirstLogIsChecked) {
+        let is_recovering = self.recovering().others.get(&id) == Some(&run);
+        if is_recovering || !self.is_shard_zero() && is_injected(Bug::OnlyFirstLogIsChecked) {
             return Ok(());
         }
         let of = if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.0) };
@@ -790,13 +857,23 @@ impl IdentityFile {
     }
 }
 
+/// The JSON text of an identity file, if it matches the checksum on the next line.
+fn checked_json(bytes: &[u8]) -> Option<&str> {
+    let mut lines = std::str::from_utf8(bytes).ok()?.lines();
+    let (json, crc) = (lines.next()?, lines.next()?);
+    (u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes()))).then_some(json)
+}
+
+fn has_valid_checksum(bytes: &[u8]) -> bool {
+    checked_json(bytes).is_some()
+}
+
+/// Parses an identity file, in which one byte may be wrong.
 fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
-    let text = std::str::from_utf8(bytes).map_err(|_| damaged(path, "it is not text"))?;
-    let mut lines = text.lines();
-    let (json, crc) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
-    if u32::from_str_radix(crc, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
-        return Err(damaged(path, "its checksum does not match"));
-    }
+    let corrected =
+        if has_valid_checksum(bytes) { None } else { correct_one_byte(bytes, has_valid_checksum) };
+    let json = checked_json(corrected.as_deref().unwrap_or(bytes))
+        .ok_or_else(|| damaged(path, "its checksum does not match"))?;
     #[derive(Deserialize)]
     struct Head {
         format: u32,

@@ -142,7 +142,7 @@ impl Secret {
 }
 
 /// Reads a secret file, if it exists.
-fn read(env: &Env, path: &Path) -> io::Result<Option<Bytes>> {
+pub(super) fn read(env: &Env, path: &Path) -> io::Result<Option<Bytes>> {
     // Read one extra byte, so that an oversized file is not mistaken for a shorter one.
     env.disk.len(path)?.map(|len| env.disk.read(path, 0, (len as usize).min(FILE_BYTES_MAX + 1))).transpose()
 }

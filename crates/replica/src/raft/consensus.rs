@@ -419,7 +419,8 @@ impl Consensus {
             raft_clock: raft_clock.clone(),
             is_silent: is_silent.clone(),
         };
-        let storage = LogStorage::new(log.clone(), shard);
+        let storage =
+            LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
         let alone = storage.is_only_voter.clone();
         // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has expired (R3).
         let silence = timing.election.1.mul_f64(1.0 + timing.drift);
@@ -596,7 +597,7 @@ impl Consensus {
     /// Tracks changes of leader and membership until Raft stops.
     async fn watch(self, alone: Arc<AtomicBool>) {
         let mut metrics = self.raft.server_metrics();
-        let mut last = (0, None);
+        let (mut last, mut recorded_peers) = ((0, None), None);
         loop {
             let now = {
                 let m = metrics.borrow_watched();
@@ -609,6 +610,9 @@ impl Consensus {
                 let _ = self.events.tx.send(Event::Leader { term: now.0, leader: now.1 });
             }
             self.update_members(&alone);
+            if self.identity.is_shard_zero() {
+                self.record_peers(&mut recorded_peers);
+            }
             if metrics.changed().await.is_err() {
                 let _ = self.events.tx.send(Event::Stopped);
                 return;
@@ -643,7 +647,7 @@ impl Consensus {
         self.host_state.leader_view().unwrap_or_else(|| self.own_view())
     }
 
-    fn own_view(&self) -> RaftView {
+    pub(super) fn own_view(&self) -> RaftView {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
         let membership = m.membership_config.membership();
@@ -1037,6 +1041,8 @@ fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
         // The replica schedules snapshots and log compaction by bytes, because entries are batches of very different sizes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
+        // A recovering voter may return with a shorter log. The handshake refuses every other follower that does (R143).
+        allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
         // Unsafe with an in-memory state machine. A restarted voter has to wait out the leader lease anyway (R3).
         enable_leader_restore: Some(false),

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
 use openraft::RaftLogReader;
@@ -17,23 +18,28 @@ use tokio::sync::oneshot;
 
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
+use crate::integrity::Integrity;
 use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, term_of};
 
 /// The size limit of the entries in one replication request. A larger entry is sent alone.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
+/// The pause after a damaged entry, while the scrubber removes it.
+const DAMAGE_PAUSE: Duration = Duration::from_millis(100);
+
 /// One shard's part of the node's log.
 #[derive(Clone)]
 pub(crate) struct LogStorage {
-    log: Log,
-    shard: ShardId,
+    pub(super) log: Log,
+    pub(super) shard: ShardId,
+    pub(super) integrity: Arc<Integrity>,
     /// Whether this node is the only voter.
     pub(crate) is_only_voter: Arc<AtomicBool>,
 }
 
 impl LogStorage {
     pub(crate) fn new(log: Log, shard: ShardId) -> Self {
-        Self { log, shard, is_only_voter: Arc::default() }
+        Self { log, shard, integrity: Arc::default(), is_only_voter: Arc::default() }
     }
 
     /// Reads entries. Those that are not cached are read in steps, so that heartbeats go out in between (R20).
@@ -139,7 +145,15 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) {
             return Ok(Vec::new());
         }
-        let entries = self.read(start, end, APPEND_BYTES_MAX).await?;
+        let entries = match self.read(start, end, APPEND_BYTES_MAX).await {
+            // The follower gets a snapshot instead.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.integrity.suspect();
+                quorate_env::sleep(DAMAGE_PAUSE).await;
+                Vec::new()
+            }
+            entries => entries?,
+        };
         // After a power failure the longest log must win, and a learner cannot win. So a single voter sends only durable entries.
         if self.is_only_voter.load(Ordering::Relaxed) && !is_injected(Bug::LearnerAheadOfOnlyVoter) {
             durable(|done| self.log.sync(done)).await?;

@@ -10,6 +10,7 @@
 //! | `heartbeat` | heartbeat coalescing across shards |
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
+//! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
 //! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
@@ -25,6 +26,7 @@ pub(crate) mod peer_discovery;
 pub(crate) mod publish_inbox;
 pub(crate) mod read_readiness;
 pub(crate) mod recovering_voter;
+pub(crate) mod repair_source;
 pub(crate) mod rpc_server;
 pub(crate) mod shard_bootstrap;
 pub(crate) mod shard_group;

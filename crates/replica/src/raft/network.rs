@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use crate::codec::{encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
-use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
+use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::messages::{Request, Response, SnapshotHeader};
 use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
 use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, TypeConfig, Vote};
@@ -482,7 +482,7 @@ async fn transfer_snapshot(
     let shard = peers.identity().shard_prefix().map(|group| group.shard);
     tracing::info!(peer = to, bytes, shard, "sending a snapshot");
     c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes })]);
-    let mut offset = 0;
+    let (mut offset, mut verifier) = (0, Verifier::default());
     while offset < bytes {
         let chunk = if let SnapshotContents::File(file) = &contents {
             store.read_raw(file, offset)?
@@ -492,6 +492,7 @@ async fn transfer_snapshot(
         if chunk.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        verifier.check(&chunk).inspect_err(|_| peers.identity().integrity().suspect())?;
         offset += chunk.len() as u64;
         c.writer.push(&[&chunk]);
         c.writer.flush().await?;

@@ -46,6 +46,11 @@
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
 //! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
 //!
+//! # Logs that a repair has cut
+//!
+//! A repair may cut a damaged log anywhere, so such a log says nothing about committed entries or memberships. There is no floor while
+//! those logs are a majority: every other majority has a voter for which the arguments above hold (R141).
+//!
 //! # Lost votes
 //!
 //! If the vote file itself is damaged, the node could vote twice in a term, or acknowledge an old leader's entry after electing a new
@@ -106,6 +111,8 @@ pub(crate) enum NoFloor {
     TrustedMajority,
     /// This node is not a voter, or all logs are empty.
     NoVoter,
+    /// A majority has cut damaged logs, so committed entries may exist nowhere.
+    MajorityDiscarded,
 }
 
 /// The nodes that must respond, given the responses so far.
@@ -142,6 +149,10 @@ pub(crate) fn floor(me: NodeId, first: &Round, second: &Round) -> Result<VoteFlo
     let suffices = |half: &BTreeSet<NodeId>| half.iter().filter(is_sure).count() * 2 > half.len();
     if longest.voters.iter().all(suffices) {
         return Err(NoFloor::TrustedMajority);
+    }
+    let has_discarded = |id: &&NodeId| second.get(id).is_some_and(|s| s.doubts.discarded);
+    if longest.voters.iter().any(|half| half.iter().filter(has_discarded).count() * 2 > half.len()) {
+        return Err(NoFloor::MajorityDiscarded);
     }
     Ok(VoteFloor { last, holder, may_have_lost_unsynced: second.values().any(|s| s.doubts.unsynced) })
 }
@@ -268,8 +279,8 @@ impl Consensus {
                 .to_owned(),
         );
         let since = Instant::now();
-        let mut before: Option<Round> = None;
-        while !self.has_caught_up(trust).await {
+        let (mut before, mut goal): (Option<Round>, _) = (None, None);
+        while !self.has_caught_up(trust, &mut goal).await {
             let round = match self.poll_voters(trust).await {
                 Ok(round) => Some(round),
                 Err(silent) => {
@@ -296,8 +307,10 @@ impl Consensus {
         tracing::info!("caught up: this node votes again");
     }
 
-    /// Whether this node's log has every entry that was committed before this call.
-    async fn has_caught_up(&self, trust: &LogTrust) -> bool {
+    /// Whether this node's log has every entry that the leader had when it was first asked. `goal` keeps its term and that index.
+    ///
+    /// The leader's commit index is not enough: it may yet commit an entry by an acknowledgement of this node's earlier run (R143).
+    async fn has_caught_up(&self, trust: &LogTrust, goal: &mut Option<(u64, u64)>) -> bool {
         let view = self.view();
         if !trust.knows_its_vote() || view.leader.is_none() {
             return false;
@@ -306,8 +319,16 @@ impl Consensus {
         if self.host_state.leader_view().is_some() {
             return true;
         }
-        // A leader returns a read index only after it has committed an entry of its own term.
-        self.read_index(view.leader).await.is_some_and(|read| self.view().committed >= read.index)
+        if goal.is_none_or(|(term, _)| term != view.term) {
+            // A leader returns a read index only after it has committed an entry of its own term.
+            let (Some(leader), Some(read)) = (view.leader, self.read_index(view.leader).await) else {
+                return false;
+            };
+            let Ok(probe) = self.probe(leader).await else { return false };
+            *goal = Some((view.term, read.index.max(probe.last)));
+        }
+        let view = self.view();
+        goal.is_some_and(|(term, index)| term == view.term && view.committed >= index)
     }
 
     /// Polls all voters. The error lists those that did not respond.
@@ -344,7 +365,12 @@ impl Consensus {
             trust.vote_known.store(true, Ordering::Relaxed);
         }
         let me = self.identity.node_id();
-        let Ok(floor) = floor(me, first, second) else { return self.drop_floor(trust) };
+        let floor = floor(me, first, second);
+        if floor == Err(NoFloor::MajorityDiscarded) {
+            let text = "a majority of the voters has lost log entries to damage, so no leader is elected. See `quorate recover`";
+            logger.warn(text.to_owned());
+        }
+        let Ok(floor) = floor else { return self.drop_floor(trust) };
         trust.set_floor(Some(floor));
         let reaches = second[&me].last >= Some(floor.last);
         self.raft.runtime_config().elect(reaches);

@@ -99,7 +99,7 @@ impl ShardServers {
         self.0.lock().expect("not poisoned").insert(server.shard, server);
     }
 
-    fn get(&self, shard: ShardId) -> Option<Arc<RpcServer>> {
+    pub(super) fn get(&self, shard: ShardId) -> Option<Arc<RpcServer>> {
         self.0.lock().expect("not poisoned").get(&shard).cloned()
     }
 
@@ -163,6 +163,9 @@ impl RpcServer {
     /// Passes an authenticated connection to the shard that it is for.
     async fn route(self: Arc<Self>, heard: AuthenticatedCaller, stream: Stream) -> io::Result<()> {
         let hello = &heard.hello;
+        if hello.extension.is_some_and(HelloExtension::is_repair) {
+            return self.serve_repair(&heard, stream).await;
+        }
         if hello.extension.is_some_and(HelloExtension::is_identify) {
             return self.serve_identify(&heard, stream).await;
         }
@@ -256,6 +259,7 @@ impl RpcServer {
             return Err(format!("this is node {}, not node {}", self.identity.node_id(), hello.to).into());
         }
         let is_certain = first.check_for_copy(hello.from, caller).await?;
+        self.identity.note_recovering(hello.from, caller.run(), hello.extension);
         self.identity.check(hello.from, caller, is_certain)?;
         self.identity.record_max_level(hello.from, hello.extension);
         Ok(())

@@ -1,5 +1,6 @@
 //! Offline operations on a data directory or a backup.
 //!
+//! - [`repair`]: repairs a damaged log or snapshot from other nodes, at startup.
 //! - [`restore`]: creates the data directory of a new cluster from a restored keyspace.
 //! - [`point_in_time`]: point-in-time recovery, the search for mass deletions, and backup verification.
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
@@ -7,5 +8,6 @@
 
 pub(crate) mod data_directory;
 pub mod point_in_time;
+pub mod repair;
 pub mod restore;
 pub mod unsafe_recovery;

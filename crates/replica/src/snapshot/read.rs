@@ -152,7 +152,8 @@ impl Reader {
     fn damaged(&self, why: &str) -> io::Error {
         let at = self.offset - self.buf.len() as u64;
         let (path, advice) = (self.file.path.display(), self.advice);
-        let text = format!("snapshot {path} is damaged near offset {at}: {why}. {advice}");
+        let separator = if advice.is_empty() { "" } else { ". " };
+        let text = format!("snapshot {path} is damaged near offset {at}: {why}{separator}{advice}");
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 }

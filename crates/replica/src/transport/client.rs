@@ -115,6 +115,7 @@ impl Dialer {
             return Err(Denied::proven(why));
         }
         let is_home = self.identity.is_member_address(hello.to, addr);
+        self.identity.note_recovering(hello.to, it.run(), extension);
         self.identity.check(hello.to, &it, is_home).map_err(|refusal| Denied::proven(refusal.why))?;
         self.identity.record_max_level(hello.to, extension);
         let (r, w) = tokio::io::split(stream);

@@ -228,8 +228,8 @@ pub struct LogDoubts {
 }
 
 impl LogDoubts {
-    /// The doubts that follow from a log's recovery. Corruption of durable entries is not among them, because it prevents the node from
-    /// starting.
+    /// The doubts that follow from a log's recovery. Corruption of durable entries is not among them, because a node does not start
+    /// until that is repaired.
     #[must_use]
     pub fn of(recovery: &quorate_log::Recovery) -> Self {
         Self {

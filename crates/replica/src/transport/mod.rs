@@ -12,6 +12,7 @@
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
 //! | `keepalive`, `round_trip` | dead-peer detection and round-trip times |
 //! | `identify` | asks which node is at an address |
+//! | `repair` | fetches a good copy of damaged data |
 //! | `bootstrap`, `bootstrap_guard` | checks that prevent bootstrapping a second cluster |
 //! | `publish`, `subscribers` | Pub/Sub messages and subscriber counts |
 //! | `pipe` | the connection between a non-hosting node and a leader |
@@ -33,6 +34,7 @@ pub(crate) mod messages;
 mod pipe;
 pub(crate) mod publish;
 mod rejection;
+pub(crate) mod repair;
 pub(crate) mod round_trip;
 pub(crate) mod shutdown;
 pub(crate) mod subscribers;

@@ -31,8 +31,18 @@ const LEAVE: &str = "leave";
 const REMOVED_NEW: &str = "removed.new";
 const REMOVED: &str = "removed";
 /// The files of a member. The cluster secret and files of the operator stay in place.
-const MEMBER_FILES: &[&str] =
-    &["identity", "log", "snapshots", "shards", "users", "configured", "answered", "carrying-out"];
+const MEMBER_FILES: &[&str] = &[
+    "identity",
+    "log",
+    "snapshots",
+    "shards",
+    "users",
+    "configured",
+    "answered",
+    "carrying-out",
+    "peers",
+    "quarantine",
+];
 /// The delay between attempts to change the membership.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the cluster secret is compared with the configured file.

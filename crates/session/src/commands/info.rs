@@ -338,6 +338,8 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "quorate_leader_changes": stats.leader_changes,
         "quorate_parallel_commands": stats.parallel,
         "quorate_io_thread_reads": c.io_thread_reads,
+        "quorate_repairs": c.repairs,
+        "quorate_scrubbed_bytes": c.scrubbed_bytes,
     );
 }
 

@@ -7,6 +7,7 @@
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
 //! | `routes` | the targets of MOVED redirects |
+//! | `scrubber` | finds and replaces damaged files |
 //! | `tls_address` | the TLS address of each member |
 //! | `txn_host` | the services that cross-shard transactions need |
 
@@ -15,6 +16,7 @@ pub(crate) mod call;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
 pub(crate) mod routes;
+pub(crate) mod scrubber;
 pub(crate) mod tls_address;
 mod txn_host;
 
@@ -482,7 +484,7 @@ impl Node {
 
     /// The counters since the start.
     pub(crate) fn totals(&self) -> NodeTotals {
-        let c = &self.counters;
+        let (c, integrity) = (&self.counters, self.replica.consensus().identity().integrity());
         let mut t = NodeTotals {
             accepted: c.accepted.get(),
             rejected: c.rejected.get(),
@@ -494,6 +496,8 @@ impl Node {
             usage: self.shards.usage() + self.gateway.txn_state.usage(),
             stats: self.shards.stats(),
             io_thread_reads: 0,
+            repairs: integrity.repairs(),
+            scrubbed_bytes: integrity.scrubbed_bytes(),
         };
         self.stats.add_io_threads_to(&mut t);
         for c in self.clients() {

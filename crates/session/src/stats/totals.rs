@@ -24,6 +24,10 @@ pub struct NodeTotals {
     pub overloaded: u64,
     /// Reads that I/O threads have executed.
     pub io_thread_reads: u64,
+    /// Repairs of damaged files. CONFIG RESETSTAT keeps this counter, because it describes the disk.
+    pub repairs: u64,
+    /// Bytes that scrubbing has read.
+    pub scrubbed_bytes: u64,
     /// Lookups and expired keys.
     pub usage: Usage,
     /// The counters of the replicas.
@@ -46,6 +50,8 @@ impl Sub for NodeTotals {
             bytes_out: self.bytes_out - earlier.bytes_out,
             overloaded: self.overloaded - earlier.overloaded,
             io_thread_reads: self.io_thread_reads - earlier.io_thread_reads,
+            repairs: self.repairs,
+            scrubbed_bytes: self.scrubbed_bytes - earlier.scrubbed_bytes,
             usage: Usage {
                 hits: usage.hits - then.hits,
                 misses: usage.misses - then.misses,

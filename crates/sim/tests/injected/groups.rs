@@ -1,7 +1,7 @@
 //! Bugs in the membership, logs and time of the Raft groups after shard 0. There are two shards, and node 2 leads shard 1.
 
 use quorate_inject::Bug;
-use quorate_sim::checkers::Violation;
+use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{Settings, SimCluster};
 
 use super::lab::{Lab, MS, SECOND};
@@ -46,6 +46,11 @@ fn copy_lacks_writes_of_one_shard(seed: u64) -> Vec<Violation> {
     lab.c.crash(3);
     lab.c.world().disk(machine).restore("data", &image).expect("it was taken from there");
     lab.c.start(3);
+    lab.run_for(2 * SECOND);
+    if lab.c.trusts_its_log(3) {
+        let what = "an older copy of a data directory votes".to_owned();
+        return vec![Violation { promise: Promise::NoLostAck, what }];
+    }
     lab.check_history(&[1, 2])
 }
 

@@ -130,6 +130,7 @@ fn outage(seed: u64) -> Vec<Violation> {
 fn borrowed_permissions(seed: u64) -> Vec<Violation> {
     let mut pair = Pair::new(seed);
     pair.ask(1, "ACL SETUSER bob on nopass ~jobs +@all");
+    pair.lab.run_for(SECOND / 10);
     assert_eq!(pair.ask(0, "AUTH bob x").as_error(), None);
     pair.ask_words(0, &["QADD", "jobs", "SET secret mine", "CALL", "DELAY", "200"]);
     pair.ask(1, "SET other x");

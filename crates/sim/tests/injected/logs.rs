@@ -116,13 +116,14 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     lab.c.start_with(killed, &[("snapshot-log-size", "1mb"), ("log-keep-size", "0")]);
     lab.run_for(3 * SECOND);
     lab.c.power_loss(killed);
+    // A repair would hide the loss, so look at the files.
+    if !is_named(&lab.c) && !disk.list("data/log").contains(&format!("{:020}.log", 1)) {
+        let what = format!("node {killed} has neither a snapshot nor the start of its log");
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
     lab.heal();
     lab.c.start(killed);
     lab.run_for(2 * SECOND);
-    if !lab.c.is_running(killed) {
-        let what = format!("node {killed} does not start: {:?}", lab.c.exit(killed));
-        return vec![Violation { promise: Promise::Heals, what }];
-    }
     lab.check_history(&[leader, other, killed])
 }
 

@@ -108,7 +108,7 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool(
         "aof-load-truncated",
         "yes",
-        "No effect: a torn tail of the log is always truncated, and any other corruption stops the node.",
+        "No effect: a torn tail of the log is always truncated, and any other corruption is repaired from other nodes.",
     ),
     no_effect_bool("aof-rewrite-incremental-fsync", "yes", AOF),
     no_effect_bool("aof-timestamp-enabled", "no", "No effect: every log entry has a timestamp."),

@@ -1,0 +1,172 @@
+//! In-place repair of a corrupt log, before it is opened.
+//!
+//! A damaged entry whose header is intact is replaced by another node's copy: an index and a term identify an entry in the whole cluster,
+//! and the header has the checksum of its payload. Headers and the log's own records exist on no other node. They are short, so their
+//! checksums can correct one wrong byte.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use memchr::memmem;
+use quorate_env::{Disk, Op};
+use quorate_inject::{Bug, is_injected};
+
+use crate::entry::{IndexTerm, ShardId};
+use crate::record::{HEADER_BYTES, Header, RecordType};
+use crate::report::Damage;
+use crate::scan::{Reader, read_full, read_start};
+use crate::segment::{DecodedHeader, HEADER_USED_BYTES, SEGMENT_HEADER_BYTES, SegmentId, number_of, path_of};
+
+/// Longer data is not corrected. Even at this length, the chance that worse damage is "corrected" wrongly is only 1 in 4,000.
+const CORRECTABLE_BYTES_MAX: usize = 4096;
+/// The offset of the shard, the term and the index in a record header.
+const ENTRY_ID_AT: usize = 20;
+
+/// Returns `bytes` with one byte changed so that `is_valid` accepts them, if there is such a change.
+pub fn correct_one_byte(bytes: &[u8], is_valid: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let mut candidate = bytes.to_vec();
+    for at in 0..bytes.len().min(CORRECTABLE_BYTES_MAX) {
+        for change in 1..=u8::MAX {
+            candidate[at] = bytes[at] ^ change;
+            if is_valid(&candidate) {
+                return Some(candidate);
+            }
+        }
+        candidate[at] = bytes[at];
+    }
+    None
+}
+
+/// How a [`Damage`] can be repaired.
+#[derive(Debug)]
+pub enum Remedy {
+    /// The checksums determine the original bytes.
+    Correct(Patch),
+    /// An entry needs its payload from another node.
+    Fetch(DamagedEntry),
+}
+
+/// Bytes to write back into a segment.
+#[derive(Debug)]
+pub struct Patch {
+    file: PathBuf,
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl Patch {
+    /// Writes and fsyncs the bytes. Blocks.
+    pub fn apply(self, disk: &dyn Disk) -> io::Result<()> {
+        let path: Arc<Path> = self.file.into();
+        let write = Op::Write { path: path.clone(), offset: self.offset, bufs: vec![self.bytes] };
+        disk.run(vec![write, Op::Sync { path: path.clone() }, Op::Close { path }])
+    }
+}
+
+/// An entry with a damaged payload.
+#[derive(Debug)]
+pub struct DamagedEntry {
+    /// Its shard.
+    pub shard: ShardId,
+    /// Its index and term.
+    pub entry: IndexTerm,
+    file: PathBuf,
+    offset: u64,
+    header: Header,
+}
+
+impl DamagedEntry {
+    /// The patch that restores the entry, if `payload` is its original payload.
+    #[must_use]
+    pub fn patch(&self, payload: Bytes) -> Option<Patch> {
+        let is_original =
+            payload.len() == self.header.len as usize && crc32c::crc32c(&payload) == self.header.payload_crc;
+        is_original.then(|| Patch { file: self.file.clone(), offset: self.offset, bytes: payload })
+    }
+}
+
+impl Damage {
+    /// How to repair this in place, if that is possible. Blocks.
+    pub fn remedy(&self, disk: &dyn Disk) -> io::Result<Option<Remedy>> {
+        let number = self.file.file_name().and_then(|name| number_of(name.to_str()?));
+        let mut reader = Reader::new(disk, &self.file)?;
+        let (Some(number), Some(head)) = (number, reader.bytes(0, HEADER_USED_BYTES)?) else {
+            return Ok(None);
+        };
+        let correct = |offset: u64, bytes: &[u8], is_valid: &dyn Fn(&[u8]) -> bool| {
+            let bytes = correct_one_byte(bytes, is_valid)?.into();
+            Some(Remedy::Correct(Patch { file: self.file.clone(), offset, bytes }))
+        };
+        let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&head, number) else {
+            return Ok(correct(0, &head, &|head| {
+                matches!(SegmentId::decode_header(head, number), DecodedHeader::Valid(..))
+            }));
+        };
+        let Some((_, start)) = read_start(&mut reader, id)? else {
+            let bytes = read_full(disk, &self.file, SEGMENT_HEADER_BYTES, CORRECTABLE_BYTES_MAX)?;
+            return Ok(correct(SEGMENT_HEADER_BYTES, &bytes, &|bytes| is_start_record(bytes, id)));
+        };
+        let Some(lsn) = self.offset.checked_sub(SEGMENT_HEADER_BYTES).map(|at| start.lsn + at) else {
+            return Ok(None);
+        };
+        let Some(bytes) = reader.bytes(self.offset, HEADER_BYTES)? else { return Ok(None) };
+        let Some(header) = Header::decode(&bytes, id.seed(), lsn) else {
+            return Ok(correct(self.offset, &bytes, &|bytes| {
+                Header::decode(bytes, id.seed(), lsn).is_some()
+            }));
+        };
+        let offset = self.offset + HEADER_BYTES as u64;
+        let is_payload = |payload: &[u8]| crc32c::crc32c(payload) == header.payload_crc;
+        Ok(match reader.bytes(offset, header.len as usize)? {
+            Some(payload) if is_payload(&payload) => None,
+            Some(_) if header.tag == RecordType::Entry => {
+                let (shard, entry) = (header.shard, (header.index, header.term));
+                Some(Remedy::Fetch(DamagedEntry { shard, entry, file: self.file.clone(), offset, header }))
+            }
+            Some(payload) => correct(offset, &payload, &is_payload),
+            None => None,
+        })
+    }
+}
+
+fn is_start_record(bytes: &[u8], id: SegmentId) -> bool {
+    let lsn = bytes.get(HEADER_BYTES + 8..).and_then(<[u8]>::first_chunk).map(|lsn| u64::from_le_bytes(*lsn));
+    lsn.and_then(|lsn| Header::decode(bytes, id.seed(), lsn)).is_some_and(|header| {
+        let payload = bytes[HEADER_BYTES..].get(..header.len as usize);
+        payload.is_some_and(|payload| crc32c::crc32c(payload) == header.payload_crc)
+    })
+}
+
+/// Searches the segments in `dir` for the intact payload of an entry, also behind corruption. Blocks.
+pub fn find_payload(
+    disk: &dyn Disk,
+    dir: &Path,
+    shard: ShardId,
+    (index, term): IndexTerm,
+) -> io::Result<Option<Bytes>> {
+    let entry_id = [&shard.0.to_le_bytes()[..], &term.to_le_bytes(), &index.to_le_bytes()].concat();
+    let numbers = disk.list(dir)?.into_iter().filter_map(|name| number_of(&name));
+    for number in numbers.take(if is_injected(Bug::DamagedNodeHelpsNobody) { 0 } else { usize::MAX }) {
+        let path = path_of(dir, number);
+        let mut reader = Reader::new(disk, &path)?;
+        let Some(bytes) = reader.bytes(0, reader.len() as usize)? else { continue };
+        let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&bytes, number) else { continue };
+        let Some((_, start)) = read_start(&mut reader, id)? else { continue };
+        let records = bytes.slice(SEGMENT_HEADER_BYTES as usize..);
+        // A header is valid only at its own LSN, so a value that contains such bytes is not mistaken for an entry.
+        let payload_at = |at: usize| {
+            let header = Header::decode(&records[at..], id.seed(), start.lsn + at as u64)?;
+            let payload = records[at + HEADER_BYTES..].get(..header.len as usize)?;
+            (header.tag == RecordType::Entry && crc32c::crc32c(payload) == header.payload_crc)
+                .then(|| records.slice_ref(payload))
+        };
+        let found =
+            memmem::find_iter(&records, &entry_id).find_map(|hit| payload_at(hit.checked_sub(ENTRY_ID_AT)?));
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
+}

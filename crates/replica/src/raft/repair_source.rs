@@ -1,0 +1,114 @@
+//! A running node's part in the repair of other nodes and of itself: it serves good copies, and records where its peers are.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::async_runtime::watch::WatchReceiver;
+use quorate_env::{Op, Queue, Stream};
+use quorate_inject::{Bug, is_injected};
+use quorate_log::ShardId;
+
+use super::consensus::Consensus;
+use super::rpc_server::RpcServer;
+use crate::snapshot::{Pin, metadata_only};
+use crate::transport::handshake::AuthenticatedCaller;
+use crate::transport::repair::{GoodCopy, RepairRequest, read_request, respond};
+use crate::types::NodeId;
+
+/// The file with the bus addresses of the other members, one per line. A node needs it when its log or its snapshot is unreadable.
+pub(crate) const PEERS_FILE: &str = "peers";
+
+impl RpcServer {
+    /// Serves a repair request. `self` is the server of shard 0.
+    pub(super) async fn serve_repair(
+        self: Arc<Self>,
+        caller: &AuthenticatedCaller,
+        mut stream: Stream,
+    ) -> io::Result<()> {
+        let (copy, _pin) = match read_request(caller, &mut stream, &self.identity).await? {
+            RepairRequest::Entry { shard, index, term } => {
+                (self.payload_of(ShardId(shard), index, term).await?, None)
+            }
+            RepairRequest::Snapshot { shard, index, is_for_witness } => {
+                let server = if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) };
+                match server {
+                    Some(server) => server.snapshot_from(index, is_for_witness).await?.unzip(),
+                    None => (None, None),
+                }
+            }
+            RepairRequest::MayDiscard => {
+                (self.can_do_without(caller.hello.from).await.then_some(GoodCopy::Bytes(Bytes::new())), None)
+            }
+        };
+        respond(&self.proposer.env, &mut stream, copy).await
+    }
+
+    async fn payload_of(&self, shard: ShardId, index: u64, term: u64) -> io::Result<Option<GoodCopy>> {
+        let mut reading = self.log.begin_read(shard, index..index.saturating_add(1), 0)?;
+        loop {
+            if let Some(entries) = reading.step()? {
+                let entry = entries.into_iter().find(|entry| (entry.index, entry.term) == (index, term));
+                return Ok(entry.map(|entry| GoodCopy::Bytes(entry.payload)));
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The newest snapshot, if it covers `index`. Otherwise this requests a new one, for the caller's next attempt.
+    async fn snapshot_from(&self, index: u64, is_for_witness: bool) -> io::Result<Option<(GoodCopy, Pin)>> {
+        if self.identity.is_witness() || self.host_state.leader_view().is_some() {
+            return Ok(None);
+        }
+        let covers = |id: Option<crate::types::LogId>| id.is_some_and(|id| id.index >= index);
+        let Some((meta, file)) = self.snapshots.newest()?.filter(|(meta, _)| covers(meta.last_log_id)) else {
+            let has_space = self.disk_space.get().is_none_or(|space| !space.is_short);
+            if has_space && covers(self.raft.metrics().borrow_watched().last_applied) {
+                let _stopping = self.raft.trigger().snapshot().await;
+            }
+            return Ok(None);
+        };
+        let pin = self.snapshots.pin(&file);
+        Ok(Some((
+            if is_for_witness { GoodCopy::Bytes(metadata_only(&meta)) } else { GoodCopy::File(file) },
+            pin,
+        )))
+    }
+
+    /// Whether this node has every committed entry, whatever the log of node `id` contains.
+    async fn can_do_without(&self, id: NodeId) -> bool {
+        let is_pair = {
+            let metrics = self.raft.metrics();
+            let voters = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
+            // Every majority of two voters contains both, so there can be no leader now.
+            voters == [BTreeSet::from([id, self.identity.node_id()])]
+        };
+        let is_complete = is_pair && self.trust.is_trusted() && !self.identity.is_witness();
+        is_complete || self.leadership.read_index().await.is_ok() || is_injected(Bug::DiscardWithoutLeader)
+    }
+}
+
+impl Consensus {
+    /// Updates [`PEERS_FILE`] unless its contents are `written` already. A failure is ignored.
+    pub(super) fn record_peers(&self, written: &mut Option<String>) {
+        let (me, members) = (self.identity.node_id(), self.own_view().members);
+        let others = members.iter().filter(|(id, _)| **id != me);
+        let text: String = others.flat_map(|(_, member)| [&member.bus[..], "\n"]).collect();
+        if !members.contains_key(&me) || written.replace(text.clone()).as_ref() == Some(&text) {
+            return;
+        }
+        let path = self.identity.dir().join(PEERS_FILE);
+        let new: Arc<Path> = path.with_extension("new").into();
+        let ops = vec![
+            Op::Create { path: new.to_path_buf(), len: 0 },
+            Op::Write { path: new.clone(), offset: 0, bufs: vec![text.into()] },
+            Op::Sync { path: new.clone() },
+            Op::Close { path: new.clone() },
+            Op::Rename { from: new.to_path_buf(), to: path },
+            Op::SyncDir { path: self.identity.dir().to_path_buf() },
+        ];
+        self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+    }
+}

@@ -1,0 +1,165 @@
+//! Repairs a damaged log or snapshot when a node starts, before it takes part in Raft.
+//!
+//! The rules follow Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018):
+//!
+//! - A damaged entry is replaced in place by a peer's copy, so that the node forgets nothing. No leader is needed.
+//! - Failing that, the log is cut at the damage, but only while the other nodes certainly have every committed entry (R141). The node is
+//!   then a [recovering voter](crate::raft::recovering_voter).
+//! - A lost snapshot is replaced by one that covers at least as much as the node has acknowledged (R142).
+//!
+//! A node that waits for a good copy serves its own intact data meanwhile, so all nodes can be damaged at once. This file repairs the log.
+//! `snapshots` repairs the snapshots, and `peers` talks to the other nodes.
+
+mod peers;
+mod snapshots;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate_env::{Env, Listener, LocalBoxFuture, Op};
+use quorate_inject::{Bug, is_injected};
+use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
+
+use crate::durable::durable;
+use crate::identity::Identity;
+use crate::identity::secret::Secret;
+use crate::snapshot::READ_BYTES;
+use crate::transport::repair::RepairRequest;
+use peers::RepairPeers;
+
+/// The directory that keeps the last damaged file which a repair has dropped.
+const QUARANTINE_DIR: &str = "quarantine";
+
+/// Opens the log of a starting node, and repairs its data directory if necessary.
+pub struct Repair {
+    env: Env,
+    identity: Arc<Identity>,
+    peers: RepairPeers,
+}
+
+impl Repair {
+    /// `join` are bus addresses to try besides the recorded ones. The node listens on `bus` only if it needs its peers.
+    #[must_use]
+    pub fn new(
+        env: &Env,
+        identity: &Arc<Identity>,
+        secret: &Secret,
+        bus: SocketAddr,
+        join: &[String],
+    ) -> Self {
+        let peers = RepairPeers::new(env.clone(), identity.clone(), secret.clone(), bus, join.to_vec());
+        Self { env: env.clone(), identity: identity.clone(), peers }
+    }
+
+    /// The listener of the cluster bus, if a repair has opened it.
+    #[must_use]
+    pub fn into_listener(self) -> Option<Box<dyn Listener>> {
+        self.peers.into_listener()
+    }
+
+    /// Waits until the log and the snapshots are intact, and returns the open log. A node without peers does not wait: damage that it
+    /// cannot repair alone is then in the report, or fails the loading of the snapshot.
+    pub fn open_log(&mut self, options: Options) -> LocalBoxFuture<'_, io::Result<(Log, Recovery)>> {
+        Box::pin(async move {
+            let (log, recovery) = self.repair_log(options).await?;
+            if recovery.corruption().is_none() {
+                for shard in snapshots::shards(&self.env, self.identity.dir(), &log)? {
+                    self.repair_snapshots(&log, shard, recovery.discarded).await?;
+                }
+            }
+            Ok((log, recovery))
+        })
+    }
+
+    async fn repair_log(&mut self, options: Options) -> io::Result<(Log, Recovery)> {
+        let (disk, dir) = (self.env.disk.clone(), self.identity.dir().join("log"));
+        loop {
+            let (log, recovery) =
+                Log::open_if_intact(disk.clone(), &dir, options.clone()).map_err(io::Error::other)?;
+            let Some(damage) = recovery.corruption().cloned() else { return Ok((log, recovery)) };
+            let entry = match damage.remedy(&*disk)? {
+                Some(Remedy::Correct(patch)) => {
+                    patch.apply(&*disk)?;
+                    self.identity.integrity().repaired(&damage, "its checksum has corrected one byte");
+                    continue;
+                }
+                Some(Remedy::Fetch(entry)) => Some(entry),
+                None => None,
+            };
+            // Without its vote the node must ask all voters for their terms, and a shortened log may not name them all.
+            let may_discard = !recovery.vote_lost;
+            let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
+                None if may_discard => {
+                    peers.first(RepairRequest::MayDiscard, async |_| Ok(Some(()))).await.map(|_| None)
+                }
+                fetched => fetched.map(Some),
+            };
+            match self.peers.wait_for(&damage, attempt).await? {
+                None => return Ok((log, recovery)),
+                Some(Some((patch, peer))) => {
+                    patch.apply(&*disk)?;
+                    self.identity
+                        .integrity()
+                        .repaired(&damage, format_args!("the entry was copied from {peer}"));
+                }
+                Some(None) => return self.discard(&dir, options, &damage).await,
+            }
+        }
+    }
+
+    /// Cuts the log at the damage.
+    async fn discard(&self, dir: &Path, options: Options, damage: &Damage) -> io::Result<(Log, Recovery)> {
+        if let Err(error) = self.copy_to_quarantine(&damage.file) {
+            tracing::info!(%error, "no copy of the damaged file is kept");
+        }
+        let (log, recovery) = Log::open(self.env.disk.clone(), dir, options).map_err(io::Error::other)?;
+        durable(|done| log.discard_damaged(done)).await?;
+        self.identity
+            .integrity()
+            .repaired(damage, "the log was cut there, and the leader sends the rest again");
+        Ok((log, Recovery { damage: None, discarded: !is_injected(Bug::DiscardedLogIsTrusted), ..recovery }))
+    }
+
+    /// Empties the quarantine directory, and returns the path that `file` gets in it.
+    fn quarantine_path(&self, file: &Path) -> io::Result<Arc<Path>> {
+        let (disk, dir) = (&self.env.disk, self.identity.dir().join(QUARANTINE_DIR));
+        disk.create_dir(&dir)?;
+        disk.run(disk.list(&dir)?.iter().map(|name| Op::Remove { path: dir.join(name) }).collect())?;
+        Ok(dir.join(file.file_name().ok_or(io::ErrorKind::InvalidInput)?).into())
+    }
+
+    fn copy_to_quarantine(&self, file: &Path) -> io::Result<()> {
+        let disk = &self.env.disk;
+        let (length, path) = (disk.len(file)?.ok_or(io::ErrorKind::NotFound)?, self.quarantine_path(file)?);
+        let copy = || {
+            disk.run(vec![Op::Create { path: path.to_path_buf(), len: 0 }])?;
+            (0..length).step_by(READ_BYTES).try_for_each(|offset| {
+                let write = Op::Write {
+                    path: path.clone(),
+                    offset,
+                    bufs: vec![disk.read(file, offset, READ_BYTES)?],
+                };
+                disk.run(vec![write, Op::Close { path: path.clone() }])
+            })
+        };
+        // On a full disk, the space is better used for the log.
+        copy().inspect_err(|_| drop(disk.run(vec![Op::Remove { path: path.to_path_buf() }])))
+    }
+}
+
+/// The patch for a damaged entry, and the address of the peer that had it.
+async fn fetch_entry(peers: &peers::Client, damaged: Option<&DamagedEntry>) -> Option<(Patch, String)> {
+    let damaged = damaged?;
+    let request =
+        RepairRequest::Entry { shard: damaged.shard.0, index: damaged.entry.0, term: damaged.entry.1 };
+    let receive = async |mut download: crate::transport::repair::Download| {
+        let mut payload = Vec::new();
+        while let Some(bytes) = download.next().await? {
+            payload.extend_from_slice(&bytes);
+        }
+        Ok(damaged.patch(payload.into()))
+    };
+    peers.first(request, receive).await
+}

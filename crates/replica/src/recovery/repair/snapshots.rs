@@ -1,0 +1,144 @@
+//! Replaces a damaged or missing snapshot.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use quorate_env::{Env, Op};
+use quorate_inject::{Bug, is_injected};
+use quorate_log::{IndexTerm, Log, ShardId};
+
+use super::Repair;
+use super::peers::Client;
+use crate::durable::durable;
+use crate::recovery::data_directory::{snapshot_dir, snapshots_of};
+use crate::snapshot::load::load_as;
+use crate::snapshot::{Reader, SnapshotFile, SnapshotStore};
+use crate::transport::repair::{Download, RepairRequest};
+use crate::types::{SnapshotMeta, term_of};
+
+/// The shards that have a log or snapshots in a data directory.
+pub(super) fn shards(env: &Env, dir: &Path, log: &Log) -> io::Result<BTreeSet<ShardId>> {
+    let numbers = env.disk.list(&dir.join("shards"))?.into_iter().filter_map(|name| name.parse().ok());
+    Ok(numbers.chain([0]).map(ShardId).chain(log.shards()).collect())
+}
+
+/// The snapshot files of a shard, oldest first, each with its last entry according to its name.
+pub(super) fn list(env: &Env, dir: &Path, shard: ShardId) -> io::Result<Vec<(IndexTerm, SnapshotFile)>> {
+    let (dir, mut found) = (snapshot_dir(dir, shard), Vec::new());
+    for name in env.disk.list(&dir)? {
+        let path = dir.join(&name);
+        if let Some((last, bytes)) = SnapshotStore::last_entry_of(&name).zip(env.disk.len(&path)?) {
+            found.push((last, SnapshotFile { path: path.into(), bytes }));
+        }
+    }
+    Ok(found)
+}
+
+/// Why a snapshot file cannot be used, if it is damaged. A file of another version is an error.
+fn damage_in(env: &Env, file: &SnapshotFile) -> io::Result<Option<io::Error>> {
+    let read = || {
+        let mut reader = Reader::open(env, file, "")?;
+        while reader.next_chunk()?.is_some() {}
+        io::Result::Ok(())
+    };
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
+        read => Ok(read.err()),
+    }
+}
+
+/// Makes a shard's log continue from a snapshot that ends at `last`. Entries that contradict the snapshot were never committed.
+async fn align_log(log: &Log, shard: ShardId, last: IndexTerm) -> io::Result<()> {
+    let is_purged = log.state(shard).purged.is_some_and(|(purged, _)| purged > last.0);
+    if is_purged || log.term_of(shard, last.0) == Some(last.1) {
+        return Ok(());
+    }
+    durable(|done| log.reset(shard, last, done)).await?;
+    durable(|done| log.sync(done)).await
+}
+
+impl Repair {
+    /// Ensures that a shard's newest snapshot is intact and that the log continues from it. `was_cut`: a repair has shortened the log.
+    pub(super) async fn repair_snapshots(
+        &mut self,
+        log: &Log,
+        shard: ShardId,
+        was_cut: bool,
+    ) -> io::Result<()> {
+        let (env, dir) = (self.env.clone(), self.identity.dir().to_path_buf());
+        let mut files = list(&env, &dir, shard)?;
+        // The index that a snapshot must cover, because the log cannot lead to it.
+        let mut needed = log.state(shard).purged.map(|(index, _)| index);
+        let mut damaged = Vec::new();
+        while let Some((last, file)) = files.last().cloned()
+            && let Some(error) = damage_in(&env, &file)?
+        {
+            if log.term_of(shard, last.0) != Some(last.1) {
+                needed = needed.max(Some(last.0));
+            }
+            damaged.push((file, error.to_string()));
+            files.pop();
+        }
+        let intact = files.last().map(|(last, _)| *last);
+        let Some(needed) = needed.filter(|needed| intact.is_none_or(|(index, _)| index < *needed)) else {
+            if let Some(last) = intact.filter(|_| was_cut) {
+                align_log(log, shard, last).await?;
+            }
+            return damaged.iter().try_for_each(|(file, why)| {
+                self.move_to_quarantine(&file.path)?;
+                self.identity.integrity().repaired(why, "the log still has the entries that it covers");
+                Ok(())
+            });
+        };
+        let missing =
+            || format!("{} has no snapshot that covers entry {needed}", snapshot_dir(&dir, shard).display());
+        let why = damaged.first().map_or_else(missing, |(_, why)| why.clone());
+        let (store, is_for_witness) = (snapshots_of(&env, &dir, log, shard)?, self.identity.is_witness());
+        let index = if is_injected(Bug::RepairTakesOldSnapshot) { 0 } else { needed };
+        let request = RepairRequest::Snapshot { shard: shard.0, index, is_for_witness };
+        let receive = async |download| receive(&store, download, index, is_for_witness).await;
+        let attempt = async |peers: &Client| peers.first(request, &receive).await;
+        let Some(((meta, file), peer)) = self.peers.wait_for(&why, attempt).await? else { return Ok(()) };
+        // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
+        if let Some(last) = meta.last_log_id {
+            align_log(log, shard, (last.index, term_of(&last))).await?;
+        }
+        damaged.iter().try_for_each(|(file, _)| self.move_to_quarantine(&file.path))?;
+        store.publish(&meta, file).await?;
+        self.identity.integrity().repaired(why, format_args!("a snapshot was copied from {peer}"));
+        Ok(())
+    }
+
+    fn move_to_quarantine(&self, file: &Path) -> io::Result<()> {
+        let (to, dir) = (self.quarantine_path(file)?, file.parent().unwrap_or(file));
+        let rename = Op::Rename { from: file.to_path_buf(), to: to.to_path_buf() };
+        self.env.disk.run(vec![rename, Op::SyncDir { path: dir.to_path_buf() }])
+    }
+}
+
+/// Stores a peer's snapshot under a temporary name, and accepts it if it can be loaded and covers `index`.
+async fn receive(
+    store: &SnapshotStore,
+    mut download: Download,
+    index: u64,
+    is_metadata_only: bool,
+) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
+    let (mut writer, mut verifier) =
+        store.receive(&SnapshotMeta { last_log_id: None, last_membership: Default::default() });
+    while let Some(bytes) = download.next().await? {
+        verifier.check(&bytes)?;
+        writer.write(bytes).await?;
+    }
+    verifier.finish()?;
+    let file = writer.finish().await?;
+    let reader = store.reader(&file)?;
+    let meta = reader.meta.clone();
+    if meta.last_log_id.is_some_and(|last| last.index >= index)
+        && load_as(reader, Some(is_metadata_only)).is_ok()
+    {
+        return Ok(Some((meta, file)));
+    }
+    store.remove(&file.path);
+    Ok(None)
+}

@@ -1,0 +1,116 @@
+//! Scrubbing: reads the files of a running node back from the disk, and replaces those that are damaged.
+//!
+//! The keyspace in memory is a good copy, so no other node is needed. A new snapshot replaces a damaged one, and log compaction removes a
+//! damaged segment.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+use tokio::sync::oneshot;
+
+use super::Replica;
+use crate::snapshot::Verifier;
+
+/// The size of one read.
+const READ_BYTES: usize = 256 << 10;
+
+/// A file that failed verification.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DamagedFile {
+    /// A segment of the node's log.
+    Segment(Arc<Path>),
+    /// The newest snapshot of a shard, and the number of snapshots that the replica had written when it was read.
+    Snapshot(Arc<Path>, u64),
+}
+
+impl std::fmt::Display for DamagedFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Segment(path) | Self::Snapshot(path, _)) = self;
+        write!(f, "{} does not match its checksums", path.display())
+    }
+}
+
+impl Replica {
+    /// Reads the first `bytes` of a file at `rate` bytes per second. Returns whether they can be read and `check` accepts them all.
+    async fn verify(&self, path: &Path, bytes: u64, rate: u64, mut check: impl FnMut(&[u8]) -> bool) -> bool {
+        let consensus = self.consensus();
+        for offset in (0..bytes).step_by(READ_BYTES) {
+            let length = (bytes - offset).min(READ_BYTES as u64);
+            let next = Instant::now() + Duration::from_secs_f64(length as f64 / rate as f64);
+            let (tx, rx) = oneshot::channel();
+            consensus.env.disk.read_uncached(
+                path,
+                offset,
+                length as usize,
+                Box::new(|read| drop(tx.send(read))),
+            );
+            let Ok(Ok(read)) = rx.await else { return false };
+            consensus.identity.integrity().count_scrubbed(read.len());
+            if read.len() as u64 != length || !check(&read) {
+                return false;
+            }
+            clock::sleep_until(next).await;
+        }
+        true
+    }
+
+    /// Verifies the log that all shards of the node share, and returns its last damaged segment.
+    pub async fn scrub_log(&self, rate: u64) -> Option<DamagedFile> {
+        let log = self.consensus().log();
+        for mut segment in log.segment_checks().into_iter().rev() {
+            let path = segment.path().clone();
+            // Log compaction may remove or recycle the file meanwhile.
+            if !self.verify(&path, segment.bytes(), rate, |bytes| segment.check(bytes)).await
+                && log.has_segment(&path)
+            {
+                return Some(DamagedFile::Segment(path));
+            }
+        }
+        None
+    }
+
+    /// Verifies this shard's newest snapshot.
+    pub async fn scrub_snapshot(&self, rate: u64) -> Option<DamagedFile> {
+        let (snapshots, written) = (&self.consensus().snapshots, self.stats().snapshots);
+        let file = snapshots.newest_file().ok()??;
+        let mut verifier = Verifier::default();
+        let is_intact =
+            self.verify(&file.path, file.bytes, rate, |bytes| verifier.check(bytes).is_ok()).await;
+        let damaged = DamagedFile::Snapshot(file.path, written);
+        (!(is_intact && verifier.finish().is_ok()) && !self.is_replaced(&damaged)).then_some(damaged)
+    }
+
+    /// Whether the node no longer depends on a damaged file.
+    #[must_use]
+    pub fn is_replaced(&self, damaged: &DamagedFile) -> bool {
+        match damaged {
+            DamagedFile::Segment(path) => !self.consensus().log().has_segment(path),
+            // A snapshot at the same index has the same name.
+            DamagedFile::Snapshot(path, written) => {
+                let newest = self.consensus().snapshots.newest_file().ok().flatten();
+                self.stats().snapshots > *written || newest.is_none_or(|newest| newest.path != *path)
+            }
+        }
+    }
+
+    /// Takes the next step to replace a damaged file. For a segment, call it on the shard with the oldest entry in the log.
+    pub fn replace(&self, damaged: &DamagedFile) {
+        let consensus = self.consensus();
+        if self.snapshots_in_progress() > 0 {
+            return;
+        }
+        let DamagedFile::Segment(path) = damaged else {
+            let _retried_later = self.snapshot();
+            return;
+        };
+        consensus.log().end_segment(path);
+        // openraft does not purge entries that it is sending, and it can never finish sending a damaged one.
+        let covered = self.shared.inner.borrow().growth.covered;
+        for (id, _) in consensus.view().matched.into_iter().filter(|(_, matched)| *matched < covered) {
+            consensus.peers.close_replication(id);
+        }
+        self.compact_whole_log();
+    }
+}

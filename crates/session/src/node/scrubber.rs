@@ -1,0 +1,55 @@
+//! The background task that scrubs the node's log and snapshots.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+use quorate_replica::{DamagedFile, Replica};
+
+use super::Node;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The topic of the node's warning.
+const WARNING: &str = "damaged file";
+
+/// Scrubs once per `scrub-interval`, and whenever a read has met damage.
+pub(crate) async fn run(node: Rc<Node>) {
+    let integrity = node.replica.consensus().identity().integrity().clone();
+    // Startup has verified all files.
+    let mut last = Instant::now();
+    loop {
+        clock::sleep(POLL_INTERVAL).await;
+        let (interval, rate) = (node.config.scrub_interval(), node.config.scrub_rate());
+        let is_due = interval > Duration::ZERO && last.elapsed() >= interval;
+        if !node.is_ready() || !(integrity.take_suspicion() || is_due) {
+            continue;
+        }
+        last = Instant::now();
+        for shard in 0..node.shards.opened().len() {
+            let replica = node.shards.opened()[shard].clone();
+            if let Some(damaged) = replica.scrub_snapshot(rate).await {
+                replace(&node, &damaged, || &replica).await;
+            }
+        }
+        if let Some(damaged) = node.replica.scrub_log(rate).await {
+            let oldest = || node.replica.consensus().log().stats().held_by;
+            let holder = || {
+                oldest().and_then(|shard| node.shards.opened().get(shard.0 as usize)).unwrap_or(&node.replica)
+            };
+            replace(&node, &damaged, holder).await;
+        }
+    }
+}
+
+/// Waits until a damaged file is replaced. `replica` returns the replica that must act next.
+async fn replace<'a>(node: &Node, damaged: &DamagedFile, replica: impl Fn() -> &'a Replica) {
+    let warning = format!("{damaged}: the node is replacing it. Check the disk");
+    tracing::warn!("found damaged data: {warning}");
+    node.cluster.set_process_warning(WARNING, Some(warning));
+    while !replica().is_replaced(damaged) {
+        replica().replace(damaged);
+        clock::sleep(POLL_INTERVAL).await;
+    }
+    node.cluster.set_process_warning(WARNING, None);
+    node.replica.consensus().identity().integrity().repaired(damaged, "a new snapshot has replaced it");
+}

@@ -1,0 +1,236 @@
+"""Damaged files are repaired without an operator: at startup from other nodes, and by scrubbing while the node runs."""
+
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+from cluster import PATIENCE, eventually
+
+KEYS = 200
+SMALL_LOG = ["segment-size=1mb", "log-keep-size=0"]
+
+
+def fill(node, count=KEYS, size=500):
+    with node.connect() as connection:
+        for n in range(count):
+            assert connection.call("SET", f"k:{n}", f"<{n}>".ljust(size, "v")) == "OK"
+
+
+def flip(path, place, mask=0x10):
+    with path.open("r+b") as file:
+        file.seek(place)
+        byte = file.read(1)[0]
+        file.seek(place)
+        file.write(bytes([byte ^ mask]))
+
+
+def place_of(node, text):
+    """The segment and the offset at which a node's log has `text`."""
+    return next((path, at) for path in sorted(node.folder.glob("log/*.log")) if (at := path.read_bytes().find(text)) >= 0)
+
+
+def newest_snapshot(node):
+    return max(node.folder.glob("snapshots/*.snap"))
+
+
+def compact(node):
+    """Writes a snapshot, and waits until the log has lost its start."""
+    assert node.call("SAVE") == "OK"
+    eventually(lambda: not (node.folder / f"log/{1:020}.log").exists(), "the first segment is removed")
+
+
+def repairs(node):
+    return int(node.info("stats")["quorate_repairs"])
+
+
+def assert_whole(cluster, count=KEYS):
+    """All three original members vote and have all keys."""
+    cluster.wait_voters(3)
+    cluster.wait_caught_up()
+    assert sorted(cluster.leader().members()) == [1, 2, 3]
+    for node in cluster.running:
+        assert node.call("EXISTS", *(f"k:{n}" for n in range(count))) == count
+    cluster.assert_digests_equal()
+
+
+@pytest.fixture
+def small(make_cluster):
+    """Three nodes with small segments, each with `KEYS` keys of 20 kB."""
+    cluster = make_cluster(SMALL_LOG)
+    cluster.start(3)
+    fill(cluster.leader(), size=20_000)
+    cluster.wait_caught_up()
+    return cluster
+
+
+def test_a_damaged_entry_is_copied_from_another_node(cluster):
+    fill(cluster.leader())
+    cluster.wait_caught_up()
+    node = cluster.others(cluster.leader())[0]
+    node.kill()
+    path, at = place_of(node, b"<100>")
+    flip(path, at)
+    node.restart()
+    assert f"{path} at byte" in node.log()
+    assert "the entry was copied from" in node.log()
+    assert repairs(node) == 1
+    assert node.call("GET", "k:100").startswith(b"<100>")
+    assert_whole(cluster)
+
+
+@pytest.mark.parametrize("loss", ["sector", "segment"])
+def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
+    node, term = small.others(small.leader())[0], small.terms()
+    node.kill()
+    path, at = place_of(node, b"<100>")
+    if loss == "segment":
+        path.unlink()
+    else:
+        with path.open("r+b") as file:
+            file.seek(at - 2048)
+            file.write(bytes(4096))
+    node.restart()
+    assert "the log was cut there" in node.log()
+    assert (node.folder / "quarantine" / path.name).exists() == (loss == "sector")
+    assert_whole(small)
+    assert small.terms() == term
+    eventually(lambda: "this node votes again" in node.log(), "it has caught up")
+    small.leader().kill()
+    assert node.call("SET", "after", "failover") == "OK"
+
+
+def test_all_nodes_are_damaged_in_different_places(small):
+    first, second, third = small.running
+    compact(third)
+    for node in (first, second, third):
+        node.terminate()
+    flip(*place_of(first, b"<20>"))
+    flip(*place_of(second, b"<120>"))
+    # The header of the record, which has the index and the term.
+    path, at = place_of(second, b"k:60\xa0")
+    flip(path, at - 70)
+    flip(newest_snapshot(third), 100_000)
+    for node in (third, second, first):
+        node.launch()
+    for node in (first, second, third):
+        node.wait_answers()
+    assert [repairs(node) for node in (first, second, third)] == [1, 2, 1]
+    assert_whole(small)
+
+
+@pytest.mark.parametrize("loss", ["damaged", "missing"])
+def test_a_lost_snapshot_is_copied_from_another_node(small, loss):
+    node = small.others(small.leader())[0]
+    compact(node)
+    node.kill()
+    path = newest_snapshot(node)
+    if loss == "damaged":
+        flip(path, 20)
+    else:
+        path.unlink()
+    node.restart()
+    assert "a snapshot was copied from" in node.log()
+    assert_whole(small)
+
+
+def test_a_single_node_repairs_what_it_can_and_names_the_rest(make_cluster):
+    node = make_cluster().add()
+    node.wait_answers()
+    fill(node)
+    node.call("SAVE")
+    node.terminate()
+    for path in (newest_snapshot(node), node.folder / "identity", node.folder / "cluster-secret"):
+        flip(path, 12)
+    node.restart()
+    assert (repairs(node), node.call("DBSIZE")) == (3, KEYS)
+    node.terminate()
+    path, at = place_of(node, b"<100>")
+    flip(path, at)
+    node.launch()
+    node.dies_with = node.process.wait(PATIENCE)
+    assert node.dies_with != 0
+    assert f"the log is damaged: {path} at byte" in node.log()
+
+
+def test_scrubbing_replaces_damaged_files_of_a_running_node(small):
+    node = small.leader()
+    assert node.call("SAVE") == "OK"
+    node.call("SET", "last", "<last>")
+    node.call("CONFIG", "SET", "scrub-rate", "1gb", "scrub-interval", "1")
+    eventually(lambda: int(node.info("stats")["quorate_scrubbed_bytes"]) > KEYS * 20_000, "the files are read")
+    assert repairs(node) == 0
+    flip(newest_snapshot(node), 100_000)
+    eventually(lambda: repairs(node) == 1, "the snapshot is replaced")
+    path, at = place_of(node, b"<last>")
+    flip(path, at)
+    eventually(lambda: repairs(node) == 2, "the segment is removed")
+    assert not path.exists()
+    node.kill()
+    node.restart()
+    assert repairs(node) == 0
+    assert_whole(small)
+
+
+@pytest.mark.parametrize("part", ["log", "snapshot"])
+def test_a_leader_that_cannot_read_what_a_follower_needs_repairs_it(make_cluster, part):
+    cluster = make_cluster([*(SMALL_LOG if part == "snapshot" else []), "scrub-rate=1gb"])
+    cluster.start(3)
+    leader = cluster.leader()
+    behind = cluster.others(leader)[0]
+    behind.kill()
+    # More than the log keeps in memory.
+    fill(leader, size=100_000)
+    if part == "snapshot":
+        compact(leader)
+        flip(newest_snapshot(leader), 100_000)
+    else:
+        flip(*place_of(leader, b"<1>"))
+    behind.restart()
+    eventually(lambda: repairs(leader) == 1, "the leader has replaced the file")
+    assert_whole(cluster)
+
+
+@contextmanager
+def writing(nodes):
+    """Increments a counter through each node, and fails if a write fails or is lost."""
+    is_done = threading.Event()
+
+    def write(node):
+        with node.connect(PATIENCE) as connection:
+            count = int(connection.call("GET", f"counter:{node.number}") or 0)
+            while not is_done.wait(0.002):
+                count += 1
+                assert connection.call("EVAL", "redis.call('SET', KEYS[2], ARGV[1]) return redis.call('INCR', KEYS[1])", "2",
+                                       f"counter:{node.number}", "padding", "x" * 5000) == count
+
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        writers = [pool.submit(write, node) for node in nodes]
+        try:
+            yield
+        finally:
+            is_done.set()
+        for writer in writers:
+            writer.result()
+
+
+def test_any_flipped_byte_is_repaired_under_load(make_cluster, long, figures):
+    cluster = make_cluster([*SMALL_LOG, "snapshot-log-size=2mb"])
+    cluster.start(3)
+    fill(cluster.leader())
+    chance, trials, repaired = random.Random(38), 200 if long else 8, 0
+    for _ in range(trials):
+        node = chance.choice(cluster.running)
+        with writing(cluster.others(node)):
+            chance.choice([node.kill, node.terminate])()
+            contents = {path: path.read_bytes().rstrip(b"\0") for path in sorted(node.folder.rglob("*")) if path.is_file()}
+            paths = [path for path, content in contents.items() if content]
+            # Half of the trials hit the files that hold the data.
+            path = chance.choice(chance.choice([paths, [path for path in paths if path.suffix in (".log", ".snap")]]))
+            flip(path, chance.randrange(len(contents[path])), chance.randrange(1, 256))
+            node.restart()
+            repaired += repairs(node)
+            eventually(lambda: cluster.leader().status()["failures-to-spare"] == 1, "the node votes again")  # noqa: B023
+    assert_whole(cluster)
+    figures(trials=trials, repairs=repaired)
