@@ -31,7 +31,7 @@ COVERAGE ?= target/coverage
 
 # The files that ruff checks. Add every new Python file.
 PYTHON_SOURCES := \
-	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/importing.py \
+	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
 	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/restart.py bench/servers.py bench/sharded.py \
 	bench/shards.py bench/stampede.py bench/tails.py bench/tls.py \
 	clients/python/*.py examples/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \

@@ -54,6 +54,7 @@ def move(args: argparse.Namespace) -> None:
         cluster.call("QUORATE", "SLOTS", "MOVE", "0-16383", "TO", str(to))
         return until(cluster, 1, lambda: cluster.call("QUORATE", "REBALANCE", "STATUS")[3] == 0)
 
+    cluster.call("CONFIG", "SET", "move-rate", "1gb")
     move_all(0)
     fill(cluster, args.megabytes)
     cluster.call("SAVE")
@@ -103,7 +104,7 @@ def guest(args: argparse.Namespace) -> None:
     cluster = Cluster(args, 4, 2)
 
     def holders() -> list[int]:
-        return list(cluster.call("QUORATE", "SHARDS")[1][-1])
+        return list(cluster.shards()[1]["nodes"])
 
     cluster.fill()
     cluster.call("CONFIG", "SET", "shard-placement", "spread", "replace-after", "5")

@@ -433,3 +433,20 @@ def test_a_mistake_is_named_at_the_start(tmp_path):
         line = [binary(), "server", "--listen", f"127.0.0.1:{next(free_ports())}", "--data-dir", tmp_path / "node", "--origin", setting]
         ended = subprocess.run(line, capture_output=True, text=True, timeout=30)
         assert ended.returncode != 0 and why in ended.stdout + ended.stderr, ended
+
+
+def test_origins_work_at_a_node_without_their_shards(make_cluster, source):
+    cluster = make_cluster([origin(source, "write=through"), "shard-placement=spread", "shard-groups=1"]).start(4)
+
+    def outsiders():
+        shard = cluster.nodes[0].ask("QUORATE", "SHARDS")[0]
+        return [node for node in cluster.nodes if node.number not in shard[shard.index(b"nodes") + 1]]
+
+    (node,) = eventually(outsiders, "one node has no copy")
+    source.values["/u/1"] = b"theirs"
+    assert node.call("GET", "user:1") == b"theirs"
+    source.delay = 0.2
+    assert (node.call("SET", "user:2", "ours"), source.values.get("/u/2")) == ("OK", b"ours")
+    source.status = 422
+    with pytest.raises(ErrorReply, match="ORIGINREFUSED"):
+        node.call("SET", "user:2", "wrong")

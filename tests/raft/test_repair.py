@@ -234,3 +234,19 @@ def test_any_flipped_byte_is_repaired_under_load(make_cluster, long, figures):
             eventually(lambda: cluster.leader().status()["failures-to-spare"] == 1, "the node votes again")  # noqa: B023
     assert_whole(cluster)
     figures(trials=trials, repairs=repaired)
+
+
+def test_a_replica_that_differs_from_the_majority_is_copied_again(cluster):
+    leader = cluster.leader()
+    node = cluster.others(leader)[0]
+    node.kill()
+    node.environment["QUORATE_INJECT_BUG"] = "FencingTokenUnchecked"
+    node.restart()
+    leader.call("SET", "k", "right")
+    with leader.connect() as connection:
+        # Only that node accepts the invalid token.
+        connection.pipeline([("MULTI",), ("SET", "k", "wrong"), ("QACK", "queue", 1), ("EXEC",)])
+    eventually(lambda: "differed from the majority's; a snapshot was copied" in node.log(), "the node has restarted itself")
+    node.wait_answers()
+    assert (node.call("GET", "k"), repairs(node)) == (b"right", 1)
+    cluster.assert_digests_equal()

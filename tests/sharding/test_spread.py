@@ -82,7 +82,8 @@ def test_a_backup_has_the_shards_that_its_node_lacks(spread, make_cluster, tmp_p
     node.call("MSET", *(word for key in keys for word in (key, key * 1000)))
     with Load([node], clients=2):
         file = backup(node, tmp_path / "backups")
-    assert "does not hold all shards" in quorate("export", tmp_path / "dump.rdb", "--addr", f"127.0.0.1:{node.port}", code=1)
+    exported = quorate("export", tmp_path / "dump.rdb", "--addr", f"127.0.0.1:{node.port}")
+    assert f"{node.call('DBSIZE')} keys" in exported
     anew = make_cluster()
     quorate("restore", file, "--data-dir", anew.folder / "node1")
     restored = anew.add(join=False)

@@ -53,6 +53,9 @@ Examples:
   quorate recover --data-dir /var/lib/quorate --accept-loss --node-id 2
       Make node 2 the only voter of a new cluster. Other nodes join it with empty data directories.
 
+  quorate recover --data-dir /mnt/node1 /mnt/node2 /mnt/node5 --accept-loss --into /var/lib/quorate-new
+      Build a new cluster from the directories of a spread cluster. They are not changed.
+
   quorate recover --data-dir /tmp/copy --deletions
   quorate recover --data-dir /tmp/copy --accept-loss --yes --before 48211:3
       Undo an accidental FLUSHALL: roll a copy of a data directory back to just before that command.";
@@ -107,6 +110,10 @@ pub struct Restore {
     /// A backup file, a backup location, or a copy of a node's data directory
     pub(crate) from: String,
 
+    /// More data directories of the same spread cluster. Each shard comes from its most recent copy
+    #[arg(value_name = "DIR")]
+    pub(crate) more: Vec<PathBuf>,
+
     /// Replay the whole log, compare the state with each base backup, and list the intervals that cannot be restored
     #[arg(long, conflicts_with_all = ["time", "before", "deletions", "data_dir", "into"], help_heading = "Point in time")]
     pub(crate) verify: bool,
@@ -158,6 +165,14 @@ pub struct Recover {
     /// Data directory of the stopped node
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
+
+    /// More data directories of the same spread cluster. Each shard comes from its most recent copy
+    #[arg(value_name = "DIR")]
+    pub(crate) more: Vec<PathBuf>,
+
+    /// With --accept-loss and a spread cluster: the empty directory for the first node of the new cluster
+    #[arg(long, value_name = "DIR", requires = "accept_loss", conflicts_with = "node_id")]
+    pub(crate) into: Option<PathBuf>,
 
     /// Make this node the only voter of a new cluster with its data. Writes that only other nodes have are lost
     #[arg(long)]

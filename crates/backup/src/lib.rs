@@ -102,6 +102,19 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Writes one base backup to a local directory.
+pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
+    let (store, recipients) = (Store::Directory(dir.to_owned()), Recipients::parse(std::iter::empty())?);
+    let saver = Saver { store, recipients, keep: None, rate: u32::MAX, progress: Progress::default() };
+    let upload = saver.upload(
+        &mut *RemoteSource::connect(login, addr)?.snapshot(),
+        &AtomicBool::new(false),
+        |_| {},
+    )?;
+    saver.publish(upload)?;
+    Ok(())
+}
+
 /// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing has succeeded yet.
 fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallible> {
     let (mut nodes, mut last_error, mut has_worked) = (vec![addr], String::new(), false);

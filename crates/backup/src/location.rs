@@ -11,7 +11,7 @@ use quorate_env::Env;
 use quorate_replica::Identity;
 use quorate_replica::backup::log_archive::{Archive, ArchiveStore, Name, Packing};
 use quorate_replica::calendar::{stamp_ms, utc};
-use quorate_replica::recovery::point_in_time::RecoverySource;
+use quorate_replica::recovery::point_in_time::{RecoverySource, StoredCopies};
 use quorate_replica::recovery::unsafe_recovery;
 use tempfile::NamedTempFile;
 
@@ -79,6 +79,18 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
             Ok(RecoverySource::Node(path.to_owned()))
         }
     }
+}
+
+/// Locks and inspects the data directories of stopped nodes.
+pub(crate) fn open_directories(env: &Env, first: &Path, more: &[PathBuf]) -> anyhow::Result<StoredCopies> {
+    let dirs = [&[first.to_owned()], more].concat();
+    for dir in &dirs {
+        unsafe_recovery::lock(env, dir).with_context(|| match dir.is_dir() {
+            true => "stop the node first, and give the directory that was its --data-dir",
+            false => "there is no such directory",
+        })?;
+    }
+    Ok(StoredCopies::find(env, &dirs)?)
 }
 
 /// Returns the files of the only cluster that has a base backup, or of the cluster whose ID starts with `wanted`.

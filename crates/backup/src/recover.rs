@@ -1,5 +1,7 @@
 //! `quorate recover`: inspects the data directory of a stopped node, and runs unsafe recovery after the permanent loss of a majority.
 
+mod spread;
+
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -13,16 +15,26 @@ use quorate_replica::recovery::unsafe_recovery::{
 };
 use serde_json::{Value, json};
 
-use crate::cli;
+use crate::{cli, location};
 
 /// Runs `quorate recover`. Prints a report or, with `--accept-loss`, turns the directory into a new single-voter cluster.
 pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
     let env = real::env().context("cannot start the disk threads")?;
+    if !command.more.is_empty() || command.into.is_some() {
+        return spread::run(
+            &env,
+            command,
+            location::open_directories(&env, &command.data_dir, &command.more)?,
+        );
+    }
     unsafe_recovery::lock(&env, &command.data_dir).with_context(|| match command.data_dir.is_dir() {
         true => "stop the node first, and give the directory that was its --data-dir",
         false => "there is no such directory",
     })?;
     let found = unsafe_recovery::inspect(&env, &command.data_dir)?;
+    if let Some(copies) = spread::if_incomplete(&env, &command.data_dir) {
+        return spread::run(&env, command, copies);
+    }
     if command.deletions {
         return print_deletions(
             &point_in_time::find_mass_deletions(

@@ -79,6 +79,8 @@ pub struct Behaviour {
     pub checks_nested_commands: bool,
     /// Shards may share one log.
     pub shares_logs: bool,
+    /// A slot migration locks only the slots that move, and a non-hosting node reads without log entries.
+    pub scales_out: bool,
 }
 
 impl Behaviour {
@@ -120,6 +122,7 @@ impl Behaviour {
             bounds_captures: seven,
             checks_nested_commands: seven,
             shares_logs: seven,
+            scales_out: seven,
         }
     }
 }

@@ -208,6 +208,22 @@ ExpiryInvalidatedLate,
     DamagedNodeHelpsNobody,
     /// A lost snapshot is replaced by one that does not reach the start of the log (R142).
     RepairTakesOldSnapshot,
+    /// A shard that has lost its majority continues from the first surviving copy instead of the most recent one (R145).
+    RecoveryTakesAnyCopy,
+    /// A recovered shard keeps the keys of migrations that its log has lost (R145).
+    RecoveredShardKeepsMovedKeys,
+    /// A recovered shard keeps the locks of transactions that have finished elsewhere (R145).
+    RecoveredShardKeepsLocks,
+    /// Commands can change the keys in a slot range while it is locked for a migration (R137).
+    MovingRangeIsOpen,
+    /// The leader executes the reads of a non-hosting node without a read index (R135).
+    ForwardedReadSkipsReadIndex,
+    /// The leader executes the read of a non-hosting node although its key is locked or has moved (R135).
+    ForwardedReadIgnoresLock,
+    /// The next run of a pipeline over several logs starts before the previous one is acknowledged (R130).
+    PipelineRunsOverlap,
+    /// A pipeline over several logs continues after one of its commands has failed for lack of a quorum (R131).
+    PipelineOutlivesFailure,
     /// An ACL user that is deleted and recreated under the same name is treated as the original user.
     UserKnownByName,
     /// A disabled ACL user can authenticate.

@@ -114,7 +114,9 @@ impl Replicas {
         self.restarted.apply(index, TERM, &payload, &mut NoHost);
         for keyspace in [&self.restored, &self.restarted] {
             assert_eq!(keyspace.digest(), self.steady.digest(), "entry {index}: {}", text(lines));
-            assert_eq!(keyspace.next_expiry(), self.steady.next_expiry());
+            // A check for expired members stays scheduled after its key is overwritten, but not in a snapshot.
+            let [steady, other] = [&self.steady, keyspace].map(|k| k.next_expiry().unwrap_or(u64::MAX));
+            assert!(steady <= other, "entry {index}: {}", text(lines));
         }
         self.log.payloads.push(payload);
         self.log.digests.push(self.steady.digest());

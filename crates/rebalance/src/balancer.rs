@@ -150,7 +150,7 @@ async fn proposal(node: &Gateway) -> Option<(RebalancePlan, String)> {
     for (measure, least) in [(Measure::Load, LOAD_MIN * HOT_KEY_WINDOW_SECONDS), (Measure::Bytes, BYTES_MIN)]
     {
         // Every replica of a log stores the bytes of all its shards.
-        if measure == Measure::Bytes && node.shards.table().is_some() {
+        if measure == Measure::Bytes && node.shards.table().is_some() && node.config.groups() < 2 {
             continue;
         }
         measured

@@ -7,7 +7,7 @@
 //! Shards that share a log are rows of a table, and a move between them only changes that table.
 //!
 //! Between logs, a migration moves keys in chunks while clients are served. Each chunk is one cross-shard transaction (see [`quorate_txn`]) that locks
-//! shard 0, the source and the target, moves the keys, and updates the slot map. A crash therefore leaves nothing to repair, and the next
+//! its slots in the source and the target, moves the keys, and updates the slot map. A crash therefore leaves nothing to repair, and the next
 //! leader continues with the plan.
 //!
 //! | module | contents |
@@ -30,7 +30,7 @@ use quorate_txn::Gateway;
 use tokio::task::spawn_local;
 
 pub use balancer::Measure;
-pub use slot_map::Layout;
+pub use slot_map::{Layout, resync_shards};
 
 /// Starts the background tasks of rebalancing. `has_origins`: the cluster caches HTTP origins.
 pub fn spawn_tasks(node: &Rc<Gateway>, has_origins: bool) {
@@ -47,7 +47,7 @@ pub fn slots_to_move(node: &Gateway) -> usize {
     let mut is_unsettled = layout.plan_for(shard_table::wanted_logs(node)) || shard_table::is_outdated(node);
     if let Some((table, target)) = node.shards.table().zip(shard_table::target_of_logs(node)) {
         layout.plan.moves = layout.slot_map.moves_to(&target);
-        is_unsettled |= !shard_table::shares_log(node) || node.shards.keys_by_shard(&table).is_none();
+        is_unsettled |= !shard_table::keeps_table(node) || node.shards.keys_by_shard(&table).is_none();
     }
     let is_unsettled = is_unsettled
         || !node.shards.is_newest(&node.shards.slot_map())

@@ -8,14 +8,14 @@ use quorate_env::clock;
 use quorate_txn::Gateway;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const NOT_WITH_ORIGINS: &str =
-    "shard-placement spread is ignored because origins are configured: every node hosts all shards";
+const NOT_WITH_ORIGINS: &str = "shard-placement spread is ignored until QUORATE UPGRADE, because origins are configured: every node hosts all shards";
 
 /// Background task: keeps the placement in the replicated settings up to date.
 pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
     loop {
         clock::sleep(POLL_INTERVAL).await;
         let is_wanted = node.config.spreads_shards();
+        let has_origins = has_origins && !node.replica.with_keyspace(|k| k.level().scales_out);
         node.cluster.set_process_warning(
             "placement",
             (is_wanted && has_origins).then(|| NOT_WITH_ORIGINS.to_owned()),

@@ -2,8 +2,10 @@
 //!
 //! While the table exists, it is the layout that clients and operators see, and the logs converge on a [target](target_of_logs). To merge
 //! logs, the leader first copies their layout into a table and then migrates all keys to log 0. To split a log, it migrates the keys as
-//! the table says and then removes the table. Either way no key changes its shard.
+//! the table says and then removes the table. Either way no key changes its shard. With `shard-groups`, the table stays, and the
+//! target divides its shards among the logs of the groups.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,23 +25,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between two slices of a recount.
 const RECOUNT_PAUSE: Duration = Duration::from_millis(1);
 
-/// Whether the shards are to share one log.
-pub(crate) fn shares_log(node: &Gateway) -> bool {
-    node.config.shares_logs()
-        && !node.config.spreads_shards()
+/// Whether shards are to share logs: one log, or one for each group.
+pub(crate) fn keeps_table(node: &Gateway) -> bool {
+    (node.config.shares_logs() && !node.config.spreads_shards() || node.config.groups() > 0)
         && node.replica.with_keyspace(|k| k.level().shares_logs)
 }
 
-/// The number of logs that are to hold keys.
+/// The number of logs that are to be in use.
 pub(crate) fn wanted_logs(node: &Gateway) -> usize {
-    if shares_log(node) { 1 } else { node.config.shards() }
+    if keeps_table(node) { node.config.groups() + 1 } else { node.config.shards() }
 }
 
 /// The assignment of keys to logs that the cluster converges on while it has a table.
 pub(crate) fn target_of_logs(node: &Gateway) -> Option<SlotMap> {
-    node.shards
-        .table()
-        .map(|table| if shares_log(node) { SlotMap::default() } else { SlotMap::clone(&table) })
+    node.shards.table().map(|table| match (keeps_table(node), node.config.groups()) {
+        (true, 0) => SlotMap::default(),
+        (true, groups) => table.in_groups(node.config.shards(), groups),
+        (false, _) => SlotMap::clone(&table),
+    })
 }
 
 /// The stored table, which may be stale, and its text.
@@ -68,13 +71,16 @@ pub(crate) fn is_outdated(node: &Gateway) -> bool {
     };
     match node.replica.with_keyspace(count) {
         Some(count) => node.config.shards() != count,
-        None => shares_log(node) && (node.config.shards() > 1 || node.shards.is_multi_shard()),
+        None => {
+            keeps_table(node)
+                && (node.config.shards().max(wanted_logs(node)) > 1 || node.shards.is_multi_shard())
+        }
     }
 }
 
 /// Background task: the leader of log 0 maintains the table and the advertised replicas, and every node counts the keys of each shard.
 pub(crate) async fn run_table(node: Rc<Gateway>) {
-    let (mut advertiser, mut is_counting) = (Advertiser::default(), false);
+    let (mut advertisers, mut is_counting) = (BTreeMap::new(), false);
     loop {
         if node.leads()
             && is_outdated(&node)
@@ -84,9 +90,9 @@ pub(crate) async fn run_table(node: Rc<Gateway>) {
         }
         let table = node.shards.table();
         if node.leads() && table.is_some() {
-            advertise(&node, &mut advertiser).await;
+            advertise(&node, &mut advertisers).await;
         } else {
-            advertiser = Advertiser::default();
+            advertisers.clear();
         }
         if std::mem::replace(&mut is_counting, table.is_some()) && table.is_none() {
             node.shards.all().iter().for_each(|log| log.with_keyspace(Keyspace::forget_shard_counts));
@@ -116,13 +122,30 @@ async fn resize(node: &Gateway) -> Result<(), CommandError> {
 }
 
 /// Writes the advertised replicas to the log if they should change. A single shard has none, so its clients are sent to the leader.
-async fn advertise(node: &Gateway, advertiser: &mut Advertiser) {
+async fn advertise(node: &Gateway, advertisers: &mut BTreeMap<usize, Advertiser>) {
     let count = Some(node.config.shards()).filter(|count| *count > 1).unwrap_or(0);
     let silence = Timing::from(&node.config).election.1;
     let is_stopping =
         |id| node.replica.with_keyspace(|k| k.metadata().contains_key(&format!("{STOPPING_PREFIX}{id}")));
-    let chosen =
-        advertiser.choose(&node.cluster, count, |shard| node.shards.advertised(shard), is_stopping, silence);
+    let mut shards_by_log = BTreeMap::<usize, Vec<usize>>::new();
+    for (shard, log) in node.shards.logs_of_table().into_iter().take(count).enumerate() {
+        shards_by_log.entry(if node.config.spreads_shards() { log } else { 0 }).or_default().push(shard);
+    }
+    let mut chosen = vec![node.cluster.node_id(); count];
+    for (log, shards) in shards_by_log {
+        let (current, log_view) =
+            (|at: usize| node.shards.advertised(shards[at]), node.shards.opened()[log].consensus().view());
+        let view = if log == 0 { node.cluster.view() } else { log_view };
+        let ids = advertisers.entry(log).or_default().choose(
+            &node.cluster,
+            &view,
+            shards.len(),
+            current,
+            is_stopping,
+            silence,
+        );
+        shards.iter().zip(ids).for_each(|(shard, id)| chosen[*shard] = id);
+    }
     if (0..=count).any(|shard| node.shards.advertised(shard) != chosen.get(shard).copied()) {
         let ids = chosen.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
         node.replica

@@ -4,6 +4,7 @@
 //! leaves nothing to repair, and concurrent attempts by two nodes are safe (R24, R46).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 
 use quorate_env::Instant;
@@ -11,7 +12,7 @@ use quorate_keyspace::{CommandError, RebalancePlan, ShardTable, SlotMap, Weights
 use quorate_txn::Gateway;
 use quorate_txn::read::read_barrier;
 use quorate_txn::remote_read::RemoteReads;
-use quorate_txn::two_phase_commit::{Attempt, LockRequest, TxnError, WritesByShard};
+use quorate_txn::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError, WritesByShard};
 
 use crate::shard_table;
 
@@ -71,7 +72,7 @@ impl Layout {
             CommandError::fixed("TRYAGAIN the logs are being split, or the layout has just changed");
         let began = Instant::now();
         while let Some((ShardTable { slot_map, plan }, old)) = shard_table::stored(node) {
-            if !shard_table::shares_log(node) || began.elapsed() > node.config.write_timeout() {
+            if !shard_table::keeps_table(node) || began.elapsed() > node.config.write_timeout() {
                 return Err(CHANGING);
             }
             let mut layout = Self { slot_map, plan };
@@ -84,7 +85,7 @@ impl Layout {
                 return Ok(what);
             }
         }
-        if shard_table::shares_log(node) { Err(CHANGING) } else { Self::amend_logs(node, decide).await }
+        if shard_table::keeps_table(node) { Err(CHANGING) } else { Self::amend_logs(node, decide).await }
     }
 
     /// Like [`Self::amend`], for the plan of the logs.
@@ -97,26 +98,22 @@ impl Layout {
             layout.plan.record(node.now_ms(), what.clone());
             Ok(what)
         };
-        match Self::change(node, [0], amend).await {
-            Ok(what) => {
-                tracing::info!("{what}");
-                Ok(what)
-            }
-            Err(TxnError::Failed(error)) => Err(error),
-            Err(TxnError::Retry(failure)) => Err(failure.error()),
-            Err(TxnError::WatchBroken) => unreachable!("the transaction watches no key"),
-        }
+        let what = Self::change(node, &[0], None, amend).await.map_err(error_for_client)?;
+        tracing::info!("{what}");
+        Ok(what)
     }
 
-    /// Locks `shards` entirely, lets `change` modify the layout and add writes, and commits both. `shards` must include shard 0. A third
-    /// shard is the target of a migration.
-    pub(crate) async fn change<T: 'static, const N: usize>(
+    /// Locks `shards`, lets `change` modify the layout and add writes, and commits both. `shards` must begin with shard 0. With `slots`,
+    /// the other two are the source and the target of a migration, and only these slots are locked. Otherwise the shards are locked entirely.
+    pub(crate) async fn change<T: 'static>(
         node: &Rc<Gateway>,
-        shards: [usize; N],
+        shards: &[usize],
+        slots: Option<Range<u16>>,
         change: impl FnOnce(&Gateway, &mut Self, &mut WritesByShard, &RemoteReads) -> Result<T, TxnError>
         + 'static,
     ) -> Result<T, TxnError> {
-        let (mut txn, at) = (lock_shards(node, shards).await?, node.clone());
+        let target = slots.as_ref().and(shards.last().copied());
+        let (mut txn, at) = (lock_shards(node, shards, slots).await?, node.clone());
         let work = move |remote_reads: RemoteReads| {
             let (before, mut writes) = (Self::of_logs(&at), WritesByShard::new());
             let mut layout = before.clone();
@@ -131,7 +128,7 @@ impl Layout {
             Ok((writes, result))
         };
         let outcome = async {
-            let remote_reads = RemoteReads::for_migration(node, shards.get(2).copied()).await?;
+            let remote_reads = RemoteReads::for_migration(node, target).await?;
             let (writes, result) = node.replica.with_keyspace_on_executor(|_| work(remote_reads)).await?;
             if !writes.is_empty() {
                 let _ended = txn.commit(txn.time_ms(), writes).await?.await;
@@ -144,15 +141,25 @@ impl Layout {
     }
 }
 
-async fn lock_shards<const N: usize>(node: &Rc<Gateway>, shards: [usize; N]) -> Result<Attempt, TxnError> {
+async fn lock_shards(
+    node: &Rc<Gateway>,
+    shards: &[usize],
+    slots: Option<Range<u16>>,
+) -> Result<Attempt, TxnError> {
     // Do not block clients with locks while one of the shards is unavailable.
-    read_barrier(node, shards).await.map_err(TxnError::Failed)?;
-    let wanted = BTreeMap::from(
-        shards.map(|shard| (shard, LockRequest { whole_shard: true, ..LockRequest::default() })),
-    );
+    read_barrier(node, shards.iter().copied()).await.map_err(TxnError::Failed)?;
+    let slots = slots.filter(|_| shards.iter().all(|shard| locks_ranges(node, *shard)));
+    let request = |(at, shard): (usize, &usize)| {
+        // Shard 0 locks only the slot map, unless it is listed again as the source or the target.
+        let slots = slots.clone().map(|slots| if at == 0 { 0..0 } else { slots });
+        (*shard, LockRequest { whole_shard: slots.is_none(), slots, ..LockRequest::default() })
+    };
+    let wanted: BTreeMap<_, _> = shards.iter().enumerate().map(request).collect();
+    // The target coordinates, so that the moving keys are written to no other log.
+    let coordinator = slots.as_ref().and(shards.last().copied()).unwrap_or(0);
     let (began, age_ms) = (Instant::now(), node.now_ms());
     loop {
-        let mut txn = Attempt::new(node, age_ms);
+        let mut txn = Attempt::new(node, age_ms).coordinated_by(coordinator);
         let outcome = txn.prepare(&wanted).await;
         if outcome.is_ok() {
             return Ok(txn);
@@ -162,5 +169,34 @@ async fn lock_shards<const N: usize>(node: &Rc<Gateway>, shards: [usize; N]) -> 
             Err(TxnError::Retry(_)) if began.elapsed() < node.config.write_timeout() => {}
             outcome => outcome?,
         }
+    }
+}
+
+/// Whether a shard's cluster version has locks on slot ranges.
+pub(crate) fn locks_ranges(node: &Gateway, shard: usize) -> bool {
+    node.shards.opened()[shard].with_keyspace(|k| k.level().scales_out)
+}
+
+/// Makes all shards agree on the slot map and on shared state again, after one of them has lost log entries (R145).
+pub async fn resync_shards(node: &Rc<Gateway>) -> Result<(), CommandError> {
+    let count = node.shards.all().len();
+    let resync = move |node: &Gateway, _: &mut Layout, writes: &mut WritesByShard, _: &RemoteReads| {
+        // All shards are locked, so this node has seen the slot map of each.
+        let slot_map = node.shards.slot_map();
+        if !node.shards.is_newest(&slot_map) || slot_map.count() != count {
+            return Err(CONFLICT);
+        }
+        let steps = node.replica.with_keyspace(|k| k.resync_steps(&slot_map));
+        writes.extend((0..count).map(|shard| (shard, steps.clone())));
+        Ok(())
+    };
+    Layout::change(node, &Vec::from_iter(0..count), None, resync).await.map_err(error_for_client)
+}
+
+fn error_for_client(error: TxnError) -> CommandError {
+    match error {
+        TxnError::Failed(error) => error,
+        TxnError::Retry(failure) => failure.error(),
+        TxnError::WatchBroken => unreachable!("the transaction watches no key"),
     }
 }

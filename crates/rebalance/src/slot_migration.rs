@@ -3,6 +3,7 @@
 //! Each step is a separate [transaction](Layout::change), so a new leader continues from the stored layout. If the leader of shard 0 does
 //! not host the source shard, the leader of the source shard moves the keys.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -10,21 +11,23 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{
     ChunkError, CommandError, INITIAL_VOTERS_PREFIX, Keyspace, MigrationChunk, MigrationLeg, SlotMap,
-    SlotMigration,
+    SlotMigration, slot,
 };
 use quorate_txn::Gateway;
 use quorate_txn::two_phase_commit::{CONFLICT, TxnError, error_of};
 
 use crate::balancer::Balancer;
 use crate::shard_table::{self, wanted_logs};
-use crate::slot_map::Layout;
+use crate::slot_map::{Layout, locks_ranges};
 
 /// How often to check for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before retrying a step after a lock conflict.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// The approximate maximum size of a chunk. Clients of three shards wait while it moves.
-const CHUNK_BYTES: usize = 512 << 10;
+/// The approximate maximum size of a chunk. The clients of its slots wait while it moves.
+const CHUNK_BYTES: usize = 2 << 20;
+/// The same limit below cluster version 7, where all clients of three shards wait.
+const WHOLE_LOCK_CHUNK_BYTES: usize = 512 << 10;
 /// At a low `move-rate`, chunks shrink so that this many move per second.
 const CHUNKS_PER_SECOND: usize = 10;
 /// Keys scanned between two yields while taking the inventory.
@@ -110,7 +113,8 @@ async fn step(node: &Rc<Gateway>) -> Result<bool, TxnError> {
         Layout::amend_logs(node, decide).await.map_err(TxnError::Failed)?;
     } else if let Some((key, from)) = slot_map.pins().find(may_go) {
         let (to, key) = (slot_map.unpinned_shard(key), key.to_vec());
-        migrate_chunk(node, &layout, (from, to), move |from, to, slot_map| {
+        let slots = slot(&key)..slot(&key) + 1;
+        migrate_chunk(node, &layout, (from, to), slots, move |from, to, slot_map| {
             Ok(from.pinned_key_chunk(to, slot_map, &key))
         })
         .await?;
@@ -127,7 +131,7 @@ async fn step(node: &Rc<Gateway>) -> Result<bool, TxnError> {
     Ok(true)
 }
 
-/// Plans the migrations that merge the logs, or that split them as the shard table says. When they are split, removes the table. Returns
+/// Plans the migrations that merge the logs, or that divide them as the shard table says. When each shard has its own log, removes the table. Returns
 /// false if there is nothing to do.
 async fn follow_table(node: &Rc<Gateway>, slot_map: &SlotMap) -> Result<bool, CommandError> {
     let Some(target) = shard_table::target_of_logs(node) else { return Ok(false) };
@@ -140,7 +144,7 @@ async fn follow_table(node: &Rc<Gateway>, slot_map: &SlotMap) -> Result<bool, Co
         };
         return Layout::amend_logs(node, decide).await.map(|_| true);
     }
-    match shard_table::stored(node).filter(|_| !shard_table::shares_log(node)) {
+    match shard_table::stored(node).filter(|_| !shard_table::keeps_table(node)) {
         Some((_, old)) => shard_table::replace(node, &old, None).await,
         None => Ok(false),
     }
@@ -163,7 +167,7 @@ async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) 
         .get(number)
         .filter(|new| new.with_keyspace(|k| k.level().supports_shards))
         .ok_or(CONFLICT)?;
-    Layout::change(node, [0, number], move |node, layout, steps, _| {
+    Layout::change(node, &[0, number], None, move |node, layout, steps, _| {
         layout.slot_map =
             (layout.slot_map.count() == number).then(|| layout.slot_map.with_new_shard()).ok_or(CONFLICT)?;
         steps.insert(number, node.replica.with_keyspace(|k| k.shard_bootstrap_steps(&layout.slot_map)));
@@ -176,7 +180,7 @@ async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) 
 async fn advance_migration(node: &Rc<Gateway>, layout: &Layout, of: SlotMigration) -> Result<(), TxnError> {
     let Some(leg) = layout.slot_map.next_leg(&of) else {
         let before = layout.clone();
-        return Layout::change(node, [0], move |_, layout, _, _| {
+        return Layout::change(node, &[0], None, move |_, layout, _, _| {
             check_unchanged(&before, layout)?;
             layout.slot_map = layout.slot_map.after(&of);
             Ok(())
@@ -207,25 +211,31 @@ async fn migrate_leg(
         && !lacks_space(node)
         && wanted_logs(node) == layout.plan.shards
     {
-        let bytes =
-            (CHUNK_BYTES.min(node.config.move_rate() / CHUNKS_PER_SECOND), node.config.move_value_max());
-        layout.slot_map = migrate_chunk(node, &layout, way, move |from, to, slot_map| {
-            from.next_chunk(to, slot_map, &leg, bytes)
+        let most = if locks_ranges(node, from) { CHUNK_BYTES } else { WHOLE_LOCK_CHUNK_BYTES };
+        let (bytes, value_max) =
+            (most.min(node.config.move_rate() / CHUNKS_PER_SECOND), node.config.move_value_max());
+        let leg =
+            node.shards.opened()[from].with_keyspace(|k| k.next_slots(&leg, bytes)).or(Err(CONFLICT))?;
+        // The margin lets the chunk end with the last slot, unless that slot is large.
+        layout.slot_map = migrate_chunk(node, &layout, way, leg.slots(), move |from, to, slot_map| {
+            from.next_chunk(to, slot_map, &leg, (bytes + bytes / 8, value_max))
         })
         .await?;
     }
     Ok(())
 }
 
-/// Migrates one chunk. Then pauses for as long as it blocked clients (at most 200 ms), or longer if `move-rate` requires it.
+/// Migrates one chunk within `slots`. Then pauses if `move-rate` requires it, or if whole shards were locked.
 async fn migrate_chunk(
     node: &Rc<Gateway>,
     before: &Layout,
     (from, to): (usize, usize),
+    slots: Range<u16>,
     cut: impl FnOnce(&Keyspace, &Keyspace, &SlotMap) -> Result<MigrationChunk, ChunkError> + 'static,
 ) -> Result<SlotMap, TxnError> {
     let (began, before) = (Instant::now(), before.clone());
-    let moved = Layout::change(node, [0, from, to], move |node, layout, steps, remote_reads| {
+    let shards = [0, from, to];
+    let moved = Layout::change(node, &shards, Some(slots), move |node, layout, steps, remote_reads| {
         remote_reads.check(node, [from, to])?;
         check_unchanged(&before, layout)?;
         let all = node.shards.opened();
@@ -242,7 +252,9 @@ async fn migrate_chunk(
         Ok((slot_map, bytes)) => {
             let due = Duration::from_secs_f64(bytes as f64 / node.config.move_rate() as f64);
             let (took, rate) = (began.elapsed(), node.config.move_rate());
-            clock::sleep(took.min(POLL_INTERVAL)).await;
+            if !locks_ranges(node, from) {
+                clock::sleep(took.min(POLL_INTERVAL)).await;
+            }
             while began.elapsed() < due && node.config.move_rate() == rate {
                 clock::sleep(due.saturating_sub(began.elapsed()).min(POLL_INTERVAL)).await;
             }

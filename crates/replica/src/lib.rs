@@ -83,6 +83,8 @@ pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
 pub use quorate_keyspace::STACK_BYTES;
 pub use raft::consensus::{ClusterHandler, Consensus, NOT_LEADING, Outcome, RaftArgs, RaftView, ReplicaFeed};
+pub use raft::divergence::Diverged;
+pub use raft::forced_membership::SurvivingCopy;
 pub use raft::heartbeat::next_beat;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;

@@ -202,6 +202,9 @@ struct Shared {
 pub(crate) struct Inner {
     pub(crate) keyspace: SharedKeyspace,
     pub(crate) digests: Digests,
+    digest_history: Arc<crate::raft::divergence::DigestHistory>,
+    /// On a non-hosting node: the ID of the last read request, and the leader's replies to it that are not delivered yet.
+    forwarded_replies: (u64, std::collections::VecDeque<non_hosting::recorded_replies::RecordedReply>),
     /// The recent cost of entries and of reads, on a node with several cores.
     apply_cost: CostEstimate,
     read_cost: CostEstimate,
@@ -335,6 +338,8 @@ impl Replica {
             identity: consensus.identity.clone(),
             keyspace: SharedKeyspace::new(keyspace),
             digests: Digests::default(),
+            digest_history: consensus.digests.clone(),
+            forwarded_replies: Default::default(),
             apply_cost: CostEstimate::default(),
             read_cost: CostEstimate::default(),
             is_witness,

@@ -4,10 +4,11 @@
 //! CRC-32C. The file is written under a temporary name and renamed once it is durable, so it appears atomically. The log is fsynced first,
 //! even under `everysec`. Otherwise a power failure could bring back truncated entries that contradict the snapshot.
 //!
-//! This file writes and manages snapshots. `read` reads and verifies them, and `load` builds a keyspace from one.
+//! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one, and `transfer` receives one.
 
 pub(crate) mod load;
 mod read;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,6 +42,9 @@ const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// How many bytes of a file are read at once.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 
+/// The file that marks a shard's snapshots as wrong. It contains the index at which the digest differed from the majority's.
+pub(crate) const DIVERGED_FILE: &str = "diverged";
+
 /// Advice for the operator when a node's snapshot is damaged.
 const DAMAGE_ADVICE: &str = "The log no longer has the entries that it covers: remove this node from the cluster \
     (QUORATE NODE REMOVE), empty its data directory and join again";
@@ -61,6 +65,7 @@ pub(crate) struct SnapshotStore {
     unique: Arc<AtomicU64>,
     sending: Arc<AtomicU64>,
     pinned: Pinned,
+    partial: transfer::PartialSlot,
 }
 
 /// The files that must not be deleted, with their pin counts.
@@ -114,6 +119,7 @@ impl SnapshotStore {
             unique: Arc::default(),
             sending: Arc::default(),
             pinned: Pinned::default(),
+            partial: Arc::default(),
         })
     }
 
@@ -135,6 +141,18 @@ impl SnapshotStore {
     pub(crate) fn last_entry_of(name: &str) -> Option<(u64, u64)> {
         let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
         u64::from_str_radix(index, 16).ok().zip(u64::from_str_radix(term, 16).ok())
+    }
+
+    /// Makes the next start replace all snapshots by one that covers `index`. Blocks.
+    pub(crate) fn mark_diverged(&self, index: u64) -> io::Result<()> {
+        let path: Arc<Path> = self.dir.join(DIVERGED_FILE).into();
+        self.env.disk.run(vec![
+            Op::Create { path: path.to_path_buf(), len: 0 },
+            Op::Write { path: path.clone(), offset: 0, bufs: vec![index.to_string().into()] },
+            Op::Sync { path: path.clone() },
+            Op::Close { path },
+            Op::SyncDir { path: self.dir.clone() },
+        ])
     }
 
     /// Removes a file in the background.

@@ -18,6 +18,7 @@ pub(crate) mod startup;
 pub(crate) mod subcommands;
 
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -64,9 +65,7 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|error| {
         // If stderr is closed, the exit code still reports the failure.
         let _ = writeln!(std::io::stderr(), "quorate: {}", without_passwords(&format!("{error:#}")));
-        let io = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
-        match io.and_then(std::io::Error::get_ref).is_some_and(|inner| inner.is::<quorate_cluster::Removed>())
-        {
+        match is_caused_by::<quorate_cluster::Removed>(&error) {
             true => ExitCode::from(EXIT_REMOVED),
             false => ExitCode::FAILURE,
         }
@@ -103,7 +102,23 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
         tracing::warn!(%error, "cannot disable transparent huge pages: the RSS may exceed used_memory");
     }
     args.log_startup();
-    run_with_large_stack(|| node::run(args, log_file))
+    let result = run_with_large_stack(|| node::run(args, log_file));
+    if let Err(error) = &result
+        && is_caused_by::<quorate_replica::Diverged>(error)
+    {
+        tracing::error!("{error:#}: this node restarts, and copies the shard from another node");
+        let mut words = std::env::args_os();
+        let mut again = std::process::Command::new(std::env::current_exe()?);
+        return Err(again.arg0(words.next().unwrap_or_default()).args(words).exec())
+            .context("cannot restart");
+    }
+    result
+}
+
+/// Whether an error is an I/O error that wraps an `E`.
+fn is_caused_by<E: std::error::Error + 'static>(error: &anyhow::Error) -> bool {
+    let io = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    io.and_then(std::io::Error::get_ref).is_some_and(|inner| inner.is::<E>())
 }
 
 /// Runs the node on a thread whose stack is large enough for every command. The main thread's stack size depends on `ulimit -s`.

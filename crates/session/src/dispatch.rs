@@ -6,7 +6,7 @@
 //! | `fast_path` | handles runs of simple commands at once |
 //! | `multi` | MULTI, EXEC, DISCARD and WATCH |
 //! | `cross_shard` | starts commands that touch several shards |
-//! | `pipeline`, `pipeline_by_slot` | batches pipelined commands when there are several shards |
+//! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
 //! | `redirect` | MOVED redirects |
 
 pub(crate) mod admission;
@@ -14,7 +14,7 @@ pub(crate) mod cross_shard;
 pub(crate) mod fast_path;
 mod multi;
 pub(crate) mod pipeline;
-pub(crate) mod pipeline_by_slot;
+pub(crate) mod pipeline_split;
 mod redirect;
 
 use std::cell::RefCell;
@@ -583,9 +583,9 @@ impl State {
         }))
     }
 
-    /// Reads of a shard that this node does not host go through that shard's log.
+    /// Reads of a shard that this node does not host may have to go through that shard's log.
     fn lane_of_reads(&self, shard: usize) -> Lane {
-        if shard != 0 && self.node.shards.opened()[shard].is_non_hosting() {
+        if shard != 0 && self.node.shards.opened()[shard].reads_through_log() {
             Lane::Writes
         } else {
             Lane::Reads
@@ -809,7 +809,7 @@ fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
 /// Whether a command is allowed before the node has caught up: it neither depends on data nor changes anything.
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     let lists_nodes = args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"));
-    matches!(command.name, "info" | "quorate|status" | "role")
+    matches!(command.name, "info" | "quorate|recover" | "quorate|status" | "role")
         || (command.name == "quorate|node" && lists_nodes)
         || command.name.starts_with("command")
 }

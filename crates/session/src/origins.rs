@@ -21,6 +21,7 @@ use quorate_cluster::config::{Origin, WritePolicy};
 use quorate_env::BoxFuture;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::command::{self, Command, Flags, Handler};
+use quorate_replica::Replica;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::connection::Connection;
@@ -160,7 +161,7 @@ impl Origins {
         Some(Box::pin(async move {
             connection.begin_command();
             let answer = match mode {
-                _ if node.shards.all().iter().any(|shard| shard.is_non_hosting()) => Err(LACKS_SHARDS),
+                _ if node.shards.all().iter().any(lacks_queries) => Err(LACKS_SHARDS),
                 CacheMode::ReadThrough => read_through::read(&node, &connection, &args).await,
                 CacheMode::WriteThrough => write_through::write(&node, &connection, &args).await,
             };
@@ -173,8 +174,13 @@ impl Origins {
     }
 }
 
+/// Whether a shard is on other nodes that cannot be asked about jobs.
+fn lacks_queries(shard: &Replica) -> bool {
+    shard.is_non_hosting() && !shard.with_keyspace(|k| k.level().scales_out)
+}
+
 const LACKS_SHARDS: CommandError = CommandError::fixed(
-    "ORIGINDOWN the command was not applied: origins need a node that holds all shards, see shard-placement",
+    "ORIGINDOWN the command was not applied: until QUORATE UPGRADE, origins need a node that holds all shards",
 );
 
 /// A write as the text of its job encodes it.

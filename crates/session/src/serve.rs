@@ -345,7 +345,7 @@ fn settings_callback(config: Config, cluster: Cluster) -> OnMetadata {
                 .collect(),
             leader_zone: config.leader_zone().to_string(),
             replace_after: config.replace_after(),
-            shards: config.shards(),
+            shards: if config.groups() > 0 { config.groups() + 1 } else { config.shards() },
             placement: directory
                 .get(PLACEMENT_SETTING)
                 .and_then(|plan| ReplicaPlacement::parse(plan, cluster.consensus().identity().cluster())),

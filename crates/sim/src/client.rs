@@ -32,10 +32,17 @@ impl SimClient {
 
     /// Sends a command without waiting for earlier replies.
     pub fn send(&mut self, args: &[&[u8]]) {
+        self.send_all(&[args]);
+    }
+
+    /// Sends a pipeline in one write.
+    pub fn send_all(&mut self, commands: &[&[&[u8]]]) {
         let mut bytes = Vec::new();
-        encode_command(&mut bytes, args);
+        for args in commands {
+            encode_command(&mut bytes, args);
+            self.in_flight += 1;
+        }
         self.stream.send(&bytes);
-        self.in_flight += 1;
     }
 
     /// Sends a command that produces only pushes, such as SUBSCRIBE in RESP3.

@@ -24,6 +24,7 @@ mod non_hosting;
 mod patterns;
 mod proxies;
 mod repair;
+mod scale_out;
 mod shared_log;
 mod subscribers;
 mod upgrades;
@@ -97,7 +98,7 @@ fn bugs_of_leases_and_votes_are_caught() {
 #[test]
 fn bugs_of_disks_are_caught() {
     prove(disks::SCENARIOS, |bug| match bug {
-        Bug::IgnoreChecksum => Promise::NoSilentCorruption,
+        Bug::IgnoreChecksum => Promise::EqualDigests,
         Bug::ReplyBeforeApply => Promise::SessionReads,
         Bug::SyncCoversLaterWrites => Promise::Heals,
         _ => Promise::NoLostAck,
@@ -155,6 +156,18 @@ fn bugs_of_repair_are_caught() {
 fn bugs_of_non_hosting_nodes_are_caught() {
     prove(non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
+    });
+}
+
+#[test]
+fn bugs_of_groups_and_forced_recovery_are_caught() {
+    prove(scale_out::SCENARIOS, |bug| match bug {
+        Bug::ForwardedReadSkipsReadIndex | Bug::ForwardedReadIgnoresLock => Promise::Linearizable,
+        Bug::PipelineRunsOverlap | Bug::PipelineOutlivesFailure => Promise::ProgramOrder,
+        Bug::MovingRangeIsOpen => Promise::NoLostAck,
+        // The other survivor would have to truncate committed entries.
+        Bug::RecoveryTakesAnyCopy => Promise::Assertions,
+        _ => Promise::Heals,
     });
 }
 

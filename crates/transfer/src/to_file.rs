@@ -43,12 +43,20 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
     let end = if let Some(addr) = &command.addr {
         let (addr, login) = command.login.resolve_all_databases("--addr", addr)?;
         let mut link = ReplicationLink::open(&addr, &login, true, &|| false)?;
-        link.psync(None)
-            .and_then(|_| link.read_rdb(&mut file, look))
-            .with_context(|| format!("no file was written: {addr}"))?
+        let context = || format!("no file was written: {addr}");
+        match link.psync(None) {
+            Ok(_) => link.read_rdb(&mut file, look).with_context(context)?,
+            // No node has all shards of a spread cluster, but a backup does.
+            Err(error) if format!("{error:#}").contains("does not hold all shards") => {
+                let backup = tempfile::tempdir_in(dir)?;
+                quorate_backup::back_up_to(&login, &addr, backup.path()).with_context(context)?;
+                export_backup(&backup.path().to_string_lossy(), command, &mut file)?;
+                rdb::read(&mut file, None, look)?
+            }
+            Err(error) => return Err(error).with_context(context),
+        }
     } else {
-        export_backup(command, &mut file)?;
-        file.rewind()?;
+        export_backup(command.from.as_deref().context("--addr or --from")?, command, &mut file)?;
         rdb::read(&mut file, None, look)?
     };
     if !lacks.is_empty() {
@@ -67,9 +75,10 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn export_backup(command: &Export, out: &mut impl Write) -> anyhow::Result<()> {
+/// Converts a backup, and rewinds `out`.
+fn export_backup(from: &str, command: &Export, out: &mut (impl Write + Seek)) -> anyhow::Result<()> {
     let env = quorate_env::real::env().context("cannot start the disk threads")?;
-    let from = location::open(&env, command.from.as_deref().context("--addr or --from")?, &command.read)?;
+    let from = location::open(&env, from, &command.read)?;
     let mut state = point_in_time::state_at(&env, from, RecoveryTarget::Newest)?;
     let (mut file, mut is_done) = (RdbFile::new(&state), false);
     state.psync_source().begin_full_sync(0);
@@ -78,5 +87,6 @@ fn export_backup(command: &Export, out: &mut impl Write) -> anyhow::Result<()> {
         is_done = slice.is_last;
         out.write_all(&file.write(slice))?;
     }
-    Ok(out.write_all(&file.finish().0)?)
+    out.write_all(&file.finish().0)?;
+    Ok(out.rewind()?)
 }

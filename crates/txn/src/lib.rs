@@ -52,6 +52,7 @@ use request::Request;
 pub use consistent_cut::with_consistent_cut;
 pub use gateway::{Gateway, Host, TxnState};
 pub use read::{read_barrier, watch};
+pub use resolve_locks::resolve_all_locks;
 
 /// Starts the background tasks: lock resolution, waking of blocked clients, and counting of evictable keys.
 pub fn spawn_tasks(node: &Rc<Gateway>) {

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::clock;
-use quorate_keyspace::TxnId;
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::{CommandError, TxnId};
 use quorate_replica::Replica;
 use tokio::task::spawn_local;
 
@@ -137,6 +137,14 @@ async fn resolve_lock(node: Rc<Gateway>, tid: TxnId, coordinator: usize, shard: 
     if let Some((time_ms, writes)) = left {
         finish_participant(&node.shards.opened()[shard], tid, time_ms, writes).await;
     }
+}
+
+/// Commits or aborts every transaction that has locks in a shard. After a log has lost entries, gateway nodes may have finished them.
+pub async fn resolve_all_locks(node: &Rc<Gateway>, shard: usize) -> Result<(), CommandError> {
+    for (tid, coordinator) in node.shards.opened()[shard].locks().await? {
+        resolve_lock(node.clone(), tid, coordinator as usize, shard).await;
+    }
+    Ok(())
 }
 
 /// Executes the commands of jobs that a shard has deferred. A command that fails becomes due again.

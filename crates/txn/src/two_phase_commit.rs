@@ -2,13 +2,14 @@
 //!
 //! | command | sent to | meaning |
 //! |---|---|---|
-//! | `\0hold`, `\0join` | each participant | prepare: lock keys or the whole shard, or take part without keys |
+//! | `\0hold`, `\0join` | each participant | prepare: lock keys, a slot range or the whole shard, or take part without keys |
 //! | `\0verdict` | coordinator shard | the commit record, with the writes of all participants |
 //! | `\0part` | each participant | apply the writes, if any, and release the locks |
 //! | `\0void` | coordinator shard | abort, unless the transaction has committed |
 //! | `\0settled` | coordinator shard | acknowledge, so that the commit record can be dropped |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub struct LockRequest<'a> {
     pub keys: Vec<&'a [u8]>,
     /// Whether to lock the whole shard.
     pub whole_shard: bool,
+    /// The slots to lock for a migration, instead of keys.
+    pub slots: Option<Range<u16>>,
 }
 
 /// Why an attempt ended without committing, or with an unknown outcome.
@@ -76,15 +79,21 @@ impl Attempt {
         }
     }
 
-    /// The prepare phase: acquires more locks, in all shards concurrently. The lowest shard of the first call becomes the coordinator
-    /// shard.
+    /// Chooses the coordinator shard, which the first [`Self::prepare`] must lock. Only its own writes are logged once.
+    #[must_use]
+    pub fn coordinated_by(self, coordinator: usize) -> Self {
+        Self { coordinator: Some(coordinator), ..self }
+    }
+
+    /// The prepare phase: acquires more locks, in all shards concurrently. Unless one was chosen, the lowest shard of the first call
+    /// becomes the coordinator shard.
     pub async fn prepare(&mut self, wanted: &BTreeMap<usize, LockRequest<'_>>) -> Result<(), TxnError> {
         let Some(first) = wanted.keys().next() else { return Ok(()) };
         let (coordinator, age) =
             (self.coordinator.get_or_insert(*first).to_string(), self.age_ms.to_string());
         self.shards.extend(wanted.keys());
         let (tid, mut answers) = (self.tid.to_bytes(), Vec::new());
-        for (shard, LockRequest { watches, keys, whole_shard }) in wanted {
+        for (shard, LockRequest { watches, keys, whole_shard, slots }) in wanted {
             let replica = &self.node.shards.opened()[*shard];
             let mut line: Vec<&[u8]> = vec![b"\0hold", &tid, coordinator.as_bytes(), age.as_bytes(), b"0"];
             if *whole_shard {
@@ -105,6 +114,8 @@ impl Attempt {
                 true => line[0] = b"\0join",
                 false => {}
             }
+            let bounds = slots.as_ref().map(|slots| [slots.start.to_string(), slots.end.to_string()]);
+            line.extend(bounds.iter().flatten().map(String::as_bytes));
             answers.push(replica.write_internal(&line));
         }
         let mut outcome = Ok(());

@@ -51,7 +51,10 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
 }
 
 fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<RecoverySource> {
-    location::open(env, &command.from, &command.read)
+    match &command.more[..] {
+        [] => location::open(env, &command.from, &command.read),
+        more => location::open_directories(env, Path::new(&command.from), more).map(RecoverySource::Nodes),
+    }
 }
 
 fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
@@ -81,7 +84,7 @@ fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
-fn create_cluster(env: &Env, state: Keyspace, dir: &Path) -> anyhow::Result<String> {
+pub(crate) fn create_cluster(env: &Env, state: Keyspace, dir: &Path) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let new = runtime.block_on(quorate_replica::recovery::restore::restore(env, state, dir))?;
     Ok(format!(

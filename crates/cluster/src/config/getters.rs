@@ -303,6 +303,8 @@ getters! {
     shares_logs: bool = "shard-logs" |slot| slot.number() == 0;
     /// Whether each shard is placed on only some of the nodes.
     spreads_shards: bool = "shard-placement" |slot| slot.number() != 0;
+    /// `shard-groups`; see [`Self::groups`].
+    shard_groups: usize = "shard-groups" |slot| slot.number() as usize;
     /// Whether pipelines keep their order only within each slot.
     orders_by_slot: bool = "pipeline-order" |slot| slot.number() != 0;
     /// Whether new connections start with MOVED redirects enabled.
@@ -380,4 +382,12 @@ fn seconds(slot: &Slot) -> Duration {
 
 fn milliseconds(slot: &Slot) -> Duration {
     Duration::from_millis(bytes(slot))
+}
+
+impl Config {
+    /// The number of groups that the shards are divided among, or 0 if there are none.
+    #[must_use]
+    pub fn groups(&self) -> usize {
+        if self.spreads_shards() { self.shard_groups().min(self.shards()) } else { 0 }
+    }
 }

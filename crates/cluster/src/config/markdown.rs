@@ -197,7 +197,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Sharding and cores",
         Members::Named(
-            "shards shard-logs shard-placement cores move-* balance-after pipeline-order redirect",
+            "shards shard-logs shard-placement shard-groups cores move-* balance-after pipeline-order redirect",
         ),
     ),
     ("Backup", Members::Named("backup-*")),

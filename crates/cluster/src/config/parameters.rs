@@ -851,6 +851,15 @@ const GENERAL: &[Parameter] = &[
          machine](../operations/placement.md#spread-shards-across-nodes).",
     },
     Parameter {
+        name: "shard-groups",
+        scope: Scope::Cluster,
+        kind: count(0, 127),
+        default: "0",
+        mutability: Mutability::Live,
+        doc: "Sets the number of [groups](../operations/placement.md#groups) with `shard-placement spread`. A group has \
+         `replication-factor` nodes and one log for all its shards. With 0, each shard has its own log.",
+    },
+    Parameter {
         name: "leader-zone",
         scope: Scope::Cluster,
         kind: Kind::Text,

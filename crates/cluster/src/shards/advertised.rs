@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::NodeId;
+use quorate_replica::{NodeId, RaftView};
 
 use crate::membership::Cluster;
 
@@ -23,18 +23,19 @@ const PROBATION: Duration = Duration::from_secs(1);
 pub struct Advertiser(BTreeMap<NodeId, (Instant, u64)>);
 
 impl Advertiser {
-    /// The advertised replicas of `count` shards, given the `current` ones. A node is replaced if it is drained, is stopping, is
+    /// The advertised replicas of the `count` shards in the log that `view` describes, given the `current` ones. A node is replaced if it is drained, is stopping, is
     /// outside `leader-zone`, or has not answered a heartbeat for `silence`.
     pub fn choose(
         &mut self,
         cluster: &Cluster,
+        view: &RaftView,
         count: usize,
         current: impl Fn(usize) -> Option<NodeId>,
         is_stopping: impl Fn(NodeId) -> bool,
         silence: Duration,
     ) -> Vec<NodeId> {
-        let (view, liveness, me) = (cluster.view(), cluster.liveness(), cluster.node_id());
-        let mut eligible = cluster.inner.prefs().leaders(&view);
+        let (committed, liveness, me) = (cluster.view().committed, cluster.liveness(), cluster.node_id());
+        let mut eligible = cluster.inner.prefs().leaders(view);
         // The leader is always a primary, so that CLUSTER FAILOVER makes a node one.
         if let Some(at) = eligible.iter().position(|id| *id == me).filter(|at| *at >= count) {
             eligible.swap(0, at);
@@ -46,7 +47,7 @@ impl Advertiser {
         };
         self.0.retain(|id, _| eligible.contains(id) && responds(id) && !is_stopping(*id));
         for id in eligible.iter().filter(|id| responds(id) && !is_stopping(**id)) {
-            self.0.entry(*id).or_insert((Instant::now(), view.committed));
+            self.0.entry(*id).or_insert((Instant::now(), committed));
         }
         // A node that is still loading its data would answer LOADING.
         let is_ready = |id: &NodeId| {
@@ -60,7 +61,11 @@ impl Advertiser {
         let choose = |shard: usize| {
             let preferred = eligible.get(shard % eligible.len().max(1)).copied().filter(is_ready);
             let substitute = serving.get(shard / eligible.len().max(1) % serving.len().max(1)).copied();
-            preferred.or(current(shard).filter(|id| serving.contains(id))).or(substitute).unwrap_or(me)
+            preferred
+                .or(current(shard).filter(|id| serving.contains(id)))
+                .or(substitute)
+                .or(view.leader)
+                .unwrap_or(me)
         };
         (0..count).map(choose).collect()
     }

@@ -6,11 +6,13 @@
 //!
 //! - [`local`]: this node's replicas, and key routing.
 //! - `leaders`: leader placement.
+//! - [`quorum_loss`]: continuing after the loss of a majority.
 //! - `replica_placement`: adding and dropping replicas.
 
 pub mod advertised;
 pub(crate) mod leaders;
 pub mod local;
+pub mod quorum_loss;
 pub(crate) mod replica_placement;
 mod table;
 

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_keyspace::{ADVERTISED_SETTING, SHARD_TABLE_SETTING, ShardTable, SlotMap, Weights};
@@ -52,16 +53,19 @@ impl Shards {
         self.table().unwrap_or_else(|| self.slot_map())
     }
 
-    /// The log of a visible shard. While logs are merged or split, it is the log of the shard's first slot.
+    /// The log of each shard in the table. While a shard moves between logs, it is the log of its first slot.
+    pub fn logs_of_table(&self) -> Vec<usize> {
+        let (Some(table), logs) = (self.table(), self.slot_map()) else { return Vec::new() };
+        table.slots().iter().map(|ranges| ranges.first().map_or(0, |slots| logs.owner(slots.start))).collect()
+    }
+
+    /// The log of a visible shard.
     pub fn log_of(&self, shard: usize) -> usize {
-        let Some(table) = self.table() else { return shard };
-        if !self.is_multi_shard() {
-            return 0;
+        match self.table() {
+            None => shard,
+            Some(_) if !self.is_multi_shard() => 0,
+            Some(_) => self.logs_of_table().get(shard).copied().unwrap_or(0),
         }
-        table
-            .ranges()
-            .find(|(_, owner)| *owner == shard)
-            .map_or(0, |(slots, _)| self.slot_map().owner(slots.start))
     }
 
     /// The node that cluster clients are sent to for a shard of the table (R138). `None` means the leader of the shard's log.
@@ -99,26 +103,30 @@ impl Shards {
             .for_each(|sample| load.add(sample.slot, table.rule_shard(&sample.key), sample.commands.into()));
         let (bytes, load) = (bytes.by_shard(table), load.by_shard(table));
         // During a recount, the keys are divided in proportion to the bytes.
+        let is_hosted = |log: &&ShardInfo| !self.all()[log.number].is_non_hosting();
         let keys = self.keys_by_shard(table).unwrap_or_else(|| {
-            let (keys, total) =
-                (logs.iter().map(|log| log.keys).sum::<u64>(), bytes.iter().sum::<u64>().max(1));
+            let (keys, total) = (
+                logs.iter().filter(is_hosted).map(|log| log.keys).sum::<u64>(),
+                bytes.iter().sum::<u64>().max(1),
+            );
             bytes
                 .iter()
                 .map(|part| (u128::from(keys) * u128::from(*part) / u128::from(total)) as u64)
                 .collect()
         });
-        let status = |(number, slots)| {
-            let log: &ShardInfo = &logs[self.log_of(number)];
+        let (log_numbers, slots_of_logs) = (self.logs_of_table(), self.slot_map().slots());
+        let count = |ranges: &[Range<u16>]| ranges.iter().map(|slots| slots.len() as u64).sum::<u64>();
+        let status = |(number, slots): (usize, Vec<_>)| {
+            let log = &logs[log_numbers[number]];
             let advertised = self.advertised(number).or(log.leader);
-            ShardInfo {
-                number,
-                slots,
-                advertised,
-                keys: keys[number],
-                bytes: bytes[number],
-                ops_per_second: load[number],
-                ..log.clone()
-            }
+            // Only the totals of a log that this node does not host are known. They are divided in proportion to the slots.
+            let share = |total: u64| total * count(&slots) / count(&slots_of_logs[log.number]).max(1);
+            let (keys, bytes) = if is_hosted(&log) {
+                (keys[number], bytes[number])
+            } else {
+                (share(log.keys), share(log.bytes))
+            };
+            ShardInfo { number, slots, advertised, keys, bytes, ops_per_second: load[number], ..log.clone() }
         };
         table.slots().into_iter().enumerate().map(status).collect()
     }

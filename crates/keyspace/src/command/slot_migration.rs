@@ -1,7 +1,7 @@
 //! The steps that bootstrap a shard and that migrate keys, with their cache leases, captures and ONCE sessions.
 //!
-//! Each change is one cross-shard transaction, which locks shard 0 and the affected shards (R24, R46). A shard therefore never has keys
-//! that it does not own (R45).
+//! Each change is one cross-shard transaction, which locks the slot map in shard 0 and the affected keys (R24, R46, R137). A shard
+//! therefore never has keys that it does not own (R45).
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
@@ -23,12 +23,16 @@ use crate::state::slot_map::moves::MigrationLeg;
 use crate::state::slot_map::plan::{PLAN_SETTING, RebalancePlan};
 use crate::state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
 use crate::state::table::Record;
-use crate::state::users::put_users;
+use crate::state::users::{Acl, put_users};
 
 type Outcome = Result<(), CommandError>;
 
 /// The overhead counted per key: many small keys take longer to move than one large key of the same total size.
 const KEY_BYTES: usize = 256;
+/// A record has no space for larger versions.
+const VERSION_MAX: u64 = 1 << 47;
+/// An upper bound on the changes in the entries that a log has lost.
+const LOST_VERSIONS: u64 = 1 << 32;
 
 fn put(steps: &mut Vec<u8>, db: usize, line: &[&[u8]]) {
     put_step(steps, db, 0, 0, line);
@@ -93,8 +97,36 @@ impl Keyspace {
         steps
     }
 
+    /// The steps that give a shard the slot map and this shard's parameters, users and functions, after a log has lost entries (R145).
+    #[must_use]
+    pub fn resync_steps(&self, slot_map: &SlotMap) -> Vec<u8> {
+        let (mut steps, mut line) = (Vec::new(), vec![b"\0resync".to_vec(), slot_map.to_string().into()]);
+        put_users(&self.meta.users, &mut |piece| line.push(piece.to_vec()));
+        put(&mut steps, 0, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        for (name, value) in self.meta.metadata.iter().filter(|(name, _)| name.starts_with("config.")) {
+            put(&mut steps, 0, &[b"\0directory.set", name.as_bytes(), value]);
+        }
+        for library in self.scripts.libraries.values() {
+            put(&mut steps, 0, &[b"FUNCTION", b"LOAD", b"REPLACE", &library.code]);
+        }
+        steps
+    }
+
+    /// The start of a migration leg that has about `bytes` bytes now, in whole slots. Needs no lock.
+    ///
+    /// # Errors
+    /// If there is no inventory of the leg.
+    pub fn next_slots(&self, leg: &MigrationLeg, bytes: usize) -> Result<MigrationLeg, ChunkError> {
+        let mut sum = 0;
+        let done = self.take_from_leg(leg, |_, record| {
+            sum += KEY_BYTES + record.memory_bytes();
+            sum >= bytes
+        });
+        done.map(|done| leg.up_to(done)).ok_or(ChunkError::NoInventory)
+    }
+
     /// The next chunk of a migration leg from this shard to `to`, of about `bytes` bytes. Values larger than `value_max` are pinned,
-    /// because moving them would stall all clients (R47). Both shards must be locked.
+    /// because moving them would stall all clients (R47). The slots of the leg must be locked in both shards.
     ///
     /// # Errors
     /// If nothing can move now.
@@ -224,8 +256,6 @@ pub(super) fn announce_shards(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
 
 /// `\0division text [version]`: installs a slot map. `version` is given if keys arrive, and is the keyspace version of their source shard.
 pub(super) fn slot_map(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    // A record has no space for larger versions.
-    const VERSION_MAX: u64 = 1 << 47;
     let (text, version) = (ctx.arg(1), ctx.args.get(2).map(|version| number(version)).transpose()?);
     let slot_map = SlotMap::parse(text).ok_or(CommandError::SYNTAX)?;
     let keyspace = &mut *ctx.keyspace;
@@ -239,6 +269,37 @@ pub(super) fn slot_map(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     if !is_same {
         // Client tracking counts changes per shard, so invalidate all cached keys.
         keyspace.events.any_changed();
+        keyspace.displace_blocked();
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// `\0resync text users ...`: installs the cluster's slot map and users in a shard that may have lost changes of them, and removes the keys
+/// that have moved away.
+pub(super) fn resync(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let text = ctx.arg(1);
+    let slot_map = SlotMap::parse(text).ok_or(CommandError::SYNTAX)?;
+    let mut users = Acl::default();
+    ctx.args[2..]
+        .iter()
+        .try_for_each(|piece| take_users(&mut users, piece))
+        .map_err(|_| CommandError::SYNTAX)?;
+    let keyspace = &mut *ctx.keyspace;
+    keyspace.change_users(|old| Ok::<_, CommandError>(std::mem::replace(old, users) != *old))?;
+    let is_same = keyspace.slot_map().is_some_and(|old| old.agrees_on(&slot_map, keyspace.shard()));
+    keyspace.set_metadata(SLOT_MAP_SETTING, Some(text));
+    // A WATCH may have started in a lost entry.
+    keyspace.meta.version =
+        (keyspace.meta.version + LOST_VERSIONS).min(VERSION_MAX).max(keyspace.meta.version);
+    keyspace.events.any_changed();
+    if !is_same && !is_injected(Bug::RecoveredShardKeepsMovedKeys) {
+        for db in 0..keyspace.databases() {
+            let keys = keyspace.databases[db].table.iter_from(0).map(|(_, record)| record.key.as_bytes());
+            let mut gone: Vec<Vec<u8>> = keys.filter(|key| !keyspace.owns(key)).map(<[u8]>::to_vec).collect();
+            gone.sort_unstable();
+            gone.iter().for_each(|key| keyspace.migrate_out(db, key));
+        }
         keyspace.displace_blocked();
     }
     reply.ok();

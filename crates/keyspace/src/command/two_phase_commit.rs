@@ -36,6 +36,7 @@ pub(super) fn number(arg: &[u8]) -> Result<u64, CommandError> {
 
 /// Prepare. `\0hold tid home age-ms watches (db key version existed)*watches [key ...]` locks all of these keys or none; without any key it
 /// locks the whole shard. `home` is the coordinator shard. `\0join tid home age-ms 0` locks only the state that all shards share.
+/// Since cluster version 7, `\0join tid home age-ms 0 first end` also locks a slot range.
 pub(super) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, home, age_ms) = (tid(ctx)?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let count = usize::try_from(number(ctx.arg(4))?).ok().and_then(|count| count.checked_mul(4));
@@ -50,7 +51,13 @@ pub(super) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
             part.keys.insert((*key).into());
         }
     }
-    part.keys.extend(keys.iter().map(|key| (*key).into()));
+    match keys {
+        [first, end] if ctx.arg(0) == b"\0join" && ctx.keyspace.level().scales_out => {
+            let slot = |arg| u16::try_from(number(arg)?).map_err(|_| CommandError::SYNTAX);
+            part.slots = Some(slot(first)?..slot(end)?);
+        }
+        keys => part.keys.extend(keys.iter().map(|key| (*key).into())),
+    }
     let keyspace = &mut *ctx.keyspace;
     let is_from_earlier_start =
         keyspace.gateway_cursor(tid.node).is_some_and(|origin| tid.start < origin.start);

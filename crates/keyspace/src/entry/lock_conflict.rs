@@ -165,6 +165,7 @@ fn lock_scope(element: &Element<'_>) -> LockScope {
     LockScope {
         whole: lines(element).map(unwrap_once).any(is_wide),
         keys: element.keys().chain(element.watched()).map(Into::into).collect(),
+        slots: None,
     }
 }
 

@@ -25,7 +25,7 @@ pub struct QueueStats {
 }
 
 /// The status of a job.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum JobStatus {
     /// It is waiting or claimed.
     Open,

@@ -83,7 +83,7 @@ impl Keyspace {
     #[must_use]
     pub fn is_locked_for(&self, tid: TxnId, steps: &[u8]) -> bool {
         let Some(lock) = self.txn_locks.by_tid.get(&tid) else { return false };
-        lock.scope.whole || self.keys_in(steps).iter().all(|key| lock.scope.keys.contains(*key))
+        lock.scope.whole || self.keys_in(steps).iter().all(|key| lock.scope.covers(key))
     }
 
     /// The keys that a transaction has locked here, and those that its commit record here writes in other shards.

@@ -19,6 +19,10 @@ pub(super) fn take_txn_record(txn_locks: &mut TxnLocks, mut body: &[u8]) -> Resu
             txn_locks.restore_lock(tid, TxnLock { coordinator, since_ms, first_attempt_ms, scope })
         }
         record::KEY => txn_locks.restore_key(tid, take_bytes(&mut body)?),
+        record::SLOTS => match (u16::try_from(number()?), u16::try_from(number()?)) {
+            (Ok(start), Ok(end)) => txn_locks.restore_slots(tid, start..end),
+            _ => false,
+        },
         record::COMMIT => {
             let (time_ms, is_confirmed) = (number()?, number()? == 1);
             let is_new = !txn_locks.commit_records.contains_key(&tid);

@@ -525,7 +525,7 @@ impl Keyspace {
     #[must_use]
     pub fn watch_token(&self, db: usize, key: &[u8], now_ms: u64) -> (u64, bool) {
         // This shard knows nothing about a key that has migrated or may be migrating.
-        let is_known = self.owns(key) && !self.txn_locks.is_shard_locked();
+        let is_known = self.owns(key) && !self.txn_locks.is_under_wide_lock(key);
         (if is_known { self.meta.version } else { 0 }, self.exists_at(db, key, now_ms))
     }
 

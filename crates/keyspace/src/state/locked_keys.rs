@@ -154,7 +154,7 @@ impl Keyspace {
                 (0..self.databases()).for_each(|db| self.blocked.signal(db, key, false));
             }
         }
-        if lock.scope.whole {
+        if lock.scope.whole || lock.scope.slots.is_some() {
             self.timers.resume(self.time_ms());
         }
         if was_suspended && !self.timers_suspended() {
@@ -194,11 +194,11 @@ impl Keyspace {
         }
     }
 
-    /// Whether expiry and timers are suspended, because the whole shard or the target key of a capture is locked.
+    /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a capture is locked.
     pub(crate) fn timers_suspended(&self) -> bool {
         !self.txn_locks.is_empty()
             && !is_injected(Bug::LockedKeyExpires)
-            && (self.txn_locks.is_shard_locked() || self.is_capture_locked())
+            && (self.txn_locks.has_wide_lock() || self.is_capture_locked())
     }
 
     /// Whether the target key of a capture is locked.

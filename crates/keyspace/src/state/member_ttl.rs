@@ -126,11 +126,7 @@ impl Keyspace {
     pub(crate) fn expire_locked_members(&mut self, tid: TxnId, time_ms: u64) {
         let own_ms = std::mem::replace(&mut self.meta.time_ms, time_ms);
         self.expire_members_of(|keyspace, key| {
-            keyspace
-                .txn_locks
-                .by_tid
-                .get(&tid)
-                .is_some_and(|lock| lock.scope.whole || lock.scope.keys.contains(key))
+            keyspace.txn_locks.by_tid.get(&tid).is_some_and(|lock| lock.scope.covers(key))
         });
         self.meta.time_ms = own_ms;
     }

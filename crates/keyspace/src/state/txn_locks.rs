@@ -1,14 +1,17 @@
 //! The two-phase commit state of a shard: the locks of cross-shard transactions, and the commit and abort records of those that this shard
 //! coordinates (R25 to R39).
 //!
-//! A transaction locks keys by name, in all databases, or the whole shard. It never waits for a lock: when refused, it releases its locks
+//! A transaction locks keys by name, in all databases, or a slot range, or the whole shard. It never waits for a lock: when refused, it releases its locks
 //! in all shards and retries. The refused keys are reserved for it, oldest transaction first, so that it does not starve. All of this is a
 //! function of the log, and is included in snapshots and digests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
+
+use super::slot::slot;
 
 /// Released keys stay reserved at least this long (R33). That covers the commit of one entry on slow disks and networks, since the retry
 /// arrives with the next entry.
@@ -67,16 +70,30 @@ impl TxnId {
 /// A set of key names.
 pub(crate) type KeySet = BTreeSet<Arc<[u8]>>;
 
-/// What a lock or a reservation covers: some keys, or the whole shard including future keys.
+/// What a lock or a reservation covers: some keys, a slot range or the whole shard. The last two include future keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LockScope {
     pub(crate) whole: bool,
     pub(crate) keys: KeySet,
+    /// The slots of a migration chunk (R137). Such a lock also covers the slot map, so two of them always conflict, even if they are empty.
+    pub(crate) slots: Option<Range<u16>>,
 }
 
 impl LockScope {
+    /// Whether it includes a key.
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        self.whole || self.keys.contains(key) || self.has_slot_of(key)
+    }
+
+    fn has_slot_of(&self, key: &[u8]) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.contains(&slot(key)))
+    }
+
     fn overlaps(&self, other: &Self) -> bool {
-        if self.whole || other.whole {
+        let has_slots_of = |a: &Self, b: &Self| {
+            a.slots.is_some() && (b.slots.is_some() || b.keys.iter().any(|key| a.has_slot_of(key)))
+        };
+        if self.whole || other.whole || has_slots_of(self, other) || has_slots_of(other, self) {
             return true;
         }
         let (few, many) = if self.keys.len() < other.keys.len() { (self, other) } else { (other, self) };
@@ -142,6 +159,8 @@ pub(crate) struct TxnLocks {
     pub(crate) by_tid: BTreeMap<TxnId, TxnLock>,
     by_key: BTreeMap<Arc<[u8]>, TxnId>,
     whole: Option<TxnId>,
+    /// The holder of a slot range.
+    range: Option<TxnId>,
     pub(crate) reservations: BTreeMap<ReservationId, Reservation>,
     pub(crate) commit_records: BTreeMap<TxnId, CommitRecord>,
     /// The abort records: for each gateway node, the (start, number) up to which transactions can no longer acquire locks (R26).
@@ -172,12 +191,27 @@ impl TxnLocks {
 
     /// Whether a key is locked.
     pub(crate) fn is_locked(&self, key: &[u8]) -> bool {
-        self.whole.is_some() || self.by_key.contains_key(key)
+        self.holder(key).is_some()
+    }
+
+    /// Whether keys are locked without being named: the whole shard or a slot range.
+    pub(crate) fn has_wide_lock(&self) -> bool {
+        self.whole.or(self.range).is_some()
+    }
+
+    /// Whether a key is locked as a part of the whole shard or of a slot range.
+    pub(crate) fn is_under_wide_lock(&self, key: &[u8]) -> bool {
+        self.whole.or_else(|| self.range_holder(key)).is_some()
+    }
+
+    fn range_holder(&self, key: &[u8]) -> Option<TxnId> {
+        self.range
+            .filter(|tid| self.by_tid[tid].scope.has_slot_of(key) && !is_injected(Bug::MovingRangeIsOpen))
     }
 
     /// The transaction that has locked a key.
     pub(crate) fn holder(&self, key: &[u8]) -> Option<TxnId> {
-        self.whole.or_else(|| self.by_key.get(key).copied())
+        self.whole.or_else(|| self.by_key.get(key).copied()).or_else(|| self.range_holder(key))
     }
 
     /// Whether the byte limit allows more locks (R39).
@@ -207,9 +241,13 @@ impl TxnLocks {
     ) -> bool {
         let me = (first_attempt_ms, tid.node, tid.start);
         let others = |held: &TxnId| *held != tid;
-        let is_taken = |key: &[u8]| self.by_key.get(key).is_some_and(others);
-        let mut refused =
-            LockScope { whole: scope.whole && self.by_tid.keys().any(others), ..LockScope::default() };
+        let is_taken = |key: &[u8]| {
+            self.by_key.get(key).copied().or_else(|| self.range_holder(key)).as_ref().is_some_and(others)
+        };
+        let is_in_the_way =
+            |(holder, lock): (&TxnId, &TxnLock)| others(holder) && lock.scope.overlaps(&scope);
+        let whole = (scope.whole || scope.slots.is_some()) && self.by_tid.iter().any(is_in_the_way);
+        let mut refused = LockScope { whole, ..LockScope::default() };
         refused.keys.extend(scope.keys.iter().filter(|key| is_taken(key)).cloned());
         let mut is_free = refused == LockScope::default() && !self.whole.as_ref().is_some_and(others);
         if is_free && self.reservations.get(&me).is_some_and(|own| own.until_ms == reserved_until(me, now_ms))
@@ -245,6 +283,9 @@ impl TxnLocks {
         });
         self.whole = self.whole.or(scope.whole.then_some(tid));
         lock.scope.whole |= scope.whole;
+        if scope.slots.is_some() {
+            (self.range, lock.scope.slots) = (Some(tid), scope.slots);
+        }
         for key in scope.keys {
             if lock.scope.keys.insert(key.clone()) {
                 self.bytes += RECORD_BYTES + key.len();
@@ -258,7 +299,8 @@ impl TxnLocks {
     pub(super) fn reserve(&mut self, reservation_id: ReservationId, refused: LockScope, now_ms: u64) {
         let reservation = self.reservations.entry(reservation_id).or_default();
         reservation.until_ms = reserved_until(reservation_id, now_ms);
-        reservation.scope.whole |= refused.whole;
+        // A slot range is reserved as the whole shard.
+        reservation.scope.whole |= refused.whole || refused.slots.is_some();
         let mut bytes = reservation.scope.bytes();
         for key in refused.keys {
             if !reservation.scope.keys.contains(&key) {
@@ -302,14 +344,14 @@ impl TxnLocks {
 
     /// Drops the expired reservations whose keys are not locked.
     pub(crate) fn expire_reservations(&mut self, now_ms: u64) {
-        let (by_tid, by_key, is_whole) = (&self.by_tid, &self.by_key, self.is_shard_locked());
+        let mut reservations = std::mem::take(&mut self.reservations);
         let is_locked = |scope: &LockScope| {
-            is_whole
-                || scope.whole && !by_tid.is_empty()
-                || scope.keys.iter().any(|key| by_key.contains_key(key))
+            self.is_shard_locked()
+                || scope.whole && !self.is_empty()
+                || scope.keys.iter().any(|key| self.is_locked(key))
         };
-        self.reservations
-            .retain(|_, reservation| now_ms <= reservation.until_ms || is_locked(&reservation.scope));
+        reservations.retain(|_, reservation| now_ms <= reservation.until_ms || is_locked(&reservation.scope));
+        self.reservations = reservations;
     }
 
     /// Releases and returns the locks of a transaction, and renews the reservations on them.
@@ -320,6 +362,7 @@ impl TxnLocks {
             self.by_key.remove(key);
         }
         self.whole = self.whole.filter(|holder| *holder != tid);
+        self.range = self.range.filter(|holder| *holder != tid);
         for (reservation_id, reservation) in
             self.reservations.iter_mut().filter(|(_, reservation)| reservation.scope.overlaps(&lock.scope))
         {
@@ -376,6 +419,13 @@ impl TxnLocks {
         lock.scope.keys.insert(key.into()) && self.by_key.insert(key.into(), tid).is_none()
     }
 
+    /// Adds a slot range to a restored lock.
+    pub(crate) fn restore_slots(&mut self, tid: TxnId, slots: Range<u16>) -> bool {
+        let Some(lock) = self.by_tid.get_mut(&tid) else { return false };
+        lock.scope.slots = Some(slots);
+        self.range.replace(tid).is_none()
+    }
+
     /// Appends a chunk of a participant's writes to a restored commit record.
     pub(crate) fn restore_steps(&mut self, tid: TxnId, shard: u64, steps: &[u8]) -> bool {
         let Some(commit_record) = self.commit_records.get_mut(&tid) else { return false };
@@ -391,7 +441,11 @@ mod tests {
     use super::*;
 
     fn scope(keys: &[&str]) -> LockScope {
-        LockScope { whole: keys.is_empty(), keys: keys.iter().map(|key| key.as_bytes().into()).collect() }
+        LockScope {
+            slots: None,
+            whole: keys.is_empty(),
+            keys: keys.iter().map(|key| key.as_bytes().into()).collect(),
+        }
     }
 
     fn tid(n: u64) -> TxnId {

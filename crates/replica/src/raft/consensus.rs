@@ -24,6 +24,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use super::Raft;
+use super::divergence::DigestHistory;
 use super::forwarder::Forwarder;
 use super::leader_lease::Leadership;
 use super::log_storage::LogStorage;
@@ -248,7 +249,8 @@ pub struct Consensus {
     pub(crate) proposer: Proposer,
     pub(crate) freshness: Arc<ReadFreshness>,
     pub(crate) leadership: Leadership,
-    trust: Arc<LogTrust>,
+    pub(crate) digests: Arc<DigestHistory>,
+    pub(super) trust: Arc<LogTrust>,
     doubts: LogDoubts,
     keyring: Keyring,
     node_shared: NodeShared,
@@ -466,6 +468,7 @@ impl Consensus {
             probe: probe.clone(),
             witness_metadata: Arc::default(),
             host_state: Arc::default(),
+            digests: Arc::default(),
             snapshots: snapshots.clone(),
             proposer: proposer.clone(),
             freshness: Arc::default(),
@@ -491,6 +494,7 @@ impl Consensus {
         if shard == ShardId(0) {
             tokio::spawn(this.clone().stop_if_copy());
         }
+        tokio::spawn(this.clone().compare_digests());
         let server = RpcServer {
             raft,
             log: this.log.clone(),
@@ -510,6 +514,7 @@ impl Consensus {
             probe,
             witness_metadata: this.witness_metadata.clone(),
             host_state: this.host_state.clone(),
+            digests: this.digests.clone(),
             events: this.events.tx.clone(),
             inbox: Inbox::new(this.events.tx.clone(), this.peers.subscriber_counts().clone()),
             refused: Mutex::default(),

@@ -10,12 +10,16 @@
 //! | `heartbeat` | heartbeat coalescing across shards |
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
+//! | `forced_membership` | forces new voters after the loss of a majority |
+//! | `divergence` | compares digests with the other replicas |
 //! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
 //! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
 
 pub(crate) mod consensus;
+pub(crate) mod divergence;
+pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;
 pub(crate) mod hot_keys;

@@ -21,7 +21,9 @@ use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use tokio::sync::mpsc;
 
-use crate::codec::{encode, v5};
+use quorate_keyspace::level::behaviour;
+
+use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::messages::{Request, Response, SnapshotHeader};
@@ -481,14 +483,35 @@ async fn transfer_snapshot(
         if let SnapshotContents::File(file) = &contents { file.bytes } else { metadata_only.len() as u64 };
     let shard = peers.identity().shard_prefix().map(|group| group.shard);
     tracing::info!(peer = to, bytes, shard, "sending a snapshot");
-    c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes })]);
+    let can_resume =
+        behaviour(peers.identity().max_level_of(to).min(peers.identity().max_level())).scales_out;
+    c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes }), if can_resume { &[1] } else { &[] }]);
+    let read = |offset| match &contents {
+        SnapshotContents::File(file) => store.read_raw(file, offset),
+        SnapshotContents::MetadataOnly => Ok(metadata_only.clone()),
+    };
     let (mut offset, mut verifier) = (0, Verifier::default());
+    if can_resume {
+        c.writer.flush().await?;
+        let received: (u64, u32) = decode(&c.reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?)?;
+        let mut crc = 0;
+        while offset < received.0.min(bytes) {
+            let chunk =
+                Some(read(offset)?).filter(|chunk| !chunk.is_empty()).ok_or(io::ErrorKind::UnexpectedEof)?;
+            verifier.check(&chunk).inspect_err(|_| peers.identity().integrity().suspect())?;
+            (offset, crc) = (offset + chunk.len() as u64, crc32c::crc32c_append(crc, &chunk));
+            tokio::task::yield_now().await;
+        }
+        if (offset, crc) != received {
+            (offset, verifier) = (0, Verifier::default());
+        } else if offset > 0 {
+            tracing::info!(peer = to, offset, shard, "resuming a snapshot transfer");
+        }
+        c.writer.push(&[&encode(&offset)]);
+        c.writer.flush().await?;
+    }
     while offset < bytes {
-        let chunk = if let SnapshotContents::File(file) = &contents {
-            store.read_raw(file, offset)?
-        } else {
-            metadata_only.clone()
-        };
+        let chunk = read(offset)?;
         if chunk.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

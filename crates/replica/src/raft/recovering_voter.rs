@@ -232,7 +232,7 @@ impl LogTrust {
         *self.floor.lock().expect("not poisoned") = floor;
     }
 
-    fn mark_trusted(&self) {
+    pub(super) fn mark_trusted(&self) {
         self.trusted.store(true, Ordering::Relaxed);
         self.vote_known.store(true, Ordering::Relaxed);
         self.set_floor(None);

@@ -20,6 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Raft;
 use super::consensus::{ClusterHandler, Proposer, matched};
+use super::divergence::DigestHistory;
+use super::forced_membership::force;
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
 use super::recovering_voter::{LogTrust, log_status};
@@ -76,6 +78,7 @@ pub(crate) struct RpcServer {
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
+    pub(crate) digests: Arc<DigestHistory>,
     pub(crate) events: mpsc::UnboundedSender<Event>,
     /// The free space on this node's disk.
     pub(crate) disk_space: Arc<LocalDiskSpace>,
@@ -397,6 +400,10 @@ impl RpcServer {
                 self.proposer.level.load(Ordering::Relaxed),
             ),
             Request::CopyStatus => Response::CopyStatus(self.host_state.status(&self.raft)),
+            Request::DigestAt(index) => Response::Digest(self.digests.at(index)),
+            Request::Force(r) => force(&self.raft, &self.trust, r)
+                .await
+                .map_or_else(Response::Failed, |()| Response::Done(String::new())),
             Request::HotKeys => Response::HotKeys(self.handler.hot_key_samples()),
             Request::WouldLead => {
                 let is_willing = self.trust.is_trusted() && self.handler.would_lead();
@@ -555,18 +562,23 @@ impl RpcServer {
         W: AsyncWrite + Unpin + Send,
     {
         let Some(m) = reader.next().await? else { return Ok(()) };
-        let header: SnapshotHeader = decode(&m)?;
+        // Since cluster version 7, a byte after the header says that the sender can resume a transfer.
+        let (header, can_resume) = decode_first::<SnapshotHeader>(&m)?;
         self.disk_space.wait_for_space().await;
-        let (mut file, mut verifier) = self.snapshots.receive(&header.meta);
-        let mut left = header.bytes;
-        while left > 0 {
-            let chunk = reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            left = left.checked_sub(chunk.len() as u64).ok_or(io::ErrorKind::InvalidData)?;
-            verifier.check(&chunk)?;
-            file.write(chunk).await?;
+        let transfer = self.snapshots.begin_transfer(&header.meta, header.bytes);
+        if !can_resume.is_empty() {
+            writer.push(&[&encode(&transfer.received())]);
+            writer.flush().await?;
         }
-        verifier.finish()?;
-        let snapshot = Snapshot { meta: header.meta, snapshot: file.finish().await? };
+        let start = match can_resume.is_empty() {
+            true => 0,
+            false => decode(&reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?)?,
+        };
+        transfer.continue_at(start)?;
+        while transfer.received().0 < header.bytes {
+            transfer.write(reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?).await?;
+        }
+        let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());

@@ -57,6 +57,8 @@ pub(crate) enum Event {
     Published(Publication, InboxPermit),
     /// Another member reports that this data directory is a copy of a running node.
     IsCopy(String),
+    /// This replica's state differs from the majority's.
+    Diverged(super::divergence::Diverged),
     /// A non-hosting node has connected. Carries its ID and start count.
     NonHosting(NodeId, u64, crate::transport::Pipe),
     /// The forwarding connection to the leader has opened or broken. Batches in flight may be lost.

@@ -49,6 +49,8 @@ pub(crate) struct ReadBatch {
     has_yielded: bool,
     /// An upper bound on the time used for expiry, taken from an earlier read index response.
     pub(crate) latest_ms: u64,
+    /// The ID of its latest request.
+    pub(crate) request: u64,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -72,7 +74,23 @@ impl ReadBatch {
             state: State::Open,
             has_yielded: false,
             latest_ms: u64::MAX,
+            request: 0,
         }
+    }
+
+    fn is_due(&self, applied: u64) -> bool {
+        match self.state {
+            State::Open => true,
+            State::After(index) => applied > index,
+            State::Requested(_) | State::Ready(..) => false,
+        }
+    }
+
+    /// Takes the next request ID from `counter`.
+    fn start_request(&mut self, counter: &mut u64) -> u64 {
+        *counter += 1;
+        (self.state, self.request, self.asked) = (State::Requested(*counter), *counter, Some(Instant::now()));
+        *counter
     }
 }
 
@@ -176,16 +194,19 @@ impl ReadQueue {
         if self.batches.iter().filter(|c| matches!(c.state, State::Requested(_))).count() >= IN_FLIGHT_MAX {
             return None;
         }
-        let is_due = |c: &&mut ReadBatch| match c.state {
-            State::Open => true,
-            State::After(index) => applied > index,
-            State::Requested(_) | State::Ready(..) => false,
-        };
-        let chunk = self.batches.iter_mut().find(is_due)?;
-        self.next += 1;
-        chunk.state = State::Requested(self.next);
-        chunk.asked = Some(Instant::now());
-        Some(self.next)
+        let chunk = self.batches.iter_mut().find(|chunk| chunk.is_due(applied))?;
+        Some(chunk.start_request(&mut self.next))
+    }
+
+    /// Like [`Self::start_request`], but only for the oldest batch.
+    pub(crate) fn start_oldest(&mut self, applied: u64) -> Option<(u64, &ReadBatch)> {
+        let chunk = self.batches.front_mut().filter(|chunk| chunk.is_due(applied))?;
+        Some((chunk.start_request(&mut self.next), chunk))
+    }
+
+    /// Whether a batch waits for the response to this request.
+    pub(crate) fn is_awaited(&self, number: u64) -> bool {
+        self.batches.iter().any(|chunk| chunk.state == State::Requested(number))
     }
 
     /// Handles the response to a request. With `None` the request is retried. Responses to cancelled requests are ignored.

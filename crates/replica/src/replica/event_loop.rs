@@ -241,6 +241,7 @@ impl Replica {
             }
             Event::Refused(header) => self.shared.inner.borrow_mut().outbox.refused(&header),
             Event::Published(publication, held) => self.published(publication, held).await,
+            Event::Diverged(diverged) => return Err(io::Error::other(diverged)),
             Event::IsCopy(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
             Event::Forwarding { open } => {
                 let mut inner = self.shared.inner.borrow_mut();
@@ -307,7 +308,7 @@ impl Replica {
     fn next_timer(&self) -> Instant {
         let inner = self.shared.inner.borrow();
         let resend = inner.outbox.resend_at().filter(|_| self.can_send(&inner));
-        let timers = [resend, inner.blocked.next_timer(), inner.hosting.due(inner.keyspace.index())];
+        let timers = [resend, inner.blocked.next_timer(), inner.hosting.due(&inner.keyspace)];
         timers.into_iter().flatten().fold(inner.next_sweep, Instant::min)
     }
 
@@ -477,6 +478,9 @@ impl Replica {
     }
 
     fn request_read_indexes(&self, inner: &mut Inner) {
+        if inner.forwards_reads() {
+            return self.forward_reads(inner);
+        }
         while let Some(number) = inner.reads.start_request(inner.keyspace.index()) {
             let (shared, leader) = (self.shared.clone(), inner.target.leader);
             tokio::task::spawn_local(async move {

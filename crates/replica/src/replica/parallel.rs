@@ -58,8 +58,8 @@ impl CostEstimate {
         let elapsed_ns = attempt.begun.elapsed().as_nanos() as u64;
         self.record(elapsed_ns.saturating_sub(wall_ns) + busy_ns, commands);
         let (used, discarded) = attempt.results.get();
-        if used + discarded > 0 {
-            self.adapt(busy_ns * used / (used + discarded) > wall_ns);
+        if let Some(useful_ns) = (busy_ns * used).checked_div(used + discarded) {
+            self.adapt(useful_ns > wall_ns);
         }
     }
 

@@ -212,6 +212,16 @@ impl Inner {
                     self.stats.reads += count;
                     f(now_ms);
                 }
+                Read::Command(client)
+                    if self.forwarded_replies.0 == chunk.request
+                        && let Some(forwarded) = self.forwarded_replies.1.pop_front() =>
+                {
+                    client.write(&mut |reply| forwarded.play(reply));
+                    accept(&*client, true);
+                    client.done(index);
+                    chunk.done = chunk.lines.len() - command_buffer::take(&chunk.lines[chunk.done..]).2.len();
+                    self.stats.reads += 1;
+                }
                 Read::Command(_)
                     if is_divided
                         && self

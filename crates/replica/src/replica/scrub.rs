@@ -79,7 +79,7 @@ impl Replica {
         let is_intact =
             self.verify(&file.path, file.bytes, rate, |bytes| verifier.check(bytes).is_ok()).await;
         let damaged = DamagedFile::Snapshot(file.path, written);
-        (!(is_intact && verifier.finish().is_ok()) && !self.is_replaced(&damaged)).then_some(damaged)
+        (!(is_intact && verifier.finish().is_ok() || self.is_replaced(&damaged))).then_some(damaged)
     }
 
     /// Whether the node no longer depends on a damaged file.

@@ -105,6 +105,24 @@ pub(crate) enum Request {
     Metadata(u64),
     /// Requests the status of the node's copy of a shard.
     CopyStatus,
+    /// Requests the running digest after this entry. Since cluster version 7.
+    DigestAt(u64),
+    /// Forces new voters. Since cluster version 7.
+    Force(ForcedVoters),
+}
+
+/// A membership that a node must append without a leader.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ForcedVoters {
+    /// The term and the index with which its log must end.
+    pub(crate) after: (u64, u64),
+    /// The term of the new entries.
+    pub(crate) term: u64,
+    /// The highest index that any survivor has heard of.
+    pub(crate) seen: u64,
+    pub(crate) voters: BTreeMap<NodeId, Member>,
+    /// The members to remove.
+    pub(crate) lost: Vec<NodeId>,
 }
 
 /// A node's request to become a member.
@@ -191,6 +209,8 @@ pub(crate) enum Response {
     /// The index that the response is valid for and, if settings or users have changed, a metadata-only snapshot.
     Metadata(u64, Option<Vec<u8>>),
     CopyStatus(CopyStatus),
+    /// A running digest, unless the node does not have it.
+    Digest(Option<u64>),
 }
 
 /// The leader's response to a read index request.

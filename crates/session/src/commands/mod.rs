@@ -36,6 +36,7 @@ pub(crate) mod multi;
 mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
+mod recover;
 mod save;
 mod sentinel;
 mod slots;

@@ -1,7 +1,7 @@
 //! Pipelining with several shards.
 //!
-//! Commands that arrive together are gathered into a batch. If their keys are in several shards, the batch runs as one cross-shard
-//! transaction. This preserves program order without a round trip for each change of shard (R40).
+//! Commands that arrive together are gathered into a batch. If their keys are in several shards, the batch is
+//! [split](super::pipeline_split), or runs as one cross-shard transaction if that takes fewer rounds. Both preserve program order (R40).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,13 +13,17 @@ use quorate_keyspace::command::{Command, Handler};
 use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap};
 use quorate_replica::{Client, CommandBuffer};
 
-use super::{State, pipeline_by_slot};
+use super::State;
+use super::pipeline_split::{Route, SplitPipeline, runs};
 use crate::connection::{Connection, Lane, ReplyMode};
 use crate::node::Node;
 
 /// The most commands, and bytes, in one batch.
 const BATCH_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The Raft rounds of a cross-shard transaction, until its keys are free again.
+const TRANSACTION_ROUNDS: usize = 3;
 
 /// Writes a reply of the session itself.
 pub(super) type LocalReply = Box<dyn FnMut(&Keyspace, &mut Reply<'_>)>;
@@ -35,8 +39,8 @@ pub(super) struct Pipeline {
     items: Vec<Item>,
     lines: CommandBuffer,
     shard_set: ShardSet,
-    /// The shard of each single-shard command, according to the slot map at `epoch`.
-    shards: Vec<usize>,
+    /// The route of each single-shard command, according to the slot map at `epoch`.
+    routes: Vec<Route>,
     epoch: u64,
     writes: bool,
     /// More input has arrived after the current command.
@@ -85,11 +89,12 @@ impl State {
         if pipeline.items.is_empty() {
             pipeline.epoch = self.node.shards.slot_map().epoch();
         }
+        let is_write = matches!(command.handler, Handler::Write(_));
         if let ShardSet::One(shard) = spread {
-            pipeline.shards.push(shard);
+            pipeline.routes.push(Route { shard, is_write: !matches!(command.handler, Handler::Read(_)) });
         }
         pipeline.shard_set = pipeline.shard_set.union(spread);
-        pipeline.writes |= matches!(command.handler, Handler::Write(_));
+        pipeline.writes |= is_write;
         pipeline.lines.put(c.db.get(), args);
         pipeline.items.push(Item::Command);
         c.pending.set(c.pending.get() + 1);
@@ -164,23 +169,31 @@ impl State {
         }
     }
 
-    /// Submits a batch that spans shards. It runs atomically, unless the client needs ordering only within each slot.
+    /// Submits a batch that spans shards.
     fn submit_cross_shard(&self, pipeline: Pipeline) {
-        let Pipeline { items, lines, writes, shards, epoch, .. } = pipeline;
+        let Pipeline { items, lines, writes, routes, epoch, .. } = pipeline;
         let (node, c) = (&self.node, &self.connection);
         items.iter().for_each(|_| c.begin_exclusive());
         // While a slot migrates, its commands could take two routes and be reordered.
         let is_steady = |slot_map: &SlotMap| slot_map.epoch() == epoch && !slot_map.splits_slots();
-        let may_split = (c.redirects.get() || node.config.orders_by_slot())
-            && shards.len() == items.iter().filter(|item| matches!(item, Item::Command)).count()
-            && is_steady(&node.shards.slot_map());
+        let is_routed = routes.len() == items.iter().filter(|item| matches!(item, Item::Command)).count();
+        let is_by_slot =
+            (c.redirects.get() || node.config.orders_by_slot()) && is_steady(&node.shards.slot_map());
+        // Reads of hosted shards take one round and no locks. Transactions on the same keys run one after the other.
+        let takes_locks =
+            writes || routes.iter().any(|route| node.shards.opened()[route.shard].is_non_hosting());
         let client = Rc::new(Interleaver {
             node: node.clone(),
             connection: c.clone(),
             items: RefCell::new(items.into()),
+            _in_flight: node.cross_shard_pipelines.clone(),
         });
-        if may_split {
-            return pipeline_by_slot::submit(node, c, client, &lines, &shards, writes);
+        let in_flight = Rc::strong_count(&node.cross_shard_pipelines) - 1;
+        if is_routed && is_by_slot {
+            return SplitPipeline::new(node, c, lines, routes).submit_by_slot(client);
+        }
+        if is_routed && takes_locks && runs(&routes).count() <= TRANSACTION_ROUNDS * in_flight {
+            return SplitPipeline::new(node, c, lines, routes).submit_in_order(client);
         }
         let mut batch = BatchBuilder::new();
         lines.iter().for_each(|(db, args)| _ = batch.command_by(c.user(), db, &args));
@@ -194,6 +207,7 @@ struct Interleaver {
     connection: Rc<Connection>,
     /// The items that have no reply yet.
     items: RefCell<VecDeque<Item>>,
+    _in_flight: Rc<()>,
 }
 
 impl Client for Interleaver {

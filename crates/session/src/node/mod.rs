@@ -96,6 +96,8 @@ pub struct Node {
     pub(crate) channels: Rc<Channels>,
     /// The tracking table of client-side caching.
     pub(crate) tracking: Rc<Tracking>,
+    /// Each pipeline over several logs holds a clone while it is in flight.
+    pub(crate) cross_shard_pipelines: Rc<()>,
     pub(crate) process: Process,
     /// The memory of all clients.
     pub(crate) client_memory: Rc<ClientMemory>,
@@ -282,6 +284,7 @@ impl Node {
             stats,
             channels,
             tracking,
+            cross_shard_pipelines: Rc::default(),
             process: memory,
             client_memory,
             network,

@@ -164,9 +164,10 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
         return Err(down("too many other keys are asked for"));
     };
     let started_at = applied(node);
-    let get = async || match unsent_write(node, origin, key) {
-        Some(answer) => Ok(answer),
-        None => origins.transport.send(origin, &key[origin.prefix.len()..], OriginRequest::Get).await,
+    let get = async || match unsent_write(node, origin, key).await {
+        Err(error) => Err(error.text().to_owned()),
+        Ok(Some(answer)) => Ok(answer),
+        Ok(None) => origins.transport.send(origin, &key[origin.prefix.len()..], OriginRequest::Get).await,
     };
     if node.cluster.is_out_of_space() {
         // The disk is too full for a lease or the value. Serve the client without caching.
@@ -218,14 +219,17 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
 }
 
 /// The response implied by the key's latest unsent write, if there is one. A key may be deleted or expire before the origin has that write.
-fn unsent_write(node: &Node, origin: &Origin, key: &[u8]) -> Option<OriginResponse> {
-    node.shards.with_key(&queue_of(origin)).with_keyspace(|k| {
-        let (_, text) = k.last_job(DB, &queue_of(origin), key)?;
-        Some(match Change::parse(text)? {
-            Change::Put(value) => OriginResponse { status: 200, body: value.to_vec() },
-            Change::Delete => OriginResponse { status: 404, body: Vec::new() },
-        })
-    })
+async fn unsent_write(
+    node: &Node,
+    origin: &Origin,
+    key: &[u8],
+) -> Result<Option<OriginResponse>, CommandError> {
+    let queue = queue_of(origin);
+    let job = node.shards.with_key(&queue).last_job(DB, queue.clone(), key.to_vec()).await?;
+    Ok(job.as_ref().and_then(|(_, text)| Change::parse(text)).map(|change| match change {
+        Change::Put(value) => OriginResponse { status: 200, body: value.to_vec() },
+        Change::Delete => OriginResponse { status: 404, body: Vec::new() },
+    }))
 }
 
 #[cfg(test)]

@@ -234,10 +234,9 @@ async fn dead_letter(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> 
         let evicts = origin.writes == WritePolicy::Through && job.key.starts_with(origin.prefix.as_bytes());
         let goes = match Change::parse(&job.text) {
             Some(Change::Put(value)) if evicts => {
-                let (version, existed) = node
-                    .shards
-                    .with_key(&job.key)
-                    .with_keyspace(|k| k.watch_token(DB, &job.key, k.time_ms()));
+                let tokens =
+                    node.shards.with_key(&job.key).watch_tokens(DB, vec![job.key.clone()], 0).await?;
+                let (version, existed) = tokens[0];
                 let now = Call::read(node.shards.with_key(&job.key), DB, &[b"GET", &job.key]).answer().await;
                 let head = format!("${}\r\n", value.len());
                 let is_same =

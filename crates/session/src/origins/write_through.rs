@@ -52,9 +52,26 @@ pub(super) async fn write(
         let queues: BTreeSet<_> = keys_of(&line).filter_map(|key| origins.of(key)).map(queue_of).collect();
         lookups.extend(queues.iter().map(|queue| find_jobs(node.shards.with_key(queue))));
     }
-    let jobs = join_all(lookups).await.into_iter().flatten().flatten().collect();
-    let done = quorate_env::timeout(ORIGIN_TIMEOUT, until_done(node, jobs)).await;
-    done.unwrap_or(Err(NOT_YET)).map(|()| answer.bytes)
+    let mut jobs: Jobs = join_all(lookups).await.into_iter().flatten().flatten().collect();
+    let done = quorate_env::timeout(ORIGIN_TIMEOUT, async {
+        jobs.extend(remote_jobs(node, &line).await?);
+        until_done(node, jobs).await
+    });
+    done.await.unwrap_or(Err(NOT_YET)).map(|()| answer.bytes)
+}
+
+/// The jobs of a command's keys in the queues that this node does not host.
+async fn remote_jobs(node: &Node, line: &[&[u8]]) -> Result<Jobs, CommandError> {
+    let mut jobs = Vec::new();
+    for key in keys_of(line) {
+        let origin = node.origins.as_ref().and_then(|origins| origins.of(key));
+        let queue = origin.filter(|origin| origin.writes == WritePolicy::Through).map(queue_of);
+        if let Some(queue) = queue.filter(|queue| node.shards.with_key(queue).is_non_hosting()) {
+            let job = node.shards.with_key(&queue).last_job(DB, queue.clone(), key.to_vec()).await;
+            jobs.extend(job.or(Err(NOT_YET))?.map(|(number, _)| (queue, number)));
+        }
+    }
+    Ok(jobs)
 }
 
 /// Jobs, each as its queue and its number.
@@ -73,7 +90,8 @@ fn jobs_for(origins: &Origins, keyspace: &Keyspace, args: &[Vec<u8>]) -> Jobs {
 async fn until_done(node: &Node, mut jobs: Jobs) -> Result<(), CommandError> {
     let Some(origins) = &node.origins else { return Ok(()) };
     while let Some((queue, number)) = jobs.last() {
-        match node.shards.with_key(queue).with_keyspace(|k| k.job_status(DB, queue, *number)) {
+        let applied = origins.applied.notified();
+        match node.shards.with_key(queue).job_status(DB, queue.clone(), *number).await.or(Err(NOT_YET))? {
             JobStatus::Done => drop(jobs.pop()),
             JobStatus::Failed(why) => {
                 let why = String::from_utf8_lossy(&why);
@@ -81,7 +99,7 @@ async fn until_done(node: &Node, mut jobs: Jobs) -> Result<(), CommandError> {
                     "ORIGINREFUSED {why}. What was written is not here any more, either"
                 )));
             }
-            JobStatus::Open => origins.applied.notified().await,
+            JobStatus::Open => applied.await,
         }
     }
     Ok(())

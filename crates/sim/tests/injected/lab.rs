@@ -98,6 +98,11 @@ impl Lab {
         self.lines[line].client.send(args);
     }
 
+    /// Like `post`, for a pipeline that arrives in one piece.
+    pub(crate) fn post_all(&mut self, line: usize, commands: &[&[&[u8]]]) {
+        self.lines[line].client.send_all(commands);
+    }
+
     /// Sends a SET of a new value; the value.
     pub(crate) fn set(&mut self, line: usize, key: &str) -> u64 {
         self.values += 1;

@@ -133,7 +133,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
-    (Bug::SnapshotBeforeLog, cut_entries_return, 8),
+    (Bug::SnapshotBeforeLog, cut_entries_return, 24),
     (Bug::FoundSnapshotNotSynced, killed_behind_the_rename, 12),
 ];
 

@@ -595,9 +595,10 @@ fn what_is_evicted_is_read_elsewhere(seed: u64) -> Vec<Violation> {
     for key in &keys {
         lab.tell(writer, &[b"SET", key.as_bytes(), b"value"]);
     }
-    for _ in 0..40 {
-        for key in &keys {
-            lab.tell(reader, &[b"GET", key.as_bytes()]);
+    // A follower that has diverged stops.
+    for key in keys.iter().cycle().take(40 * keys.len()) {
+        if lab.tell(reader, &[b"GET", key.as_bytes()]).is_none() {
+            break;
         }
     }
     let there = lab.tell(writer, &[b"DBSIZE"]).expect("a whole cluster");

@@ -242,6 +242,9 @@ pub(crate) fn run(plan: Plan) -> Report {
     }
     if plan.spreads {
         settings = settings.with("shard-placement", "spread").with("replace-after", "2");
+        if plan.seed % 4 == 1 {
+            settings = settings.with("shard-groups", "2");
+        }
         settings.learners = plan.nodes - 3;
         settings.zones = if plan.seed.is_multiple_of(3) { vec!["a", "b", "c"] } else { Vec::new() };
     }

@@ -10,7 +10,7 @@ const SECRET_PARAMETERS: &[&str] =
     &["requirepass", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
 
 /// The commands that change users, settings or cluster members, or delete data in bulk.
-const AUDITED: [&str; 19] = [
+const AUDITED: [&str; 20] = [
     "acl|deluser",
     "acl|load",
     "acl|setuser",
@@ -26,6 +26,7 @@ const AUDITED: [&str; 19] = [
     "quorate|failover",
     "quorate|node",
     "quorate|rebalance",
+    "quorate|recover",
     "quorate|slots",
     "quorate|upgrade",
     "shutdown",

@@ -67,6 +67,15 @@ pub(super) static INTERNAL: &[Command] = &[
         )
     },
     Command {
+        level: 7,
+        ..sharding_command(
+            "\0resync",
+            -2,
+            slot_migration::resync,
+            "Installs the slot map after a log has lost entries.",
+        )
+    },
+    Command {
         name: "\0unblock",
         arity: 3,
         flags: flags!(WRITE INTERNAL),
@@ -242,7 +251,7 @@ pub(super) static INTERNAL: &[Command] = &[
     },
     sharding_command(
         "\0join",
-        5,
+        -5,
         two_phase_commit::prepare,
         "Has a transaction over several shards take part here without keys.",
     ),

@@ -379,6 +379,22 @@ pub(super) static SERVER: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "quorate|recover",
+                level: 7,
+                arity: -2,
+                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
+                since: "7.2.0",
+                summary: "Lists the logs that have lost their majority; ACCEPT-LOSS continues them without the lost nodes.",
+                group: Group::Cluster,
+                arguments: &[
+                    token("accept-loss", "ACCEPT-LOSS").optional(),
+                    arg("node-id", "integer").optional().multiple(),
+                ],
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
                 name: "quorate|via",
                 level: 6,
                 arity: 3,

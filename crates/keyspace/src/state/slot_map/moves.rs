@@ -54,6 +54,23 @@ pub struct MigrationLeg {
     pub(crate) ranks: Range<Rank>,
 }
 
+impl MigrationLeg {
+    /// Its part up to the end of the slot in which the keys below rank `done` end. That is at least one slot.
+    pub(crate) fn up_to(&self, done: Rank) -> Self {
+        let last = slot_at(done.saturating_sub(1).max(self.ranks.start));
+        Self {
+            ranks: self.ranks.start..rank(self.from, self.to, last + 1).min(self.ranks.end),
+            ..self.clone()
+        }
+    }
+
+    /// The slots in which it moves keys.
+    #[must_use]
+    pub fn slots(&self) -> Range<u16> {
+        slot_at(self.ranks.start)..slot_at(self.ranks.end)
+    }
+}
+
 impl SlotMigration {
     /// Parses keys (`7`, `0-99` or `user:0..100`) and a target (a shard number or `hash`).
     ///

@@ -52,7 +52,32 @@ impl fmt::Display for ShardTable {
     }
 }
 
+/// The log of each shard. The logs differ by at most one shard, and one more group moves shards only into that group.
+fn logs_of_shards(shards: usize, groups: usize) -> Vec<usize> {
+    let mut members = vec![Vec::from_iter(0..shards)];
+    for count in 2..=groups {
+        let mut take = || members.iter_mut().max_by_key(|group| group.len())?.pop();
+        let new = (0..shards / count).filter_map(|_| take()).collect();
+        members.push(new);
+    }
+    (0..shards)
+        .map(|shard| 1 + members.iter().position(|group| group.contains(&shard)).unwrap_or(0))
+        .collect()
+}
+
 impl SlotMap {
+    /// The assignment of keys to `groups` logs, numbered from 1, if this is a shard table. Log 0 gets no keys.
+    #[must_use]
+    pub fn in_groups(&self, shards: usize, groups: usize) -> Self {
+        let logs = logs_of_shards(shards, groups);
+        let log = |shard: usize| logs.get(shard).copied().unwrap_or(1);
+        let owners = self.owners.iter().map(|shard| log(usize::from(*shard)) as u8).collect();
+        let rules = self.rules.iter().fold(Vec::new(), |rules, (range, shard)| {
+            super::ranges::assign(&rules, range, Some(log(*shard)))
+        });
+        Self { rules, ..Self::of_slots(groups + 1, owners) }
+    }
+
     /// The migrations that give this map the slots and range rules of `target`.
     #[must_use]
     pub fn moves_to(&self, target: &Self) -> Vec<SlotMigration> {

@@ -143,3 +143,22 @@ fn any_slot_map_reaches_any_table() {
         assert_eq!(end.moves_to(&to.slot_map), []);
     }
 }
+
+#[test]
+fn groups_get_equal_shares_and_a_new_group_takes_only_its_own() {
+    for shards in [1, 2, 7, 12, 128] {
+        let table = SlotMap::even(shards);
+        let logs = |groups| {
+            let map = table.in_groups(shards, groups);
+            table.ranges().map(|(slots, _)| map.owner(slots.start)).collect::<Vec<_>>()
+        };
+        for groups in 1..=shards.min(20) {
+            let (before, now) = (logs((groups - 1).max(1)), logs(groups));
+            for log in 1..=groups {
+                let count = now.iter().filter(|of| **of == log).count();
+                assert!((shards / groups..=shards.div_ceil(groups)).contains(&count), "{now:?}");
+            }
+            assert!(before.iter().zip(&now).all(|(before, now)| before == now || *now == groups));
+        }
+    }
+}

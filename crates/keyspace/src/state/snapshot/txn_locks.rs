@@ -22,6 +22,8 @@ pub(crate) mod record {
     pub(crate) const RESERVATION: u8 = 5;
     /// A blocked client that was skipped because of a lock. The first number is that of the client.
     pub(crate) const SKIPPED_CLIENT: u8 = 6;
+    /// The slot range of a lock: its first slot, and the slot after its last. Since cluster version 7.
+    pub(crate) const SLOTS: u8 = 7;
 }
 
 /// Longer writes are split into several records.
@@ -40,6 +42,9 @@ pub(super) fn put_txn_locks(txn_locks: &TxnLocks, put: &mut dyn FnMut(&mut Vec<u
         let name = [tid.node, tid.start, tid.n];
         let more = [lock.coordinator, lock.since_ms, lock.first_attempt_ms, lock.scope.whole.into()];
         emit(record::LOCK, &[&name[..], &more].concat(), &mut none());
+        if let Some(slots) = &lock.scope.slots {
+            emit(record::SLOTS, &[&name[..], &[slots.start.into(), slots.end.into()]].concat(), &mut none());
+        }
         lock.scope.keys.iter().for_each(|key| emit(record::KEY, &name, &mut [&**key].into_iter()));
     }
     for (tid, commit_record) in &txn_locks.commit_records {

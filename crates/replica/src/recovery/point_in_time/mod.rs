@@ -6,12 +6,14 @@
 //! |---|---|
 //! | `replay` | replays the log of one shard |
 //! | `shards` | replays all shards together, keeping cross-shard transactions atomic |
+//! | `spread` | picks each shard from the data directories of a spread cluster |
 //! | `deletions` | finds mass deletions |
 //! | `verify` | verifies a backup location and finds its gaps |
 
 pub mod deletions;
 mod replay;
 pub(crate) mod shards;
+mod spread;
 #[cfg(test)]
 mod tests;
 pub(crate) mod verify;
@@ -35,6 +37,7 @@ use shards::{ClusterReplay, ReplayOutcome};
 
 pub use deletions::{DeletionReport, MassDeletion};
 pub use replay::Replay;
+pub use spread::{StoredCopies, StoredCopy};
 pub use verify::{Gap, Verified, verify};
 
 /// How many bytes of log are read at once.
@@ -75,6 +78,8 @@ pub enum RecoveryTarget {
 pub enum RecoverySource {
     /// The data directory of a stopped node.
     Node(PathBuf),
+    /// The data directories of several stopped nodes.
+    Nodes(StoredCopies),
     /// Base backups and their archived log.
     Backups(Archive),
     /// A single base backup that has been renamed.
@@ -107,6 +112,7 @@ pub fn find_mass_deletions(env: &Env, from: RecoverySource) -> io::Result<Deleti
         RecoverySource::Node(dir) => {
             past.search(&mut ClusterReplay::of_dir(env, &dir, &open_log_read_only(env, &dir)?)?)?
         }
+        RecoverySource::Nodes(copies) => past.search(&mut copies.replay(env)?)?,
         RecoverySource::Backups(archive) => {
             past.gaps = verify::replay_all(&Rc::new(archive), |_, shards| past.search(shards))?.1
         }
@@ -139,6 +145,10 @@ pub fn state_at_with_notes(
             }
             shards.merge()
         }
+        RecoverySource::Nodes(copies) => match copies.merge(env, moment)? {
+            (state, _, partial) if partial.is_empty() => Ok(state),
+            _ => refused("these directories may contain only part of a cross-shard transaction. `quorate recover` can continue with them anyway".to_owned()),
+        },
         RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note)?.merge(),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
             let mut shards = ClusterReplay::from_bases(backup::load_bases(env, &path)?, None);

@@ -45,7 +45,12 @@ impl ClusterReplay {
     /// Starts with the oldest states in the data directory of a stopped node.
     pub(crate) fn of_dir(env: &Env, dir: &Path, log: &Log) -> io::Result<Self> {
         let each = (0..shard_count(log)).map(|shard| Replay::of_log(env, dir, log, ShardId(shard)));
-        Ok(Self { replays: each.collect::<io::Result<_>>()?, unreadable_new: BTreeSet::new() })
+        each.collect::<io::Result<_>>().map(Self::of_replays)
+    }
+
+    /// Starts with one replay for each shard.
+    pub(super) fn of_replays(replays: Vec<Replay>) -> Self {
+        Self { replays, unreadable_new: BTreeSet::new() }
     }
 
     /// Starts with a base backup, and continues with the archived log if there is one.

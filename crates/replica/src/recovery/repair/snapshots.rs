@@ -13,7 +13,7 @@ use super::peers::Client;
 use crate::durable::durable;
 use crate::recovery::data_directory::{snapshot_dir, snapshots_of};
 use crate::snapshot::load::load_as;
-use crate::snapshot::{Reader, SnapshotFile, SnapshotStore};
+use crate::snapshot::{DIVERGED_FILE, Reader, SnapshotFile, SnapshotStore};
 use crate::transport::repair::{Download, RepairRequest};
 use crate::types::{SnapshotMeta, term_of};
 
@@ -70,7 +70,16 @@ impl Repair {
         let mut files = list(&env, &dir, shard)?;
         // The index that a snapshot must cover, because the log cannot lead to it.
         let mut needed = log.state(shard).purged.map(|(index, _)| index);
-        let mut damaged = Vec::new();
+        let (mut damaged, marker) = (Vec::new(), snapshot_dir(&dir, shard).join(DIVERGED_FILE));
+        let diverged = env
+            .disk
+            .read(&marker, 0, 32)
+            .ok()
+            .and_then(|text| str::from_utf8(&text).ok()?.parse::<u64>().ok());
+        if diverged.is_some() {
+            needed = needed.max(diverged).max(files.last().map(|(last, _)| last.0));
+            damaged.extend(files.drain(..).map(|(_, file)| (file, String::new())));
+        }
         while let Some((last, file)) = files.last().cloned()
             && let Some(error) = damage_in(&env, &file)?
         {
@@ -93,7 +102,12 @@ impl Repair {
         };
         let missing =
             || format!("{} has no snapshot that covers entry {needed}", snapshot_dir(&dir, shard).display());
-        let why = damaged.first().map_or_else(missing, |(_, why)| why.clone());
+        let why = match diverged {
+            Some(index) => {
+                format!("the digest of shard {} at entry {index} differed from the majority's", shard.0)
+            }
+            None => damaged.first().map_or_else(missing, |(_, why)| why.clone()),
+        };
         let (store, is_for_witness) = (snapshots_of(&env, &dir, log, shard)?, self.identity.is_witness());
         let index = if is_injected(Bug::RepairTakesOldSnapshot) { 0 } else { needed };
         let request = RepairRequest::Snapshot { shard: shard.0, index, is_for_witness };
@@ -106,6 +120,10 @@ impl Repair {
         }
         damaged.iter().try_for_each(|(file, _)| self.move_to_quarantine(&file.path))?;
         store.publish(&meta, file).await?;
+        if diverged.is_some() {
+            env.disk
+                .run(vec![Op::Remove { path: marker }, Op::SyncDir { path: snapshot_dir(&dir, shard) }])?;
+        }
         self.identity.integrity().repaired(why, format_args!("a snapshot was copied from {peer}"));
         Ok(())
     }

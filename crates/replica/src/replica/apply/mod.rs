@@ -423,6 +423,9 @@ impl Inner {
 
     /// Finishes an applied entry. Returns the remainder of the pause that the entry requested.
     pub(super) fn finish_entry(&mut self, AfterApply { pause, parked }: AfterApply) -> io::Result<Duration> {
+        if !self.keyspace.is_metadata_only() {
+            self.digest_history.record(self.keyspace.index(), self.keyspace.digest());
+        }
         if !parked.is_empty() || !self.parked.is_empty() {
             self.park_or_resubmit(parked);
         }

@@ -25,8 +25,11 @@ use crate::write::outbox::IN_FLIGHT_MAX;
 /// Limits on the replies retained per non-hosting node. Commands whose replies it misses beyond that fail with UNKNOWN.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 const KEPT_TTL: Duration = Duration::from_secs(30);
-/// The minimum interval between progress updates that carry nothing else.
+/// The minimum interval between progress updates that carry nothing else, for a node that waits for them to pass a read index.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
+/// The same for a node that forwards its reads. It is multiplied by the number of subscribers, so that a leader sends no more updates as
+/// the cluster grows.
+const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_millis(5);
 /// A subscriber with more unread messages is disconnected when memory is short.
 const UNREAD_MAX: usize = 16;
 /// The [`ShardSize`] are recomputed once per this many heartbeats.
@@ -77,6 +80,12 @@ impl AsRef<[u8]> for Charged {
 impl Subscription {
     fn push(&mut self, message: &ToNonHost) {
         self.unsent.extend_from_slice(&encode(message));
+    }
+
+    /// When the next progress update may be sent.
+    fn progress_due(&self, state: &Keyspace, subscribers: usize) -> Instant {
+        let waits = self.tracks || !state.level().scales_out;
+        self.reported.1 + if waits { PROGRESS_INTERVAL } else { IDLE_PROGRESS_INTERVAL * subscribers as u32 }
     }
 }
 
@@ -187,20 +196,21 @@ impl Hosting {
     }
 
     /// When the next progress update is due.
-    pub(in crate::replica) fn due(&self, index: u64) -> Option<Instant> {
+    pub(in crate::replica) fn due(&self, state: &Keyspace) -> Option<Instant> {
         self.subscriptions
             .values()
-            .filter(|subscription| subscription.reported.0 != index)
-            .map(|subscription| subscription.reported.1 + PROGRESS_INTERVAL)
+            .filter(|subscription| subscription.reported.0 != state.index())
+            .map(|subscription| subscription.progress_due(state, self.subscriptions.len()))
             .min()
     }
 
     /// Sends the queued messages.
     pub(in crate::replica) fn send(&mut self, state: &Keyspace) {
+        let subscribers = self.subscriptions.len();
         self.subscriptions.retain(|_, subscription| {
             if subscription.unsent.is_empty()
                 && (subscription.reported.0 == state.index()
-                    || subscription.reported.1.elapsed() < PROGRESS_INTERVAL)
+                    || Instant::now() < subscription.progress_due(state, subscribers))
             {
                 return true;
             }
@@ -297,6 +307,12 @@ impl Replica {
                     };
                     self.on_executor(answer).await;
                 }
+                ToHost::Read(number, reads) => drop(spawn_local(async move {
+                    let Some(answer) = this.serve_reads(reads).await else { return };
+                    this.with_subscription(non_hosting, &remote_requests, |subscription| {
+                        subscription.push(&ToNonHost::Response(number, answer))
+                    });
+                })),
                 ToHost::RemoteRequest(number, request) => drop(spawn_local(async move {
                     let answer = remote_requests.run(&this, request).await;
                     this.with_subscription(non_hosting, &remote_requests, |subscription| {

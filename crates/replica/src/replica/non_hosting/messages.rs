@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_keyspace::{BlockedId, DatabaseStats, GatewayCursor, Keyspace, Position};
 use serde::{Deserialize, Serialize};
 
+use super::forwarded_reads::ForwardedReads;
 use super::queries::Query;
 use super::recorded_replies::{Recording, WireEvent};
 use super::remote_requests::RemoteRequest;
@@ -23,6 +24,8 @@ pub(super) enum ToHost {
     },
     Query(u64, Query),
     RemoteRequest(u64, RemoteRequest),
+    /// Since cluster version 7.
+    Read(u64, ForwardedReads),
 }
 
 #[derive(Serialize, Deserialize)]

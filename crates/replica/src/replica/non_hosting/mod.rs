@@ -1,6 +1,6 @@
 //! Non-hosting nodes: how a node serves clients for a shard of which it has no copy.
 //!
-//! It forwards its batches to the leader like any gateway node, but they include its reads. The replicas record the replies that apply
+//! It forwards its batches to the leader like any gateway node. The replicas record the replies that apply
 //! produces for its clients, and the leader streams them back. So each batch executes once, and a failover is only a pause.
 //!
 //! | module | purpose |
@@ -8,10 +8,12 @@
 //! | this one | switching between hosting and non-hosting |
 //! | `subscription` | the non-hosting node's end of the connection to the leader |
 //! | `hosting` | the leader's end, and the replies that replicas retain |
+//! | `forwarded_reads` | reads, which the leader executes |
 //! | `recorded_replies` | recording and replaying replies |
 //! | `queries`, `remote_requests` | requests outside the log that work wherever the shard is hosted |
 //! | `messages` | the wire format |
 
+mod forwarded_reads;
 mod hosting;
 mod messages;
 pub(crate) mod queries;

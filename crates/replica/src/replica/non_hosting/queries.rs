@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::{
-    BlockedOn, CommandError, Keyspace, ReadOutcome, RemoteRead, Reply, SlotMap, TxnId, Weights,
+    BlockedOn, CommandError, JobStatus, Keyspace, ReadOutcome, RemoteRead, Reply, SlotMap, TxnId, Weights,
 };
 use quorate_resp::Protocol;
 use serde::{Deserialize, Serialize};
@@ -97,5 +97,20 @@ queries! {
         let mut weights = weights;
         state.weigh(&SlotMap::parse(slot_map.as_bytes()).unwrap_or_default(), samples, &mut weights);
         weights
+    }
+
+    /// The number and the payload of the last unfinished job with this name. This and the following queries need cluster version 7.
+    LastJob: fn last_job(state, db: usize, queue: Vec<u8>, name: Vec<u8>) -> Option<(u64, Vec<u8>)> {
+        state.last_job(db, &queue, &name).map(|(number, text)| (number, text.to_vec()))
+    }
+
+    /// The status of a job.
+    JobStatus: fn job_status(state, db: usize, queue: Vec<u8>, number: u64) -> JobStatus {
+        state.job_status(db, &queue, number)
+    }
+
+    /// The transactions that have a lock, each with its coordinator shard.
+    Locks: fn locks(state) -> Vec<(TxnId, u64)> {
+        state.stale_locks(u64::MAX)
     }
 }

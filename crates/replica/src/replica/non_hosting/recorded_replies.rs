@@ -51,7 +51,7 @@ enum Call {
 
 /// A recorded reply, in a protocol-neutral encoding.
 #[derive(Serialize, Deserialize)]
-struct RecordedReply {
+pub(crate) struct RecordedReply {
     bytes: Bytes,
     notes: Vec<MeterCall>,
 }
@@ -99,18 +99,16 @@ impl<'a> RecordingHost<'a> {
     }
 
     fn record(&mut self, run: &mut dyn FnMut(&mut Reply<'_>)) -> RecordedReply {
-        let (mut bytes, notes) = (Vec::new(), MeterRecorder(RefCell::default(), Instant::now()));
-        let mut reply = Reply::neutral(&mut bytes).metered(Some(&notes));
         // Small replies always fit, because cross-shard transactions depend on them.
         let room = self.bytes_left.max(1 << 10);
-        reply.draft(room);
-        run(&mut reply);
-        if reply.is_too_large() || bytes.len() > room {
-            bytes = Vec::new();
+        let written = RecordedReply::record(room, run).unwrap_or_else(|mut too_large| {
+            let mut bytes = Vec::new();
             Reply::neutral(&mut bytes).error(&TOO_LARGE);
-        }
-        self.bytes_left = room - bytes.len();
-        RecordedReply { bytes: bytes.into(), notes: notes.0.take() }
+            too_large.bytes = bytes.into();
+            too_large
+        });
+        self.bytes_left = room - written.len();
+        written
     }
 }
 
@@ -273,7 +271,23 @@ impl Recording {
 }
 
 impl RecordedReply {
-    fn play(&self, reply: &mut Reply<'_>) {
+    /// Records what `run` writes. If that exceeds `room` bytes, the error has only the calls of the meter.
+    pub(super) fn record(room: usize, run: &mut dyn FnMut(&mut Reply<'_>)) -> Result<Self, Self> {
+        let (mut bytes, notes) = (Vec::new(), MeterRecorder(RefCell::default(), Instant::now()));
+        let mut reply = Reply::neutral(&mut bytes).metered(Some(&notes));
+        reply.draft(room);
+        run(&mut reply);
+        match reply.is_too_large() || reply.is_truncated() || bytes.len() > room {
+            true => Err(Self { bytes: Bytes::new(), notes: notes.0.take() }),
+            false => Ok(Self { bytes: bytes.into(), notes: notes.0.take() }),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(in crate::replica) fn play(&self, reply: &mut Reply<'_>) {
         reply.replay(&self.bytes);
         let Some(meter) = reply.meter() else { return };
         let with_line = |line: &[Vec<u8>], f: &dyn Fn(&'static Command, &[&[u8]])| {

@@ -1,0 +1,99 @@
+//! Finds the logs that have lost their majority, and continues each from its most recent surviving copy (R145).
+
+use futures_util::future::join_all;
+use quorate_inject::{Bug, is_injected};
+use quorate_replica::{Consensus, NodeId, SurvivingCopy};
+
+use crate::membership::Cluster;
+
+/// A log that cannot elect a leader.
+#[derive(Debug, Clone)]
+pub struct LostLog {
+    /// Its number.
+    pub log: usize,
+    /// Its voters that do not respond.
+    pub missing: Vec<NodeId>,
+    /// The reachable copies with data, and those of witnesses. The most recent one is first.
+    pub copies: Vec<SurvivingCopy>,
+    /// What all reachable nodes know of it.
+    survivors: Vec<SurvivingCopy>,
+}
+
+impl LostLog {
+    /// The highest index that a reachable node has heard of. The missing voters may have committed later entries.
+    #[must_use]
+    pub fn seen(&self) -> u64 {
+        self.survivors.iter().map(|copy| copy.seen).max().unwrap_or(0)
+    }
+}
+
+impl Cluster {
+    /// The logs that have no leader, and whose reachable voters cannot elect one.
+    pub async fn lost_logs(&self) -> Vec<LostLog> {
+        join_all(self.groups().iter().map(|log| self.survey(log))).await.into_iter().flatten().collect()
+    }
+
+    async fn survey(&self, log: &Consensus) -> Option<LostLog> {
+        if log.is_current().await {
+            return None;
+        }
+        let view = self.consensus().view();
+        let answers = join_all(view.members.keys().map(|id| log.surviving_copy(*id))).await;
+        let survivors: Vec<_> = answers.into_iter().flatten().collect();
+        let mut copies = survivors.clone();
+        copies.retain(|copy| copy.last.1 > 0 && (copy.has_data || view.is_witness(copy.node)));
+        if !is_injected(Bug::RecoveryTakesAnyCopy) {
+            copies.sort_by_key(|copy| std::cmp::Reverse((copy.last, copy.has_data)));
+        }
+        let voters = survivors.iter().max_by_key(|copy| copy.last)?.voters.clone();
+        let of = |id: &NodeId| survivors.iter().find(|copy| copy.node == *id);
+        let can_elect = voters
+            .iter()
+            .all(|set| set.iter().filter_map(of).filter(|copy| copy.is_trusted).count() * 2 > set.len());
+        let mut missing: Vec<_> = voters.into_iter().flatten().filter(|id| of(id).is_none()).collect();
+        missing.sort_unstable();
+        missing.dedup();
+        (!can_elect).then(|| LostLog { log: log.shard().0 as usize, missing, copies, survivors })
+    }
+
+    /// Continues every lost log without the `lost` nodes, and returns those logs. Changes nothing unless all of them can continue.
+    ///
+    /// # Errors
+    /// A message for the operator.
+    pub async fn force_lost_logs(&self, lost: &[NodeId]) -> Result<Vec<LostLog>, String> {
+        let (logs, members) = (self.lost_logs().await, self.consensus().view().members);
+        for id in lost.iter().filter(|id| members.contains_key(id)) {
+            if self.consensus().probe(*id).await.is_ok() {
+                return Err(format!("nothing was changed: node {id} responds, so it is not lost"));
+            }
+        }
+        for LostLog { log, copies, survivors, .. } in &logs {
+            // A silent learner may have a more recent copy, too.
+            let is_silent = |id: &&NodeId| survivors.iter().all(|copy| copy.node != **id);
+            if let Some(id) = members.keys().filter(is_silent).find(|id| !lost.contains(id)) {
+                return Err(format!(
+                    "nothing was changed: node {id} does not respond. Start it, or name it as lost"
+                ));
+            }
+            if !copies.iter().any(|copy| copy.has_data) {
+                return Err(format!(
+                    "nothing was changed: no reachable node has a copy of log {log}. Start one of its nodes, or restore a backup"
+                ));
+            }
+        }
+        for LostLog { log, copies, survivors, .. } in &logs {
+            // If a witness has the most entries, it passes them to a node with data.
+            let voters = copies.iter().take(1).chain(copies.iter().find(|copy| copy.has_data));
+            let voters =
+                voters.filter_map(|copy| Some((copy.node, members.get(&copy.node)?.clone()))).collect();
+            let forced = self.groups()[*log].force_voters(&copies[0], survivors, voters, lost.to_vec()).await;
+            forced.map_err(|why| {
+                format!(
+                    "log {log} cannot continue from node {}: {why}. Run the command again",
+                    copies[0].node
+                )
+            })?;
+        }
+        Ok(logs)
+    }
+}

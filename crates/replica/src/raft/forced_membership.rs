@@ -1,0 +1,121 @@
+//! Forces new voters on a running shard that has lost its majority (R145).
+//!
+//! The most recent surviving copy gets a membership entry as if a leader of a much later term had sent it. That copy then wins an ordinary
+//! election, and the other survivors follow it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
+
+use super::Raft;
+use super::consensus::Consensus;
+use super::recovering_voter::{LogTrust, log_status};
+use crate::transport::messages::{ForcedVoters, Request, Response};
+use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, term_of};
+
+/// The new term exceeds those of the survivors by this much, because the lost voters may have held elections of their own.
+const TERM_MARGIN: u64 = 1024;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a reachable node has of a shard.
+#[derive(Debug, Clone)]
+pub struct SurvivingCopy {
+    /// The node.
+    pub node: NodeId,
+    /// The term and the index of its last entry.
+    pub last: (u64, u64),
+    /// Whether it has the shard's keys.
+    pub has_data: bool,
+    /// Whether its log has every entry that it acknowledged.
+    pub is_trusted: bool,
+    /// The highest index that it has stored or has heard of.
+    pub seen: u64,
+    /// The voters in its log; two sets during a change.
+    pub voters: Vec<BTreeSet<NodeId>>,
+    term: u64,
+}
+
+impl Consensus {
+    /// Asks a node what it has of this shard. Returns `None` if it does not respond.
+    pub async fn surviving_copy(&self, node: NodeId) -> Option<SurvivingCopy> {
+        let (log, copy) = if node == self.identity.node_id() {
+            (
+                log_status(&self.raft, self.identity.run(), &self.trust).await?,
+                self.host_state.status(&self.raft),
+            )
+        } else {
+            let Ok(Response::LogStatus(log)) = self.call(node, Request::LogStatus, STATUS_TIMEOUT).await
+            else {
+                return None;
+            };
+            (log, self.copy_status_of(node).await?)
+        };
+        let last = log.last.map_or((0, 0), |id| (term_of(&id), id.index));
+        Some(SurvivingCopy {
+            node,
+            last,
+            has_data: !copy.is_metadata_only,
+            is_trusted: log.doubts.is_trusted(),
+            seen: self.probe(node).await.ok()?.applied.max(last.1),
+            voters: log.voters,
+            term: log.term,
+        })
+    }
+
+    /// Makes `voters` the shard's voters, and removes the `lost` members. The log of `best`, which must be among the voters, continues.
+    pub async fn force_voters(
+        &self,
+        best: &SurvivingCopy,
+        survivors: &[SurvivingCopy],
+        voters: BTreeMap<NodeId, Member>,
+        lost: Vec<NodeId>,
+    ) -> Result<(), String> {
+        let term = survivors.iter().map(|copy| copy.term).max().unwrap_or(0) + TERM_MARGIN;
+        let seen = survivors.iter().map(|copy| copy.seen).max().unwrap_or(0);
+        let request = ForcedVoters { after: best.last, term, seen, voters, lost };
+        if best.node == self.identity.node_id() {
+            return force(&self.raft, &self.trust, request).await;
+        }
+        match self.call(best.node, Request::Force(request), FORCE_TIMEOUT).await {
+            Ok(Response::Done(_)) => Ok(()),
+            Ok(Response::Failed(why)) => Err(why),
+            _ => Err(format!("node {} does not respond", best.node)),
+        }
+    }
+}
+
+/// Appends the forced membership to this node's log, and starts an election.
+pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) -> Result<(), String> {
+    let ForcedVoters { after, term, seen, voters, lost } = request;
+    let old = raft.metrics().borrow_watched().membership_config.clone();
+    let members = old.membership().nodes().filter(|(id, _)| !lost.contains(id));
+    let members: BTreeMap<_, _> =
+        members.map(|(id, member)| (*id, member.clone())).chain(voters.clone()).collect();
+    let membership =
+        Membership::new(vec![voters.into_keys().collect()], members).map_err(|e| e.to_string())?;
+    // Blank entries take the place of the lost ones, so that no node sees the log's index decrease.
+    let blanks =
+        (after.1 + 1..=seen).map(|index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank });
+    let last = Entry { log_id: log_id(term, seen + 1), payload: EntryPayload::Membership(membership) };
+    let prev_log_id = Some(log_id(after.0, after.1));
+    if raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok() != Some(prev_log_id) {
+        return Err("its log has changed meanwhile".to_owned());
+    }
+    let request = AppendEntriesRequest {
+        vote: Vote::new_committed(term, lost.first().copied().unwrap_or(0)),
+        prev_log_id,
+        entries: blanks.chain([last]).collect(),
+        leader_commit: None,
+    };
+    if !raft.append_entries(request).await.map_err(|e| e.to_string())?.is_success() {
+        return Err("its term has changed meanwhile".to_owned());
+    }
+    tracing::warn!(after = after.1, term, "forced recovery: the shard continues from this node's log");
+    trust.mark_trusted();
+    raft.runtime_config().elect(true);
+    raft.trigger().elect(false).await.map_err(|e| e.to_string())
+}

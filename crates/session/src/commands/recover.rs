@@ -1,0 +1,106 @@
+//! QUORATE RECOVER: lists the logs that have lost their majority, and continues them from their surviving copies.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_cluster::shards::quorum_loss::LostLog;
+use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::{CommandError, Reply};
+use quorate_replica::{Admin, NodeId, Outcome};
+
+use super::count;
+use super::table::Task;
+use crate::node::Node;
+
+const USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE RECOVER [ACCEPT-LOSS [node-id ...]]");
+/// How long each step after the forced membership is retried.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
+    let outcome = match &args[2..] {
+        [] => Ok(node.cluster.lost_logs().await),
+        [word, ids @ ..] if word.eq_ignore_ascii_case(b"accept-loss") => {
+            match ids.iter().map(|id| count(id)).collect::<Result<Vec<_>, _>>() {
+                Ok(ids) => accept_loss(&node, &ids).await,
+                Err(_) => Err(USAGE),
+            }
+        }
+        _ => Err(USAGE),
+    };
+    connection.reply(&mut |reply| match &outcome {
+        Ok(logs) => {
+            reply.array(logs.len());
+            logs.iter().for_each(|log| describe(log, reply));
+        }
+        Err(error) => reply.error(error),
+    });
+}
+
+fn describe(log: &LostLog, reply: &mut Reply<'_>) {
+    reply.map(3);
+    reply.bulk(b"log");
+    reply.count(log.log);
+    reply.bulk(b"missing-voters");
+    reply.array(log.missing.len());
+    log.missing.iter().for_each(|id| reply.int(*id as i64));
+    reply.bulk(b"copies");
+    reply.array(log.copies.len());
+    for copy in &log.copies {
+        let (term, index) = copy.last;
+        let fields = [
+            ("node", copy.node),
+            ("last-term", term),
+            ("last-index", index),
+            ("lacks-at-least", log.seen() - index),
+            ("has-data", copy.has_data.into()),
+        ];
+        reply.map(fields.len());
+        for (field, number) in fields {
+            reply.bulk(field.as_bytes());
+            reply.int(number as i64);
+        }
+    }
+}
+
+/// Every step can be repeated, so running the command again completes an interrupted recovery.
+async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, CommandError> {
+    let logs =
+        node.cluster.force_lost_logs(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))?;
+    let gateway = &node.gateway;
+    retry(async || quorate_txn::read_barrier(gateway, 0..node.shards.all().len()).await).await?;
+    for id in lost {
+        retry(async || {
+            if !node.cluster.view().members.contains_key(id) {
+                return Ok(());
+            }
+            match node.cluster.admin(Admin::Remove(*id)).await {
+                Outcome::Failed(why) | Outcome::Refused(why) => Err(CommandError::new(why)),
+                _ => Ok(()),
+            }
+        })
+        .await?;
+    }
+    if node.shards.is_multi_shard() && !is_injected(Bug::RecoveredShardKeepsLocks) {
+        for shard in 0..node.shards.all().len() {
+            retry(async || quorate_txn::resolve_all_locks(gateway, shard).await).await?;
+        }
+        retry(async || quorate_rebalance::resync_shards(gateway).await).await?;
+    }
+    Ok(logs)
+}
+
+async fn retry(step: impl AsyncFn() -> Result<(), CommandError>) -> Result<(), CommandError> {
+    let began = Instant::now();
+    while let Err(error) = step().await {
+        if began.elapsed() > STEP_TIMEOUT {
+            return Err(CommandError::new(format!(
+                "TRYAGAIN recovery is not finished: {}. Run the command again",
+                error.text()
+            )));
+        }
+        clock::sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,278 @@
+//! Forwarded reads, split pipelines, range locks, and recovery from a lost majority (R130 to R137, R145).
+
+use quorate_inject::Bug;
+use quorate_resp::Value;
+use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::{Settings, SimCluster};
+
+use super::Scenario;
+use super::cross_shard::{ask, key_in, say, text, unless};
+use super::lab::{Lab, MS, SECOND};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    (Bug::ForwardedReadSkipsReadIndex, a_deposed_leader_serves_a_non_hosting_node, 1),
+    (Bug::ForwardedReadIgnoresLock, a_forwarded_read_follows_a_commit_record, 1),
+    (Bug::PipelineRunsOverlap, the_first_log_of_a_pipeline_is_slow, 1),
+    (Bug::PipelineOutlivesFailure, the_first_log_of_a_pipeline_has_no_majority, 1),
+    (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
+    (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 1),
+    (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_a_migration, 1),
+    (Bug::RecoveredShardKeepsMovedKeys, the_surviving_copy_lacks_a_migration, 1),
+];
+
+/// A spread cluster in which logs 1 and 2 have no node in common.
+struct Scene {
+    lab: Lab,
+    /// The nodes of each log, its leader first.
+    hosts: Vec<Vec<usize>>,
+}
+
+impl Scene {
+    fn new(seed: u64, nodes: usize, settings: Settings) -> Self {
+        let settings = Settings { learners: nodes - 3, ..settings }.with("shard-placement", "spread");
+        let mut lab = Lab::new(seed, nodes, settings.with("shards", "3"));
+        let is_placed = |c: &SimCluster| {
+            let logs = |n| (1..3).filter(|log| c.shards(n).len() > 2 && !c.is_non_hosting(n, *log)).count();
+            c.slots_to_move() == 0
+                && c.numbers().all(|n| logs(n) <= 1)
+                && c.numbers().map(logs).sum::<usize>() == 6
+        };
+        assert!(lab.run_until(is_placed, 60 * SECOND), "{}", lab.c.describe());
+        lab.run_for(3 * SECOND);
+        let hosts = |log: usize| {
+            let mut hosts: Vec<_> = lab.c.numbers().filter(|n| !lab.c.is_non_hosting(*n, log)).collect();
+            hosts.sort_by_key(|n| !lab.c.shards(*n)[log].0.is_leader);
+            hosts
+        };
+        let hosts = (0..3).map(hosts).collect();
+        Self { lab, hosts }
+    }
+
+    fn ask(&mut self, node: usize, command: &str) -> Option<Value> {
+        let line = self.lab.connect(node);
+        ask(&mut self.lab, line, command)
+    }
+
+    /// A log other than log 0, and two of its nodes whose loss leaves log 0 its majority.
+    fn losable(&self) -> (usize, Vec<usize>, usize) {
+        let voters = self.lab.c.view(1).expect("it runs").voters;
+        let votes = |n: &usize| self.lab.c.member_id(*n).is_some_and(|id| voters.contains(&id));
+        let log =
+            (1..3).min_by_key(|log| self.hosts[*log].iter().filter(|n| votes(n)).count()).expect("two logs");
+        let mut hosts = self.hosts[log].clone();
+        hosts[1..].sort_by_key(votes);
+        (log, hosts[..2].to_vec(), hosts[2])
+    }
+
+    fn recover(&mut self, at: usize, lost: &[usize]) {
+        let ids: Vec<_> =
+            lost.iter().map(|n| self.lab.c.member_id(*n).expect("a member").to_string()).collect();
+        // Unlike a crash, this also loses the messages on their way.
+        lost.iter().for_each(|n| self.lab.c.power_loss(*n));
+        self.lab.heal();
+        self.lab.run_for(2 * SECOND);
+        let line = self.lab.connect(at);
+        say(&mut self.lab, line, &format!("QUORATE RECOVER ACCEPT-LOSS {}", ids.join(" ")));
+        let reply = (0..20).find_map(|_| self.lab.hear(line));
+        assert!(
+            reply.as_ref().is_some_and(|reply| reply.as_array().is_some()),
+            "{reply:?}{}",
+            self.lab.c.describe()
+        );
+    }
+}
+
+fn violation(holds: bool, promise: Promise, what: String) -> Vec<Violation> {
+    (!holds).then_some(Violation { promise, what }).into_iter().collect()
+}
+
+fn a_deposed_leader_serves_a_non_hosting_node(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (key, hosts, outsider) = (key_in(1, "k"), scene.hosts[1].clone(), scene.hosts[2][1]);
+    scene.ask(outsider, &format!("SET {key} old"));
+    for host in &hosts[1..] {
+        scene.lab.cut(hosts[0], *host);
+        scene.lab.cut(outsider, *host);
+    }
+    scene.lab.run_for(SECOND);
+    assert_eq!(text(scene.ask(hosts[1], &format!("SET {key} new"))), "OK");
+    let seen = text(scene.ask(outsider, &format!("GET {key}")));
+    unless(&scene.lab, seen != "old", Promise::Linearizable, "a stale value was read".to_owned())
+}
+
+fn a_forwarded_read_follows_a_commit_record(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (a, b, [writer, reader, ..]) = (key_in(1, "a"), key_in(2, "b"), &scene.hosts[1].clone()[..]) else {
+        unreachable!("three hosts")
+    };
+    scene.lab.delay(*writer, scene.hosts[2][0], 50 * MS);
+    assert_eq!(text(scene.ask(*writer, &format!("MSET {a} new {b} new"))), "OK");
+    let seen = text(scene.ask(*reader, &format!("GET {b}")));
+    unless(&scene.lab, seen == "new", Promise::Linearizable, format!("{seen:?} was read after MSET"))
+}
+
+fn the_first_log_of_a_pipeline_is_slow(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (a, b, gateway, observer) = (key_in(1, "a"), key_in(2, "b"), scene.hosts[2][0], scene.hosts[2][1]);
+    let line = scene.lab.connect(gateway);
+    scene.lab.delay(gateway, scene.hosts[1][0], 100 * MS);
+    scene.lab.post_all(line, &[&[b"SET", a.as_bytes(), b"1"], &[b"SET", b.as_bytes(), b"1"]]);
+    scene.lab.run_for(20 * MS);
+    let seen = [b, a].map(|key| text(scene.ask(observer, &format!("GET {key}"))));
+    unless(
+        &scene.lab,
+        seen != ["1", ""],
+        Promise::ProgramOrder,
+        "the second write was seen before the first".to_owned(),
+    )
+}
+
+fn the_first_log_of_a_pipeline_has_no_majority(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (log, lost, _) = scene.losable();
+    let (a, b, gateway) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][0]);
+    lost.iter().for_each(|n| scene.lab.c.crash(*n));
+    let line = scene.lab.connect(gateway);
+    scene.lab.post_all(line, &[&[b"SET", a.as_bytes(), b"1"], &[b"SET", b.as_bytes(), b"1"]]);
+    scene.lab.run_for(15 * SECOND);
+    let seen = text(scene.ask(gateway, &format!("GET {b}")));
+    unless(
+        &scene.lab,
+        seen.is_empty(),
+        Promise::ProgramOrder,
+        "a write has outlived the one before it".to_owned(),
+    )
+}
+
+fn keys_are_incremented_while_they_move(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (key, source) = (key_in(1, "n"), scene.hosts[1][0]);
+    let line = scene.lab.connect(source);
+    scene.hosts[1].clone().into_iter().for_each(|n| scene.lab.delay(n, scene.hosts[2][0], 10 * MS));
+    scene.ask(source, "QUORATE SLOTS MOVE 0-16383 TO 2");
+    let mut count = 0;
+    while scene.lab.c.slots_to_move() > 0 || count < 100 {
+        count += i64::from(
+            ask(&mut scene.lab, line, &format!("INCR {key}")).is_some_and(|reply| reply.as_int().is_some()),
+        );
+    }
+    let seen = text(scene.ask(source, &format!("GET {key}")));
+    unless(
+        &scene.lab,
+        seen == count.to_string(),
+        Promise::NoLostAck,
+        format!("{seen} of {count} increments are left"),
+    )
+}
+
+/// Log 0 loses all its voters. Of the learners, only the last has the write.
+fn the_copy_with_the_lower_id_lags(seed: u64) -> Vec<Violation> {
+    let lab = Lab::new(seed, 5, Settings { learners: 2, ..Settings::default() });
+    let mut scene = Scene { lab, hosts: Vec::new() };
+    scene.lab.run_for(SECOND);
+    let voters = scene.lab.c.view(1).expect("it runs").voters;
+    let mut nodes: Vec<_> = scene.lab.c.numbers().collect();
+    nodes.sort_by_key(|n| scene.lab.c.member_id(*n).map(|id| (!voters.contains(&id), id)));
+    scene.lab.isolate(nodes[3]);
+    assert_eq!(text(scene.ask(nodes[4], "SET k kept")), "OK");
+    scene.recover(nodes[3], &nodes[..3]);
+    let seen = text(scene.ask(nodes[3], "GET k"));
+    violation(seen == "kept", Promise::NoLostAck, format!("a write on a surviving copy is now {seen:?}"))
+}
+
+/// The survivor is cut off from its leader, and so misses a migration.
+fn the_surviving_copy_lacks_a_migration(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (log, lost, survivor) = scene.losable();
+    let (key, gateway) = (key_in(log, "k"), scene.hosts[3 - log][0]);
+    scene.ask(gateway, &format!("SET {key} 1"));
+    let slot = quorate_keyspace::slot(key.as_bytes());
+    scene.lab.run_for(100 * MS);
+    scene.lab.cut(survivor, lost[0]);
+    scene.ask(gateway, &format!("QUORATE SLOTS MOVE {slot} TO {}", 3 - log));
+    scene.lab.run_for(2 * SECOND);
+    scene.recover(gateway, &lost);
+    let seen = ["DBSIZE".to_owned(), format!("INCR {key}")]
+        .map(|command| scene.ask(survivor, &command).and_then(|n| n.as_int()));
+    violation(seen == [Some(1), Some(2)], Promise::Heals, format!("DBSIZE and INCR are {seen:?}"))
+}
+
+/// Each node's clients write the same number of keys of its own group. What a node then applies does not depend on the number of groups.
+#[test]
+#[allow(clippy::print_stdout, reason = "reports the figures for the manual")]
+fn the_work_of_a_node_stays_level_as_groups_are_added() {
+    const WRITES: usize = 50;
+    let busiest = |nodes: usize| {
+        let (groups, settings) =
+            ((nodes / 3).to_string(), Settings { learners: nodes - 3, ..Settings::default() });
+        let settings =
+            settings.with("shard-placement", "spread").with("shard-groups", &groups).with("shards", &groups);
+        let mut lab = Lab::new(0, nodes, settings);
+        let logs = |c: &SimCluster, n| {
+            Vec::from_iter((1..c.shards(n).len()).filter(|log| !c.is_non_hosting(n, *log)))
+        };
+        let is_placed = |c: &SimCluster| c.numbers().all(|n| logs(c, n).len() == 1) && c.slots_to_move() == 0;
+        assert!((0..120).any(|_| (lab.run_for(SECOND / 2), is_placed(&lab.c)).1), "{}", lab.c.describe());
+        let key_of = |log| {
+            let owners = quorate_keyspace::SlotMap::even(nodes / 3).in_groups(nodes / 3, nodes / 3);
+            (0..)
+                .map(|n| format!("k{n}"))
+                .find(|key| owners.shard_of(key.as_bytes()) == log)
+                .expect("each log has keys")
+        };
+        let clients: Vec<_> = lab.c.numbers().map(|n| (lab.connect(n), key_of(logs(&lab.c, n)[0]))).collect();
+        let used = |lab: &mut Lab| -> Vec<[u64; 2]> {
+            let of_node = |n| {
+                let machine = lab.c.machine(n);
+                let disk = lab.c.world().disk(machine);
+                let length = |name| {
+                    disk.read(format!("data/log/{name}"))
+                        .map_or(0, |file| file.iter().filter(|byte| **byte != 0).count())
+                };
+                let entries = logs(&lab.c, n).into_iter().chain([0]).map(|log| lab.c.shards(n)[log].1).sum();
+                [entries, disk.list("data/log").into_iter().map(length).sum::<usize>() as u64]
+            };
+            (1..=nodes).map(of_node).collect()
+        };
+        let before = used(&mut lab);
+        for _ in 0..WRITES {
+            clients.iter().for_each(|(line, key)| say(&mut lab, *line, &format!("INCR {key}")));
+            lab.run_for(10 * MS);
+        }
+        let after = used(&mut lab);
+        let most = [0, 1].map(|at| {
+            after.iter().zip(&before).map(|(after, before)| after[at] - before[at]).max().unwrap_or(0)
+        });
+        println!("{nodes} nodes: entries and log bytes of the busiest node {most:?}");
+        most
+    };
+    let large = if std::env::var_os("QUORATE_SIM_SEEDS").is_some() { 30 } else { 12 };
+    let (small, large) = (busiest(6), busiest(large));
+    assert!(
+        small[0] >= WRITES as u64 && (0..2).all(|at| large[at] <= small[at] * 5 / 4),
+        "{small:?} {large:?}"
+    );
+}
+
+#[test]
+fn an_interrupted_snapshot_transfer_resumes() {
+    let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
+    let mut lab = Lab::new(0, 3, settings);
+    let [leader, _, behind] = lab.roles()[..] else { unreachable!("three nodes") };
+    lab.c.crash(behind);
+    let line = lab.connect(leader);
+    lab.padding = 400 << 10;
+    (0..20).for_each(|n| assert!(lab.write(line, &format!("u:{n}"))));
+    ask(&mut lab, line, "SAVE");
+    lab.run_for(2 * SECOND);
+    let (from, to) = (lab.c.machine(leader), lab.c.machine(behind));
+    let link = quorate_sim::Link { bandwidth: Some(8 << 20), ..Default::default() };
+    lab.c.world().network().set_link(from, to, Some(link));
+    lab.c.start(behind);
+    // The transfer takes a second, and no connection lasts that long.
+    for _ in 0..10 {
+        lab.run_for(600 * MS);
+        lab.c.world().network().break_connections(from, to);
+    }
+    assert_eq!(lab.c.stats(behind).map(|stats| stats.installs), Some(1), "{}", lab.c.describe());
+}
