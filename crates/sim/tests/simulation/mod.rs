@@ -265,7 +265,7 @@ pub(crate) fn run(plan: Plan) -> Report {
     let workers = Workers::new(plan.load, cluster.data_nodes().count());
     let beside = has_all.then(|| (Subscribers::new(ways), Users::new()));
     let across = (has_all && plan.shards > 1)
-        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot)));
+        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot, short)));
     let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
     let growth = (plan.grows || plan.spreads || plan.shares_log)
         .then(|| Growth::new(plan.shards, plan.seed % 7 < 4, plan.spreads, plan.shares_log, first));

@@ -53,6 +53,8 @@ struct Sight {
 pub(crate) struct Pipelines {
     /// There is order only within each slot: keys have two tags, in turn.
     by_slot: bool,
+    /// Commands may be refused with OOM.
+    may_lack_memory: bool,
     writer: Option<Line>,
     readers: VecDeque<Line>,
     authors: Vec<Author>,
@@ -62,8 +64,8 @@ pub(crate) struct Pipelines {
 }
 
 impl Pipelines {
-    pub(crate) fn new(by_slot: bool) -> Self {
-        Self { by_slot, ..Self::default() }
+    pub(crate) fn new(by_slot: bool, may_lack_memory: bool) -> Self {
+        Self { by_slot, may_lack_memory, ..Self::default() }
     }
 
     fn name(&self, author: u64, key: usize) -> String {
@@ -132,7 +134,8 @@ impl Pipelines {
         };
         let is_refused = line.replies.iter().any(is_error);
         let is_over = taken.is_err();
-        if is_refused || taken == Err(Gone::Alive) {
+        // A node that dies may take the refusal of a command with it.
+        if is_refused || taken == Err(Gone::Alive) || is_over && self.may_lack_memory {
             author.excused = Some(author.last);
             return;
         }
