@@ -448,6 +448,17 @@ def placement(page):
     assert all(map(has_keys, nodes))
 
     page.hosts.reset()
+    one, *_ = page.start_cluster(4)
+    fill(one)
+    page.section("Groups")
+
+    def is_grouped():
+        return one.status()["slots-to-move"] == 0 and sorted(shard["log"] for shard in shards(one)) == [1] * 6 + [2] * 6
+
+    eventually(is_grouped, "each group has six shards", timeout=180, interval=0.2)
+    assert has_keys(one)
+
+    page.hosts.reset()
     one, two = page.start_cluster(2)
     fill(one)
     page.host = 3
