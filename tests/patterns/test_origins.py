@@ -440,7 +440,8 @@ def test_origins_work_at_a_node_without_their_shards(make_cluster, source):
 
     def outsiders():
         shard = cluster.nodes[0].ask("QUORATE", "SHARDS")[0]
-        return [node for node in cluster.nodes if node.number not in shard[shard.index(b"nodes") + 1]]
+        hosts = shard[shard.index(b"nodes") + 1]
+        return len(hosts) == 3 and [node for node in cluster.nodes if node.number not in hosts]
 
     (node,) = eventually(outsiders, "one node has no copy")
     source.values["/u/1"] = b"theirs"
