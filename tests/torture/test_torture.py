@@ -11,7 +11,7 @@ from cluster import binary, eventually
 from resp_client import Connection
 
 KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
-DISK_KINDS = {"power-loss", "disk-full", "damage"}
+DISK_KINDS = {"power-loss", "disk-full", "damage", "damage-several"}
 # Judges promises, not the machine: nodes may take their time to start when it is busy.
 PATIENT = ["--heal-within", "120"]
 
@@ -53,7 +53,7 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     }
     assert sum(report["faults"].values()) >= 6, report["faults"]
     assert set(report["faults"]) <= KINDS | DISK_KINDS and len(report["faults"]) >= 4, report["faults"]
-    assert set(report["faults_left_out"]) <= DISK_KINDS | {"move", "zone-loss"} and all(report["faults_left_out"].values())
+    assert set(report["faults_left_out"]) <= DISK_KINDS | {"move", "zone-loss", "majority-loss"} and all(report["faults_left_out"].values())
     assert 0 < report["memory"]["peak_bytes"] < report["memory"]["limit_bytes"]
     operations = report["operations"]
     assert operations["acknowledged"] > 500 and operations["lost"] == 0, operations
@@ -69,6 +69,15 @@ def test_transactions_over_shards_keep_every_promise(tmp_path):
     code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4", "--set", "shard-logs=separate", "--network", "proxy"))
     assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
     assert report["restored_ms"] is not None and "--shards 4" in (tmp_path / "run" / "README.txt").read_text()
+    shutil.rmtree(tmp_path / "run")
+
+
+def test_a_lost_majority_of_a_group_is_recovered_without_a_lost_write(tmp_path):
+    groups = [word for pair in ("shard-placement=spread", "shard-groups=2", "replication-factor=3") for word in ("--set", pair)]
+    args = ["--seconds", "8", "--seed", "1", "--nodes", "6", "--shards", "4", "--clients", "6", "--faults", "majority-loss,move"]
+    code, report = result(torture(tmp_path / "run", *args, *groups, "--network", "proxy"))
+    assert (code, broken(report)) == (0, set()), report["verdicts"]
+    assert "--set 'shard-groups=2'" in (tmp_path / "run" / "README.txt").read_text()
     shutil.rmtree(tmp_path / "run")
 
 

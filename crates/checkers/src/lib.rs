@@ -14,6 +14,7 @@
 //! | `group` | [`check_group`] | consumer groups of streams (`no-lost-ack`, `linearizable`) |
 //! | `bank` | [`check_bank`] | strict serializability of MULTI/EXEC with WATCH (`linearizable`) |
 //! | `pipeline` | [`check_pipeline`] | program order within a pipeline (`linearizable`) |
+//! | `program_order` | [`check_program_order`] | pipelines of many clients on several counters (`linearizable`) |
 //! | `expiry` | [`check_expiry`] | keys with a TTL (`linearizable`) |
 //! | `unique` | [`check_unique`] | unique writes against the final state (`no-lost-ack`, `honest-errors`) |
 //! | `caches` | [`check_cached`] | client-side caching (`fresh-caches`) |
@@ -40,6 +41,7 @@ mod messages;
 pub(crate) mod notifications;
 pub(crate) mod permissions;
 mod pipeline;
+mod program_order;
 mod promise;
 mod queue;
 mod register;
@@ -61,6 +63,7 @@ pub use permissions::{
     Line as JournalLine, check_authentication, check_channel_access, check_journal, check_journal_read, mutes,
 };
 pub use pipeline::{Step as PipelineStep, check_pipeline};
+pub use program_order::check_program_order;
 pub use promise::{OpOutcome, Promise, Violation};
 pub use queue::{Queue, QueueAction, QueueOp, check_queue};
 pub use register::{Action, Op, check_register, has_order};

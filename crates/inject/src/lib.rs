@@ -214,6 +214,10 @@ ExpiryInvalidatedLate,
     RecoveredShardKeepsMovedKeys,
     /// A recovered shard keeps the locks of transactions that have finished elsewhere (R145).
     RecoveredShardKeepsLocks,
+    /// A recovered shard keeps its outdated slot map (R145).
+    RecoverySkipsResync,
+    /// A replica keeps serving although a majority has another digest (R146).
+    DivergedReplicaServes,
     /// Commands can change the keys in a slot range while it is locked for a migration (R137).
     MovingRangeIsOpen,
     /// The leader executes the reads of a non-hosting node without a read index (R135).
@@ -224,6 +228,18 @@ ExpiryInvalidatedLate,
     PipelineRunsOverlap,
     /// A pipeline over several logs continues after one of its commands has failed for lack of a quorum (R131).
     PipelineOutlivesFailure,
+    /// A log runs prepared commands in the order in which their gateway nodes ask for it, not in that of the commit records (R130).
+    PreparedRunOutOfOrder,
+    /// Pipelines are committed although one of their logs has not prepared them (R131).
+    CommitBeforeAllPrepared,
+    /// A command does not wait for a shared lock on its key (R132).
+    SharedLockIgnored,
+    /// Shared locks are granted on keys for which a command waits (R132).
+    SharedLocksStarveCommands,
+    /// A shared lock is granted on a key that has an exclusive lock (R134).
+    SharedLockIgnoresExclusive,
+    /// A restore keeps the commit record of pipelines whose commands one log lacks (R140).
+    OrderRestoredBeforePrepare,
     /// An ACL user that is deleted and recreated under the same name is treated as the original user.
     UserKnownByName,
     /// A disabled ACL user can authenticate.

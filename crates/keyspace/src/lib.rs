@@ -88,6 +88,7 @@ pub use self::state::slot::{SLOTS, shard, slot};
 pub use command::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
 pub use command::participant::{Step, put_step, take_step};
 pub use command::routing::{ShardSet, keys_of};
+pub use command::shared_locks::may_share_locks;
 pub use command::slot_migration::{ChunkError, MigrationChunk};
 pub use entry::parallel::{ParallelRead, RUN_MAX, Workers};
 pub use entry::prefetch::KeyName;

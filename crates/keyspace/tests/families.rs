@@ -116,7 +116,8 @@ impl Replicas {
             assert_eq!(keyspace.digest(), self.steady.digest(), "entry {index}: {}", text(lines));
             // A check for expired members stays scheduled after its key is overwritten, but not in a snapshot.
             let [steady, other] = [&self.steady, keyspace].map(|k| k.next_expiry().unwrap_or(u64::MAX));
-            assert!(steady <= other, "entry {index}: {}", text(lines));
+            let may_differ = self.steady.has_expiring_members();
+            assert!(steady == other || may_differ && steady < other, "entry {index}: {}", text(lines));
         }
         self.log.payloads.push(payload);
         self.log.digests.push(self.steady.digest());

@@ -118,3 +118,4 @@ pub use write::encoded_commands::EncodedCommands;
 pub use write::maxmemory::{Memory, MemoryProbe};
 pub use write::outbox::{Failure, LocalStep, Transaction, WatchToken, Watched};
 pub use write::parked::{ParkedPipeline, Rerouted};
+pub use write::prepared::WaitingClients;

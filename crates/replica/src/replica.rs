@@ -8,6 +8,7 @@
 //! | `event_loop` | the event loop and its periodic work |
 //! | `apply` | applies entries, on several cores where that pays |
 //! | `replies` | executes reads, and fails commands that time out |
+//! | `prepared` | replies to pipelines under shared locks |
 //! | `shared_keyspace` | lets the I/O threads execute reads |
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
@@ -28,6 +29,7 @@ pub(crate) mod full_digest;
 pub(crate) mod log_compaction;
 pub(crate) mod non_hosting;
 pub(crate) mod parallel;
+mod prepared;
 mod replies;
 pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;

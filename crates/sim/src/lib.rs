@@ -35,6 +35,7 @@ mod cores;
 mod disk;
 mod files;
 pub mod history;
+pub mod hot_counters;
 mod memory;
 mod network;
 mod node;

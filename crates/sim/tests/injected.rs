@@ -147,6 +147,7 @@ fn bugs_of_io_threads_are_caught() {
 #[test]
 fn bugs_of_repair_are_caught() {
     prove(repair::SCENARIOS, |bug| match bug {
+        Bug::DivergedReplicaServes => Promise::NoSilentCorruption,
         Bug::DiscardWithoutLeader | Bug::DiscardedLogIsTrusted => Promise::NoLostAck,
         _ => Promise::Heals,
     });
@@ -164,6 +165,8 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
     prove(scale_out::SCENARIOS, |bug| match bug {
         Bug::ForwardedReadSkipsReadIndex | Bug::ForwardedReadIgnoresLock => Promise::Linearizable,
         Bug::PipelineRunsOverlap | Bug::PipelineOutlivesFailure => Promise::ProgramOrder,
+        Bug::PreparedRunOutOfOrder | Bug::CommitBeforeAllPrepared => Promise::ProgramOrder,
+        Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
         Bug::MovingRangeIsOpen => Promise::NoLostAck,
         // The other survivor would have to truncate committed entries.
         Bug::RecoveryTakesAnyCopy => Promise::Assertions,

@@ -25,9 +25,10 @@ What it does:
                   no client reads a value that was never written
   fast-failover   write pauses depend on the machine, so they are only measured
 
-  The faults power-loss, disk-full and damage put each node's data on an in-memory file system that tracks what was
-  synced. A power loss drops, tears or reorders the rest. This needs root and FUSE (/dev/fuse); otherwise these faults
-  are skipped, and the report says so. The mounts are private to the tool, so nothing stays mounted.
+  The faults power-loss, disk-full, damage and damage-several put each node's data on an in-memory file system that
+  tracks what was synced. A power loss drops, tears or reorders the rest. This needs root and FUSE (/dev/fuse);
+  otherwise these faults are skipped, and the report says so. The mounts are private to the tool, so nothing stays
+  mounted.
 
   With root and iproute2, each node runs in its own network namespace (named qt plus the tool's process ID), and
   partitions drop real packets. Otherwise the nodes connect through a proxy. Both are removed afterwards.

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::Testbed;
 use crate::disks::Disks;
+use crate::majority_loss::MajorityLoss;
 use crate::network::Links;
 use crate::proxy::Link;
 use crate::target::Machines;
@@ -28,6 +29,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const FULL_DISK_GRACE: Duration = Duration::from_secs(5);
 /// The time limit for each recovery step of a node with corrupted data.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit for the recovery from a lost majority.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay of a slow node's messages, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 5..60;
@@ -65,6 +68,10 @@ pub enum FaultKind {
     Move,
     /// SIGKILL of all nodes in one of three zones. Needs at least 5 nodes
     ZoneLoss,
+    /// A bit flips in a log entry on all nodes but one, which has a good copy of each. Needs root and FUSE
+    DamageSeveral,
+    /// A majority of the voters is lost for good, followed by QUORATE RECOVER. Only if it is named
+    MajorityLoss,
 }
 
 impl FaultKind {
@@ -84,12 +91,14 @@ impl FaultKind {
             Self::Damage => "damage",
             Self::Move => "move",
             Self::ZoneLoss => "zone-loss",
+            Self::DamageSeveral => "damage-several",
+            Self::MajorityLoss => "majority-loss",
         }
     }
 
     /// Whether the fault needs the FUSE disks.
     pub(crate) fn needs_disks(self) -> bool {
-        matches!(self, Self::PowerLoss | Self::DiskFull | Self::Damage)
+        matches!(self, Self::PowerLoss | Self::DiskFull | Self::Damage | Self::DamageSeveral)
     }
 
     /// Whether the fault needs a second node.
@@ -125,6 +134,7 @@ enum Undo {
     Continue(u64),
     FreeSpace(u64),
     Repair(Repair),
+    Recover(MajorityLoss),
     Heal {
         links: Vec<Link>,
         breaks: bool,
@@ -284,6 +294,9 @@ impl<'a> FaultInjector<'a> {
         let network_is_busy = self.active.iter().any(|active| matches!(active.undo, Undo::Heal { .. }));
         let blocked = match kind {
             FaultKind::KillAll | FaultKind::Damage | FaultKind::ZoneLoss => !busy.is_empty(),
+            FaultKind::DamageSeveral | FaultKind::MajorityLoss => {
+                !self.active.is_empty() || !free.iter().all(|id| self.machines.is_healthy(*id))
+            }
             FaultKind::Move => false,
             FaultKind::PowerLoss if self.power_loss_hits_all(pick) => !busy.is_empty(),
             kind if kind.hits_processes() => free.is_empty(),
@@ -305,7 +318,7 @@ impl<'a> FaultInjector<'a> {
             what,
             hits_leader: leader == Some(node) && kind != FaultKind::Move
                 || kind == FaultKind::ZoneLoss && leader.is_some_and(|id| nodes.contains(&id))
-                || kind == FaultKind::KillAll
+                || matches!(kind, FaultKind::KillAll | FaultKind::DamageSeveral | FaultKind::MajorityLoss)
                 || kind == FaultKind::PowerLoss && nodes.len() > 1,
             alone: self.active.is_empty(),
             begin: nanos(now),
@@ -400,6 +413,19 @@ impl<'a> FaultInjector<'a> {
                     Undo::Repair(Repair { id: node, step: Step::Down, since: now }),
                 )
             }
+            FaultKind::DamageSeveral => {
+                let Some(disks) = self.disks else { return Ok(None) };
+                others.iter().try_for_each(|id| self.machines.kill(*id))?;
+                let places = Vec::from_iter(others.iter().filter_map(|id| disks.damage_copy(*id, node)));
+                let what = format!("all nodes but node {node} killed, and a bit flipped in {places:?}");
+                (what, all.into_iter().collect(), Undo::Start(others))
+            }
+            FaultKind::MajorityLoss => {
+                let Some(loss) = MajorityLoss::begin(self.machines, node, pick, now)? else {
+                    return Ok(None);
+                };
+                (loss.to_string(), all.into_iter().collect(), Undo::Recover(loss))
+            }
             FaultKind::Stop => {
                 self.machines.signal(node, Signal::STOP)?;
                 (format!("{role}node {node}, stopped"), one, Undo::Continue(node))
@@ -475,6 +501,21 @@ impl<'a> FaultInjector<'a> {
                     self.active.push(Active { until: now + REPAIR_POLL_INTERVAL, undo, ..active });
                 }
             }
+            Undo::Recover(mut loss) => match loss.step(self.machines)? {
+                None if now < loss.since + RECOVERY_TIMEOUT => self.active.push(Active {
+                    until: now + REPAIR_POLL_INTERVAL,
+                    undo: Undo::Recover(loss),
+                    ..active
+                }),
+                None => anyhow::bail!("the cluster did not recover after this fault: {loss}"),
+                Some(lost) => {
+                    for id in lost {
+                        self.may_exit_until.insert(id, Duration::MAX);
+                        let undo = Undo::Repair(Repair { id, step: Step::Refused, since: now });
+                        self.active.push(Active { until: now, undo, nodes: active.nodes.clone(), ..active });
+                    }
+                }
+            },
             Undo::Heal { links, breaks } => self.network.heal(&links, breaks)?,
             Undo::Start(ids) => {
                 let waits = ids.iter().any(|id| self.machines.is_running(*id));

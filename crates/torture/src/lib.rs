@@ -9,7 +9,7 @@
 //! | [`cli`], `selection` | command-line options; the faults that a run uses |
 //! | `target`, `sentinel` | the system under test: Quorate, or Redis with Sentinel |
 //! | `clients`, `keys`, `history` | the workload, its keys, and the recorded operations |
-//! | `faults` | the fault injector |
+//! | `faults`, `majority_loss` | the fault injector |
 //! | `network`, `proxy`, `netns` | network faults, through a TCP proxy or network namespaces |
 //! | `disks` | disk faults, through FUSE |
 //! | `watcher` | polls the nodes for leaders, digests and memory use |
@@ -29,6 +29,7 @@ mod faults;
 pub(crate) mod final_state;
 mod history;
 mod keys;
+mod majority_loss;
 mod netns;
 mod network;
 mod proxy;
@@ -678,7 +679,7 @@ impl Artifacts {
         let all = FaultKind::value_variants().iter().map(|kind| kind.name());
         let faults: Vec<&str> = all.filter(|kind| !report.faults_left_out.contains_key(kind)).collect();
         let again = format!(
-            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} --faults {}{}{}",
+            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} --faults {}{}{}{}",
             report.seconds,
             report.nodes,
             report.clients,
@@ -687,6 +688,11 @@ impl Artifacts {
             report.network,
             faults.join(","),
             if report.shards > 1 { format!(" --shards {}", report.shards) } else { String::new() },
+            command
+                .set
+                .iter()
+                .map(|pair| format!(" --set '{}'", pair.replace('\'', r"'\''")))
+                .collect::<String>(),
             if command.ignore_fsync { " --ignore-fsync" } else { "" }
         );
         fs::write(dir.join("README.txt"), format!("{README}\nTo repeat the run:\n    {again}\n"))?;

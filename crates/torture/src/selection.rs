@@ -66,17 +66,18 @@ fn reason_against(kind: FaultKind, command: &cli::Torture) -> Option<String> {
     let lacks = match kind {
         FaultKind::Move if command.shards.is_none_or(|shards| shards < 2) => Some("there is only one shard"),
         FaultKind::ZoneLoss if command.nodes < 5 => Some("it needs five nodes"),
+        FaultKind::MajorityLoss if command.nodes < 3 => Some("it needs three nodes"),
         _ => None,
     };
-    if !named && (!command.faults.is_empty() || lacks.is_some()) {
+    if !named && (!command.faults.is_empty() || lacks.is_some() || kind == FaultKind::MajorityLoss) {
         Some(NOT_ASKED_FOR.into())
     } else if let Some(reason) = lacks {
         Some(reason.into())
     } else if command.nodes == 1 && kind.needs_others() {
         Some("there is only one node".into())
-    } else if command.nodes < 3 && kind == FaultKind::Damage {
+    } else if command.nodes < 3 && matches!(kind, FaultKind::Damage | FaultKind::DamageSeveral) {
         Some("replacing a node with corrupted data needs a majority of other nodes".into())
-    } else if command.target != Target::Quorate && kind.needs_disks() {
+    } else if command.target != Target::Quorate && (kind.needs_disks() || kind == FaultKind::MajorityLoss) {
         Some("only for Quorate".into())
     } else if kind == FaultKind::PowerLoss && everysec && !named {
         Some("appendfsync=everysec may lose the last second of writes when several nodes lose power".into())

@@ -10,6 +10,8 @@ use rustix::process::Signal;
 
 /// The timeout for administrative commands.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of `QUORATE RECOVER`.
+const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for commands that are polled.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for queries to a Sentinel.
@@ -36,6 +38,18 @@ pub(crate) trait Machines {
     /// Starts a slot migration, chosen by `pick`, through one machine. Returns a description.
     fn move_keys(&mut self, _id: u64, _pick: u64) -> anyhow::Result<String> {
         anyhow::bail!("there are no shards")
+    }
+    /// The machines that vote in the shard that `pick` chooses, according to one machine.
+    fn voters(&self, _id: u64, _pick: u64) -> Vec<u64> {
+        Vec::new()
+    }
+    /// Commits an entry in every log through one machine. Returns whether that has succeeded.
+    fn commit_everywhere(&self, _id: u64) -> bool {
+        false
+    }
+    /// Makes the cluster continue without the `lost` machines. Returns whether that has succeeded.
+    fn accept_loss(&self, _id: u64, _lost: &[u64]) -> bool {
+        false
     }
     /// Whether the machine accepts writes, and is a voter or is not needed as one. Until then, corrupting another machine is unsafe.
     fn is_healthy(&self, id: u64) -> bool;
@@ -91,6 +105,31 @@ impl Machines for LocalCluster {
         };
         client.expect(&["QUORATE", "SLOTS", "MOVE", &keys, "TO", &to])?;
         Ok(format!("keys moved: {keys} TO {to}"))
+    }
+
+    fn voters(&self, id: u64, pick: u64) -> Vec<u64> {
+        let shards =
+            self.connect(id, POLL_TIMEOUT).map(|mut client| admin::shards(&mut client)).unwrap_or_default();
+        let voters =
+            fastrand::Rng::with_seed(pick).choice(shards).map(|shard| shard.nodes).unwrap_or_default();
+        self.nodes().iter().filter(|node| voters.contains(&node.number)).map(|node| node.id).collect()
+    }
+
+    fn commit_everywhere(&self, id: u64) -> bool {
+        // The workload does not use this database.
+        let flush =
+            |mut client: Client| client.expect(&["SELECT", "9"]).and_then(|_| client.expect(&["FLUSHDB"]));
+        self.connect(id, REPLY_TIMEOUT).and_then(flush).is_ok()
+    }
+
+    fn accept_loss(&self, id: u64, lost: &[u64]) -> bool {
+        let numbers = Vec::from_iter(
+            self.nodes().iter().filter(|node| lost.contains(&node.id)).map(|node| node.number.to_string()),
+        );
+        let line = Vec::from_iter(
+            ["QUORATE", "RECOVER", "ACCEPT-LOSS"].into_iter().chain(numbers.iter().map(String::as_str)),
+        );
+        self.connect(id, RECOVER_TIMEOUT).and_then(|mut client| client.expect(&line)).is_ok()
     }
 
     fn is_healthy(&self, id: u64) -> bool {

@@ -9,7 +9,7 @@ use quorate_cluster::shards::local::Shards;
 use quorate_keyspace::{Reported, TxnId, Usage, Workspace};
 use quorate_replica::{Client, Replica};
 
-use crate::{blocking, lock_queue};
+use crate::{blocking, lock_queue, shared_locks};
 
 /// What transactions need from the layer that serves connections.
 pub trait Host {
@@ -101,12 +101,14 @@ impl Gateway {
     }
 }
 
-/// State shared by the cross-shard transactions of a node: the workspace, the lock queue and the blocked clients.
+/// State shared by the cross-shard transactions of a node: the workspace, the lock queue, the blocked clients and the
+/// waiting pipelines.
 #[derive(Default)]
 pub struct TxnState {
     pub(crate) workspace: RefCell<Workspace>,
     pub(crate) lock_queue: lock_queue::LockQueue,
     pub(crate) blocked_clients: blocking::BlockedClients,
+    pub(crate) pipelines: shared_locks::PipelineQueue,
 }
 
 impl TxnState {

@@ -22,6 +22,7 @@
 //! | `request` | a client's request, its execution in the workspace, and its buffered replies |
 //! | `execute` | the retry loop: lock, execute, commit, reply |
 //! | [`two_phase_commit`] | the messages to the shards: prepare, commit record, commit at a participant, abort |
+//! | `shared_locks` | pipelines over several logs, which need order but no isolation |
 //! | `lock_queue` | queues the transactions of one node that contend for the same keys |
 //! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs |
 //! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
@@ -38,6 +39,7 @@ pub mod read;
 pub mod remote_read;
 pub(crate) mod request;
 pub(crate) mod resolve_locks;
+mod shared_locks;
 pub mod two_phase_commit;
 
 use std::rc::Rc;
@@ -53,10 +55,12 @@ pub use consistent_cut::with_consistent_cut;
 pub use gateway::{Gateway, Host, TxnState};
 pub use read::{read_barrier, watch};
 pub use resolve_locks::resolve_all_locks;
+pub use shared_locks::{PipelinePart, execute_pipeline};
 
-/// Starts the background tasks: lock resolution, waking of blocked clients, and counting of evictable keys.
+/// Starts the background tasks: lock resolution, pipelines, waking of blocked clients, and counting of evictable keys.
 pub fn spawn_tasks(node: &Rc<Gateway>) {
     spawn_local(resolve_locks::run_lock_resolver(node.clone()));
+    spawn_local(shared_locks::run_pipelines(node.clone()));
     spawn_local(blocking::wake_blocked_clients(node.clone()));
     let node = node.clone();
     spawn_local(async move { node.shards.count_while_full().await });

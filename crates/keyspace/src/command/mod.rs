@@ -64,6 +64,7 @@ mod scan;
 pub(crate) mod script_results;
 mod scripting;
 mod sets;
+pub(crate) mod shared_locks;
 mod shebang;
 pub(crate) mod slot_migration;
 mod sort;

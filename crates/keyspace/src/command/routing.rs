@@ -126,7 +126,7 @@ impl Keyspace {
                 .key_positions(args)
                 .unwrap_or_default()
                 .iter()
-                .any(|at| self.txn_locks.is_locked(args[*at]) || self.has_expired_members(args[*at]))
+                .any(|at| self.txn_locks.is_in_use(args[*at]) || self.has_expired_members(args[*at]))
             || command.is_write() && self.is_capture_locked()
     }
 

@@ -16,6 +16,7 @@ use super::context::{ReadCtx, WriteCtx};
 use super::panic_isolation::contain;
 use super::participant::{Step, take_step};
 use super::reply::Reply;
+use super::shared_locks::commit_order;
 use super::{Flags, Handler, resolve_logged};
 use crate::state::keyspace::Keyspace;
 use crate::state::txn_locks::{CommitRecord, LockScope, TxnId};
@@ -26,7 +27,7 @@ type Outcome = Result<(), CommandError>;
 /// A pseudo-command among steps: the following steps run as the user with this id.
 const BY: &[u8] = b"\0by";
 
-fn tid(ctx: &WriteCtx<'_>) -> Result<TxnId, CommandError> {
+pub(super) fn tid(ctx: &WriteCtx<'_>) -> Result<TxnId, CommandError> {
     TxnId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)
 }
 
@@ -59,9 +60,7 @@ pub(super) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         keys => part.keys.extend(keys.iter().map(|key| (*key).into())),
     }
     let keyspace = &mut *ctx.keyspace;
-    let is_from_earlier_start =
-        keyspace.gateway_cursor(tid.node).is_some_and(|origin| tid.start < origin.start);
-    reply.simple(if keyspace.txn_locks.is_decided(tid) || is_from_earlier_start {
+    reply.simple(if keyspace.is_decided(tid) {
         "BARRED"
     } else if !part.keys.iter().all(|key| keyspace.owns(key)) {
         "REFUSED"
@@ -117,7 +116,10 @@ pub(super) fn commit_participant(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
         reply.simple("PASSED");
         return Ok(());
     }
-    if steps.is_empty() && time_ms == 0 {
+    let order = commit_order(steps);
+    if !order.is_empty() {
+        ctx.keyspace.schedule_prepared(time_ms, order);
+    } else if steps.is_empty() && time_ms == 0 {
         ctx.keyspace.release_for_retry(tid);
     } else {
         ctx.keyspace.commit_journaled(tid, None, time_ms, steps);

@@ -22,6 +22,7 @@ use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
 use crate::state::key::KnownHash;
 use crate::state::keyspace::{GatewayCursor, Keyspace};
 use crate::state::table::GROUP;
+use crate::state::txn_locks::TxnId;
 
 /// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;
@@ -70,6 +71,12 @@ pub trait Host {
     /// stays blocked.
     fn reply_to_blocked(&mut self, client: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let _ = client;
+        run(&mut Reply::discard());
+    }
+
+    /// Calls `run` exactly once with the reply buffer of the next command that a transaction has prepared under a shared lock.
+    fn reply_to_prepared(&mut self, tid: TxnId, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        let _ = tid;
         run(&mut Reply::discard());
     }
 
@@ -308,6 +315,9 @@ impl Keyspace {
             match hash {
                 Some(hash) => {
                     run.replies = hash;
+                    if !self.txn_locks.scheduled.is_empty() {
+                        run.replies = self.run_prepared(run.header.seed, hash, host);
+                    }
                     self.end_reservations(element);
                 }
                 None if disposition == Disposition::Conflict => {

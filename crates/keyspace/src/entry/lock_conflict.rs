@@ -46,7 +46,7 @@ impl Keyspace {
         }
         // A command on all keys cannot be rolled back.
         let is_wide = |args| resolve_any(args).is_some_and(|command| uses_undeclared_keys(command, args));
-        if element.watched().any(|key| self.txn_locks.is_locked(key)) {
+        if element.watched().any(|key| self.txn_locks.is_in_use(key)) {
             Disposition::Conflict
         } else if reroutes
             || element.watched().any(|key| !self.owns(key))

@@ -9,6 +9,7 @@
 //! | `unblock`, `fetch` | serving blocked clients; leaving data for the clients of other gateway nodes |
 //! | `timers` | the timers of queues and streams |
 //! | `jobs` | executing the commands of due jobs with CALL |
+//! | `prepared` | running the commands that pipelines have prepared under shared locks |
 //! | `workspace` | executing cross-shard commands |
 //! | `prefetch` | loading the records of upcoming commands into the CPU cache |
 //! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
@@ -21,6 +22,7 @@ pub(crate) mod jobs;
 pub(crate) mod lock_conflict;
 pub(crate) mod parallel;
 pub(crate) mod prefetch;
+pub(crate) mod prepared;
 pub(crate) mod timers;
 pub(crate) mod txn_records;
 pub(crate) mod unblock;

@@ -2,7 +2,7 @@
 
 use quorate_data::number::parse_i64;
 
-use super::batch::{BatchReader, Element};
+use super::batch::{BatchReader, Element, elements};
 use crate::command::participant::take_step;
 use crate::command::resolve_logged;
 use crate::state::keyspace::Keyspace;
@@ -12,10 +12,12 @@ use crate::state::txn_locks::TxnId;
 /// One command of the two-phase commit protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnRecord<'a> {
-    /// `\0hold` or `\0join`: the prepare phase, which acquires locks.
+    /// `\0hold`, `\0join` or `\0share`: the prepare phase, which acquires locks.
     Prepare,
     /// `\0verdict`: the commit at the coordinator shard, with the commit time, its own writes and those of the participants.
     Commit(u64, &'a [u8], ParticipantWrites<'a>),
+    /// `\0order`: the commit of prepared commands at log 0, with the time of the last lock and the logs that have commands.
+    Order(u64, Vec<u64>),
     /// `\0part`: the commit at a participant, with the commit time and its writes.
     ParticipantCommit(u64, &'a [u8]),
     /// `\0settled`: these participants have committed.
@@ -29,7 +31,7 @@ impl<'a> TxnRecord<'a> {
         let Element::Command { args, .. } = element else { return None };
         let number = |arg: &[u8]| u64::try_from(parse_i64(arg)?).ok();
         let word = match &args[..] {
-            [b"\0hold" | b"\0join", _, ..] => Self::Prepare,
+            [b"\0hold" | b"\0join" | b"\0share", _, ..] => Self::Prepare,
             [b"\0verdict", _, time, steps, participants @ ..] => {
                 let participants = participants
                     .as_chunks::<2>()
@@ -37,6 +39,9 @@ impl<'a> TxnRecord<'a> {
                     .iter()
                     .map(|[shard, steps]| Some((number(shard)?, *steps)));
                 Self::Commit(number(time)?, steps, participants.collect::<Option<_>>()?)
+            }
+            [b"\0order", _, time, logs @ ..] => {
+                Self::Order(number(time)?, logs.iter().filter_map(|log| number(log)).collect())
             }
             [b"\0part", _, time, steps] => Self::ParticipantCommit(number(time)?, steps),
             [b"\0settled", _, shards @ ..] => {
@@ -79,6 +84,12 @@ impl Keyspace {
         self.txn_locks.by_tid.get(&tid).map(|lock| lock.coordinator)
     }
 
+    /// The log time at which a transaction acquired a shared lock that it still has here.
+    #[must_use]
+    pub fn shared_since(&self, tid: TxnId) -> Option<u64> {
+        self.txn_locks.by_tid.get(&tid).filter(|lock| lock.prepared.is_some()).map(|lock| lock.since_ms)
+    }
+
     /// Whether a transaction has locked all keys that these writes name. It may acquire its locks in several rounds.
     #[must_use]
     pub fn is_locked_for(&self, tid: TxnId, steps: &[u8]) -> bool {
@@ -91,10 +102,13 @@ impl Keyspace {
     pub fn keys_of_txn(&self, tid: TxnId) -> Vec<Vec<u8>> {
         let locked =
             self.txn_locks.by_tid.get(&tid).into_iter().flat_map(|lock| &lock.scope.keys).map(|key| &**key);
+        let prepared = self.txn_locks.by_tid.get(&tid).and_then(|lock| lock.prepared.as_ref());
+        let commands = prepared.into_iter().flat_map(|prepared| elements(&prepared.payload));
         let (_, participants) = self.commit_record(tid).unwrap_or_default();
         locked
             .chain(participants.into_iter().flat_map(|(_, steps)| self.keys_in(steps)))
             .map(<[u8]>::to_vec)
+            .chain(commands.flat_map(|element| Vec::from_iter(element.keys().map(<[u8]>::to_vec))))
             .collect()
     }
 

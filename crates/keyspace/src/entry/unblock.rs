@@ -5,12 +5,12 @@ use std::sync::Arc;
 use quorate_data::random::Random;
 
 use super::apply::{Host, Replies};
-use super::batch::{Args, BatchBuilder};
+use super::batch::{Args, BatchBuilder, Element};
 use super::fetch::{ServeDecision, SetAside};
 use crate::command::meter::CallContext;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
-use crate::command::routing::resolve_any;
+use crate::command::routing::{keys_of, resolve_any};
 use crate::state::blocked_clients::{BlockRequest, BlockedClient, BlockedId, BlockedOn, UnblockReason};
 use crate::state::changes::Effect;
 use crate::state::keyspace::Keyspace;
@@ -31,6 +31,14 @@ impl ElementContext {
         *tried += 1;
         Random::for_command(self.seed, self.n as u64, u64::MAX - *tried)
     }
+}
+
+fn line_of(client: &BlockedClient) -> Args<'_> {
+    client.args.iter().map(|arg| &**arg).collect()
+}
+
+fn element_of(client: &BlockedClient) -> Element<'_> {
+    Element::Command { user: client.user, follows: false, db: client.db, args: line_of(client) }
 }
 
 impl Keyspace {
@@ -91,7 +99,7 @@ impl Keyspace {
     pub(crate) fn displace_blocked(&mut self) {
         let all: Vec<_> = self.blocked.iter().map(|(number, client)| (number, Arc::clone(client))).collect();
         for (number, client) in all {
-            let args: Args<'_> = client.args.iter().map(|arg| &**arg).collect();
+            let args = line_of(&client);
             if resolve_any(&args).is_some_and(|command| self.needs_other_shards(command, &args)) {
                 self.remove_blocked(number);
                 self.wake_next(&client);
@@ -171,10 +179,10 @@ impl Keyspace {
             let Some(number) = self.blocked.next_for((db, key), value, now, from) else { break };
             from = number + 1;
             let client = self.blocked.get(number).expect("a queued client is blocked");
-            if self.needs_locked_key(&client) {
-                self.txn_locks.skipped_clients.insert(number);
+            if self.skip_if_locked(number, &client) {
                 continue;
             }
+            let value = self.live(db, hash, key).map(|record| &record.value);
             let is_own = element.gateway == Some((client.id.node, client.id.start));
             let turn = match self.level().blocked_clients_fetch {
                 true => left.decide(value, now, &client, is_own),
@@ -196,11 +204,16 @@ impl Keyspace {
     }
 
     /// Whether a client must stay blocked because it needs a locked key. It is checked again at the next lock release.
-    fn needs_locked_key(&self, client: &BlockedClient) -> bool {
-        !self.txn_locks.is_empty() && {
-            let args: Args<'_> = client.args.iter().map(|arg| &**arg).collect();
-            self.conflicts_with_lock(&args)
+    fn skip_if_locked(&mut self, number: u64, client: &BlockedClient) -> bool {
+        if self.txn_locks.is_empty() || !self.conflicts_with_lock(&line_of(client)) {
+            return false;
         }
+        self.txn_locks.skipped_clients.insert(number);
+        // A hot key would otherwise always have some shared lock (R132).
+        if keys_of(&line_of(client)).any(|key| self.txn_locks.shared_holders(key).next().is_some()) {
+            self.reserve_keys(&element_of(client));
+        }
+        true
     }
 
     /// Retries a blocked command for `\0fetch`.
@@ -214,8 +227,7 @@ impl Keyspace {
     ) {
         let Some(number) = self.blocked.number_of(id) else { return };
         let client = self.blocked.get(number).expect("the client is blocked");
-        if self.needs_locked_key(&client) {
-            self.txn_locks.skipped_clients.insert(number);
+        if self.skip_if_locked(number, &client) {
             return;
         }
         let version = self.version();
@@ -235,7 +247,10 @@ impl Keyspace {
         replies: &mut u64,
         host: &mut dyn Host,
     ) {
-        let args: Args<'_> = client.args.iter().map(|arg| &**arg).collect();
+        if self.level().scales_out {
+            self.end_reservations(&element_of(client));
+        }
+        let args = line_of(client);
         let (mut waits_on, ready) = (false, self.blocked.ready_count());
         (self.caller, self.retried) = (client.user, Some(client.id));
         Replies::reply_to_blocked(replies, self.level(), host, client.id, &mut |reply| {
@@ -273,7 +288,7 @@ impl Keyspace {
                 Some(error) => reply.error(&error),
                 None => reply.null_array(),
             }
-            let args: Args<'_> = client.args.iter().map(|arg| &**arg).collect();
+            let args = line_of(&client);
             if let Ok(command) = resolve_logged(&args, level) {
                 reply.end(begun, command, &args, CallContext::Client, 0);
             }

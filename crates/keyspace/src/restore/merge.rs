@@ -2,6 +2,8 @@
 
 use quorate_data::value::Value;
 
+use crate::command::shared_locks::commit_order;
+use crate::entry::apply::NoHost;
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions::SessionUpdate;
 use crate::state::slot_map::table::SHARD_TABLE_SETTING;
@@ -35,8 +37,17 @@ impl Keyspace {
     /// Resolves a transaction and releases its locks. If it has committed, pass its commit time and its writes for this shard.
     pub fn resolve_txn(&mut self, tid: TxnId, part: Option<(u64, &[u8])>) {
         self.begin_command();
-        if let Some((time_ms, steps)) = part {
-            self.execute_steps(tid, time_ms, steps);
+        match part.map(|(time_ms, steps)| (time_ms, steps, commit_order(steps))) {
+            Some((time_ms, steps, order)) if order.is_empty() => self.execute_steps(tid, time_ms, steps),
+            Some((time_ms, _, order)) => {
+                self.schedule_prepared(time_ms, order);
+                self.end_command();
+                // The limits of the old cluster do not apply (R140).
+                (self.memory_short, self.few_replicas) = (false, false);
+                self.run_prepared(0, 0, &mut NoHost);
+                self.begin_command();
+            }
+            None => {}
         }
         self.release_locks(tid);
         self.end_command();

@@ -3,6 +3,7 @@
 use quorate_data::varint::{take_array, take_bytes, take_varint};
 
 use super::{RestoreError, Result};
+use crate::state::shared_locks::PreparedCommands;
 use crate::state::snapshot::txn_locks::record;
 use crate::state::txn_locks::{CommitRecord, LockScope, TxnId, TxnLock, TxnLocks};
 
@@ -16,7 +17,13 @@ pub(super) fn take_txn_record(txn_locks: &mut TxnLocks, mut body: &[u8]) -> Resu
             let (coordinator, since_ms, first_attempt_ms, whole) =
                 (number()?, number()?, number()?, number()? == 1);
             let scope = LockScope { whole, ..LockScope::default() };
-            txn_locks.restore_lock(tid, TxnLock { coordinator, since_ms, first_attempt_ms, scope })
+            txn_locks
+                .insert_lock(tid, TxnLock { coordinator, since_ms, first_attempt_ms, scope, prepared: None })
+        }
+        record::SHARED_LOCK => {
+            let (since_ms, payload) = (number()?, take_bytes(&mut body)?.to_vec());
+            let keys = take_bytes(&mut body)?.as_chunks().0.iter().map(|key| u64::from_le_bytes(*key));
+            txn_locks.insert_shared(tid, PreparedCommands::new(payload, keys.collect()), since_ms)
         }
         record::KEY => txn_locks.restore_key(tid, take_bytes(&mut body)?),
         record::SLOTS => match (u16::try_from(number()?), u16::try_from(number()?)) {

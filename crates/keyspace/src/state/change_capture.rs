@@ -267,7 +267,8 @@ impl Keyspace {
     }
 
     /// The number of captures.
-    pub(crate) fn capture_count(&self) -> usize {
+    #[must_use]
+    pub fn capture_count(&self) -> usize {
         self.events.cdc.captures.len()
     }
 

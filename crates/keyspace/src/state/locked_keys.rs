@@ -8,6 +8,7 @@ use super::changes::Effect;
 use super::database::Database;
 use super::keyspace::Keyspace;
 use super::psync_journal::JournalEvent;
+use super::shared_locks::PreparedCommands;
 use super::txn_locks::{LockScope, TxnId};
 
 /// The participant shards of a transaction, each with its encoded writes.
@@ -23,13 +24,19 @@ impl Keyspace {
     /// Whether a transaction has locked this key.
     #[must_use]
     pub fn is_key_locked(&self, key: &[u8]) -> bool {
-        self.txn_locks.is_locked(key)
+        self.txn_locks.is_in_use(key)
     }
 
-    /// The transaction that has locked a key.
+    /// The transactions that have locked a key.
+    pub fn lock_holders(&self, key: &[u8]) -> impl Iterator<Item = TxnId> {
+        self.txn_locks.holder(key).into_iter().chain(self.txn_locks.shared_holders(key))
+    }
+
+    /// Whether a transaction can acquire no more locks here: it is aborted or committed, or its gateway node has restarted.
     #[must_use]
-    pub fn lock_holder(&self, key: &[u8]) -> Option<TxnId> {
-        self.txn_locks.holder(key)
+    pub fn is_decided(&self, tid: TxnId) -> bool {
+        self.txn_locks.is_decided(tid)
+            || self.gateway_cursor(tid.node).is_some_and(|origin| tid.start < origin.start)
     }
 
     /// Whether this transaction has a lock in this shard.
@@ -121,6 +128,16 @@ impl Keyspace {
         };
         self.for_locked_keys(&scope, hide);
         true
+    }
+
+    /// Acquires a shared lock for a transaction. Returns false if it is refused.
+    pub(crate) fn acquire_shared_lock(&mut self, tid: TxnId, prepared: PreparedCommands) -> bool {
+        let is_granted = self.txn_locks.acquire_shared(tid, prepared, self.meta.time_ms);
+        if is_granted {
+            self.record_change(Effect::TxnLock, 0, tid.n);
+            self.blocked.force_recheck();
+        }
+        is_granted
     }
 
     /// Applies a function to the expiry index entries of locked keys, and has their timers recomputed.

@@ -75,7 +75,8 @@ fn has_due(record: &Record, time_ms: u64) -> bool {
 
 impl Keyspace {
     /// Whether any member may have a TTL.
-    fn has_expiring_members(&self) -> bool {
+    #[must_use]
+    pub fn has_expiring_members(&self) -> bool {
         self.databases.iter().any(|database| !database.member_expiries.is_empty())
     }
 

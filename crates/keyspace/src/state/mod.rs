@@ -12,6 +12,7 @@
 //! | `cache_leases` | the leases of GETLEASE |
 //! | `timers`, `job_counts`, `due_calls` | timers of queues and streams; jobs with CALL for each user; due jobs that need other shards |
 //! | `once_sessions` | stored replies for idempotent retries (ONCE) |
+//! | `shared_locks` | the prepared commands of pipelines over several logs |
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
 //! | `rollback` | the undo log of one element of an entry |
@@ -55,6 +56,7 @@ pub(crate) mod reports;
 pub(crate) mod rollback;
 pub(crate) mod settings;
 mod shard_counts;
+pub(crate) mod shared_locks;
 pub(crate) mod sizes;
 pub(crate) mod slot;
 pub(crate) mod slot_map;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
 
+use super::shared_locks::PreparedCommands;
 use super::slot::slot;
 
 /// Released keys stay reserved at least this long (R33). That covers the commit of one entry on slow disks and networks, since the retry
@@ -119,6 +120,18 @@ pub(crate) struct TxnLock {
     /// The time of its first attempt, which is its priority.
     pub(crate) first_attempt_ms: u64,
     pub(crate) scope: LockScope,
+    /// The commands of a [shared lock](super::shared_locks). Its scope is empty.
+    pub(crate) prepared: Option<Arc<PreparedCommands>>,
+}
+
+impl TxnLock {
+    fn bytes(&self) -> usize {
+        RECORD_BYTES + self.scope.bytes() + self.prepared.as_ref().map_or(0, |prepared| prepared.bytes())
+    }
+
+    fn overlaps(&self, scope: &LockScope) -> bool {
+        self.scope.overlaps(scope) || self.prepared.as_ref().is_some_and(|prepared| prepared.overlaps(scope))
+    }
 }
 
 /// The commit record of a transaction.
@@ -167,6 +180,8 @@ pub(crate) struct TxnLocks {
     pub(crate) abort_records: BTreeMap<u64, (u64, u64)>,
     /// The numbers of the blocked clients that were skipped because of a lock.
     pub(crate) skipped_clients: BTreeSet<u64>,
+    /// The transactions whose prepared commands run after the current command, in order. Empty between commands.
+    pub(crate) scheduled: Vec<TxnId>,
     /// The size of the locks and commit records.
     bytes: usize,
     /// The number of releases since this keyspace was created; not replicated.
@@ -189,7 +204,7 @@ impl TxnLocks {
         self.whole.is_some()
     }
 
-    /// Whether a key is locked.
+    /// Whether a key has an exclusive lock.
     pub(crate) fn is_locked(&self, key: &[u8]) -> bool {
         self.holder(key).is_some()
     }
@@ -243,9 +258,9 @@ impl TxnLocks {
         let others = |held: &TxnId| *held != tid;
         let is_taken = |key: &[u8]| {
             self.by_key.get(key).copied().or_else(|| self.range_holder(key)).as_ref().is_some_and(others)
+                || self.shared_holders(key).next().is_some()
         };
-        let is_in_the_way =
-            |(holder, lock): (&TxnId, &TxnLock)| others(holder) && lock.scope.overlaps(&scope);
+        let is_in_the_way = |(holder, lock): (&TxnId, &TxnLock)| others(holder) && lock.overlaps(&scope);
         let whole = (scope.whole || scope.slots.is_some()) && self.by_tid.iter().any(is_in_the_way);
         let mut refused = LockScope { whole, ..LockScope::default() };
         refused.keys.extend(scope.keys.iter().filter(|key| is_taken(key)).cloned());
@@ -279,7 +294,7 @@ impl TxnLocks {
         self.reservations.remove(&me);
         let lock = self.by_tid.entry(tid).or_insert_with(|| {
             self.bytes += RECORD_BYTES;
-            TxnLock { coordinator, since_ms: now_ms, first_attempt_ms, scope: LockScope::default() }
+            TxnLock { coordinator, since_ms: now_ms, first_attempt_ms, ..TxnLock::default() }
         });
         self.whole = self.whole.or(scope.whole.then_some(tid));
         lock.scope.whole |= scope.whole;
@@ -321,7 +336,7 @@ impl TxnLocks {
     /// Reserves keys for a single-shard command that hit a lock, so that it runs before younger transactions.
     pub(crate) fn reserve_for_command(&mut self, mut needed: LockScope, now_ms: u64) {
         if !needed.is_large() {
-            needed.keys.retain(|key| self.is_locked(key));
+            needed.keys.retain(|key| self.is_in_use(key));
         }
         let is_known = |(reservation_id, reservation): (&ReservationId, &Reservation)| {
             reservation_id.1 == NO_NODE
@@ -348,7 +363,7 @@ impl TxnLocks {
         let is_locked = |scope: &LockScope| {
             self.is_shard_locked()
                 || scope.whole && !self.is_empty()
-                || scope.keys.iter().any(|key| self.is_locked(key))
+                || scope.keys.iter().any(|key| self.is_in_use(key))
         };
         reservations.retain(|_, reservation| now_ms <= reservation.until_ms || is_locked(&reservation.scope));
         self.reservations = reservations;
@@ -357,14 +372,14 @@ impl TxnLocks {
     /// Releases and returns the locks of a transaction, and renews the reservations on them.
     pub(crate) fn release(&mut self, tid: TxnId, now_ms: u64) -> Option<TxnLock> {
         let lock = self.by_tid.remove(&tid)?;
-        self.bytes -= RECORD_BYTES + lock.scope.bytes();
+        self.bytes -= lock.bytes();
         for key in &lock.scope.keys {
             self.by_key.remove(key);
         }
         self.whole = self.whole.filter(|holder| *holder != tid);
         self.range = self.range.filter(|holder| *holder != tid);
         for (reservation_id, reservation) in
-            self.reservations.iter_mut().filter(|(_, reservation)| reservation.scope.overlaps(&lock.scope))
+            self.reservations.iter_mut().filter(|(_, reservation)| lock.overlaps(&reservation.scope))
         {
             reservation.until_ms = reserved_until(*reservation_id, now_ms);
         }
@@ -404,9 +419,9 @@ impl TxnLocks {
         }
     }
 
-    /// Adds a lock from a snapshot. Returns false if it is inconsistent.
-    pub(crate) fn restore_lock(&mut self, tid: TxnId, lock: TxnLock) -> bool {
-        self.bytes += RECORD_BYTES;
+    /// Adds a lock without keys. Returns false if it is inconsistent.
+    pub(crate) fn insert_lock(&mut self, tid: TxnId, lock: TxnLock) -> bool {
+        self.bytes += lock.bytes();
         let is_free = !lock.scope.whole || self.whole.is_none();
         self.whole = self.whole.or(lock.scope.whole.then_some(tid));
         is_free && lock.scope.keys.is_empty() && self.by_tid.insert(tid, lock).is_none()

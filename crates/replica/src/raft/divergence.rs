@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::clock;
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::level::behaviour;
 
 use super::consensus::Consensus;
@@ -84,6 +85,7 @@ impl Consensus {
                 .iter()
                 .filter(|digest| digest.is_some_and(|digest| digest != own))
                 .any(|digest| is_majority(&digest))
+                && !is_injected(Bug::DivergedReplicaServes)
             {
                 let diverged = Diverged { shard: self.shard().0, index };
                 match self.snapshots.mark_diverged(index) {

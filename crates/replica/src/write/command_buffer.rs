@@ -33,6 +33,13 @@ pub(crate) fn take(bytes: &[u8]) -> (usize, Args<'_>, &[u8]) {
     (db, args, rest)
 }
 
+/// Whether `bytes` starts with a whole command that has a name. [`take`] panics otherwise.
+pub(crate) fn has_command(bytes: &[u8]) -> bool {
+    let length = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
+    let end = |count| (0..count).try_fold(8, |at, _| Some(at + 4 + length(at)?));
+    length(4).filter(|count| *count > 0).and_then(end).is_some_and(|end| end <= bytes.len())
+}
+
 /// A queue of commands. Its buffers are limited in size, because reallocating a huge one would block the thread (R20).
 #[derive(Default)]
 pub struct CommandBuffer {
@@ -192,6 +199,15 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn a_truncated_or_nameless_command_is_recognized() {
+        let (mut bytes, mut nameless) = (Vec::new(), Vec::new());
+        put(&mut bytes, 0, &[b"GET", b"k"]);
+        put(&mut nameless, 0, &[]);
+        assert!(has_command(&bytes) && !has_command(&nameless));
+        assert!((0..bytes.len()).all(|end| !has_command(&bytes[..end])));
+    }
 
     #[test]
     fn lines_come_out_as_they_were_put_in_whatever_their_sizes() {

@@ -6,11 +6,16 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
+use quorate_env::Instant;
 use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, Victim, VictimSelector};
 
 use crate::client::Client;
 use quorate_keyspace::ReplyFormat;
+
+/// The least time between two warnings while memory hovers at the limit.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's memory usage and its eviction settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,6 +64,8 @@ pub(crate) struct Evictor {
     pending: Rc<PendingEvictions>,
     /// Whether memory was short at the last check.
     was_short: bool,
+    /// Whether the log last said that memory is short, and otherwise when it said that it no longer is.
+    reported: (bool, Option<Instant>),
     /// The keyspace's write count at the last check.
     seen_version: u64,
 }
@@ -77,7 +84,13 @@ struct PendingEvictions {
 impl Evictor {
     /// Creates an evictor whose random choices follow from `seed`.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { chooser: VictimSelector::new(seed), pending: Rc::default(), was_short: false, seen_version: 0 }
+        Self {
+            chooser: VictimSelector::new(seed),
+            pending: Rc::default(),
+            was_short: false,
+            reported: (false, None),
+            seen_version: 0,
+        }
     }
 
     /// Checks the leader's memory, and submits eviction commands to `write` as needed. Returns true if memory is short and no key can be
@@ -99,8 +112,9 @@ impl Evictor {
         };
         let is_short = over > 0 && !frees(self);
         self.seen_version = keyspace.version();
-        if is_short != self.was_short {
-            self.was_short = is_short;
+        self.was_short = is_short;
+        if is_short != self.reported.0 && self.reported.1.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+            self.reported = (is_short, (!is_short).then(Instant::now));
             match is_short {
                 true => tracing::warn!(
                     used = memory.used,

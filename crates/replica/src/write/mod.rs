@@ -7,6 +7,7 @@
 //! | `command_buffer` | the in-memory encoding of queued commands |
 //! | `encoded_commands` | runs of commands that are added to the outbox at once |
 //! | `parked` | commands that hit a transaction's lock or need another shard |
+//! | `prepared` | clients whose pipelined commands are prepared under a shared lock |
 //! | `blocked_clients` | clients that are blocked on keys |
 //! | `gateways` | on the leader: detects dead gateway nodes with blocked clients |
 //! | `maxmemory` | on the leader: eviction |
@@ -19,3 +20,4 @@ pub(crate) mod gateways;
 pub(crate) mod maxmemory;
 pub(crate) mod outbox;
 pub(crate) mod parked;
+pub(crate) mod prepared;

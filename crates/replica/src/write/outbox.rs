@@ -21,6 +21,7 @@ use super::blocked_clients::DiscardingClient;
 use super::command_buffer::{self, CommandBuffer, CopyPacer};
 use super::encoded_commands::EncodedCommands;
 use super::parked::{ParkedItem, ParkedPipeline, PipelinesByClient, put_again};
+use super::prepared::PreparedClients;
 use crate::client::{Client, OrderedCallback};
 
 /// The maximum number of batches in flight.
@@ -325,7 +326,18 @@ pub(crate) struct Target {
 
 /// Whether a command is a step of a cross-shard transaction or a slot migration, on which other shards rely.
 fn drives_transaction(name: &[u8]) -> bool {
-    matches!(name, b"\0hold" | b"\0join" | b"\0verdict" | b"\0part" | b"\0settled" | b"\0void" | b"\0divide")
+    matches!(
+        name,
+        b"\0hold"
+            | b"\0join"
+            | b"\0verdict"
+            | b"\0part"
+            | b"\0settled"
+            | b"\0void"
+            | b"\0divide"
+            | b"\0share"
+            | b"\0order"
+    )
 }
 
 /// The approximate size of a command in a batch.
@@ -355,6 +367,7 @@ pub(crate) struct Outbox {
     is_sharded: bool,
     /// The open batch is not closed, however large it gets.
     is_together: bool,
+    pub(crate) prepared: PreparedClients,
 }
 
 impl Outbox {
@@ -374,6 +387,7 @@ impl Outbox {
             last: None,
             is_sharded: false,
             is_together: false,
+            prepared: PreparedClients::default(),
         }
     }
 

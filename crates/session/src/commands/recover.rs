@@ -82,11 +82,13 @@ async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, C
         })
         .await?;
     }
-    if node.shards.is_multi_shard() && !is_injected(Bug::RecoveredShardKeepsLocks) {
-        for shard in 0..node.shards.all().len() {
+    if node.shards.is_multi_shard() {
+        for shard in (0..node.shards.all().len()).filter(|_| !is_injected(Bug::RecoveredShardKeepsLocks)) {
             retry(async || quorate_txn::resolve_all_locks(gateway, shard).await).await?;
         }
-        retry(async || quorate_rebalance::resync_shards(gateway).await).await?;
+        if !is_injected(Bug::RecoverySkipsResync) {
+            retry(async || quorate_rebalance::resync_shards(gateway).await).await?;
+        }
     }
     Ok(logs)
 }

@@ -1,7 +1,7 @@
 //! Pipelining with several shards.
 //!
 //! Commands that arrive together are gathered into a batch. If their keys are in several shards, the batch is
-//! [split](super::pipeline_split), or runs as one cross-shard transaction if that takes fewer rounds. Both preserve program order (R40).
+//! [split](super::pipeline_split), or runs as one cross-shard transaction if some command needs that. Both preserve program order (R40).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use std::rc::Rc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler};
-use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap};
+use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap, may_share_locks};
 use quorate_replica::{Client, CommandBuffer};
 
 use super::State;
@@ -43,6 +43,8 @@ pub(super) struct Pipeline {
     routes: Vec<Route>,
     epoch: u64,
     writes: bool,
+    /// Some command cannot be prepared under a shared lock.
+    needs_isolation: bool,
     /// More input has arrived after the current command.
     has_more_input: Cell<bool>,
 }
@@ -95,6 +97,7 @@ impl State {
         }
         pipeline.shard_set = pipeline.shard_set.union(spread);
         pipeline.writes |= is_write;
+        pipeline.needs_isolation |= !may_share_locks(command, args);
         pipeline.lines.put(c.db.get(), args);
         pipeline.items.push(Item::Command);
         c.pending.set(c.pending.get() + 1);
@@ -171,7 +174,7 @@ impl State {
 
     /// Submits a batch that spans shards.
     fn submit_cross_shard(&self, pipeline: Pipeline) {
-        let Pipeline { items, lines, writes, routes, epoch, .. } = pipeline;
+        let Pipeline { items, lines, writes, needs_isolation, routes, epoch, .. } = pipeline;
         let (node, c) = (&self.node, &self.connection);
         items.iter().for_each(|_| c.begin_exclusive());
         // While a slot migrates, its commands could take two routes and be reordered.
@@ -192,7 +195,18 @@ impl State {
         if is_routed && is_by_slot {
             return SplitPipeline::new(node, c, lines, routes).submit_by_slot(client);
         }
-        if is_routed && takes_locks && runs(&routes).count() <= TRANSACTION_ROUNDS * in_flight {
+        let rounds = runs(&routes).count();
+        let may_share = |k: &Keyspace| k.level().scales_out && k.capture_count() == 0;
+        if is_routed
+            && takes_locks
+            && rounds > TRANSACTION_ROUNDS
+            && !needs_isolation
+            && lines.bytes() <= 2 * BATCH_BYTES_MAX
+            && node.replica.with_keyspace(may_share)
+        {
+            return SplitPipeline::new(node, c, lines, routes).submit_with_shared_locks(client);
+        }
+        if is_routed && takes_locks && rounds <= TRANSACTION_ROUNDS * in_flight {
             return SplitPipeline::new(node, c, lines, routes).submit_in_order(client);
         }
         let mut batch = BatchBuilder::new();

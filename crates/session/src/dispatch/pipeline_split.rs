@@ -1,17 +1,20 @@
-//! Pipelines over several logs that take no locks. Each log gets its own commands, and the replies are put back in order.
+//! Pipelines over several logs that take no exclusive locks. Each log gets its own commands, and the replies are put back in order.
 //!
-//! If order matters only within each slot, all logs get their commands at once. Otherwise the pipeline is split into *runs* of consecutive
-//! commands for one log, and each run starts when the one before it is acknowledged (R130). A failed run ends the pipeline (R131).
+//! If order matters only within each slot, all logs get their commands at once. Otherwise the logs prepare them under shared locks, or the
+//! pipeline is split into *runs* of consecutive commands for one log. Each run starts when the one before it is acknowledged (R130), and a
+//! failed run ends the pipeline (R131).
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 
 use quorate_env::{Charge, MemoryUse};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::Reply;
+use quorate_keyspace::batch::{BatchBuilder, HEADER_LEN};
 use quorate_replica::{Args, Client, CommandBuffer, Failure, ReplyFormat, TraceParent};
+use quorate_txn::{PipelinePart, execute_pipeline};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -79,18 +82,43 @@ impl SplitPipeline {
         Self { node: node.clone(), lines, routes, replies }
     }
 
+    /// The positions of the commands of each log.
+    fn by_log(&self) -> BTreeMap<usize, Vec<usize>> {
+        let mut by_log = BTreeMap::<_, Vec<_>>::new();
+        self.routes
+            .iter()
+            .enumerate()
+            .for_each(|(number, route)| by_log.entry(route.shard).or_default().push(number));
+        by_log
+    }
+
     /// Sends each log all its commands at once, and replies to `client`.
     pub(super) fn submit_by_slot(self, client: Rc<dyn Client>) {
-        {
-            let (lines, mut numbers) =
-                (Vec::from_iter(self.lines.iter()), Vec::from_iter(0..self.routes.len()));
-            numbers.sort_by_key(|n| self.routes[*n].shard);
-            let by_shard = numbers.chunk_by(|a, b| self.routes[*a].shard == self.routes[*b].shard);
-            by_shard.for_each(|numbers| self.submit(&lines, numbers.to_vec()));
-        }
+        let lines = Vec::from_iter(self.lines.iter());
+        self.by_log().into_values().for_each(|numbers| self.submit(&lines, numbers));
+        drop(lines);
+        spawn_local(async move { self.deliver_all(&*client).await });
+    }
+
+    /// Executes the pipeline under shared locks or, if they are refused, run by run. Replies to `client`.
+    pub(super) fn submit_with_shared_locks(self, client: Rc<dyn Client>) {
+        let (lines, user) = (Vec::from_iter(self.lines.iter()), self.replies.connection.user());
+        let part = |(log, numbers): (usize, Vec<usize>)| {
+            let mut commands = BatchBuilder::with_buffer(Vec::with_capacity(self.lines.bytes() + HEADER_LEN));
+            numbers
+                .iter()
+                .map(|n| &lines[*n])
+                .for_each(|(db, args)| _ = commands.command_by(user, *db, args));
+            PipelinePart { log, commands, count: numbers.len(), client: self.sub_batch(numbers) }
+        };
+        let parts = self.by_log().into_iter().map(part).collect();
+        drop(lines);
         spawn_local(async move {
-            self.replies.complete.0.notified().await;
-            self.deliver(&*client, self.routes.len());
+            if execute_pipeline(&self.node.gateway, parts).await {
+                return self.deliver_all(&*client).await;
+            }
+            self.replies.missing.set(0);
+            self.submit_in_order(client);
         });
     }
 
@@ -114,15 +142,17 @@ impl SplitPipeline {
         });
     }
 
+    /// A client that collects the replies to the commands at these positions.
+    fn sub_batch(&self, numbers: Vec<usize>) -> Rc<dyn Client> {
+        self.replies.missing.set(self.replies.missing.get() + numbers.len());
+        Rc::new(SubBatch { replies: self.replies.clone(), numbers: RefCell::new(numbers.into()) })
+    }
+
     /// Submits the commands at these positions, which are all for one log.
     fn submit(&self, lines: &[(usize, Args<'_>)], numbers: Vec<usize>) {
         let replica = &self.node.shards.opened()[self.routes[numbers[0]].shard];
         let writes = numbers.iter().any(|n| self.routes[*n].is_write) || replica.reads_through_log();
-        self.replies.missing.set(self.replies.missing.get() + numbers.len());
-        let sub_batch: Rc<dyn Client> = Rc::new(SubBatch {
-            replies: self.replies.clone(),
-            numbers: RefCell::new(numbers.clone().into()),
-        });
+        let sub_batch = self.sub_batch(numbers.clone());
         replica.in_one_entry(|| {
             for (db, args) in numbers.iter().map(|n| &lines[*n]) {
                 if writes {
@@ -132,6 +162,12 @@ impl SplitPipeline {
                 }
             }
         });
+    }
+
+    /// Waits for the replies to all commands, and passes them on.
+    async fn deliver_all(&self, client: &dyn Client) {
+        self.replies.complete.0.notified().await;
+        self.deliver(client, self.routes.len());
     }
 
     /// Whether the cluster has failed to execute one of these commands, or cannot tell.

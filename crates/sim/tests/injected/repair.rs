@@ -1,11 +1,11 @@
-//! Repair of damaged logs and snapshots (R141 to R143).
+//! Repair of damaged logs and snapshots (R141 to R143, R146).
 
 use quorate_inject::Bug;
 use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{DiskFaults, Settings};
 
 use super::Scenario;
-use super::cross_shard::{ask, unless};
+use super::cross_shard::{ask, text, unless};
 use super::lab::{Lab, MS, SECOND};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -13,6 +13,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::DiscardWithoutLeader, two_logs_are_damaged_while_the_third_is_away, 1),
     (Bug::DiscardedLogIsTrusted, the_leader_dies_before_a_cut_log_has_caught_up, 1),
     (Bug::RepairTakesOldSnapshot, the_other_nodes_have_only_older_snapshots, 1),
+    (Bug::DivergedReplicaServes, an_entry_changes_and_keeps_its_checksum, 1),
 ];
 
 const ALL: [usize; 3] = [1, 2, 3];
@@ -24,15 +25,20 @@ fn disk(lab: &mut Lab, n: usize) -> DiskFaults {
     lab.c.world().disk(machine)
 }
 
+/// The file of a node's log that has `text`, and the offset of its end.
+fn find(disk: &DiskFaults, text: &str) -> (String, usize) {
+    let found = disk.list("data/log").into_iter().find_map(|name| {
+        let path = format!("data/log/{name}");
+        let at = disk.read(&path).ok()?.windows(text.len()).position(|window| window == text.as_bytes())?;
+        Some((path, at + text.len()))
+    });
+    found.expect("the text is in the log")
+}
+
 /// Inverts `count` bytes of a node's log, from the end of `key` backwards. More than 100 reach into the record's header.
 fn damage(lab: &mut Lab, n: usize, key: &str, count: usize) {
     let disk = disk(lab, n);
-    let found = disk.list("data/log").into_iter().find_map(|name| {
-        let path = format!("data/log/{name}");
-        let at = disk.read(&path).ok()?.windows(key.len()).position(|window| window == key.as_bytes())?;
-        Some((path, at + key.len()))
-    });
-    let (path, end) = found.expect("the key is in the log");
+    let (path, end) = find(&disk, key);
     (end - count..end).for_each(|at| disk.flip_bit(&path, at as u64, 0).expect("the byte exists"));
 }
 
@@ -126,6 +132,34 @@ fn the_other_nodes_have_only_older_snapshots(seed: u64) -> Vec<Violation> {
         );
     }
     lab.check_history(&ALL)
+}
+
+fn an_entry_changes_and_keeps_its_checksum(seed: u64) -> Vec<Violation> {
+    /// The generator polynomial of CRC-32C. Adding it to a message leaves the checksum unchanged.
+    const POLYNOMIAL: u64 = 0x1_05EC_76F1;
+    const VALUE: &str = "the original value";
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, _, harmed] = lab.roles()[..] else { unreachable!("three nodes") };
+    let line = lab.connect(leader);
+    lab.tell(line, &[b"SET", b"k", VALUE.as_bytes()]);
+    write_keys(&mut lab, leader);
+    lab.c.crash(harmed);
+    let disk = disk(&mut lab, harmed);
+    let (path, end) = find(&disk, VALUE);
+    for bit in (0..33).filter(|bit| POLYNOMIAL >> bit & 1 == 1) {
+        disk.flip_bit(&path, end as u64 - 5 + u64::from(bit / 8), bit % 8).expect("the byte exists");
+    }
+    // As a supervisor would, start the node again if it stops.
+    for _ in 0..2 {
+        if !lab.c.is_running(harmed) {
+            lab.c.start(harmed);
+        }
+        lab.run_for(4 * SECOND);
+    }
+    let line = lab.connect(harmed);
+    let is_repaired = text(ask(&mut lab, line, "GET k")) == VALUE;
+    let what = "the node serves a value that nobody wrote".to_owned();
+    (!is_repaired).then_some(Violation { promise: Promise::NoSilentCorruption, what }).into_iter().collect()
 }
 
 /// The leader stays in office, and takes the follower back although it has less than it acknowledged (R143).

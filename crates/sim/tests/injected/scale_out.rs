@@ -1,8 +1,9 @@
-//! Forwarded reads, split pipelines, range locks, and recovery from a lost majority (R130 to R137, R145).
+//! Forwarded reads, pipelines over several logs, range locks, and recovery from a lost majority (R130 to R137, R145).
 
 use quorate_inject::Bug;
 use quorate_resp::Value;
 use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::hot_counters::{HotCounters, Request};
 use quorate_sim::{Settings, SimCluster};
 
 use super::Scenario;
@@ -14,9 +15,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ForwardedReadIgnoresLock, a_forwarded_read_follows_a_commit_record, 1),
     (Bug::PipelineRunsOverlap, the_first_log_of_a_pipeline_is_slow, 1),
     (Bug::PipelineOutlivesFailure, the_first_log_of_a_pipeline_has_no_majority, 1),
+    (Bug::PreparedRunOutOfOrder, pipelines_share_hot_keys, 3),
+    (Bug::SharedLockIgnored, commands_meet_pipelines_on_hot_keys, 3),
+    (Bug::SharedLockIgnoresExclusive, a_pipeline_follows_a_commit_record, 1),
+    (Bug::SharedLocksStarveCommands, commands_meet_pipelines_on_hot_keys, 3),
+    (Bug::CommitBeforeAllPrepared, one_log_of_a_long_pipeline_is_cut_off, 1),
     (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
     (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 1),
-    (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_a_migration, 1),
+    (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_an_abort, 1),
+    (Bug::RecoverySkipsResync, the_surviving_copy_lacks_a_migration, 1),
     (Bug::RecoveredShardKeepsMovedKeys, the_surviving_copy_lacks_a_migration, 1),
 ];
 
@@ -64,7 +71,7 @@ impl Scene {
         (log, hosts[..2].to_vec(), hosts[2])
     }
 
-    fn recover(&mut self, at: usize, lost: &[usize]) {
+    fn try_to_recover(&mut self, at: usize, lost: &[usize]) -> Option<Value> {
         let ids: Vec<_> =
             lost.iter().map(|n| self.lab.c.member_id(*n).expect("a member").to_string()).collect();
         // Unlike a crash, this also loses the messages on their way.
@@ -73,7 +80,11 @@ impl Scene {
         self.lab.run_for(2 * SECOND);
         let line = self.lab.connect(at);
         say(&mut self.lab, line, &format!("QUORATE RECOVER ACCEPT-LOSS {}", ids.join(" ")));
-        let reply = (0..20).find_map(|_| self.lab.hear(line));
+        (0..20).find_map(|_| self.lab.hear(line))
+    }
+
+    fn recover(&mut self, at: usize, lost: &[usize]) {
+        let reply = self.try_to_recover(at, lost);
         assert!(
             reply.as_ref().is_some_and(|reply| reply.as_array().is_some()),
             "{reply:?}{}",
@@ -144,6 +155,110 @@ fn the_first_log_of_a_pipeline_has_no_majority(seed: u64) -> Vec<Violation> {
     )
 }
 
+/// Eight clients pipeline without a pause, beside these others.
+fn hot_keys(seed: u64, others: &[Request]) -> Vec<Violation> {
+    let mut settings = Settings::default();
+    settings.world.link.latency = MS..=4 * MS;
+    let mut lab = Scene::new(seed, 6, settings).lab;
+    let mut counters = HotCounters::new(&[&[Request::Pipeline; 8][..], others].concat(), 0, true);
+    for _ in 0..1500 {
+        counters.step(&mut lab.c, true);
+        lab.run_for(MS);
+    }
+    match counters.check() {
+        Err(why) => violation(false, Promise::ProgramOrder, why),
+        Ok(commands) => {
+            let longest = counters.longest_command;
+            let what = format!("{commands} commands have completed, and one took {longest:?}");
+            unless(&lab, commands > 200 && longest < 300 * MS, Promise::Heals, what)
+        }
+    }
+}
+
+fn pipelines_share_hot_keys(seed: u64) -> Vec<Violation> {
+    hot_keys(seed, &[])
+}
+
+fn commands_meet_pipelines_on_hot_keys(seed: u64) -> Vec<Violation> {
+    hot_keys(seed, &[Request::Command; 4])
+}
+
+#[test]
+fn transactions_and_pipelines_take_turns_on_hot_keys() {
+    let violations = hot_keys(0, &[Request::Transaction]);
+    assert!(violations.is_empty(), "{violations:?}");
+}
+
+/// The writes of a pipeline that alternates between two logs often enough to take shared locks.
+fn post_alternating(lab: &mut Lab, line: usize, keys: [&str; 2]) {
+    let [a, b] = keys.map(|key| [&b"INCR"[..], key.as_bytes()]);
+    lab.post_all(line, &[&a, &b, &a, &b]);
+}
+
+fn a_pipeline_follows_a_commit_record(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (a, b, writer, other) = (key_in(1, "a"), key_in(2, "b"), scene.hosts[1][0], scene.hosts[2][1]);
+    let line = scene.lab.connect(other);
+    scene.lab.delay(writer, scene.hosts[2][0], 50 * MS);
+    assert_eq!(text(scene.ask(writer, &format!("MSET {a} 10 {b} 10"))), "OK");
+    post_alternating(&mut scene.lab, line, [&a, &b]);
+    let seen = [(); 4].map(|()| scene.lab.hear(line).and_then(|reply| reply.as_int()));
+    unless(
+        &scene.lab,
+        seen == [11, 11, 12, 12].map(Some),
+        Promise::ProgramOrder,
+        format!("{seen:?} after MSET"),
+    )
+}
+
+fn one_log_of_a_long_pipeline_is_cut_off(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (log, lost, _) = scene.losable();
+    let (a, b, gateway) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][0]);
+    let line = scene.lab.connect(gateway);
+    lost.iter().for_each(|n| scene.lab.c.power_loss(*n));
+    post_alternating(&mut scene.lab, line, [&a, &b]);
+    scene.lab.run_for(3 * SECOND);
+    let seen = text(scene.ask(gateway, &format!("EVAL return(redis.call('GET',KEYS[1])or'none') 1 {b}")));
+    unless(
+        &scene.lab,
+        seen == "none",
+        Promise::ProgramOrder,
+        format!("the second key is {seen:?} without the first"),
+    )
+}
+
+/// The gateway node dies right after the commit record, so the leaders must run the prepared commands.
+#[test]
+fn committed_pipelines_run_without_their_gateway_node() {
+    let mut scene = Scene::new(0, 6, Settings::default());
+    let (a, b, gateway, observer) = (key_in(1, "a"), key_in(2, "b"), scene.hosts[1][2], scene.hosts[2][0]);
+    let line = scene.lab.connect(gateway);
+    [1, 2].into_iter().for_each(|log| scene.lab.delay(gateway, scene.hosts[log][0], 20 * MS));
+    post_alternating(&mut scene.lab, line, [&a, &b]);
+    let is_committed =
+        |c: &SimCluster| c.unfinished_transactions().iter().any(|(_, what)| what.contains("waits for"));
+    assert!(scene.lab.run_until(is_committed, SECOND));
+    scene.lab.c.power_loss(gateway);
+    assert_eq!([a, b].map(|key| text(scene.ask(observer, &format!("GET {key}")))), ["2", "2"]);
+}
+
+/// A blocked client is served although every moment has a shared lock on its key.
+#[test]
+fn pipelines_do_not_starve_a_blocked_client() {
+    let mut lab = Scene::new(0, 6, Settings::default()).lab;
+    let (queue, other, waiter) = (key_in(1, "q"), key_in(2, "n"), lab.connect(1));
+    say(&mut lab, waiter, &format!("BLPOP {queue} 0"));
+    let lines = Vec::from_iter((1..=6).map(|n| lab.connect(n)));
+    let (push, count) = ([&b"RPUSH"[..], queue.as_bytes(), b"x"], [&b"INCR"[..], other.as_bytes()]);
+    let is_served = (0..200).any(|_| {
+        lines.iter().for_each(|line| lab.post_all(*line, &[&push, &count, &push, &count]));
+        lab.run_for(MS);
+        !lab.values(waiter).is_empty()
+    });
+    assert!(is_served);
+}
+
 fn keys_are_incremented_while_they_move(seed: u64) -> Vec<Violation> {
     let mut scene = Scene::new(seed, 6, Settings::default());
     let (key, source) = (key_in(1, "n"), scene.hosts[1][0]);
@@ -195,6 +310,25 @@ fn the_surviving_copy_lacks_a_migration(seed: u64) -> Vec<Violation> {
     let seen = ["DBSIZE".to_owned(), format!("INCR {key}")]
         .map(|command| scene.ask(survivor, &command).and_then(|n| n.as_int()));
     violation(seen == [Some(1), Some(2)], Promise::Heals, format!("DBSIZE and INCR are {seen:?}"))
+}
+
+/// The survivor has the lock of a transaction, and misses its release. The gateway node has long finished, and stays alive.
+fn the_surviving_copy_lacks_an_abort(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    // The survivor will lead log 0 too, and so hear from the gateway node all the time.
+    let log = 3 - scene.losable().0;
+    let (lost, survivor) = (scene.hosts[log][..2].to_vec(), scene.hosts[log][2]);
+    let (a, b, gateway) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][0]);
+    let line = scene.lab.connect(gateway);
+    scene.lab.delay(gateway, lost[0], 20 * MS);
+    say(&mut scene.lab, line, &format!("RENAME {a} {b}"));
+    scene.lab.run_for(30 * MS);
+    scene.lab.cut(survivor, lost[0]);
+    assert!(scene.lab.hear(line).is_some_and(|reply| reply.as_error().is_some()), "there is no such key");
+    scene.lab.run_for(100 * MS);
+    let _reply = scene.try_to_recover(gateway, &lost);
+    let seen = text(scene.ask(survivor, &format!("SET {a} 1")));
+    violation(seen == "OK", Promise::Heals, "the key is still locked".to_owned())
 }
 
 /// Each node's clients write the same number of keys of its own group. What a node then applies does not depend on the number of groups.

@@ -38,3 +38,25 @@ pub(crate) fn flip_bits(cluster: &mut SimCluster, n: usize) -> Vec<String> {
     }
     said
 }
+
+/// The files of a node's log, with their paths.
+fn log_files(cluster: &mut SimCluster, n: usize) -> Vec<(String, Vec<u8>)> {
+    let disk = disk(cluster, n);
+    let paths = disk.list("data/log").into_iter().map(|name| format!("data/log/{name}"));
+    paths.filter_map(|path| Some((path.clone(), disk.read(&path).ok()?.to_vec()))).collect()
+}
+
+/// Flips a bit in a command in the log of node `n` that the log of node `good` has too. Says where.
+pub(crate) fn flip_copied_bit(cluster: &mut SimCluster, n: usize, good: usize) -> Option<String> {
+    // The start of a unique write's key, after its length.
+    const COMMAND: &[u8] = b"u:";
+    let (mut files, copies) = (log_files(cluster, n), log_files(cluster, good));
+    cluster.world().rng().shuffle(&mut files);
+    let (path, bytes) = files.iter().find(|(_, bytes)| memchr::memmem::find(bytes, COMMAND).is_some())?;
+    let at = cluster.world().rng().choice(Vec::from_iter(memchr::memmem::find_iter(bytes, COMMAND)))?;
+    let text =
+        bytes.get(at.checked_sub(4)?..at + 12).filter(|text| text[..3].eq_ignore_ascii_case(b"SET"))?;
+    copies.iter().find_map(|(_, copy)| memchr::memmem::find(copy, text))?;
+    disk(cluster, n).flip_bit(path, at as u64, 0).expect("the byte is there");
+    Some(format!("a bit of byte {at} of {path} on node {n} flips"))
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_keyspace::level::{NEWEST, OLDEST};
 use quorate_sim::{DirImage, DiskProfile, Link, NodeId, OpKind, SimCluster};
 
+use super::majority_loss::{MajorityLoss, Progress};
 use super::operator::Operator;
 use super::{DATA, MS, SECOND, WINDOW, damage};
 
@@ -67,6 +68,10 @@ kinds! {
     FailedChange,
     /// Bits of a stopped node's log, votes, snapshots or identity.
     BitFlips,
+    /// Entries in the logs of all nodes but one. That node has a good copy of each, and no operator steps in.
+    BitFlipsOnSeveral,
+    /// See [`MajorityLoss`].
+    LoseMajority,
     Emptied,
     /// A node's data directory is replaced by an older copy.
     RolledBack,
@@ -153,6 +158,8 @@ pub(crate) struct Faults {
     /// Older copies of data directories.
     backups: Vec<Option<DirImage>>,
     operator: Operator,
+    /// No other fault begins meanwhile.
+    majority_loss: Option<MajorityLoss>,
     /// Under `everysec`: up to where was committed in each shard, lately.
     committed: VecDeque<(Duration, Vec<u64>)>,
     /// When all machines lost power under `everysec`, and the last second with it.
@@ -190,6 +197,7 @@ impl Faults {
             failing: BTreeSet::new(),
             backups: vec![None; nodes + 1],
             operator: Operator::default(),
+            majority_loss: None,
             committed: VecDeque::new(),
             lost_second: None,
             wrong_clock: None,
@@ -260,7 +268,27 @@ impl Faults {
         for line in self.operator.step(cluster) {
             self.tell(cluster, &line);
         }
-        self.operator.is_busy() || !self.operator.has_no_suspects()
+        match self.majority_loss.as_mut().map_or(Progress::Waiting, |loss| loss.step(cluster)) {
+            Progress::Waiting => {}
+            Progress::Failed(error) => self.tell(cluster, &format!("the operator gets {error}")),
+            Progress::Lose(n) => self.lose(cluster, n),
+            Progress::Recovered(logs) => {
+                self.tell(cluster, &format!("recovered: {logs}"));
+                let lost = self.majority_loss.take().into_iter().flat_map(|loss| loss.lost);
+                lost.for_each(|(n, id)| self.operator.rejoin(cluster, n, id));
+            }
+        }
+        self.operator.is_busy() || !self.operator.has_no_suspects() || self.majority_loss.is_some()
+    }
+
+    /// Stops a node for good.
+    fn lose(&mut self, cluster: &mut SimCluster, n: usize) {
+        self.tell(cluster, &format!("node {n} is lost"));
+        self.note_death(cluster, n);
+        self.majority_loss
+            .iter_mut()
+            .for_each(|loss| loss.lost.extend(cluster.member_id(n).map(|id| (n, id))));
+        cluster.power_loss(n);
     }
 
     /// Replaces the nodes whose data directories are suspect. Returns whether there are any.
@@ -342,7 +370,8 @@ impl Faults {
                 cluster.set_newest(n, NEWEST);
                 cluster.crash(n);
             }
-            if !cluster.is_running(n) {
+            let is_lost = self.majority_loss.iter().flat_map(|loss| &loss.lost).any(|(lost, _)| *lost == n);
+            if !cluster.is_running(n) && !is_lost {
                 self.execute(cluster, Mend::Start(n));
             }
         }
@@ -361,7 +390,7 @@ impl Faults {
     }
 
     fn break_something(&mut self, cluster: &mut SimCluster) {
-        if self.kinds.is_empty() {
+        if self.kinds.is_empty() || self.majority_loss.is_some() {
             return;
         }
         let kind = self.kinds[cluster.world().rng().usize(..self.kinds.len())];
@@ -520,6 +549,19 @@ impl Faults {
                 }
                 self.operator.suspect(cluster, any);
             }
+            BitFlipsOnSeveral => {
+                for n in all.into_iter().filter(|n| *n != any) {
+                    self.crash(cluster, n, false);
+                    if let Some(line) = damage::flip_copied_bit(cluster, n, any) {
+                        self.tell(cluster, &line);
+                    }
+                }
+            }
+            LoseMajority => {
+                let Some((loss, first)) = MajorityLoss::new(cluster, any) else { return };
+                self.majority_loss = Some(loss);
+                first.into_iter().for_each(|n| self.lose(cluster, n));
+            }
             Emptied => {
                 self.crash(cluster, any, false);
                 self.tell(cluster, &format!("the data directory of node {any} is emptied"));
@@ -573,9 +615,10 @@ impl Faults {
     fn is_fair(&self, cluster: &SimCluster, kind: FaultKind) -> bool {
         match kind {
             BitFlips | Emptied | RolledBack | Copied | Twin => self.nodes >= 3 && self.is_whole(cluster),
-            Double => {
+            Double | BitFlipsOnSeveral | LoseMajority => {
                 let is_calm = self.mends.is_empty() && self.armed.is_empty() && self.failing.is_empty();
-                self.nodes >= 3 && is_calm && self.is_whole(cluster)
+                let is_supported = cluster.level() == NEWEST && cluster.data_nodes().count() == self.nodes;
+                self.nodes >= 3 && is_calm && self.is_whole(cluster) && (kind == Double || is_supported)
             }
             Replace | CrashInChange => self.nodes >= 2 && self.is_whole(cluster),
             // Of one nothing may be lost.

@@ -1,7 +1,7 @@
 //! A simulation run: a cluster under load and faults, and the check of its clients' history.
 //!
 //! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `subscribers`, `users`.
-//! - Faults and operator actions: `faults`, `damage`, `operator`, `growth`.
+//! - Faults and operator actions: `faults`, `damage`, `majority_loss`, `operator`, `growth`.
 //! - Final checks: `verdict`, `types`.
 
 mod bank;
@@ -11,6 +11,7 @@ mod damage;
 mod effects;
 mod faults;
 mod growth;
+mod majority_loss;
 mod operator;
 mod pipelines;
 mod subscribers;
@@ -24,6 +25,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_keyspace::level::OLDEST;
+use quorate_sim::hot_counters::{HotCounters, Request};
 use quorate_sim::{Options, Settings, SimCluster};
 
 use bank::Bank;
@@ -110,6 +112,8 @@ struct SimulationRun {
     beside: Option<(Subscribers, Users)>,
     /// Only where there are several shards.
     across: Option<([Bank; 2], Pipelines)>,
+    /// The same. Also when all machines last lost power under `everysec`.
+    counters: Option<(HotCounters, Option<Duration>)>,
     growth: Option<Growth>,
     write_timeout: Duration,
 }
@@ -117,6 +121,8 @@ struct SimulationRun {
 thread_local! {
     /// Whether memory pressure is enabled, in runs that have it.
     static IS_SHORT: Cell<bool> = const { Cell::new(false) };
+    /// Set whenever a node finds its memory above the limit.
+    static WAS_SHORT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// `maxmemory` in runs with memory pressure.
@@ -125,7 +131,9 @@ const MEMORY_MAX: u64 = 1 << 20;
 /// Exceeds the limit by a few kilobytes for 200 ms out of every 2 s. Only keys with a TTL may be evicted, and the workers have none, so
 /// commands are refused.
 fn memory() -> u64 {
-    if IS_SHORT.get() && quorate_env::wall_ms() / 200 % 10 == 7 { MEMORY_MAX + 3000 } else { MEMORY_MAX / 2 }
+    let is_short = IS_SHORT.get() && quorate_env::wall_ms() / 200 % 10 == 7;
+    WAS_SHORT.set(WAS_SHORT.get() || is_short);
+    if is_short { MEMORY_MAX + 3000 } else { MEMORY_MAX / 2 }
 }
 
 impl Plan {
@@ -207,6 +215,7 @@ pub(crate) fn run(plan: Plan) -> Report {
     log_if_asked();
     let write_timeout = [1000, 2000, 5000][plan.seed as usize % 3] * MS;
     IS_SHORT.set(true);
+    WAS_SHORT.set(false);
     let has_all = plan.load.mix == Mix::Everything;
     let short = plan.is_short_of_memory();
     let shards = if plan.grows { 1 } else { plan.shards };
@@ -265,11 +274,17 @@ pub(crate) fn run(plan: Plan) -> Report {
     let workers = Workers::new(plan.load, cluster.data_nodes().count());
     let beside = has_all.then(|| (Subscribers::new(ways), Users::new()));
     let across = (has_all && plan.shards > 1)
-        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot, short)));
+        .then(|| ([Bank::new("a", true), Bank::new("b", false)], Pipelines::new(by_slot)));
+    let requests =
+        [Request::Pipeline, Request::Pipeline, Request::Pipeline, Request::Command, Request::Transaction];
+    let counters = across
+        .as_ref()
+        .map(|_| (HotCounters::new(&requests[..3 + plan.seed as usize % 3], 60, !by_slot), None));
     let first = cluster.now() + plan.duration / 16 * (plan.seed / 4 % 8) as u32;
     let growth = (plan.grows || plan.spreads || plan.shares_log)
         .then(|| Growth::new(plan.shards, plan.seed % 7 < 4, plan.spreads, plan.shares_log, first));
-    let mut sim_run = SimulationRun { plan, growth, cluster, faults, workers, beside, across, write_timeout };
+    let mut sim_run =
+        SimulationRun { plan, growth, cluster, faults, workers, beside, across, counters, write_timeout };
     sim_run.blow();
     let recovery = sim_run.mend();
     sim_run.verify();
@@ -287,6 +302,12 @@ fn world(seed: u64) -> Options {
         _ => (world.link.latency, world.disk.sync) = (up_to(5), up_to(30)),
     }
     world
+}
+
+fn verify_counters(counters: &mut HotCounters) {
+    if let Err(why) = counters.check() {
+        panic!("program-order: {why}");
+    }
 }
 
 impl SimulationRun {
@@ -313,7 +334,13 @@ impl SimulationRun {
         }
         if let Some((banks, pipelines)) = &mut self.across {
             banks.iter_mut().for_each(|bank| bank.step(&mut self.cluster, &self.faults, more));
-            pipelines.step(&mut self.cluster, &self.faults, more);
+            pipelines.step(&mut self.cluster, &self.faults, more, WAS_SHORT.replace(false));
+        }
+        if let Some((counters, lost_second)) = &mut self.counters {
+            if std::mem::replace(lost_second, self.faults.lost_second()) != *lost_second {
+                verify_counters(counters);
+            }
+            counters.step(&mut self.cluster, more);
         }
         self.cluster.run_for(MS);
         for n in self.cluster.numbers() {
@@ -431,6 +458,7 @@ impl SimulationRun {
             banks.iter_mut().for_each(|bank| bank.verify(&mut self.cluster));
             pipelines.verify();
         }
+        self.counters.iter_mut().for_each(|(counters, _)| verify_counters(counters));
         if self.plan.faults.contains(&FaultKind::DiskFull) {
             // Some of the final reads count as writes, and a node that was suspended has yet to learn that space is free again.
             self.cluster.run_for(SECOND / 2);

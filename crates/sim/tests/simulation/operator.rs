@@ -78,6 +78,12 @@ impl Operator {
         }
     }
 
+    /// Lets a node that has been removed join anew.
+    pub(crate) fn rejoin(&mut self, cluster: &mut SimCluster, n: usize, id: u64) {
+        cluster.rejoin_as_new_member(n);
+        self.jobs.push(Job { n, id, executor: Executor::Joining });
+    }
+
     /// Asks for another leader.
     pub(crate) fn transfer(&mut self, cluster: &mut SimCluster, through: usize) {
         let client = cluster.connect(through);

@@ -20,6 +20,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a client takes to notice that its node has died.
 const BROKEN_AFTER: Duration = Duration::from_millis(200);
 
+/// How long a leader may refuse commands after it last measured its memory.
+const SHORT_FOR: Duration = Duration::from_millis(100);
+
 struct Line {
     node: usize,
     since: Duration,
@@ -53,8 +56,8 @@ struct Sight {
 pub(crate) struct Pipelines {
     /// There is order only within each slot: keys have two tags, in turn.
     by_slot: bool,
-    /// Commands may be refused with OOM.
-    may_lack_memory: bool,
+    /// When a node last found its memory above the limit.
+    last_short: Option<Duration>,
     writer: Option<Line>,
     readers: VecDeque<Line>,
     authors: Vec<Author>,
@@ -64,8 +67,8 @@ pub(crate) struct Pipelines {
 }
 
 impl Pipelines {
-    pub(crate) fn new(by_slot: bool, may_lack_memory: bool) -> Self {
-        Self { by_slot, may_lack_memory, ..Self::default() }
+    pub(crate) fn new(by_slot: bool) -> Self {
+        Self { by_slot, ..Self::default() }
     }
 
     fn name(&self, author: u64, key: usize) -> String {
@@ -77,7 +80,8 @@ impl Pipelines {
         self.looks
     }
 
-    pub(crate) fn step(&mut self, cluster: &mut SimCluster, faults: &Faults, more: bool) {
+    pub(crate) fn step(&mut self, cluster: &mut SimCluster, faults: &Faults, more: bool, is_short: bool) {
+        self.last_short = is_short.then(|| cluster.now()).or(self.last_short);
         if faults.lost_second() != self.lost_second {
             // Each shard has lost a second of its own.
             self.lost_second = faults.lost_second();
@@ -135,7 +139,9 @@ impl Pipelines {
         let is_refused = line.replies.iter().any(is_error);
         let is_over = taken.is_err();
         // A node that dies may take the refusal of a command with it.
-        if is_refused || taken == Err(Gone::Alive) || is_over && self.may_lack_memory {
+        let was_short =
+            line.client.in_flight() > 0 && self.last_short.is_some_and(|at| at + SHORT_FOR >= line.since);
+        if is_refused || taken == Err(Gone::Alive) || is_over && was_short {
             author.excused = Some(author.last);
             return;
         }

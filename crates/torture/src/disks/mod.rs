@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, ensure};
 use fuser::BackgroundSession;
+use memchr::memmem;
 use nix::mount::{MsFlags, mount as remount};
 use nix::sched::{CloneFlags, unshare};
 use quorate_local::{MOUNT, boot_id_file};
@@ -100,6 +101,22 @@ impl Disks {
         let wanted = |path: &str| CORRUPTIBLE_DIRS.iter().any(|part| path.contains(part));
         let (path, place) = lock(&self.disks[index(id)].tree).flip_random_bit(wanted)?;
         Some(format!("{path}, byte {place}"))
+    }
+
+    /// Flips a bit in a command in the log of a node that has exited. The log of node `good` has that command too. Returns a description
+    /// of the location, or `None` if the logs have no such command in common.
+    pub(super) fn damage_copy(&self, id: u64, good: u64) -> Option<String> {
+        /// The start of a unique write's key.
+        const KEY: &[u8] = b"note:";
+        let logs = |id| lock(&self.disks[index(id)].tree).contents(|path| path.contains(CORRUPTIBLE_DIRS[0]));
+        let (files, copies) = (logs(id), logs(good));
+        let (path, bytes) = files.iter().rfind(|(_, bytes)| memmem::find(bytes, KEY).is_some())?;
+        let places = Vec::from_iter(memmem::find_iter(bytes, KEY));
+        let at = fastrand::Rng::with_seed(self.seed ^ id ^ places.len() as u64).choice(places)?;
+        let command = bytes.get(at..at + 32)?;
+        copies.iter().find_map(|(_, copy)| memmem::find(copy, command))?;
+        lock(&self.disks[index(id)].tree).flip_bit(path, at as u64);
+        Some(format!("node {id}, {path}, byte {at}"))
     }
 
     /// Unmounts all disks and copies their contents to the mount points, for later inspection.

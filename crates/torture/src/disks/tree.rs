@@ -200,6 +200,19 @@ impl Tree {
         None
     }
 
+    /// The paths and contents of the files that `wanted` accepts.
+    pub(super) fn contents(&self, wanted: impl Fn(&str) -> bool) -> Vec<(String, Vec<u8>)> {
+        let read =
+            |(path, ino)| Some((path, self.file(ino).ok().map(|file| file.read(0, file.len() as usize))?));
+        self.files().into_iter().filter(|(path, _)| wanted(path)).filter_map(read).collect()
+    }
+
+    /// Flips the lowest bit of a byte.
+    pub(super) fn flip_bit(&mut self, path: &str, offset: u64) {
+        let ino = self.files().into_iter().find(|(name, _)| name == path).map(|(_, ino)| ino);
+        ino.and_then(|ino| self.file_mut(ino).ok()).into_iter().for_each(|file| file.flip_bit(offset, 0));
+    }
+
     /// Copies all files into an existing, empty directory.
     pub(super) fn export(&self, to: &Path) -> io::Result<()> {
         for (path, ino) in self.files() {

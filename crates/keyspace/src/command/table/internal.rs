@@ -1,6 +1,7 @@
 //! Internal commands, which only Quorate itself issues.
 
 use super::{BASE, flags, key_flags, range};
+use crate::command::shared_locks;
 use crate::command::{
     Command, Group, Handler, ScriptPolicy, WriteFn, idempotent_retries, internal, migrate, pubsub, rewrite,
     slot_migration, two_phase_commit,
@@ -168,6 +169,28 @@ pub(super) static INTERNAL: &[Command] = &[
         group: Group::Server,
         script: ScriptPolicy::Refused,
         handler: Handler::Write(two_phase_commit::commit),
+        ..BASE
+    },
+    Command {
+        name: "\0share",
+        level: 7,
+        arity: 3,
+        flags: flags!(WRITE INTERNAL),
+        summary: "Prepares pipelined commands under a shared lock.",
+        group: Group::Server,
+        script: ScriptPolicy::Refused,
+        handler: Handler::Write(shared_locks::prepare),
+        ..BASE
+    },
+    Command {
+        name: "\0order",
+        level: 7,
+        arity: -4,
+        flags: flags!(WRITE INTERNAL),
+        summary: "Commits prepared commands, and sets their order in all logs.",
+        group: Group::Server,
+        script: ScriptPolicy::Refused,
+        handler: Handler::Write(shared_locks::commit),
         ..BASE
     },
     Command {

@@ -24,6 +24,8 @@ pub(crate) mod record {
     pub(crate) const SKIPPED_CLIENT: u8 = 6;
     /// The slot range of a lock: its first slot, and the slot after its last. Since cluster version 7.
     pub(crate) const SLOTS: u8 = 7;
+    /// A shared lock: time of acquisition, the prepared commands, the fingerprints of their keys. Since cluster version 7.
+    pub(crate) const SHARED_LOCK: u8 = 8;
 }
 
 /// Longer writes are split into several records.
@@ -40,6 +42,15 @@ pub(super) fn put_txn_locks(txn_locks: &TxnLocks, put: &mut dyn FnMut(&mut Vec<u
     let none = std::iter::empty;
     for (tid, lock) in &txn_locks.by_tid {
         let name = [tid.node, tid.start, tid.n];
+        if let Some(prepared) = &lock.prepared {
+            let keys = Vec::from_iter(prepared.keys.iter().flat_map(|key| key.to_le_bytes()));
+            emit(
+                record::SHARED_LOCK,
+                &[&name[..], &[lock.since_ms]].concat(),
+                &mut [&prepared.payload[..], &keys].into_iter(),
+            );
+            continue;
+        }
         let more = [lock.coordinator, lock.since_ms, lock.first_attempt_ms, lock.scope.whole.into()];
         emit(record::LOCK, &[&name[..], &more].concat(), &mut none());
         if let Some(slots) = &lock.scope.slots {

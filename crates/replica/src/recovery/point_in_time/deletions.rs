@@ -128,6 +128,11 @@ impl DeletionFinder {
                         .or_insert((deletion, parts.iter().map(|(shard, _)| *shard).collect()));
                     self.note_participant(tid, shard, [0, 0]);
                 }
+                Some((tid, TxnRecord::Order(_, logs))) if keyspace.commit_record(tid).is_some() => {
+                    let deletion = deletion((None, "pipelined commands".to_owned()));
+                    self.open.insert(tid, (deletion, logs.into_iter().collect()));
+                    self.note_participant(tid, shard, [0, 0]);
+                }
                 Some((tid, TxnRecord::ParticipantCommit(..))) => {
                     self.note_participant(tid, shard, [before, after])
                 }

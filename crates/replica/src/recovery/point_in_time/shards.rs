@@ -114,7 +114,14 @@ impl ClusterReplay {
             match (word, here.coordinator_of(tid)) {
                 (TxnRecord::Commit(time_ms, _, parts), Some(_)) => {
                     for (other, steps) in parts {
-                        waits |= self.lacks_locks(other, tid, time_ms, steps, is_early)?;
+                        waits |= self.lacks_locks(other, tid, time_ms, Some(steps), is_early)?;
+                    }
+                }
+                (TxnRecord::Order(time_ms, logs), _)
+                    if !here.is_decided(tid) && !is_injected(Bug::OrderRestoredBeforePrepare) =>
+                {
+                    for other in logs.into_iter().filter(|log| *log != shard as u64) {
+                        waits |= self.lacks_locks(other, tid, time_ms, None, is_early)?;
                     }
                 }
                 (TxnRecord::ParticipantCommit(time_ms, steps), Some(coordinator)) if !steps.is_empty() => {
@@ -136,23 +143,23 @@ impl ClusterReplay {
         Ok(false)
     }
 
-    /// Whether a participant has yet to take its locks. `is_early` means that the snapshots may already reflect the waiting entry.
+    /// Whether a participant has yet to take its locks. `steps` is `None` for a shared lock. `is_early` means that the snapshots may already reflect the waiting entry.
     fn lacks_locks(
         &mut self,
         shard: u64,
         tid: TxnId,
         time_ms: u64,
-        steps: &[u8],
+        steps: Option<&[u8]>,
         is_early: bool,
     ) -> io::Result<bool> {
         let Some(replay) = self.replays.get_mut(shard as usize) else { return Ok(true) };
         Ok(match will_lock(replay, tid, time_ms)? {
             Some(true) => true,
-            _ if steps.is_empty() => false,
+            _ if steps.is_some_and(<[u8]>::is_empty) => false,
             // Without locks, the participant's commit must already be in its snapshot.
             _ if !replay.keyspace.is_locked_by(tid) => !is_early || replay.base_ms < time_ms,
             Some(false) => false,
-            None => !replay.keyspace.is_locked_for(tid, steps),
+            None => steps.is_some_and(|steps| !replay.keyspace.is_locked_for(tid, steps)),
         })
     }
 
@@ -272,6 +279,8 @@ impl ClusterReplay {
                 let is_known = state(coordinator).is_some_and(|there| {
                     there.commit_record(tid).is_some()
                         || coordinator != shard as u64 && there.is_locked_by(tid)
+                        // Log 0 commits a shared lock without having one itself. Its snapshot is from before any such commit.
+                        || here.shared_since(tid).is_some_and(|ms| self.replays[0].base_ms < ms)
                 });
                 doubts.extend(
                     (!is_known || self.is_settled_early(tid, coordinator, shard)).then_some((tid, shard)),

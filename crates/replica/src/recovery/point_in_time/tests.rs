@@ -24,12 +24,17 @@ struct History {
     moments: Vec<([usize; SHARDS], usize)>,
     times_ms: [u64; SHARDS],
     committed: usize,
+    /// The state of log 0, if the transactions are pipelines under shared locks.
+    orderer: Option<Keyspace>,
 }
 
 impl History {
     /// Generates a history with up to four concurrent transactions.
-    fn new(draw: &mut impl FnMut(usize) -> usize) -> Self {
-        let (mut history, skews) = (Self::default(), [(); SHARDS].map(|()| draw(6) as u64));
+    fn new(draw: &mut impl FnMut(usize) -> usize, shares_locks: bool) -> Self {
+        let (mut history, skews) = (
+            Self { orderer: shares_locks.then(|| Keyspace::new(1)), ..Self::default() },
+            [(); SHARDS].map(|()| draw(6) as u64),
+        );
         // The time of a log stands still while the clocks catch up with it.
         let pace = [2, 2, 1000][draw(3)];
         let mut running: Vec<_> = (0..4).map(|n| (n, 0, 0)).collect();
@@ -65,7 +70,22 @@ impl History {
             self.committed += 1;
         }
         let (text, time) = (|n: u64| n.to_string().into_bytes(), time_ms.to_string().into_bytes());
+        let tid = TxnId { node: 1, start: 1, n };
+        let commands = |places: &[usize]| {
+            let mut batch = BatchBuilder::new();
+            places.iter().for_each(|place| _ = batch.command(0, &[b"SET", &key(*place), b"x"]));
+            vec![batch.finish_alone()]
+        };
         let (shard, name, rest): (usize, &[u8], _) = match phase {
+            // Log 0 has no commands, as in a cluster with groups.
+            0 | 3 if self.orderer.is_some() => (0, b"\0settled", vec![text(9)]),
+            1 | 2 if self.orderer.is_some() => (phase, b"\0share", commands(&[2 * phase - 2, 2 * phase - 1])),
+            4 if self.orderer.is_some() => (0, b"\0order", vec![time, text(1), text(2)]),
+            5 | 6 if let Some(orderer) = &self.orderer => {
+                let (ms, parts) = orderer.commit_record(tid).unwrap();
+                *time_ms = ms;
+                (phase - 4, b"\0part", vec![text(ms), parts[phase - 5].1.to_vec()])
+            }
             0..4 => {
                 ([1, 0, 2, 2][phase], b"\0hold", vec![text(0), text(n), text(0), key([1, 0, 2, 3][phase])])
             }
@@ -75,7 +95,7 @@ impl History {
             7 => (0, b"\0settled", vec![text(1), text(2)]),
             _ => (0, b"\0settled", Vec::new()),
         };
-        let (tid, mut batch) = (TxnId { node: 1, start: 1, n }.to_bytes(), BatchBuilder::new());
+        let (tid, mut batch) = (tid.to_bytes(), BatchBuilder::new());
         batch.command(0, &[name, &tid].into_iter().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         let (index, time_ms) = (self.logs[shard].len() as u64 + 1, clock(shard));
         let header = Header {
@@ -93,6 +113,9 @@ impl History {
             kind: EntryKind::Batch as u8,
             payload: batch.finish(&header).into(),
         });
+        if let (Some(orderer), Some(entry), 0) = (&mut self.orderer, self.logs[0].last(), shard) {
+            orderer.apply(entry.index, entry.term, &entry.payload, &mut NoHost);
+        }
         self.times_ms[shard] = self.times_ms[shard].max(time_ms);
         shard
     }
@@ -119,10 +142,10 @@ fn partial_transactions(state: &Keyspace) -> Vec<u64> {
 
 /// Whether a random recovery target has no partial transaction, and the latest target has everything that was committed before the backup.
 /// Returns `None` if the target is unreachable.
-fn is_atomic(seed: u64) -> Option<bool> {
+fn is_atomic(seed: u64, shares_locks: bool) -> Option<bool> {
     let mut random = Random::new(seed);
     let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
-    let (history, made) = (History::new(&mut draw), 30 + draw(60));
+    let (history, made) = (History::new(&mut draw, shares_locks), 30 + draw(60));
     let bases = (0..SHARDS)
         .map(|shard| Base {
             horizon: history.moments[made].0[shard] as u64,
@@ -147,21 +170,34 @@ fn is_atomic(seed: u64) -> Option<bool> {
 
 #[test]
 fn no_moment_has_half_a_transaction() {
-    let found: Vec<_> = (0..200).filter_map(|seed| Some((seed, is_atomic(seed)?))).collect();
-    let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
-    assert!(found.len() > 80 && broken.is_empty(), "of {}: {broken:?}", found.len());
+    for shares_locks in [false, true] {
+        let found: Vec<_> =
+            (0..200).filter_map(|seed| Some((seed, is_atomic(seed, shares_locks)?))).collect();
+        let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
+        assert!(
+            found.len() > 80 && broken.is_empty(),
+            "shared locks {shares_locks}, of {}: {broken:?}",
+            found.len()
+        );
+    }
 }
 
 #[test]
 fn shards_that_are_restored_apart_are_caught() {
     let _injected = inject(Some(Bug::ShardsRestoredApart));
-    assert!((0..20).any(|seed| is_atomic(seed) == Some(false)));
+    assert!((0..20).any(|seed| is_atomic(seed, false) == Some(false)));
+}
+
+#[test]
+fn a_commit_record_that_is_restored_before_its_prepared_commands_is_caught() {
+    let _injected = inject(Some(Bug::OrderRestoredBeforePrepare));
+    assert!((0..200).any(|seed| is_atomic(seed, true) == Some(false)));
 }
 
 #[test]
 fn a_snapshot_ahead_of_another_log_is_reported_as_partial() {
     // A single transaction: shard 1 has committed, but the coordinator's log ends before the commit record.
-    let history = History::new(&mut |_| 0);
+    let history = History::new(&mut |_| 0, false);
     let bases = [(0, 3), (5, 5), (0, 3)]
         .into_iter()
         .enumerate()

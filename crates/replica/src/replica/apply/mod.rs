@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::{self, BatchError, Header};
-use quorate_keyspace::{BlockedId, Element, Host, Keyspace, Outcome, Random, Reply, ReplyFormat};
+use quorate_keyspace::{BlockedId, Element, Host, Keyspace, Outcome, Random, Reply, ReplyFormat, TxnId};
 
 use super::non_hosting::RecordingHost;
 use super::parallel::Attempt;
@@ -249,6 +249,10 @@ impl Host for GatewayHost<'_> {
 
     fn reply_to_blocked(&mut self, waiter: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         self.blocked.serve(waiter, self.index, run);
+    }
+
+    fn reply_to_prepared(&mut self, tid: TxnId, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.outbox.prepared.reply(tid, self.index, run);
     }
 
     fn fetch_needed(&mut self, waiter: BlockedId) {

@@ -36,6 +36,9 @@ impl ForwardedReads {
     fn execute(&self, state: &Keyspace, now_ms: u64, seed: u64) -> Response {
         let (mut lines, mut room, mut replies) = (&self.lines[..], REPLIES_BYTES_MAX, Vec::new());
         for (number, &(user, touches)) in (seed..).zip(&self.callers) {
+            if !command_buffer::has_command(lines) {
+                break;
+            }
             let (db, args, rest) = command_buffer::take(lines);
             if state.cannot_serve_read(&args) && !is_injected(Bug::ForwardedReadIgnoresLock) {
                 break;

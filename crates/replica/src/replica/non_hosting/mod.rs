@@ -9,13 +9,14 @@
 //! | `subscription` | the non-hosting node's end of the connection to the leader |
 //! | `hosting` | the leader's end, and the replies that replicas retain |
 //! | `forwarded_reads` | reads, which the leader executes |
-//! | `recorded_replies` | recording and replaying replies |
+//! | `recorded_replies`, `prepared_replies` | recording and replaying replies |
 //! | `queries`, `remote_requests` | requests outside the log that work wherever the shard is hosted |
 //! | `messages` | the wire format |
 
 mod forwarded_reads;
 mod hosting;
 mod messages;
+mod prepared_replies;
 pub(crate) mod queries;
 pub(crate) mod recorded_replies;
 pub(crate) mod remote_requests;

@@ -58,7 +58,7 @@ queries! {
     /// The transactions that have locked any of these keys or, with `None`, any key.
     Holders: fn holders(state, keys: Option<Vec<Vec<u8>>>) -> Vec<TxnId> {
         match keys {
-            Some(keys) => keys.iter().filter_map(|key| state.lock_holder(key)).collect(),
+            Some(keys) => keys.iter().flat_map(|key| state.lock_holders(key)).collect(),
             None => state.stale_locks(u64::MAX).into_iter().map(|(tid, _)| tid).collect(),
         }
     }

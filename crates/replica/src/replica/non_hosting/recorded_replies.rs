@@ -11,14 +11,17 @@ use quorate_keyspace::batch::{HEADER_LEN, elements};
 use quorate_keyspace::command::{self, Command};
 use quorate_keyspace::{
     BlockedId, CallContext, CommandError, Element, FinishedCommand, Host, Keyspace, KeyspaceEvent, Meter,
-    NotifyFlags, Reply, ReplyFormat,
+    NotifyFlags, Reply, ReplyFormat, TxnId,
 };
 use serde::{Deserialize, Serialize};
 
+use super::prepared_replies::PreparedReplies;
 use crate::types::NodeId;
 
 /// The limit on one entry's replies for non-hosting nodes. Every replica produces and retains them.
 const REPLIES_BYTES_MAX: usize = 256 << 20;
+/// Small replies always fit, because cross-shard transactions depend on them.
+const ROOM_MIN: usize = 1 << 10;
 const TOO_LARGE: CommandError = CommandError::fixed(
     "ERR replies of more than 256 MB at once are not sent to a node that does not hold their shard: ask for less, or at a node that \
      QUORATE SHARDS names. What the command has written stays",
@@ -47,6 +50,8 @@ enum Call {
     Stopped(usize, bool),
     Waiter(BlockedId, RecordedReply),
     Called(BlockedId),
+    /// Since cluster version 7.
+    Prepared(PreparedReplies),
 }
 
 /// A recorded reply, in a protocol-neutral encoding.
@@ -99,8 +104,7 @@ impl<'a> RecordingHost<'a> {
     }
 
     fn record(&mut self, run: &mut dyn FnMut(&mut Reply<'_>)) -> RecordedReply {
-        // Small replies always fit, because cross-shard transactions depend on them.
-        let room = self.bytes_left.max(1 << 10);
+        let room = self.bytes_left.max(ROOM_MIN);
         let written = RecordedReply::record(room, run).unwrap_or_else(|mut too_large| {
             let mut bytes = Vec::new();
             Reply::neutral(&mut bytes).error(&TOO_LARGE);
@@ -156,6 +160,21 @@ impl Host for RecordingHost<'_> {
         let written = self.record(&mut |reply| is_answer = run(reply));
         if is_answer {
             self.put(waiter.node, Call::Waiter(waiter, written));
+        }
+    }
+
+    fn reply_to_prepared(&mut self, tid: TxnId, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        let last = self.recordings.get_mut(&tid.node).and_then(|recording| recording.calls.last_mut());
+        match last {
+            Some(Call::Prepared(replies)) if replies.tid == tid => {
+                let room = self.bytes_left.max(ROOM_MIN);
+                self.bytes_left = room - replies.record(room, &TOO_LARGE, run);
+            }
+            _ if (self.is_non_hosting)(tid.node) => {
+                self.put(tid.node, Call::Prepared(PreparedReplies::new(tid)));
+                self.reply_to_prepared(tid, run);
+            }
+            _ => self.own.reply_to_prepared(tid, run),
         }
     }
 
@@ -246,8 +265,15 @@ impl Recording {
             .any(|call| matches!(call, Call::Reply(_, written) if written.notes.len() >= NOTES_MAX))
     }
 
-    /// Replays the calls into `host`. `batch` is the batch as this node sent it, if its clients still wait.
-    pub(super) fn replay(&self, host: &mut dyn Host, batch: Option<&[u8]>, metadata_only: &Keyspace) {
+    /// Replays the calls into `host`. `batch` is the batch as this node sent it, if its clients still wait. `prepared` has the
+    /// commands of this node's shared locks.
+    pub(super) fn replay(
+        &self,
+        host: &mut dyn Host,
+        batch: Option<&[u8]>,
+        prepared: &BTreeMap<TxnId, Bytes>,
+        metadata_only: &Keyspace,
+    ) {
         let mut sent = batch.into_iter().flat_map(elements).enumerate();
         for call in &self.calls {
             match *call {
@@ -265,6 +291,9 @@ impl Recording {
                     true
                 }),
                 Call::Called(waiter) => host.fetch_needed(waiter),
+                Call::Prepared(ref replies) => {
+                    prepared.get(&replies.tid).into_iter().for_each(|commands| replies.replay(host, commands))
+                }
             }
         }
     }

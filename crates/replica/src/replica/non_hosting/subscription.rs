@@ -185,6 +185,8 @@ impl Replica {
             });
         }
         let batch = inner.outbox.to_be_applied(&header).and_then(|batch| batch.wire.clone());
+        let prepared =
+            inner.outbox.prepared.0.iter().map(|(tid, (commands, _))| (*tid, commands.clone())).collect();
         let mut host = apply::GatewayHost::new(
             &mut inner.outbox,
             &mut inner.blocked,
@@ -193,7 +195,7 @@ impl Replica {
             &*inner.options.on_milestone,
         );
         host.names_authors = true;
-        recording.replay(&mut host, batch.as_deref(), &inner.keyspace);
+        recording.replay(&mut host, batch.as_deref(), &prepared, &inner.keyspace);
         host.count(&mut inner.stats, &mut inner.latencies.0);
         let apply::GatewayHost { parked, authors, .. } = host;
         if recording.is_abridged() {

@@ -1,0 +1,67 @@
+//! The commands that pipelines prepare under shared locks: their validation, and their execution once log 0 has committed them (R130).
+
+use quorate_data::random::Random;
+use smallvec::SmallVec;
+
+use super::apply::Host;
+use super::batch::{BatchReader, Element, Header};
+use crate::command::reply::Reply;
+use crate::command::resolve_logged;
+use crate::command::shared_locks::may_share_locks;
+use crate::state::key::KnownHash;
+use crate::state::keyspace::Keyspace;
+use crate::state::shared_locks::fingerprint;
+use crate::state::table::GROUP;
+use crate::state::txn_locks::TxnId;
+
+/// Passes each reply to the gateway node of the transaction, which need not be that of the entry.
+struct PreparedHost<'a>(&'a mut dyn Host, TxnId);
+
+impl Host for PreparedHost<'_> {
+    fn reply(&mut self, _n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.0.reply_to_prepared(self.1, run);
+    }
+}
+
+impl Keyspace {
+    /// The fingerprints of the keys in a batch. `None` unless this log can prepare all its commands.
+    pub(crate) fn fingerprints(&self, payload: &[u8]) -> Option<Vec<u64>> {
+        let (mut reader, mut keys) = (BatchReader::new(payload).ok()?.1, Vec::new());
+        while let Some(element) = reader.next_element().ok()? {
+            let Element::Command { args, .. } = &element else { return None };
+            let command =
+                resolve_logged(args, self.level()).ok().filter(|command| may_share_locks(command, args))?;
+            for at in command.key_positions(args).ok()? {
+                keys.push(self.owns(args[at]).then(|| fingerprint(args[at]))?);
+            }
+        }
+        Some(keys)
+    }
+
+    /// Runs the scheduled transactions that are still prepared here, and releases their locks. Takes and returns the running hash of the
+    /// replies.
+    pub(crate) fn run_prepared(&mut self, seed: u64, mut replies: u64, host: &mut dyn Host) -> u64 {
+        for tid in std::mem::take(&mut self.txn_locks.scheduled) {
+            let Some(prepared) = self.txn_locks.by_tid.get(&tid).and_then(|lock| lock.prepared.clone())
+            else {
+                continue;
+            };
+            let Ok((_, mut reader)) = BatchReader::new(&prepared.payload) else { continue };
+            let header = Header { seed: Random::for_command(seed, tid.node, tid.n), ..Header::default() };
+            let (mut group, mut n) = (SmallVec::<[Element<'_>; GROUP]>::new(), 0);
+            while reader.next_elements(GROUP, &mut group).is_ok() && !group.is_empty() {
+                for (element, hash) in group.iter().zip(self.prefetch_elements(&group)) {
+                    self.known_hash = hash;
+                    replies = self.apply_one(n, element, &header, replies, &mut PreparedHost(host, tid));
+                    n += 1;
+                }
+                self.known_hash = KnownHash::default();
+                group.clear();
+            }
+            self.begin_command();
+            self.release_locks(tid);
+            self.end_command();
+        }
+        replies
+    }
+}

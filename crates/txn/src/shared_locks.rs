@@ -1,0 +1,253 @@
+//! Pipelines over several logs, under shared locks (R130 to R134).
+//!
+//! The gateway node combines all its waiting pipelines into one transaction. Each log prepares its commands, log 0 orders the transaction
+//! among those of all nodes, and each log runs its commands in that order. This takes three rounds, however many pipelines use the same
+//! keys. If the transaction cannot commit, nothing of it takes effect, and the callers execute their pipelines in another way (R131).
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_env::{Instant, clock, timeout};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::{Keyspace, TxnId};
+use quorate_replica::{Client, WaitingClients};
+use tokio::sync::{Notify, oneshot};
+use tokio::task::spawn_local;
+
+use crate::gateway::Gateway;
+use crate::read::read_barrier;
+use crate::two_phase_commit::{abort_unless_committed, acknowledge, finish_participant};
+
+/// A transaction takes no further pipeline once it has this many bytes.
+const BYTES_MAX: usize = 1 << 20;
+/// The pause after each refusal. Commands that have met a shared lock need about two rounds to run.
+const BACKOFF: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
+/// The longest wait for a commit record that an acknowledgement can share its entry with.
+const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(10);
+/// The pause between two probes of a log that does not answer.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The commands of one pipeline for one log.
+pub struct PipelinePart {
+    /// The log.
+    pub log: usize,
+    /// The commands.
+    pub commands: BatchBuilder,
+    /// Their number.
+    pub count: usize,
+    /// Receives their replies.
+    pub client: Rc<dyn Client>,
+}
+
+struct Pipeline {
+    parts: Vec<PipelinePart>,
+    /// Receives a message if the parts get replies. Otherwise it is dropped.
+    is_taken: oneshot::Sender<()>,
+}
+
+/// The pipelines that wait for the next transaction of this node.
+#[derive(Default)]
+pub(crate) struct PipelineQueue {
+    waiting: RefCell<VecDeque<Pipeline>>,
+    has_work: Notify,
+    /// The logs that have not answered in time. Their pipelines would delay the others.
+    unresponsive: RefCell<BTreeSet<usize>>,
+    /// The finished transactions that log 0 has not been told about, each with its participants.
+    finished: RefCell<Vec<(TxnId, Vec<usize>)>>,
+}
+
+/// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written. Otherwise each part gets all its
+/// replies, possibly later.
+pub async fn execute_pipeline(node: &Gateway, parts: Vec<PipelinePart>) -> bool {
+    let (queue, (is_taken, outcome)) = (&node.txn_state.pipelines, oneshot::channel());
+    queue.waiting.borrow_mut().push_back(Pipeline { parts, is_taken });
+    queue.has_work.notify_one();
+    outcome.await.is_ok()
+}
+
+/// Background task: starts a transaction whenever pipelines wait and the previous one has its commit record.
+pub(crate) async fn run_pipelines(node: Rc<Gateway>) {
+    let queue = &node.txn_state.pipelines;
+    loop {
+        let pipelines = take_pipelines(&node);
+        if !pipelines.is_empty() {
+            execute(&node, pipelines).await;
+        } else if queue.finished.borrow().is_empty() {
+            queue.has_work.notified().await;
+        } else if timeout(ACKNOWLEDGE_DELAY, queue.has_work.notified()).await.is_err() {
+            acknowledge_finished(&node);
+        }
+    }
+}
+
+/// Takes the pipelines of the next transaction. Drops those that need a log without a leader.
+fn take_pipelines(node: &Gateway) -> Vec<Pipeline> {
+    let (queue, mut known) = (&node.txn_state.pipelines, BTreeMap::new());
+    let mut is_available = |log: usize| {
+        *known.entry(log).or_insert_with(|| {
+            !queue.unresponsive.borrow().contains(&log)
+                && node.shards.opened()[log].consensus().view().leader.is_some()
+        })
+    };
+    let (mut pipelines, mut bytes) = (Vec::new(), 0);
+    while bytes < BYTES_MAX
+        && let Some(pipeline) = queue.waiting.borrow_mut().pop_front()
+    {
+        if is_available(0) && pipeline.parts.iter().all(|part| is_available(part.log)) {
+            bytes += pipeline.parts.iter().map(|part| part.commands.len()).sum::<usize>();
+            pipelines.push(pipeline);
+        }
+    }
+    pipelines
+}
+
+/// How long the waiting pipelines may be delayed by one log.
+fn patience(node: &Gateway) -> Duration {
+    node.config.write_timeout() / 5
+}
+
+/// Leaves a log out of transactions until it answers again.
+fn mark_unresponsive(node: &Rc<Gateway>, log: usize) {
+    if node.txn_state.pipelines.unresponsive.borrow_mut().insert(log) {
+        let node = node.clone();
+        spawn_local(async move {
+            while read_barrier(&node, [log]).await.is_err() {
+                clock::sleep(PROBE_INTERVAL).await;
+            }
+            node.txn_state.pipelines.unresponsive.borrow_mut().remove(&log);
+        });
+    }
+}
+
+/// Prepares and commits the pipelines as one transaction.
+async fn execute(node: &Rc<Gateway>, pipelines: Vec<Pipeline>) {
+    let mut by_log = BTreeMap::<usize, BatchBuilder>::new();
+    for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
+        by_log.entry(part.log).or_default().append(&part.commands);
+    }
+    let commands = by_log.into_iter().map(|(log, commands)| (log, commands.finish_alone().into())).collect();
+    let mut txn =
+        Transaction { node: node.clone(), tid: node.new_transaction(), commands, since: Instant::now() };
+    let mut pauses = BACKOFF.into_iter();
+    while let Err(may_retry) = txn.prepare().await {
+        txn.abort();
+        let Some(pause) = pauses.next().filter(|_| may_retry) else { return };
+        clock::sleep(pause).await;
+        txn.tid = node.new_transaction();
+    }
+    if timeout(patience(node), spawn_local(txn.commit(pipelines))).await.is_err() {
+        mark_unresponsive(node, 0);
+    }
+}
+
+fn acknowledge_finished(node: &Gateway) {
+    for (tid, logs) in node.txn_state.pipelines.finished.take() {
+        spawn_local(join_all([acknowledge(&node.replica, tid, &logs), acknowledge(&node.replica, tid, &[])]));
+    }
+}
+
+struct Transaction {
+    node: Rc<Gateway>,
+    tid: TxnId,
+    /// The encoded commands of each log.
+    commands: BTreeMap<usize, Bytes>,
+    since: Instant,
+}
+
+impl Transaction {
+    /// Prepares the commands in all logs. An error says whether a retry may succeed.
+    async fn prepare(&self) -> Result<(), bool> {
+        let (node, tid) = (&self.node, self.tid.to_bytes());
+        let answers = self.commands.iter().map(|(log, commands)| {
+            timeout(patience(node), node.shards.opened()[*log].write_internal(&[b"\0share", &tid, commands]))
+        });
+        let (mut is_refused, mut has_failed) = (false, false);
+        for (log, answer) in self.commands.keys().zip(join_all(answers).await) {
+            match answer.as_deref() {
+                Ok(b"+HELD\r\n") => {}
+                Ok(b"+REFUSED\r\n") => is_refused = true,
+                Ok(_) => has_failed = true,
+                Err(_) if is_injected(Bug::CommitBeforeAllPrepared) => {}
+                Err(_) => {
+                    mark_unresponsive(node, *log);
+                    has_failed = true;
+                }
+            }
+        }
+        if is_refused || has_failed { Err(!has_failed) } else { Ok(()) }
+    }
+
+    /// Releases the locks of a transaction that can never commit.
+    fn abort(&self) {
+        for log in self.commands.keys() {
+            spawn_local(finish_participant(&self.node.shards.opened()[*log], self.tid, 1, Vec::new()));
+        }
+    }
+
+    /// Writes the commit record, and then has the logs run their commands.
+    async fn commit(self, pipelines: Vec<Pipeline>) {
+        let (node, replicas) = (self.node.clone(), self.node.shards.opened());
+        let mut clients = BTreeMap::<usize, WaitingClients>::new();
+        for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
+            clients.entry(part.log).or_default().push_back((part.client.clone(), part.count));
+        }
+        for (log, clients) in clients {
+            replicas[log].await_prepared(self.tid, self.commands[&log].clone(), clients);
+        }
+        let time_ms = self.commands.keys().map(|log| replicas[*log].with_keyspace(Keyspace::time_ms)).max();
+        let numbers = time_ms.into_iter().chain(self.commands.keys().map(|log| *log as u64));
+        let (tid, numbers) = (self.tid.to_bytes(), Vec::from_iter(numbers.map(|number| number.to_string())));
+        acknowledge_finished(&node);
+        let line =
+            Vec::from_iter([&b"\0order"[..], &tid].into_iter().chain(numbers.iter().map(String::as_bytes)));
+        let answer = node.replica.write_internal(&line).await;
+        let is_unknown = answer.starts_with(b"-UNKNOWN");
+        if answer != b"+DONE\r\n" && !is_unknown {
+            self.commands.keys().for_each(|log| replicas[*log].forget_prepared(self.tid));
+            return self.abort();
+        }
+        pipelines.into_iter().for_each(|pipeline| _ = pipeline.is_taken.send(()));
+        if !is_unknown {
+            return self.run();
+        }
+        self.fail_unanswered();
+        // Only log 0 may decide the outcome (R25).
+        spawn_local(async move {
+            if abort_unless_committed(&node.replica, self.tid).await { self.abort() } else { self.run() }
+        });
+    }
+
+    /// Has the other logs run the commands of a committed transaction. The next transaction can share their entries.
+    fn run(self) {
+        let (node, tid) = (self.node.clone(), self.tid);
+        let (logs, runs): (Vec<_>, Vec<_>) = node.replica.with_keyspace(|k| {
+            let (time_ms, parts) = k.commit_record(tid).unwrap_or_default();
+            parts.into_iter().map(|(log, steps)| (log as usize, (time_ms, steps.to_vec()))).unzip()
+        });
+        let run = |(log, (time_ms, steps)): (&usize, _)| {
+            finish_participant(&node.shards.opened()[*log], tid, time_ms, steps)
+        };
+        let mut runs = join_all(logs.iter().zip(runs).map(run));
+        spawn_local(async move {
+            let time_left =
+                node.config.write_timeout().saturating_sub(self.since.elapsed()).max(patience(&node));
+            let is_late = timeout(time_left, &mut runs).await.is_err();
+            self.fail_unanswered();
+            if is_late {
+                runs.await;
+            }
+            node.txn_state.pipelines.finished.borrow_mut().push((tid, logs));
+            node.txn_state.pipelines.has_work.notify_one();
+        });
+    }
+
+    /// Replies `UNKNOWN` to the commands whose replies are late or lost.
+    fn fail_unanswered(&self) {
+        self.commands.keys().for_each(|log| self.node.shards.opened()[*log].fail_prepared(self.tid));
+    }
+}
