@@ -8,15 +8,17 @@ node divided by the commands of all clients. Each node gets the same number of c
 import argparse
 import os
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import count
 from pathlib import Path
 
-from generator import Load, request
-from load import Group, against, in_turn, row, table, waits
+from generator import KEY_COUNT, NUMBER, Load, request
+from load import against, in_turn, row, table
 from sharded import Cluster, run_parts
 
 SHARDS = 18
-CLIENTS_PER_NODE = 20
 PIPELINE = 16
 
 
@@ -33,11 +35,31 @@ def cpu_seconds(cluster: Cluster) -> list[float]:
     return [sum(int((task / "schedstat").read_text().split()[0]) for task in each) / 1e9 for each in tasks]
 
 
-def measure(cluster: Cluster, load: Load | None, seconds: float) -> list[float]:
-    """Commands per second, and the busiest node's CPU microseconds per command. Without `load`, cluster clients send single commands."""
-    group = Group(CLIENTS_PER_NODE * len(cluster.ports), cluster.pipelines("SET", 1, to_leaders=True))
+def own_keys(cluster: Cluster, port: int) -> str:
+    """A key pattern with a hash tag, for a shard that this node is the advertised replica of."""
+    return next(f"{{{tag}}}:{NUMBER}" for tag in count() if cluster.leaders[cluster.shard_of(str(tag))] == port)
+
+
+def cluster_clients(cluster: Cluster, args: argparse.Namespace) -> int:
+    """Sends single commands, each to the node that serves its key. Returns their number."""
+
+    def run(port: int) -> int:
+        name, _, value = request("SET")
+        return Load([name, own_keys(cluster, port), value], args.clients, keys=KEY_COUNT // len(cluster.ports)).run(args.seconds, port).requests
+
+    with ThreadPoolExecutor(len(cluster.ports)) as pool:
+        return sum(pool.map(run, cluster.ports))
+
+
+def pipelines(cluster: Cluster, args: argparse.Namespace, zipf: bool) -> int:
+    """Sends pipelines of any keys to all nodes. Returns the number of commands."""
+    return Load(request("SET"), args.clients * len(cluster.ports), PIPELINE, zipf=zipf).run(args.seconds, *cluster.ports).requests
+
+
+def measure(cluster: Cluster, load: Callable[[], int]) -> list[float]:
+    """Commands per second, and the busiest node's CPU microseconds per command."""
     before, begun = cpu_seconds(cluster), time.monotonic()
-    commands = load.run(seconds, *cluster.ports).requests if load else len(waits(seconds, 0, group)[0])
+    commands = load()
     busiest = max(now - then for now, then in zip(cpu_seconds(cluster), before, strict=True))
     return [commands / (time.monotonic() - begun), busiest * 1e6 / commands]
 
@@ -45,12 +67,18 @@ def measure(cluster: Cluster, load: Load | None, seconds: float) -> list[float]:
 def groups(args: argparse.Namespace) -> None:
     clusters = {nodes: start(args, nodes) for nodes in (3, 6, 9)}
     table("`SET` of random keys:", ["clients", "nodes"], ["commands/s", "busiest node, CPU µs per command"])
-    for name, zipf in (("cluster clients", None), ("plain pipelines", False), ("plain pipelines, Zipf keys", True)):
-        loads = {n: None if zipf is None else Load(request("SET"), CLIENTS_PER_NODE * n, PIPELINE, zipf=zipf) for n in clusters}
-        found = in_turn(args.rounds, {n: partial(measure, cluster, loads[n], args.seconds) for n, cluster in clusters.items()})
+    loads: dict[str, Callable[[Cluster, argparse.Namespace], int]] = {
+        "cluster clients": cluster_clients,
+        "plain pipelines": partial(pipelines, zipf=False),
+        "plain pipelines, Zipf keys": partial(pipelines, zipf=True),
+    }
+    for name, load in loads.items():
+        found = in_turn(args.rounds, {n: partial(measure, cluster, partial(load, cluster, args)) for n, cluster in clusters.items()})
         for nodes, figures in found.items():
             row(name, nodes, *against(figures, found[3]))
 
 
 if __name__ == "__main__":
-    run_parts(argparse.ArgumentParser(description=__doc__), {"groups": groups}, "groups", 2)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--clients", type=int, default=200, help="for each node")
+    run_parts(parser, {"groups": groups}, "groups", 2)

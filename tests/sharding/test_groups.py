@@ -2,6 +2,9 @@
 
 import collections
 import json
+import shutil
+import subprocess
+import threading
 
 import pytest
 import redis
@@ -9,6 +12,7 @@ from cluster import eventually
 from load import Load
 from resp_client import ErrorReply, as_map
 from test_backup import quorate
+from test_health import http
 
 KEYS = [f"key:{n}" for n in range(300)]
 
@@ -79,6 +83,7 @@ def test_a_group_continues_from_its_last_copy(six):
     for each in lost:
         each.kill()
     eventually(lambda: len(node.ask("QUORATE", "RECOVER")) == 1 and node.ask("APPEND", elsewhere, "") == len(elsewhere), "one log is lost")
+    eventually(lambda: [http(node, f"/health/{check}")[0] for check in ("ready", "serving")] == [503, 200], "load balancers can keep the node")
     report = as_map(node.call("QUORATE", "RECOVER")[0])
     assert (report["log"], report["missing-voters"]) == (log, sorted(ids))
     assert [as_map(copy)["lacks-at-least"] for copy in report["copies"]] == [0]
@@ -90,6 +95,16 @@ def test_a_group_continues_from_its_last_copy(six):
     assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
     eventually(lambda: node.status()["failures-to-spare"] == 1, "the group has three copies again", timeout=90)
     assert node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *ids, timeout=90) == []
+
+
+def test_a_leader_that_has_just_lost_its_majority_is_recovered(six):
+    log, _, _ = losable(six)
+    row = next(row for row in rows(six.nodes[0]) if row["log"] == log)
+    leader, lost = six.node(row["leader"]), [number for number in row["nodes"] if number != row["leader"]]
+    for number in lost:
+        six.node(number).kill()
+    assert log in [as_map(report)["log"] for report in leader.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *lost, timeout=90)]
+    assert leader.call("MGET", *KEYS) == [key.encode() for key in KEYS]
 
 
 def test_the_directories_of_a_spread_cluster_make_a_new_one(six, make_cluster):
@@ -106,3 +121,78 @@ def test_the_directories_of_a_spread_cluster_make_a_new_one(six, make_cluster):
     node = anew.add(join=False)
     node.wait_answers()
     assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
+
+
+def pipe(node, commands):
+    done = subprocess.run(["redis-cli", "-p", str(node.port), "--pipe", "--pipe-timeout", "0"], input=commands, capture_output=True, timeout=120)
+    return (done.stdout + done.stderr).decode()
+
+
+def test_a_backup_is_restored_one_log_at_a_time_and_loaded_into_groups(six, make_cluster, tmp_path):
+    node, stop = six.nodes[0], threading.Event()
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
+    node.call("MSET", *(word for n in range(6) for word in (f"large:{n}", "x" * 900_000)))
+    node.call("HSET", "session", "user", "ada")
+    node.call("EXPIRE", "session", 3600)
+    node.call("QADD", "jobs", "payload")
+
+    def count(gateway):
+        with gateway.connect() as connection:
+            while not stop.is_set():
+                connection.pipeline([("INCR", f"count:{n}") for n in range(12)])
+                connection.pipeline([("MULTI",), *(("INCR", f"total:{n}") for n in range(6)), ("EXEC",)])
+
+    writers = [threading.Thread(target=count, args=(gateway,)) for gateway in six.nodes[::2]]
+    for writer in writers:
+        writer.start()
+    try:
+        eventually(lambda: node.ask("EXISTS", "total:0"), "the writers run")
+        quorate("backup", "--addr", f"127.0.0.1:{node.port}", "--to", tmp_path / "backups")
+    finally:
+        stop.set()
+        for writer in writers:
+            writer.join()
+    for each in six.nodes:
+        each.kill()
+
+    anew, file = make_cluster(), tmp_path / "keys"
+    report = quorate("restore", tmp_path / "backups", "--data-dir", anew.folder / "node1", "--keys-to", file)
+    assert report.splitlines()[0] == quorate("restore", tmp_path / "backups").splitlines()[0], "the same keys, entry and digest"
+    assert "exists" in quorate("restore", tmp_path / "backups", "--data-dir", tmp_path / "other", "--keys-to", file, code=1)
+    node = anew.add(join=False)
+    node.wait_answers()
+    shutil.copy(node.folder / "cluster-secret", anew.folder / "cluster-secret")
+    anew.start(6)
+    wait_groups(node, 2)
+    assert node.call("DBSIZE") == 0 and b"app" in node.call("ACL", "USERS")
+    eventually(lambda: any(b"--keys-to" in warning for warning in node.status()["warnings"]), "the status says that keys are missing")
+
+    commands = file.read_bytes()
+    at = commands.rindex(b"x" * 1000)
+    assert "the chunk is damaged" in pipe(node, commands[:at] + b"y" + commands[at + 1 :])
+    assert node.call("EXISTS", "jobs") == 0
+    assert "errors: 0" in pipe(anew.nodes[4], commands)
+    assert f"whole: {node.call('DBSIZE')} keys" in report
+    assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
+    for name, number in (("count", 12), ("total", 6)):
+        assert len(set(node.call("MGET", *(f"{name}:{n}" for n in range(number))))) == 1
+    assert 3000 < node.call("TTL", "session") <= 3600 and node.call("TYPE", "jobs") == "queue"
+    node.call("SET", KEYS[0], "newer")
+    assert "does not wait for these keys" in pipe(node, commands)
+    assert node.call("GET", KEYS[0]) == b"newer"
+
+
+def test_pipelines_over_groups_keep_replies_permissions_and_statistics(six):
+    node, keys = six.nodes[5], KEYS[:24]
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "~key:*", "+@all")
+    node.call("CONFIG", "RESETSTAT")
+    pipeline = redis.Redis(port=node.port, username="app", password="secret", protocol=3).pipeline(transaction=False)
+    for key in keys:
+        pipeline.hset(f"{key}:h", "f", 1).hgetall(f"{key}:h").incr(key)
+    before = max(row["applied"] for row in rows(node))
+    *replies, denied = pipeline.get("x").execute(raise_on_error=False)
+    assert replies[0::3] == [1] * len(keys) and replies[1::3] == [{b"f": b"1"}] * len(keys)
+    assert all("not an integer" in str(reply) for reply in replies[2::3]) and isinstance(denied, redis.exceptions.NoPermissionError)
+    assert max(row["applied"] for row in rows(node)) - before < 8, "the pipeline is not executed run by run"
+    statistics = node.call("INFO", "commandstats").decode()
+    assert f"cmdstat_hset:calls={len(keys)}," in statistics and f"failed_calls={len(keys)}" in statistics

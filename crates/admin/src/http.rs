@@ -184,11 +184,14 @@ impl Endpoints for NodeEndpoints {
         let Self { status, metrics, dashboard } = self;
         match request.uri().path() {
             "/health/live" => text(StatusCode::OK, "live\n".into()),
-            "/health/ready" => match status() {
+            path @ ("/health/ready" | "/health/serving") => match status() {
                 NodeStatus { is_witness: true, .. } => {
                     text(StatusCode::SERVICE_UNAVAILABLE, "not ready: a witness serves no clients\n".into())
                 }
                 NodeStatus { not_ready: None, .. } => text(StatusCode::OK, "ready\n".into()),
+                NodeStatus { not_ready: Some(reason), is_serving: true, .. } if path == "/health/serving" => {
+                    text(StatusCode::OK, format!("serving, but {reason}\n"))
+                }
                 NodeStatus { not_ready: Some(reason), .. } => {
                     text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
                 }
@@ -215,7 +218,7 @@ impl Endpoints for NodeEndpoints {
                 dashboard.respond(asked).await.unwrap_or_else(|| {
                 text(
                     StatusCode::NOT_FOUND,
-                    "not found; the endpoints are /dashboard, /health/live, /health/ready, /health/leader, /metrics and /status\n".into(),
+                    "not found; the endpoints are /dashboard, /health/live, /health/ready, /health/serving, /health/leader, /metrics and /status\n".into(),
                 )
             })
             }

@@ -18,6 +18,9 @@ pub struct NodeStatus {
     pub role: String,
     /// Why the node does not serve clients, or `None` if it does.
     pub not_ready: Option<String>,
+    /// Whether the node is ready, apart from logs other than log 0.
+    #[serde(skip)]
+    pub is_serving: bool,
     /// Whether the node is a witness, which never serves clients.
     #[serde(skip)]
     pub is_witness: bool,

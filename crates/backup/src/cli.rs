@@ -134,6 +134,10 @@ pub struct Restore {
     #[arg(long, value_name = "DIR", conflicts_with = "into")]
     pub(crate) data_dir: Option<PathBuf>,
 
+    /// With --data-dir, for data that exceeds one host's memory: write the keys to this new file, to be loaded with redis-cli --pipe
+    #[arg(long, value_name = "FILE", requires = "data_dir")]
+    pub(crate) keys_to: Option<PathBuf>,
+
     /// Restore missing keys into a running cluster through this node. Existing keys are not changed
     #[arg(long, value_name = "HOST:PORT|URL", requires = "pattern", help_heading = "Restoring keys")]
     pub(crate) into: Option<String>,

@@ -56,7 +56,7 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
             names,
             missing,
             keys,
-            unpacked: RefCell::default(),
+            unpacked: Default::default(),
         };
         Ok(RecoverySource::Backups(Archive::open(env, Box::new(found), one)?))
     };
@@ -136,8 +136,8 @@ struct BackupFiles {
     /// The files in `names` that only the head file mentions. A restore that needs one of them fails.
     missing: Vec<Name>,
     keys: Vec<PathBuf>,
-    /// The unpacked copy of the most recently opened file.
-    unpacked: RefCell<Option<NamedTempFile>>,
+    /// The unpacked copies of the most recently opened log file and base backup.
+    unpacked: [RefCell<Option<(Name, NamedTempFile)>>; 2],
 }
 
 impl ArchiveStore for BackupFiles {
@@ -156,15 +156,19 @@ impl ArchiveStore for BackupFiles {
         if let (Store::Directory(dir), false) = (&self.store, name.packing != Packing::default()) {
             return Ok(dir.join(file));
         }
+        let mut unpacked = self.unpacked[usize::from(name.is_backup())].borrow_mut();
         // Free the disk space of the previous file first.
-        self.unpacked.take();
+        unpacked.take_if(|(previous, _)| previous != name);
+        if let Some((_, file)) = &*unpacked {
+            return Ok(file.path().to_owned());
+        }
         let mut out = tempfile::Builder::new().prefix("quorate-restore-").tempfile()?;
         let packed = self.store.read(&file).map_err(anyhow::Error::from);
         packed
             .and_then(|packed| unpack(packed, name.packing, &self.keys, out.as_file_mut()))
             .map_err(|error| io::Error::other(format!("{}: {error:#}", self.store.display_path(&file))))?;
         let path = out.path().to_owned();
-        *self.unpacked.borrow_mut() = Some(out);
+        *unpacked = Some((name.clone(), out));
         Ok(path)
     }
 

@@ -122,6 +122,8 @@ fn member(row: &Value) -> Member {
 pub struct Shard {
     /// The shard number, from 0.
     pub shard: u64,
+    /// The number of its log.
+    pub log: u64,
     /// The slot ranges, as text.
     pub slots: String,
     /// The leader's ID, if there is a leader.
@@ -141,6 +143,7 @@ pub fn shards(client: &mut Client) -> Vec<Shard> {
         let fields = Fields(row);
         Shard {
             shard: fields.number("shard").unwrap_or(0),
+            log: fields.number("log").or(fields.number("shard")).unwrap_or(0),
             slots: fields.text("slots"),
             leader: fields.number("leader").filter(|id| *id != 0),
             nodes: fields

@@ -122,6 +122,14 @@ impl Cluster {
         self.read_failure()
     }
 
+    /// Whether this node is ready, apart from logs other than log 0.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.health().phase.load(Ordering::Relaxed) == SERVING
+            && !self.is_drained(self.node_id())
+            && self.can_serve_reads()
+    }
+
     /// Whether this node has recently completed a linearizable read in shard 0. Cheap.
     #[must_use]
     pub fn can_serve_reads(&self) -> bool {

@@ -42,6 +42,13 @@ pub(crate) struct Base {
     pub(crate) tail: VecDeque<Entry>,
 }
 
+impl Base {
+    /// A state that no other shard depends on, without entries.
+    pub(crate) fn of(keyspace: Keyspace) -> Self {
+        Self { keyspace, horizon: 0, tail: VecDeque::new() }
+    }
+}
+
 /// Fails with a helpful message if the file is compressed or is not a backup.
 fn check_file_type(path: &Path, begin: &[u8]) -> io::Result<()> {
     let kinds: [(&[u8], &str, &str); 3] = [
@@ -58,20 +65,32 @@ fn check_file_type(path: &Path, begin: &[u8]) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
-/// Loads every shard of a base backup. Blocks.
+/// The file of a base backup, and whether it is a bundle.
+fn open_base(env: &Env, path: &Path) -> io::Result<(SnapshotFile, bool)> {
+    let bytes = env.disk.len(path)?.ok_or(io::ErrorKind::NotFound)?;
+    let begin = env.disk.read(path, 0, MAGIC.len())?;
+    let is_bundle = bundle::has_magic(&begin);
+    if !is_bundle {
+        check_file_type(path, &begin)?;
+    }
+    Ok((SnapshotFile { path: path.into(), bytes }, is_bundle))
+}
+
+/// The number of shards in a base backup. Blocks.
+pub(crate) fn count_bases(env: &Env, path: &Path) -> io::Result<usize> {
+    match open_base(env, path)? {
+        (file, true) => Ok(bundle::read_header(env, &file)?.len()),
+        (_, false) => Ok(1),
+    }
+}
+
+/// Loads one shard of a base backup. Blocks.
 ///
 /// # Errors
 /// If the backup is damaged or was written by a newer version.
-pub(crate) fn load_bases(env: &Env, path: &Path) -> io::Result<Vec<Base>> {
-    let bytes = env.disk.len(path)?.ok_or(io::ErrorKind::NotFound)?;
-    let (file, begin) = (SnapshotFile { path: path.into(), bytes }, env.disk.read(path, 0, MAGIC.len())?);
-    if bundle::has_magic(&begin) {
-        return bundle::read(env, &file);
+pub(crate) fn load_base(env: &Env, path: &Path, shard: usize) -> io::Result<Base> {
+    match open_base(env, path)? {
+        (file, true) => bundle::read(env, &file, shard),
+        (file, false) => Ok(Base::of(load(Reader::open(env, &file, DAMAGE_ADVICE)?)?)),
     }
-    check_file_type(path, &begin)?;
-    Ok(vec![Base {
-        keyspace: load(Reader::open(env, &file, DAMAGE_ADVICE)?)?,
-        horizon: 0,
-        tail: VecDeque::new(),
-    }])
 }

@@ -81,6 +81,11 @@ pub trait Client {
         None
     }
 
+    /// Whether the client uses client-side caching.
+    fn is_tracking(&self) -> bool {
+        false
+    }
+
     /// Whether the client's reads update LRU and LFU data.
     fn touches(&self) -> bool {
         true

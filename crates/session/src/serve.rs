@@ -453,6 +453,14 @@ async fn run_cron(node: Rc<Node>) {
         node.shards.sample();
         node.shards.progress(node.slots_to_move());
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
+        let is_waiting =
+            node.replica.with_keyspace(|k| k.metadata().contains_key(quorate_keyspace::PENDING_KEYS_SETTING));
+        node.cluster.set_process_warning(
+            "restore",
+            is_waiting.then(|| {
+                "the restore is not complete: load the file of --keys-to with redis-cli --pipe".to_owned()
+            }),
+        );
         let log_bytes = node.config.snapshot_log_size().saturating_add(node.config.log_keep_size());
         // While writes are refused, the shards have no other reason to write a snapshot.
         let most = if node.cluster.is_out_of_space() { node.config.segment_size() } else { log_bytes };

@@ -39,7 +39,7 @@ pub struct HotCounters {
     is_ordered: bool,
     generation: u64,
     history: Vec<Vec<(usize, CounterOp)>>,
-    /// The longest time that a single command took.
+    /// The longest time that a single command or a transaction took.
     pub longest_command: Duration,
 }
 
@@ -74,7 +74,7 @@ impl HotCounters {
             });
             connection.replies.extend(std::iter::from_fn(|| connection.client.reply()));
             let is_waiting = connection.client.in_flight() > 0;
-            if *request == Request::Command && !connection.commands.is_empty() {
+            if *request != Request::Pipeline && !connection.commands.is_empty() {
                 self.longest_command = self.longest_command.max(now - connection.since);
             }
             if connection.client.ended().is_some() || is_waiting && now > connection.since + REPLY_TIMEOUT {

@@ -47,6 +47,8 @@ pub(crate) struct NetworkState {
     blocked: BTreeSet<(NodeId, NodeId)>,
     capacity: usize,
     connect_timeout: u64,
+    /// The number of writes to sockets, by node.
+    writes: BTreeMap<NodeId, u64>,
 }
 
 /// A machine on the network.
@@ -136,6 +138,7 @@ impl NetworkState {
             default_link: options.link.clone(),
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            writes: BTreeMap::new(),
             capacity: options.stream_capacity,
             connect_timeout: nanos(options.connect_timeout),
         }
@@ -462,6 +465,7 @@ impl NetworkState {
             return;
         }
         let Some(end) = self.connections.get(&id).map(|connection| &connection.ends[side]) else { return };
+        *self.writes.entry(end.node).or_default() += 1;
         let reset_share = self.link(end.node, self.connections[&id].ends[1 - side].node).reset;
         let cut = bytes.len() > 1 && self.rng.u32(..SPLIT_ONE_IN) == 0;
         if cut {
@@ -636,6 +640,12 @@ impl NetworkFaults {
     fn with<T>(&self, act: impl FnOnce(&mut NetworkState, &mut Timeline) -> T) -> T {
         let state = &mut *self.core.lock();
         act(&mut state.network, &mut state.timeline)
+    }
+
+    /// The number of messages that a node has sent: its writes to sockets.
+    #[must_use]
+    pub fn messages_of(&self, node: NodeId) -> u64 {
+        self.with(|network, _| network.writes.get(&node).copied().unwrap_or(0))
     }
 
     /// Blocks all traffic from `from` to `to`, including acknowledgements. The other direction is not affected.

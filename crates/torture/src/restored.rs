@@ -58,12 +58,9 @@ pub(crate) fn check(
     // Not the seed of the run: the restorable range differs between runs anyway.
     let mut rng = fastrand::Rng::with_seed(complete);
     let mut why = String::new();
-    for _ in 0..TRIES {
-        // Operators restore to whole seconds.
-        let at = rng.u64(start..=complete.max(start)) / 1000 * 1000;
-        if at < start {
-            continue;
-        }
+    // Operators restore to whole seconds. After a lost majority, the log may only reach back to a recent base backup.
+    let seconds = (0..TRIES).map(|_| rng.u64(start..=complete.max(start)) / 1000 * 1000);
+    for at in seconds.chain([complete]).filter(|at| *at >= start) {
         match restore(dir, at) {
             Ok(()) => {
                 let at = Duration::from_millis(at - start);
@@ -80,7 +77,7 @@ fn restore(dir: &Path, at_ms: u64) -> anyhow::Result<()> {
     let done = Command::new(std::env::current_exe()?)
         .arg("restore")
         .arg(dir.join(BACKUPS))
-        .args(["--time", &time[..19], "--data-dir"])
+        .args(["--time", &time[..23], "--data-dir"])
         .arg(dir.join(RESTORED))
         .output()
         .context("quorate restore")?;

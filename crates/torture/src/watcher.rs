@@ -84,15 +84,22 @@ impl Watcher {
         if view.leader.map(machine_id) == Some(id) {
             self.claim(view.term, id);
         }
-        for shard in 0..shards {
-            // Compare each shard separately: during writes, equal sums of indexes do not imply equal states.
-            let digest = if shards == 1 {
-                admin::digest(&mut client)
-            } else {
-                admin::shard_digest(&mut client, shard)
-            };
-            let digest = digest.ok()?;
-            self.compare(shard, digest.index, digest.hex, id);
+        if shards == 1 {
+            let digest = admin::digest(&mut client).ok()?;
+            self.compare(0, digest.index, digest.hex, id);
+            return Some(client);
+        }
+        // Compare each log separately: during writes, equal sums of indexes do not imply equal states.
+        let logs = |client: &mut Client| {
+            BTreeMap::from_iter(admin::shards(client).iter().map(|row| (row.log as u32, row.shard as u32)))
+        };
+        let before = logs(&mut client);
+        let digests: Option<Vec<_>> =
+            before.values().map(|shard| admin::shard_digest(&mut client, *shard).ok()).collect();
+        // A shard may have moved to another log meanwhile.
+        let is_steady = logs(&mut client) == before;
+        for (log, digest) in before.keys().zip(digests?).filter(|_| is_steady) {
+            self.compare(*log, digest.index, digest.hex, id);
         }
         Some(client)
     }

@@ -28,12 +28,14 @@
 //! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
 //! | [`remote_read`] | fetches keys from shards that this node does not host |
 //! | `blocking` | blocking commands on keys of several shards |
+//! | `load_keys` | stores the keys of a restore in a running cluster |
 //! | `consistent_cut` | a view of all shards at one instant |
 
 pub(crate) mod blocking;
 pub(crate) mod consistent_cut;
 pub(crate) mod execute;
 mod gateway;
+mod load_keys;
 pub(crate) mod lock_queue;
 pub mod read;
 pub mod remote_read;
@@ -53,6 +55,7 @@ use request::Request;
 
 pub use consistent_cut::with_consistent_cut;
 pub use gateway::{Gateway, Host, TxnState};
+pub use load_keys::load_keys;
 pub use read::{read_barrier, watch};
 pub use resolve_locks::resolve_all_locks;
 pub use shared_locks::{PipelinePart, execute_pipeline};
@@ -82,6 +85,10 @@ pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Reroute
     match spread {
         ShardSet::One(other) if other != shard => {
             node.shards.opened()[other].resubmit(rerouted.into_pipeline())
+        }
+        ShardSet::One(_) if shared_locks::may_take(&node, &rerouted) => {
+            let rest = shared_locks::execute_rerouted(&node, shard, rerouted).await;
+            node.shards.opened()[shard].resubmit(rest);
         }
         _ => {
             let (since, Rerouted { client, payload, locals, rest }) = (rerouted.since(), rerouted);

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock, timeout};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::{Keyspace, TxnId};
-use quorate_replica::{Client, WaitingClients};
+use quorate_keyspace::batch::{BatchBuilder, only_element};
+use quorate_keyspace::{Element, Keyspace, ShardSet, TxnId};
+use quorate_replica::{Client, ParkedPipeline, Rerouted, WaitingClients};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_local;
 
@@ -46,8 +46,8 @@ pub struct PipelinePart {
 
 struct Pipeline {
     parts: Vec<PipelinePart>,
-    /// Receives a message if the parts get replies. Otherwise it is dropped.
-    is_taken: oneshot::Sender<()>,
+    /// Receives a message when the parts have their replies. It is dropped if they get none.
+    is_done: oneshot::Sender<()>,
 }
 
 /// The pipelines that wait for the next transaction of this node.
@@ -61,13 +61,41 @@ pub(crate) struct PipelineQueue {
     finished: RefCell<Vec<(TxnId, Vec<usize>)>>,
 }
 
-/// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written. Otherwise each part gets all its
-/// replies, possibly later.
+/// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written. Otherwise each part has all its
+/// replies.
 pub async fn execute_pipeline(node: &Gateway, parts: Vec<PipelinePart>) -> bool {
-    let (queue, (is_taken, outcome)) = (&node.txn_state.pipelines, oneshot::channel());
-    queue.waiting.borrow_mut().push_back(Pipeline { parts, is_taken });
+    let (queue, (is_done, outcome)) = (&node.txn_state.pipelines, oneshot::channel());
+    queue.waiting.borrow_mut().push_back(Pipeline { parts, is_done });
     queue.has_work.notify_one();
     outcome.await.is_ok()
+}
+
+/// Whether a command that has met a shared lock may take one too. If that keeps failing, it takes exclusive locks instead.
+pub(crate) fn may_take(node: &Gateway, rerouted: &Rerouted) -> bool {
+    only_element(&rerouted.payload).may_share_locks()
+        && node.replica.with_keyspace(Keyspace::grants_shared_locks)
+        // Invalidations must arrive between the replies of a tracking client.
+        && !rerouted.client.is_tracking()
+        && rerouted.since().elapsed() < patience(node)
+}
+
+/// Executes such a command under a shared lock, with the similar ones behind it (R132). Returns the commands that remain.
+pub(crate) async fn execute_rerouted(node: &Gateway, log: usize, rerouted: Rerouted) -> ParkedPipeline {
+    let (slot_map, mut commands, mut count) = (node.shards.slot_map(), BatchBuilder::new(), 0);
+    for element in rerouted
+        .leading(|element| element.may_share_locks() && element.shard_set(&slot_map) == ShardSet::One(log))
+    {
+        if let Element::Command { user, db, args, .. } = element {
+            count = 1 + commands.command_by(user, db, &args);
+        }
+    }
+    if execute_pipeline(node, vec![PipelinePart { log, commands, count, client: rerouted.client.clone() }])
+        .await
+    {
+        return rerouted.skip(count);
+    }
+    clock::sleep(BACKOFF[0]).await;
+    rerouted.into_pipeline()
 }
 
 /// Background task: starts a transaction whenever pipelines wait and the previous one has its commit record.
@@ -131,8 +159,13 @@ async fn execute(node: &Rc<Gateway>, pipelines: Vec<Pipeline>) {
         by_log.entry(part.log).or_default().append(&part.commands);
     }
     let commands = by_log.into_iter().map(|(log, commands)| (log, commands.finish_alone().into())).collect();
-    let mut txn =
-        Transaction { node: node.clone(), tid: node.new_transaction(), commands, since: Instant::now() };
+    let mut txn = Transaction {
+        node: node.clone(),
+        tid: node.new_transaction(),
+        commands,
+        since: Instant::now(),
+        waiting: Vec::new(),
+    };
     let mut pauses = BACKOFF.into_iter();
     while let Err(may_retry) = txn.prepare().await {
         txn.abort();
@@ -157,6 +190,8 @@ struct Transaction {
     /// The encoded commands of each log.
     commands: BTreeMap<usize, Bytes>,
     since: Instant,
+    /// The pipelines that may have been committed, until they have their replies.
+    waiting: Vec<oneshot::Sender<()>>,
 }
 
 impl Transaction {
@@ -190,7 +225,7 @@ impl Transaction {
     }
 
     /// Writes the commit record, and then has the logs run their commands.
-    async fn commit(self, pipelines: Vec<Pipeline>) {
+    async fn commit(mut self, pipelines: Vec<Pipeline>) {
         let (node, replicas) = (self.node.clone(), self.node.shards.opened());
         let mut clients = BTreeMap::<usize, WaitingClients>::new();
         for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
@@ -211,11 +246,11 @@ impl Transaction {
             self.commands.keys().for_each(|log| replicas[*log].forget_prepared(self.tid));
             return self.abort();
         }
-        pipelines.into_iter().for_each(|pipeline| _ = pipeline.is_taken.send(()));
+        self.waiting = pipelines.into_iter().map(|pipeline| pipeline.is_done).collect();
         if !is_unknown {
             return self.run();
         }
-        self.fail_unanswered();
+        self.finish_replies();
         // Only log 0 may decide the outcome (R25).
         spawn_local(async move {
             if abort_unless_committed(&node.replica, self.tid).await { self.abort() } else { self.run() }
@@ -223,7 +258,7 @@ impl Transaction {
     }
 
     /// Has the other logs run the commands of a committed transaction. The next transaction can share their entries.
-    fn run(self) {
+    fn run(mut self) {
         let (node, tid) = (self.node.clone(), self.tid);
         let (logs, runs): (Vec<_>, Vec<_>) = node.replica.with_keyspace(|k| {
             let (time_ms, parts) = k.commit_record(tid).unwrap_or_default();
@@ -237,7 +272,7 @@ impl Transaction {
             let time_left =
                 node.config.write_timeout().saturating_sub(self.since.elapsed()).max(patience(&node));
             let is_late = timeout(time_left, &mut runs).await.is_err();
-            self.fail_unanswered();
+            self.finish_replies();
             if is_late {
                 runs.await;
             }
@@ -246,8 +281,9 @@ impl Transaction {
         });
     }
 
-    /// Replies `UNKNOWN` to the commands whose replies are late or lost.
-    fn fail_unanswered(&self) {
+    /// Replies `UNKNOWN` to the commands whose replies are late or lost, and lets the pipelines return.
+    fn finish_replies(&mut self) {
         self.commands.keys().for_each(|log| self.node.shards.opened()[*log].fail_prepared(self.tid));
+        self.waiting.drain(..).for_each(|is_done| _ = is_done.send(()));
     }
 }

@@ -1,6 +1,8 @@
 //! `quorate restore`: verifies backups, and restores them into a new cluster. `keys` restores keys into a running cluster.
+//! `keys_file` writes all keys to a file, for a new cluster that starts without them.
 
 pub(crate) mod keys;
+mod keys_file;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -38,6 +40,21 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &command.data_dir {
         quorate_replica::recovery::restore::check_empty(&env, dir)?;
     }
+    if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
+        ensure!(
+            !std::path::absolute(path)?.starts_with(std::path::absolute(dir)?),
+            "--keys-to must be outside of --data-dir"
+        );
+        let (state, keys) = keys_file::write(&env, open_source(&env, command)?, target(command), path)?;
+        let (found, path) = (summary(&state, keys), path.display());
+        writeln!(
+            io::stdout(),
+            "{found}\n{}\nThe cluster starts without keys. When all nodes have joined and the shards are spread, load the keys: \
+             redis-cli --pipe --pipe-timeout 0 < {path}",
+            create_cluster(&env, state, dir)?
+        )?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let state = load_state(&env, command)?;
     let found = describe(&state, wall_ms());
     let then = match &command.data_dir {
@@ -73,14 +90,20 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
-    let moment = match (command.time, command.before) {
+fn target(command: &cli::Restore) -> RecoveryTarget {
+    match (command.time, command.before) {
         (Some(ms), _) => RecoveryTarget::Time(ms),
         (None, Some(point)) => RecoveryTarget::Before(point),
         (None, None) => RecoveryTarget::Newest,
-    };
-    let mut note = |note| drop(writeln!(io::stderr(), "quorate: {note}"));
-    Ok(point_in_time::state_at_with_notes(env, open_source(env, command)?, moment, &mut note)?)
+    }
+}
+
+fn print_note(note: String) {
+    let _ = writeln!(io::stderr(), "quorate: {note}");
+}
+
+fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
+    Ok(point_in_time::state_at_with_notes(env, open_source(env, command)?, target(command), &mut print_note)?)
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
@@ -97,13 +120,17 @@ pub(crate) fn create_cluster(env: &Env, state: Keyspace, dir: &Path) -> anyhow::
     ))
 }
 
-fn describe(state: &Keyspace, now_ms: u64) -> String {
-    let (keys, index, time_ms) = (state.keys(), state.index(), state.time_ms());
-    let mut text = format!(
-        "whole: {keys} keys of {}, up to entry {index}, digest {:016x}",
-        utc(time_ms),
+fn summary(state: &Keyspace, keys: usize) -> String {
+    format!(
+        "whole: {keys} keys of {}, up to entry {}, digest {:016x}",
+        utc(state.time_ms()),
+        state.index(),
         state.digest()
-    );
+    )
+}
+
+fn describe(state: &Keyspace, now_ms: u64) -> String {
+    let (mut text, time_ms) = (summary(state, state.keys()), state.time_ms());
     match state.expired_by(now_ms.max(time_ms)) - state.expired_backlog() {
         0 => {}
         expired => {

@@ -1,6 +1,7 @@
 //! Finds the logs that have lost their majority, and continues each from its most recent surviving copy (R145).
 
 use futures_util::future::join_all;
+use quorate_env::clock;
 use quorate_inject::{Bug, is_injected};
 use quorate_replica::{Consensus, NodeId, SurvivingCopy};
 
@@ -35,7 +36,11 @@ impl Cluster {
 
     async fn survey(&self, log: &Consensus) -> Option<LostLog> {
         if log.is_current().await {
-            return None;
+            // A leader's lease outlasts its majority for a moment.
+            clock::sleep(log.timing().election.1).await;
+            if log.is_current().await {
+                return None;
+            }
         }
         let view = self.consensus().view();
         let answers = join_all(view.members.keys().map(|id| log.surviving_copy(*id))).await;

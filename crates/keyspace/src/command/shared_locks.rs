@@ -49,8 +49,7 @@ pub(crate) fn commit_order(mut steps: &[u8]) -> Vec<TxnId> {
 pub(super) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, payload) = (tid(ctx)?, ctx.arg(2));
     let keyspace = &mut *ctx.keyspace;
-    // A capture writes to a key that the command does not name.
-    let keys = keyspace.fingerprints(payload).filter(|_| keyspace.capture_count() == 0);
+    let keys = keyspace.fingerprints(payload).filter(|_| keyspace.grants_shared_locks());
     let Some(keys) = keys.filter(|_| keyspace.txn_locks.has_room() && !keyspace.is_decided(tid)) else {
         reply.simple("UNFIT");
         return Ok(());
@@ -82,6 +81,12 @@ pub(super) fn commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 }
 
 impl Keyspace {
+    /// Whether commands can be prepared at all. A capture would write to a key that the command does not name.
+    #[must_use]
+    pub fn grants_shared_locks(&self) -> bool {
+        self.level().scales_out && self.capture_count() == 0
+    }
+
     /// The steps with which `log` runs a transaction that commits now. Its own step comes first, followed by those of the earlier
     /// transactions that the log has not acknowledged (R130).
     fn steps_in_order(&self, tid: TxnId, log: u64) -> Vec<u8> {

@@ -31,7 +31,7 @@ pub(super) fn tid(ctx: &WriteCtx<'_>) -> Result<TxnId, CommandError> {
     TxnId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)
 }
 
-pub(super) fn number(arg: &[u8]) -> Result<u64, CommandError> {
+pub(crate) fn number(arg: &[u8]) -> Result<u64, CommandError> {
     parse_i64(arg).and_then(|n| u64::try_from(n).ok()).ok_or(CommandError::NOT_AN_INTEGER)
 }
 

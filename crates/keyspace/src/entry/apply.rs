@@ -91,7 +91,7 @@ pub trait Host {
         let _ = (n, element);
     }
 
-    /// Element `n` was not executed, because it needs another shard, or an undeclared key that is locked. It must run as a cross-shard
+    /// Element `n` was not executed, because it needs another shard, an undeclared key that is locked, or a shared lock. It must run as a cross-shard
     /// transaction. `reply` may have been called for it, but its output was rolled back.
     fn rerouted(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
@@ -305,7 +305,10 @@ impl Keyspace {
                 {
                     Disposition::Conflict
                 }
-                false => self.disposition_of(element),
+                false => match self.disposition_of(element) {
+                    Disposition::Conflict if self.may_join_shared_locks(element) => Disposition::Reroute,
+                    disposition => disposition,
+                },
             };
             let hash = match disposition {
                 Disposition::Run => Some(self.apply_one(n, element, run.header, run.replies, host)),
@@ -321,7 +324,9 @@ impl Keyspace {
                     self.end_reservations(element);
                 }
                 None if disposition == Disposition::Conflict => {
-                    self.reserve_keys(element);
+                    if !self.may_join_shared_locks(element) {
+                        self.reserve_keys(element);
+                    }
                     host.lock_conflict(n, element);
                 }
                 None => {

@@ -14,6 +14,7 @@ use crate::command::reply::Reply;
 use crate::command::routing::{
     ShardSet, changes_shared_state, is_script, keys_of, resolve_any, unwrap_once, uses_undeclared_keys,
 };
+use crate::command::shared_locks::may_share_locks;
 use crate::state::blocked_clients::BlockedId;
 use crate::state::keyspace::Keyspace;
 use crate::state::slot_map::SlotMap;
@@ -64,6 +65,15 @@ impl Keyspace {
     #[must_use]
     pub fn would_conflict(&self, element: &Element<'_>) -> bool {
         self.has_txn_locks() && self.disposition_of(element) == Disposition::Conflict
+    }
+
+    /// Whether a command that conflicts only needs to be ordered behind shared locks. Its gateway node then takes a shared lock too, so
+    /// that hot keys need not be drained of them (R132).
+    pub(super) fn may_join_shared_locks(&self, element: &Element<'_>) -> bool {
+        let is_shared = |key| self.txn_locks.shared_holders(key).next().is_some();
+        element.keys().any(is_shared)
+            && element.may_share_locks()
+            && !element.keys().any(|key| self.txn_locks.is_locked(key))
     }
 
     /// Classifies the command of a job.
@@ -178,6 +188,12 @@ impl Element<'_> {
     /// The keys that its commands name.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         lines(self).flat_map(keys_of)
+    }
+
+    /// Whether it is a command that can be prepared under a shared lock.
+    #[must_use]
+    pub fn may_share_locks(&self) -> bool {
+        matches!(self, Self::Command { args, .. } if resolve_any(args).is_some_and(|command| may_share_locks(command, args)))
     }
 
     /// The keys that it watches.

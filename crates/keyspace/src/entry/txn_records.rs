@@ -112,7 +112,7 @@ impl Keyspace {
             .collect()
     }
 
-    fn keys_in<'a>(&self, mut steps: &'a [u8]) -> Vec<&'a [u8]> {
+    pub(crate) fn keys_in<'a>(&self, mut steps: &'a [u8]) -> Vec<&'a [u8]> {
         let mut keys = Vec::new();
         while let Ok(Some(step)) = take_step(&mut steps) {
             let places = resolve_logged(&step.args, self.level())

@@ -267,8 +267,7 @@ impl Keyspace {
     }
 
     /// The number of captures.
-    #[must_use]
-    pub fn capture_count(&self) -> usize {
+    pub(crate) fn capture_count(&self) -> usize {
         self.events.cdc.captures.len()
     }
 

@@ -167,7 +167,7 @@ pub(crate) struct Reservation {
 }
 
 /// The locks, reservations, commit records and abort records of one shard.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TxnLocks {
     pub(crate) by_tid: BTreeMap<TxnId, TxnLock>,
     by_key: BTreeMap<Arc<[u8]>, TxnId>,

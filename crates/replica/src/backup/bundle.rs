@@ -91,26 +91,25 @@ fn rows(bytes: &[u8]) -> io::Result<Option<Vec<ShardHeader>>> {
     Ok(Some(rows))
 }
 
-/// Loads every shard of a bundle. Blocks.
-pub(super) fn read(env: &Env, file: &SnapshotFile) -> io::Result<Vec<Base>> {
-    let short = || damaged("it ends too early");
-    let rows = rows(&env.disk.read(&file.path, 0, header_bytes(SHARDS_MAX))?)?.ok_or_else(short)?;
-    let (mut at, mut bases) = (header_bytes(rows.len()) as u64, Vec::new());
-    for row in rows {
-        let end = at.saturating_add(row.snapshot_bytes).saturating_add(row.tail_bytes);
-        if end > file.bytes {
-            return Err(short());
-        }
-        let keyspace = load(Reader::open_at(env, file, at, DAMAGE_ADVICE)?)?;
-        let tail = env.disk.read(&file.path, at + row.snapshot_bytes, row.tail_bytes as usize)?;
-        bases.push(Base {
-            keyspace,
-            horizon: row.horizon,
-            tail: log_archive::entries(tail).map_err(damaged)?,
-        });
-        at = end;
-    }
-    Ok(bases)
+/// Reads the header of a bundle. Blocks.
+pub(super) fn read_header(env: &Env, file: &SnapshotFile) -> io::Result<Vec<ShardHeader>> {
+    rows(&env.disk.read(&file.path, 0, header_bytes(SHARDS_MAX))?)?
+        .ok_or_else(|| damaged("it ends too early"))
+}
+
+/// Loads one shard of a bundle. Blocks.
+pub(super) fn read(env: &Env, file: &SnapshotFile, shard: usize) -> io::Result<Base> {
+    let rows = read_header(env, file)?;
+    let after =
+        |at: u64, row: &ShardHeader| at.saturating_add(row.snapshot_bytes).saturating_add(row.tail_bytes);
+    let at = rows.iter().take(shard).fold(header_bytes(rows.len()) as u64, after);
+    let row = rows
+        .get(shard)
+        .filter(|row| after(at, row) <= file.bytes)
+        .ok_or_else(|| damaged("it ends too early"))?;
+    let keyspace = load(Reader::open_at(env, file, at, DAMAGE_ADVICE)?)?;
+    let tail = env.disk.read(&file.path, at + row.snapshot_bytes, row.tail_bytes as usize)?;
+    Ok(Base { keyspace, horizon: row.horizon, tail: log_archive::entries(tail).map_err(damaged)? })
 }
 
 /// Verifies a base backup of one or several shards while it is streamed.

@@ -5,7 +5,7 @@
 //! Payloads have their own formats.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use bytes::{Buf, BufMut, Bytes};
@@ -287,10 +287,21 @@ impl Archive {
         self.logs.iter().any(|name| name.first.is_some())
     }
 
+    /// Calls `read` with the path of a base backup.
+    pub(crate) fn read_base<T>(
+        &self,
+        backup: &Name,
+        read: impl FnOnce(&Env, &Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        read(&self.env, &self.files.open(backup)?)
+            .map_err(|error| io::Error::new(error.kind(), format!("{backup}: {error}")))
+    }
+
     /// Loads every shard of a base backup.
     pub(crate) fn bases(&self, backup: &Name) -> io::Result<Vec<Base>> {
-        let state = backup::load_bases(&self.env, &self.files.open(backup)?);
-        state.map_err(|error| io::Error::new(error.kind(), format!("{backup}: {error}")))
+        self.read_base(backup, |env, path| {
+            (0..backup::count_bases(env, path)?).map(|shard| backup::load_base(env, path, shard)).collect()
+        })
     }
 
     /// The base backups that match `may_be`, newest first. If none matches, returns the oldest one.

@@ -65,6 +65,22 @@ impl Rerouted {
         self.rest.since
     }
 
+    /// The command and the writes right behind it, as long as `accept` returns true for them.
+    pub fn leading(&self, accept: impl Fn(&Element<'_>) -> bool) -> impl Iterator<Item = Element<'_>> {
+        let behind = self.rest.items.iter().map_while(|item| match item {
+            ParkedItem::Write(payload, _) => Some(payload),
+            ParkedItem::Read(_) | ParkedItem::Local(_) => None,
+        });
+        std::iter::once(&self.payload).chain(behind).map(|payload| only_element(payload)).take_while(accept)
+    }
+
+    /// The commands behind the first `count`, which have been executed.
+    #[must_use]
+    pub fn skip(mut self, count: usize) -> ParkedPipeline {
+        self.rest.items.drain(..count - 1);
+        self.rest.restart_timeout()
+    }
+
     /// Joins the command and those behind it, for submission to another shard.
     #[must_use]
     pub fn into_pipeline(mut self) -> ParkedPipeline {

@@ -305,6 +305,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         uptime_ms: since.elapsed().as_millis() as u64,
         role: role(&view, id).to_owned(),
         not_ready: cluster.not_ready(),
+        is_serving: cluster.is_serving(),
         is_witness: cluster.is_witness(),
         term: view.term,
         leader: view.leader,

@@ -215,7 +215,7 @@ fn table(report: &Report) -> String {
 }
 
 fn show_shard(shard: &Shard) -> String {
-    let Shard { shard: number, slots, leader, nodes, keys, bytes } = shard;
+    let Shard { shard: number, slots, leader, nodes, keys, bytes, .. } = shard;
     match leader {
         Some(leader) => {
             format!(

@@ -1,4 +1,5 @@
-//! QUORATE RECOVER: lists the logs that have lost their majority, and continues them from their surviving copies.
+//! QUORATE RECOVER: lists the logs that have lost their majority, and continues them from their surviving copies. QUORATE LOAD:
+//! stores the keys of a restore.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,6 +35,15 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
             reply.array(logs.len());
             logs.iter().for_each(|log| describe(log, reply));
         }
+        Err(error) => reply.error(error),
+    });
+}
+
+pub(super) async fn load(Task { node, connection, args, .. }: Task) {
+    let outcome =
+        async { quorate_txn::load_keys(&node.gateway, &args[2], count(&args[3])?, &args[4]).await }.await;
+    connection.reply(&mut |reply| match &outcome {
+        Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     });
 }

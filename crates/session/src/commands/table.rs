@@ -223,6 +223,7 @@ static RECORDS: &[Record] = &[
     deferred("quorate|hotslots", |t| Box::pin(slots::execute(t))),
     deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     deferred("quorate|rebalance", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|load", |t| Box::pin(super::recover::load(t))),
     deferred("quorate|recover", |t| Box::pin(super::recover::execute(t))),
     now("quorate|via", proxy::via),
     deferred("quorate|position", |t| Box::pin(proxy::position(t))),

@@ -583,6 +583,10 @@ impl Client for Connection {
         Some(ReplyFormat { protocol: self.protocol.get(), is_monitored: self.stats.monitors.is_active() })
     }
 
+    fn is_tracking(&self) -> bool {
+        self.tracked.borrow().is_some()
+    }
+
     fn touches(&self) -> bool {
         !self.no_touch.get()
     }

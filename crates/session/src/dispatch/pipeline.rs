@@ -196,13 +196,12 @@ impl State {
             return SplitPipeline::new(node, c, lines, routes).submit_by_slot(client);
         }
         let rounds = runs(&routes).count();
-        let may_share = |k: &Keyspace| k.level().scales_out && k.capture_count() == 0;
         if is_routed
             && takes_locks
             && rounds > TRANSACTION_ROUNDS
             && !needs_isolation
             && lines.bytes() <= 2 * BATCH_BYTES_MAX
-            && node.replica.with_keyspace(may_share)
+            && node.replica.with_keyspace(Keyspace::grants_shared_locks)
         {
             return SplitPipeline::new(node, c, lines, routes).submit_with_shared_locks(client);
         }

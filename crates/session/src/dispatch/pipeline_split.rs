@@ -97,7 +97,10 @@ impl SplitPipeline {
         let lines = Vec::from_iter(self.lines.iter());
         self.by_log().into_values().for_each(|numbers| self.submit(&lines, numbers));
         drop(lines);
-        spawn_local(async move { self.deliver_all(&*client).await });
+        spawn_local(async move {
+            self.replies.complete.0.notified().await;
+            self.deliver(&*client, self.routes.len());
+        });
     }
 
     /// Executes the pipeline under shared locks or, if they are refused, run by run. Replies to `client`.
@@ -115,7 +118,7 @@ impl SplitPipeline {
         drop(lines);
         spawn_local(async move {
             if execute_pipeline(&self.node.gateway, parts).await {
-                return self.deliver_all(&*client).await;
+                return self.deliver(&*client, self.routes.len());
             }
             self.replies.missing.set(0);
             self.submit_in_order(client);
@@ -162,12 +165,6 @@ impl SplitPipeline {
                 }
             }
         });
-    }
-
-    /// Waits for the replies to all commands, and passes them on.
-    async fn deliver_all(&self, client: &dyn Client) {
-        self.replies.complete.0.notified().await;
-        self.deliver(client, self.routes.len());
     }
 
     /// Whether the cluster has failed to execute one of these commands, or cannot tell.

@@ -18,7 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::PreparedRunOutOfOrder, pipelines_share_hot_keys, 3),
     (Bug::SharedLockIgnored, commands_meet_pipelines_on_hot_keys, 3),
     (Bug::SharedLockIgnoresExclusive, a_pipeline_follows_a_commit_record, 1),
-    (Bug::SharedLocksStarveCommands, commands_meet_pipelines_on_hot_keys, 3),
+    (Bug::SharedLocksStarveCommands, a_transaction_meets_pipelines_on_hot_keys, 3),
     (Bug::CommitBeforeAllPrepared, one_log_of_a_long_pipeline_is_cut_off, 1),
     (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
     (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 1),
@@ -155,8 +155,8 @@ fn the_first_log_of_a_pipeline_has_no_majority(seed: u64) -> Vec<Violation> {
     )
 }
 
-/// Eight clients pipeline without a pause, beside these others.
-fn hot_keys(seed: u64, others: &[Request]) -> Vec<Violation> {
+/// Eight clients pipeline without a pause, beside these others. Run by run, they would complete about 450 commands.
+fn hot_keys(seed: u64, others: &[Request], commands_min: usize) -> Vec<Violation> {
     let mut settings = Settings::default();
     settings.world.link.latency = MS..=4 * MS;
     let mut lab = Scene::new(seed, 6, settings).lab;
@@ -170,23 +170,21 @@ fn hot_keys(seed: u64, others: &[Request]) -> Vec<Violation> {
         Ok(commands) => {
             let longest = counters.longest_command;
             let what = format!("{commands} commands have completed, and one took {longest:?}");
-            unless(&lab, commands > 200 && longest < 300 * MS, Promise::Heals, what)
+            unless(&lab, commands > commands_min && longest < 300 * MS, Promise::Heals, what)
         }
     }
 }
 
 fn pipelines_share_hot_keys(seed: u64) -> Vec<Violation> {
-    hot_keys(seed, &[])
+    hot_keys(seed, &[], 800)
 }
 
 fn commands_meet_pipelines_on_hot_keys(seed: u64) -> Vec<Violation> {
-    hot_keys(seed, &[Request::Command; 4])
+    hot_keys(seed, &[Request::Command; 4], 800)
 }
 
-#[test]
-fn transactions_and_pipelines_take_turns_on_hot_keys() {
-    let violations = hot_keys(0, &[Request::Transaction]);
-    assert!(violations.is_empty(), "{violations:?}");
+fn a_transaction_meets_pipelines_on_hot_keys(seed: u64) -> Vec<Violation> {
+    hot_keys(seed, &[Request::Transaction], 200)
 }
 
 /// The writes of a pipeline that alternates between two logs often enough to take shared locks.
@@ -355,7 +353,7 @@ fn the_work_of_a_node_stays_level_as_groups_are_added() {
                 .expect("each log has keys")
         };
         let clients: Vec<_> = lab.c.numbers().map(|n| (lab.connect(n), key_of(logs(&lab.c, n)[0]))).collect();
-        let used = |lab: &mut Lab| -> Vec<[u64; 2]> {
+        let used = |lab: &mut Lab| -> Vec<[u64; 3]> {
             let of_node = |n| {
                 let machine = lab.c.machine(n);
                 let disk = lab.c.world().disk(machine);
@@ -364,26 +362,46 @@ fn the_work_of_a_node_stays_level_as_groups_are_added() {
                         .map_or(0, |file| file.iter().filter(|byte| **byte != 0).count())
                 };
                 let entries = logs(&lab.c, n).into_iter().chain([0]).map(|log| lab.c.shards(n)[log].1).sum();
-                [entries, disk.list("data/log").into_iter().map(length).sum::<usize>() as u64]
+                [
+                    entries,
+                    disk.list("data/log").into_iter().map(length).sum::<usize>() as u64,
+                    lab.c.world().network().messages_of(machine),
+                ]
             };
             (1..=nodes).map(of_node).collect()
         };
+        let idle_from = used(&mut lab);
+        lab.run_for(WRITES as u32 * 10 * MS);
         let before = used(&mut lab);
         for _ in 0..WRITES {
             clients.iter().for_each(|(line, key)| say(&mut lab, *line, &format!("INCR {key}")));
             lab.run_for(10 * MS);
         }
         let after = used(&mut lab);
-        let most = [0, 1].map(|at| {
-            after.iter().zip(&before).map(|(after, before)| after[at] - before[at]).max().unwrap_or(0)
-        });
-        println!("{nodes} nodes: entries and log bytes of the busiest node {most:?}");
+        let most_of = |before: &[[u64; 3]], after: &[[u64; 3]]| {
+            [0, 1, 2].map(|at| {
+                after
+                    .iter()
+                    .zip(before)
+                    .map(|(after, before)| after[at].saturating_sub(before[at]))
+                    .max()
+                    .unwrap_or(0)
+            })
+        };
+        // Heartbeats and health checks grow with the number of nodes, but not with the load.
+        let idle = Vec::from_iter(
+            before.iter().zip(&idle_from).map(|(now, then)| [now[0], now[1], 2 * now[2] - then[2]]),
+        );
+        let (most, heartbeats) = (most_of(&idle, &after), most_of(&idle_from, &before)[2]);
+        println!(
+            "{nodes} nodes: entries, log bytes and messages of the busiest node {most:?}, beside {heartbeats} messages when idle"
+        );
         most
     };
     let large = if std::env::var_os("QUORATE_SIM_SEEDS").is_some() { 30 } else { 12 };
     let (small, large) = (busiest(6), busiest(large));
     assert!(
-        small[0] >= WRITES as u64 && (0..2).all(|at| large[at] <= small[at] * 5 / 4),
+        small[0] >= WRITES as u64 && (0..3).all(|at| large[at] <= small[at] * 5 / 4),
         "{small:?} {large:?}"
     );
 }

@@ -10,7 +10,7 @@ use quorate_sim::{SimClient, SimCluster};
 use super::MS;
 
 /// Commits an entry in every log, and changes no key of the workloads.
-const COMMIT_EVERYWHERE: [&str; 2] = ["SELECT 9", "FLUSHDB"];
+const COMMIT_EVERYWHERE: [&str; 2] = ["SELECT 13", "FLUSHDB"];
 
 pub(super) struct MajorityLoss {
     /// The nodes that are lost so far, with their member IDs.

@@ -379,6 +379,19 @@ pub(super) static SERVER: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "quorate|load",
+                level: 7,
+                arity: 5,
+                flags: flags!(ADMIN NOSCRIPT),
+                since: "7.2.0",
+                summary: "Stores a chunk of the keys that quorate restore --keys-to has written.",
+                group: Group::Cluster,
+                arguments: &[arg("restore-id", "string"), arg("number", "integer"), arg("chunk", "string")],
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
                 name: "quorate|recover",
                 level: 7,
                 arity: -2,

@@ -6,11 +6,13 @@
 //! |---|---|
 //! | `replay` | replays the log of one shard |
 //! | `shards` | replays all shards together, keeping cross-shard transactions atomic |
+//! | `outline` | finds the same point with one log in memory at a time |
 //! | `spread` | picks each shard from the data directories of a spread cluster |
 //! | `deletions` | finds mass deletions |
 //! | `verify` | verifies a backup location and finds its gaps |
 
 pub mod deletions;
+mod outline;
 mod replay;
 pub(crate) mod shards;
 mod spread;
@@ -33,9 +35,10 @@ use crate::backup::log_archive::Archive;
 use crate::calendar::{stamp, utc};
 use crate::codec::EntryKind;
 use crate::durable::durable;
-use shards::{ClusterReplay, ReplayOutcome};
+use shards::{ClusterReplay, Outlining, ReplayOutcome};
 
 pub use deletions::{DeletionReport, MassDeletion};
+pub use outline::{NewScratchFile, ScratchFile};
 pub use replay::Replay;
 pub use spread::{StoredCopies, StoredCopy};
 pub use verify::{Gap, Verified, verify};
@@ -110,9 +113,9 @@ pub fn find_mass_deletions(env: &Env, from: RecoverySource) -> io::Result<Deleti
     let mut past = DeletionReport::default();
     match from {
         RecoverySource::Node(dir) => {
-            past.search(&mut ClusterReplay::of_dir(env, &dir, &open_log_read_only(env, &dir)?)?)?
+            past.search(&mut ClusterReplay::of_dir(env, &dir, &open_log_read_only(env, &dir)?, None)?)?
         }
-        RecoverySource::Nodes(copies) => past.search(&mut copies.replay(env)?)?,
+        RecoverySource::Nodes(copies) => past.search(&mut copies.replay(env, None)?)?,
         RecoverySource::Backups(archive) => {
             past.gaps = verify::replay_all(&Rc::new(archive), |_, shards| past.search(shards))?.1
         }
@@ -133,29 +136,58 @@ pub fn state_at_with_notes(
     moment: RecoveryTarget,
     note: &mut dyn FnMut(String),
 ) -> io::Result<Keyspace> {
+    replay_source(env, from, moment, note, None)?.merge()
+}
+
+/// Like [`state_at_with_notes`], with one log in memory at a time. `take_keys` removes the keys of each log.
+pub fn state_by_log(
+    env: &Env,
+    from: RecoverySource,
+    moment: RecoveryTarget,
+    note: &mut dyn FnMut(String),
+    new_file: NewScratchFile<'_>,
+    take_keys: &mut dyn FnMut(&mut Keyspace) -> io::Result<()>,
+) -> io::Result<Keyspace> {
+    replay_source(env, from, moment, note, Some((moment, new_file)))?.merge_with(moment, take_keys)
+}
+
+fn replay_source(
+    env: &Env,
+    from: RecoverySource,
+    moment: RecoveryTarget,
+    note: &mut dyn FnMut(String),
+    outlining: Outlining<'_>,
+) -> io::Result<ClusterReplay> {
+    let whole = |shards: ClusterReplay, why: String| {
+        if shards.partial_transactions().is_empty() { Ok(shards) } else { refused(why) }
+    };
     match from {
-        RecoverySource::Node(dir) => {
-            let shards = replay_dir(env, &dir, &open_log_read_only(env, &dir)?, moment)?;
-            if !shards.partial_transactions().is_empty() {
-                return refused(format!(
-                    "this data directory may contain only part of a cross-shard transaction: use the directory of another node. \
-                     `quorate recover --data-dir {}` names the transaction, and can continue with this directory anyway",
-                    dir.display()
-                ));
-            }
-            shards.merge()
-        }
-        RecoverySource::Nodes(copies) => match copies.merge(env, moment)? {
-            (state, _, partial) if partial.is_empty() => Ok(state),
-            _ => refused("these directories may contain only part of a cross-shard transaction. `quorate recover` can continue with them anyway".to_owned()),
-        },
-        RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note)?.merge(),
+        RecoverySource::Node(dir) => whole(
+            replay_dir_with(env, &dir, &open_log_read_only(env, &dir)?, moment, outlining)?,
+            format!(
+                "this data directory may contain only part of a cross-shard transaction: use the directory of another node. \
+                 `quorate recover --data-dir {}` names the transaction, and can continue with this directory anyway",
+                dir.display()
+            ),
+        ),
+        RecoverySource::Nodes(copies) => whole(
+            reach(copies.replay(env, outlining)?, moment)?,
+            "these directories may contain only part of a cross-shard transaction. `quorate recover` can continue with them anyway".to_owned(),
+        ),
+        RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note, outlining),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
-            let mut shards = ClusterReplay::from_bases(backup::load_bases(env, &path)?, None);
-            shards.replay_to(moment)?;
-            shards.merge()
+            let (env, born) = (env.clone(), backup::count_bases(env, &path)?);
+            reach(ClusterReplay::of_backup(born, move |shard| backup::load_base(&env, &path, shard), None, outlining)?, moment)
         }
         RecoverySource::File(path) => Err(renamed_backup_error(&path)),
+    }
+}
+
+/// Replays up to `moment`, which must not precede the snapshots.
+fn reach(mut shards: ClusterReplay, moment: RecoveryTarget) -> io::Result<ClusterReplay> {
+    match shards.replay_to(moment)? {
+        ReplayOutcome::Reached => Ok(shards),
+        ReplayOutcome::TooLate(why) => refused(why),
     }
 }
 
@@ -166,20 +198,27 @@ pub(crate) fn replay_dir(
     log: &Log,
     moment: RecoveryTarget,
 ) -> io::Result<ClusterReplay> {
+    replay_dir_with(env, dir, log, moment, None)
+}
+
+fn replay_dir_with(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    moment: RecoveryTarget,
+    outlining: Outlining<'_>,
+) -> io::Result<ClusterReplay> {
     if let RecoveryTarget::Before(point) = moment {
         check_rollback(env, dir, log, point)?;
     }
-    let mut shards = ClusterReplay::of_dir(env, dir, log)?;
-    match shards.replay_to(moment)? {
-        ReplayOutcome::Reached => Ok(shards),
-        ReplayOutcome::TooLate(why) => refused(why),
-    }
+    reach(ClusterReplay::of_dir(env, dir, log, outlining)?, moment)
 }
 
 fn replay_archive(
     archive: &Rc<Archive>,
     moment: RecoveryTarget,
     note: &mut dyn FnMut(String),
+    outlining: Outlining<'_>,
 ) -> io::Result<ClusterReplay> {
     let backups = archive.backups(|name| match moment {
         RecoveryTarget::Newest => true,
@@ -190,14 +229,18 @@ fn replay_archive(
     let logs = Some(archive).filter(|_| !archive.is_single_backup() || moment != RecoveryTarget::Newest);
     let (mut why_not, mut unreadable) = (String::new(), None);
     for name in &backups {
-        let mut shards = match archive.bases(name) {
-            Ok(bases) => ClusterReplay::from_bases(bases, logs),
-            // An older base backup plus the log may lead to the same state.
-            Err(error) => {
-                unreadable.get_or_insert((name, error));
-                continue;
-            }
-        };
+        let (files, file) = (archive.clone(), name.clone());
+        let load = move |shard| files.read_base(&file, |env, path| backup::load_base(env, path, shard));
+        let born = archive.read_base(name, backup::count_bases);
+        let mut shards =
+            match born.and_then(|born| ClusterReplay::of_backup(born, load, logs.cloned(), outlining)) {
+                Ok(shards) => shards,
+                // An older base backup plus the log may lead to the same state.
+                Err(error) => {
+                    unreadable.get_or_insert((name, error));
+                    continue;
+                }
+            };
         let base_ms = shards.time_ms();
         let way = shards.replay_to(moment);
         if let Some((skipped, error)) = unreadable.take() {

@@ -7,10 +7,11 @@ use std::rc::Rc;
 
 use quorate_env::Env;
 use quorate_keyspace::batch::parse_header;
-use quorate_keyspace::{DATABASES_DEFAULT, Host, Keyspace, Outcome};
+use quorate_keyspace::{DATABASES_DEFAULT, Host, Keyspace, NoHost, Outcome};
 use quorate_log::{Entry, Log, Options, ShardId};
 
-use super::READ_BYTES;
+use super::outline::OutlineFile;
+use super::{READ_BYTES, RecoveryPoint, command_offset};
 use crate::backup::Base;
 use crate::backup::log_archive::Archive;
 use crate::codec::EntryKind;
@@ -21,13 +22,14 @@ use crate::snapshot::load::load;
 pub(super) enum Source {
     Log(Log, ShardId),
     Archive(Rc<Archive>, usize),
+    Outline(OutlineFile),
     /// There are no more entries.
     Ended,
 }
 
 impl Source {
     /// Reads some entries from index `next` on. An empty result means the end of the log.
-    fn read(&self, next: u64) -> io::Result<VecDeque<Entry>> {
+    fn read(&mut self, next: u64) -> io::Result<VecDeque<Entry>> {
         match self {
             Self::Log(log, shard) => {
                 let last = log.state(*shard).last.map_or(0, |(index, _)| index);
@@ -36,6 +38,7 @@ impl Source {
                 Ok(entries.into())
             }
             Self::Archive(archive, shard) => archive.read(*shard, next),
+            Self::Outline(file) => file.read(),
             Self::Ended => Ok(VecDeque::new()),
         }
     }
@@ -116,24 +119,45 @@ impl Replay {
         &self.keyspace
     }
 
+    /// Removes and returns the next entry, which the caller must apply.
+    pub(super) fn take_next(&mut self) -> io::Result<Option<Entry>> {
+        self.peek(0)?;
+        match self.ahead.pop_front() {
+            Some(entry) if entry.index <= self.keyspace.index() => {
+                let text =
+                    format!("the log is damaged: entry {} follows {}", entry.index, self.keyspace.index());
+                Err(io::Error::new(io::ErrorKind::InvalidData, text))
+            }
+            entry => Ok(entry),
+        }
+    }
+
     /// Applies and returns the next entry.
     pub fn next(&mut self, host: &mut impl Host) -> io::Result<Option<Entry>> {
-        self.peek(0)?;
-        let Some(entry) = self.ahead.pop_front() else { return Ok(None) };
-        let keyspace = &mut self.keyspace;
-        if entry.index <= keyspace.index() {
-            let text = format!("the log is damaged: entry {} follows {}", entry.index, keyspace.index());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
+        let Some(entry) = self.take_next()? else { return Ok(None) };
         if entry.kind != EntryKind::Batch as u8 {
-            keyspace.apply_blank(entry.index, entry.term);
-        } else if keyspace.apply(entry.index, entry.term, &entry.payload, host).outcome
+            self.keyspace.apply_blank(entry.index, entry.term);
+        } else if self.keyspace.apply(entry.index, entry.term, &entry.payload, host).outcome
             == Outcome::Unsupported
         {
-            let text =
-                format!("entry {} was written by a newer version of quorate: use that version", entry.index);
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+            return Err(too_new(&entry));
         }
         Ok(Some(entry))
     }
+
+    /// Applies the commands of the next entry that precede `point`.
+    pub(super) fn apply_before(&mut self, point: RecoveryPoint) -> io::Result<()> {
+        let entry = self.peek(0)?.filter(|entry| time_of(entry).is_some() && point.command > 1);
+        if let Some(entry) = entry
+            && let Some(end) = command_offset(&entry.payload, point.command)
+        {
+            self.keyspace.apply(entry.index, entry.term, &entry.payload[..end], &mut NoHost);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn too_new(entry: &Entry) -> io::Error {
+    let text = format!("entry {} was written by a newer version of quorate: use that version", entry.index);
+    io::Error::new(io::ErrorKind::Unsupported, text)
 }

@@ -9,7 +9,8 @@
 //! no shard's time is earlier once it has committed there (R30). A log's time can stand still, so a backup also records the last index that
 //! other snapshots may depend on.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -19,8 +20,9 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, MergeError, NoHost, TxnId, TxnRecord};
 use quorate_log::{Log, ShardId};
 
+use super::outline::NewScratchFile;
 use super::replay::{Replay, Source, time_of};
-use super::{RecoveryPoint, RecoveryTarget, command_offset, refused};
+use super::{RecoveryPoint, RecoveryTarget, refused};
 use crate::backup::Base;
 use crate::backup::log_archive::Archive;
 use crate::calendar::utc;
@@ -39,31 +41,63 @@ pub(crate) struct ClusterReplay {
     pub(super) replays: Vec<Replay>,
     /// Shards created after the base backup whose first entries cannot be read. That is an error only if another shard needs them.
     unreadable_new: BTreeSet<usize>,
+    /// If the replays are outlines: how to start the real ones.
+    reopen: Option<Open>,
 }
 
+/// Starts the replay of a shard.
+pub(super) type Open = Rc<dyn Fn(usize) -> io::Result<Replay>>;
+
+/// With this, a replay to the target has only the outlines of the logs in memory.
+pub(super) type Outlining<'a> = Option<(RecoveryTarget, NewScratchFile<'a>)>;
+
 impl ClusterReplay {
+    /// Starts the replays of `count` shards. Those from `born` on were created after the base backup.
+    pub(super) fn open(born: usize, count: usize, open: Open, outlining: Outlining<'_>) -> io::Result<Self> {
+        let outlining = outlining.filter(|_| count > 1);
+        let start = |shard| match outlining {
+            Some((target, new_file)) => open(shard)?.into_outline(shard, target, new_file()?),
+            None => open(shard),
+        };
+        let mut replays: Vec<_> = (0..count).map(start).collect::<io::Result<_>>()?;
+        let unreadable_new = (born..count).filter(|shard| replays[*shard].peek(0).is_err()).collect();
+        Ok(Self { replays, unreadable_new, reopen: outlining.map(|_| open) })
+    }
+
     /// Starts with the oldest states in the data directory of a stopped node.
-    pub(crate) fn of_dir(env: &Env, dir: &Path, log: &Log) -> io::Result<Self> {
-        let each = (0..shard_count(log)).map(|shard| Replay::of_log(env, dir, log, ShardId(shard)));
-        each.collect::<io::Result<_>>().map(Self::of_replays)
+    pub(super) fn of_dir(env: &Env, dir: &Path, log: &Log, outlining: Outlining<'_>) -> io::Result<Self> {
+        let (env, dir, log, count) = (env.clone(), dir.to_owned(), log.clone(), shard_count(log) as usize);
+        Self::open(
+            count,
+            count,
+            Rc::new(move |shard| Replay::of_log(&env, &dir, &log, ShardId(shard as u32))),
+            outlining,
+        )
     }
 
-    /// Starts with one replay for each shard.
-    pub(super) fn of_replays(replays: Vec<Replay>) -> Self {
-        Self { replays, unreadable_new: BTreeSet::new() }
+    /// Starts with a base backup of `born` shards, and continues with the archived log if there is one.
+    pub(super) fn of_backup(
+        born: usize,
+        load: impl Fn(usize) -> io::Result<Base> + 'static,
+        archive: Option<Rc<Archive>>,
+        outlining: Outlining<'_>,
+    ) -> io::Result<Self> {
+        let count = archive.as_ref().map_or(0, |archive| archive.shards()).max(born);
+        let open = move |shard| {
+            let base = if shard < born { load(shard)? } else { Base::of(Keyspace::new(DATABASES_DEFAULT)) };
+            Ok(Replay::from_base(
+                base,
+                archive.clone().map_or(Source::Ended, |archive| Source::Archive(archive, shard)),
+            ))
+        };
+        Self::open(born, count, Rc::new(open), outlining)
     }
 
-    /// Starts with a base backup, and continues with the archived log if there is one.
-    pub(super) fn from_bases(mut bases: Vec<Base>, archive: Option<&Rc<Archive>>) -> Self {
-        let born = bases.len();
-        let empty =
-            || Base { keyspace: Keyspace::new(DATABASES_DEFAULT), horizon: 0, tail: Default::default() };
-        bases.resize_with(archive.map_or(0, |archive| archive.shards()).max(born), empty);
-        let source = |shard| archive.map_or(Source::Ended, |archive| Source::Archive(archive.clone(), shard));
-        let mut each: Vec<Replay> =
-            (0..).zip(bases).map(|(shard, base)| Replay::from_base(base, source(shard))).collect();
-        let unreadable_new = (born..each.len()).filter(|shard| each[*shard].peek(0).is_err()).collect();
-        Self { replays: each, unreadable_new }
+    /// The same for a base backup that is loaded already.
+    pub(super) fn from_bases(bases: Vec<Base>, archive: Option<&Rc<Archive>>) -> Self {
+        let (born, bases) = (bases.len(), RefCell::new(bases.into_iter()));
+        let load = move |_| Ok(bases.borrow_mut().next().expect("each shard is opened once"));
+        Self::of_backup(born, load, archive.cloned(), None).expect("nothing is read")
     }
 
     /// The state of each shard, in shard order.
@@ -219,13 +253,7 @@ impl ClusterReplay {
             return too_late;
         }
         if let RecoveryTarget::Before(point) = moment {
-            let replay = &mut self.replays[point.shard];
-            let entry = replay.peek(0)?.filter(|entry| time_of(entry).is_some() && point.command > 1);
-            if let Some(entry) = entry
-                && let Some(end) = command_offset(&entry.payload, point.command)
-            {
-                replay.keyspace.apply(entry.index, entry.term, &entry.payload[..end], &mut NoHost);
-            }
+            self.replays[point.shard].apply_before(point)?;
         }
         Ok(ReplayOutcome::Reached)
     }
@@ -328,13 +356,80 @@ impl ClusterReplay {
     }
 
     /// Merges all shards into one keyspace.
-    pub(super) fn merge(mut self) -> io::Result<Keyspace> {
-        self.resolve_locks(|_, _, _| {});
-        let mut states = self.replays.into_iter().map(|replay| replay.keyspace);
-        let first = states.next().expect("shard 0 exists");
-        first.merge(states.collect()).map_err(|error| merge_error(&error))
+    pub(super) fn merge(self) -> io::Result<Keyspace> {
+        self.merge_with(RecoveryTarget::Newest, &mut |_| Ok(()))
+    }
+
+    /// The same after a replay to `target`. `visit` may first remove the keys of each shard.
+    pub(super) fn merge_with(
+        mut self,
+        target: RecoveryTarget,
+        visit: &mut dyn FnMut(&mut Keyspace) -> io::Result<()>,
+    ) -> io::Result<Keyspace> {
+        let mut visited = |mut state: Keyspace| visit(&mut state).map(|()| state);
+        let mut states: Vec<_> = if let Some(reopen) = self.reopen.take() {
+            let commits = self.real_commits(&reopen, target)?;
+            let resolved = |shard| {
+                let mut state = self.real_state(&reopen, shard, target)?;
+                for (tid, _) in state.stale_locks(u64::MAX) {
+                    state.resolve_txn(
+                        tid,
+                        commits.get(&(tid, shard as u64)).map(|(time_ms, steps)| (*time_ms, &steps[..])),
+                    );
+                }
+                visited(state)
+            };
+            (0..self.replays.len()).map(resolved).collect::<io::Result<_>>()?
+        } else {
+            self.resolve_locks(|_, _, _| {});
+            self.replays.into_iter().map(|replay| visited(replay.keyspace)).collect::<io::Result<_>>()?
+        };
+        states.remove(0).merge(states).map_err(|error| merge_error(&error))
+    }
+
+    /// Replays a log as far as its outline has been replayed.
+    fn real_state(&self, reopen: &Open, shard: usize, target: RecoveryTarget) -> io::Result<Keyspace> {
+        let (mut replay, last) = (reopen(shard)?, self.replays[shard].keyspace.index());
+        while replay.keyspace.index() < last {
+            let before = replay.keyspace.index();
+            match target {
+                RecoveryTarget::Before(point) if (point.shard, point.entry) == (shard, before + 1) => {
+                    replay.apply_before(point)?
+                }
+                _ => drop(replay.next(&mut NoHost)?),
+            }
+            if replay.keyspace.index() == before {
+                return Err(io::Error::other(format!(
+                    "the log of shard {shard} has changed during the restore"
+                )));
+            }
+        }
+        Ok(replay.keyspace)
+    }
+
+    /// The commit time and the writes of the committed transactions that still have locks, by transaction and participant.
+    fn real_commits(&self, reopen: &Open, target: RecoveryTarget) -> io::Result<Commits> {
+        let locks = self.states().flat_map(|state| state.stale_locks(u64::MAX));
+        let has_record = |(tid, coordinator): &(TxnId, u64)| {
+            self.replays
+                .get(*coordinator as usize)
+                .is_some_and(|replay| replay.keyspace.commit_record(*tid).is_some())
+        };
+        let mut commits = Commits::new();
+        for coordinator in BTreeSet::from_iter(locks.filter(has_record).map(|(_, coordinator)| coordinator)) {
+            let state = self.real_state(reopen, coordinator as usize, target)?;
+            for (tid, _) in state.unresolved_commits() {
+                let (time_ms, parts) = state.commit_record(tid).unwrap_or_default();
+                commits.extend(
+                    parts.into_iter().map(|(shard, steps)| ((tid, shard), (time_ms, steps.to_vec()))),
+                );
+            }
+        }
+        Ok(commits)
     }
 }
+
+type Commits = BTreeMap<(TxnId, u64), (u64, Vec<u8>)>;
 
 pub(crate) fn merge_error(error: &MergeError) -> io::Error {
     let text = format!(
@@ -343,7 +438,8 @@ pub(crate) fn merge_error(error: &MergeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Whether the log still has a lock entry of the transaction with this timestamp. Returns `None` if the log ends too early to tell.
+/// Whether the log still has a lock entry of the transaction with this timestamp, or the commit record of its shared locks. Returns `None`
+/// if the log ends too early to tell.
 fn will_lock(replay: &mut Replay, tid: TxnId, time_ms: u64) -> io::Result<Option<bool>> {
     if replay.keyspace.time_ms() > time_ms {
         return Ok(Some(false));
@@ -354,7 +450,10 @@ fn will_lock(replay: &mut Replay, tid: TxnId, time_ms: u64) -> io::Result<Option
         if entry_ms > time_ms {
             return Ok(Some(false));
         }
-        if replay.keyspace.txn_records(entry.term, &entry.payload, false).contains(&(tid, TxnRecord::Prepare))
+        let records = replay.keyspace.txn_records(entry.term, &entry.payload, false);
+        if records
+            .iter()
+            .any(|(of, record)| *of == tid && matches!(record, TxnRecord::Prepare | TxnRecord::Order(..)))
         {
             return Ok(Some(true));
         }

@@ -2,14 +2,15 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use quorate_env::Env;
 use quorate_keyspace::{Keyspace, TxnId};
 use quorate_log::{Log, ShardId};
 
 use super::replay::Replay;
-use super::shards::{ClusterReplay, ReplayOutcome};
-use super::{RecoveryTarget, open_log_read_only, refused};
+use super::shards::{ClusterReplay, Outlining};
+use super::{RecoveryTarget, open_log_read_only, reach, refused};
 use crate::identity::Identity;
 use crate::recovery::data_directory::{shard_count, snapshots_of};
 use crate::snapshot::load::load_as;
@@ -68,9 +69,10 @@ impl StoredCopies {
         Ok(Self(shards))
     }
 
-    pub(super) fn replay(&self, env: &Env) -> io::Result<ClusterReplay> {
-        let open = |(shard, copies): (u32, &Vec<StoredCopy>)| match copies.first() {
-            Some(StoredCopy { dir, log, .. }) => Replay::of_log(env, dir, log, ShardId(shard)),
+    pub(super) fn replay(&self, env: &Env, outlining: Outlining<'_>) -> io::Result<ClusterReplay> {
+        let (env, copies) = (env.clone(), self.0.clone());
+        let open = move |shard: usize| match copies[shard].first() {
+            Some(StoredCopy { dir, log, .. }) => Replay::of_log(&env, dir, log, ShardId(shard as u32)),
             None => refused(format!(
                 "no directory has a copy of shard {shard}: add the directory of a node that hosted it"
             )),
@@ -78,15 +80,12 @@ impl StoredCopies {
         if self.0.is_empty() {
             return refused("none of the directories has data".to_owned());
         }
-        (0..).zip(&self.0).map(open).collect::<io::Result<_>>().map(ClusterReplay::of_replays)
+        ClusterReplay::open(self.0.len(), self.0.len(), Rc::new(open), outlining)
     }
 
     /// Merges all shards at `moment`. Also returns the last index that is kept of each, and the transactions that may be applied in part.
     pub fn merge(&self, env: &Env, moment: RecoveryTarget) -> io::Result<(Keyspace, Vec<u64>, Vec<TxnId>)> {
-        let mut shards = self.replay(env)?;
-        if let ReplayOutcome::TooLate(why) = shards.replay_to(moment)? {
-            return refused(why);
-        }
+        let shards = reach(self.replay(env, None)?, moment)?;
         let kept = shards.states().map(Keyspace::index).collect();
         let partial = shards.partial_transactions().into_iter().map(|(tid, _)| tid).collect();
         Ok((shards.merge()?, kept, partial))

@@ -1,6 +1,8 @@
 //! Replays three shards with skewed clocks and cross-shard transactions, starting and ending at random points.
 
 use std::collections::VecDeque;
+use std::io::Cursor;
+use std::rc::Rc;
 
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::batch::{BatchBuilder, Header};
@@ -8,11 +10,12 @@ use quorate_keyspace::{Keyspace, NoHost, Random, TxnId, level, put_step};
 use quorate_log::Entry;
 
 use super::shards::{ClusterReplay, ReplayOutcome};
-use super::{RecoveryPoint, RecoveryTarget};
+use super::{NewScratchFile, RecoveryPoint, RecoveryTarget};
 use crate::backup::Base;
 use crate::codec::EntryKind;
 
 const SHARDS: usize = 3;
+const SEEDS: u64 = 300;
 
 /// A transaction writes one key in each shard, and one more after a second round of locks.
 const KEYS: usize = SHARDS + 1;
@@ -146,13 +149,16 @@ fn is_atomic(seed: u64, shares_locks: bool) -> Option<bool> {
     let mut random = Random::new(seed);
     let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
     let (history, made) = (History::new(&mut draw, shares_locks), 30 + draw(60));
-    let bases = (0..SHARDS)
-        .map(|shard| Base {
-            horizon: history.moments[made].0[shard] as u64,
-            ..history.base(shard, made - draw(30), made + draw(70))
-        })
-        .collect();
-    let mut shards = ClusterReplay::from_bases(bases, None);
+    let (history, ends) = (Rc::new(history), [(); SHARDS].map(|()| (made - draw(30), made + draw(70))));
+    let load = {
+        let history = history.clone();
+        move |shard: usize| {
+            std::io::Result::Ok(Base {
+                horizon: history.moments[made].0[shard] as u64,
+                ..history.base(shard, ends[shard].0, ends[shard].1)
+            })
+        }
+    };
     let shard = draw(SHARDS);
     let point = RecoveryPoint { shard, entry: history.moments[made + draw(40)].0[shard] as u64, command: 1 };
     let moment = [
@@ -160,8 +166,20 @@ fn is_atomic(seed: u64, shares_locks: bool) -> Option<bool> {
         RecoveryTarget::Time(1000 + (made / 2 + draw(30)) as u64),
         RecoveryTarget::Before(point),
     ][draw(3)];
-    shards.replay_to(moment).ok().filter(|way| *way == ReplayOutcome::Reached)?;
-    let state = shards.merge().unwrap();
+    let new_file =
+        || -> std::io::Result<Box<dyn super::ScratchFile>> { Ok(Box::new(Cursor::new(Vec::new()))) };
+    let [state, by_log] = [None, Some((moment, &new_file as NewScratchFile<'_>))].map(|outlining| {
+        let mut shards = ClusterReplay::of_backup(SHARDS, load.clone(), None, outlining).unwrap();
+        shards.replay_to(moment).ok().filter(|way| *way == ReplayOutcome::Reached)?;
+        Some(shards.merge_with(moment, &mut |_| Ok(())).unwrap())
+    });
+    let summary = |state: &Keyspace| (state.index(), state.digest(), state.keys());
+    assert_eq!(
+        state.as_ref().map(summary),
+        by_log.as_ref().map(summary),
+        "outlines lead to another state, seed {seed}"
+    );
+    let state = state?;
     Some(
         partial_transactions(&state).is_empty()
             && (moment != RecoveryTarget::Newest || state.keys() >= history.moments[made].1 * KEYS),
@@ -172,7 +190,7 @@ fn is_atomic(seed: u64, shares_locks: bool) -> Option<bool> {
 fn no_moment_has_half_a_transaction() {
     for shares_locks in [false, true] {
         let found: Vec<_> =
-            (0..200).filter_map(|seed| Some((seed, is_atomic(seed, shares_locks)?))).collect();
+            (0..SEEDS).filter_map(|seed| Some((seed, is_atomic(seed, shares_locks)?))).collect();
         let broken: Vec<_> = found.iter().filter(|(_, is_whole)| !is_whole).collect();
         assert!(
             found.len() > 80 && broken.is_empty(),

@@ -1,0 +1,69 @@
+//! The keys of a restored cluster that starts without them. They travel in chunks, as the arguments of `QUORATE LOAD`.
+//!
+//! A chunk has the steps of a slot migration, so keys keep their encodings, locks and job owners, and cause no notifications or captures.
+//! A checksum of the chunk and its number follows. An empty chunk ends the sequence.
+
+use quorate_data::value::Value;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::command::participant::{Step, put_step, take_step};
+use crate::state::contents::put_whole;
+use crate::state::database::Database;
+use crate::state::keyspace::Keyspace;
+
+/// The setting of a cluster that waits for keys: the ID of the restore, a space, and the number of the next chunk.
+pub const PENDING_KEYS_SETTING: &str = "restore.keys";
+
+/// Appends the checksum to the steps of chunk `number`.
+#[must_use]
+pub fn seal_chunk(mut steps: Vec<u8>, number: u64) -> Vec<u8> {
+    steps.extend(xxh3_64_with_seed(&steps, number).to_le_bytes());
+    steps
+}
+
+/// The steps of chunk `number`, each with its key. `None` if the chunk is damaged.
+#[must_use]
+pub fn open_chunk(chunk: &[u8], number: u64) -> Option<Vec<(&[u8], &[u8])>> {
+    let (mut rest, checksum) = chunk.split_last_chunk()?;
+    let mut steps = (xxh3_64_with_seed(rest, number).to_le_bytes() == *checksum).then(Vec::new)?;
+    while !rest.is_empty() {
+        let before = rest;
+        let Step { args, .. } = take_step(&mut rest).ok()??;
+        let [b"\0arrive", key, _, _] = args[..] else { return None };
+        steps.push((key, &before[..before.len() - rest.len()]));
+    }
+    Some(steps)
+}
+
+impl Keyspace {
+    /// Removes all keys from a state that will seed a new cluster. Calls `f` with the step that stores each, and whether it is a queue.
+    ///
+    /// # Errors
+    /// The first error of `f`.
+    pub fn drain_keys<E>(&mut self, mut f: impl FnMut(&[u8], bool) -> Result<(), E>) -> Result<(), E> {
+        let (mut value, mut step) = (Vec::new(), Vec::new());
+        for db in 0..self.databases() {
+            let database = std::mem::replace(&mut self.databases[db], Database::new());
+            for (_, record) in database.table.iter_from(0).filter(|(_, record)| !self.is_expired(record)) {
+                value.clear();
+                step.clear();
+                put_whole(&mut value, &record.value);
+                put_step(
+                    &mut step,
+                    db,
+                    0,
+                    0,
+                    &[b"\0arrive", record.key.as_bytes(), &record.expire_at_ms().to_le_bytes(), &value],
+                );
+                f(&step, matches!(record.value, Value::Queue(_)))?;
+            }
+        }
+        self.timers = Default::default();
+        Ok(())
+    }
+
+    /// Makes a state that will seed a new cluster wait for the keys of the restore with this ID.
+    pub fn await_keys(&mut self, id: &str) {
+        self.set_metadata(PENDING_KEYS_SETTING, Some(format!("{id} 0").as_bytes()));
+    }
+}
