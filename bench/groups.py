@@ -73,6 +73,9 @@ def groups(args: argparse.Namespace) -> None:
         "plain pipelines, Zipf keys": partial(pipelines, zipf=True),
     }
     for name, load in loads.items():
+        # Create the keys first, so that all rounds overwrite them.
+        for cluster in clusters.values():
+            load(cluster, args)
         found = in_turn(args.rounds, {n: partial(measure, cluster, partial(load, cluster, args)) for n, cluster in clusters.items()})
         for nodes, figures in found.items():
             row(name, nodes, *against(figures, found[3]))
@@ -81,4 +84,4 @@ def groups(args: argparse.Namespace) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=200, help="for each node")
-    run_parts(parser, {"groups": groups}, "groups", 2)
+    run_parts(parser, {"groups": groups}, "groups", 4)

@@ -54,15 +54,16 @@ def move(args: argparse.Namespace) -> None:
         cluster.call("QUORATE", "SLOTS", "MOVE", "0-16383", "TO", str(to))
         return until(cluster, 1, lambda: cluster.call("QUORATE", "REBALANCE", "STATUS")[3] == 0)
 
-    cluster.call("CONFIG", "SET", "move-rate", "1gb")
+    cluster.call("CONFIG", "SET", "move-rate", args.move_rate)
+    # During the move, the clients' keys are in two logs, too.
+    _, before = until(cluster, 3 * args.seconds, lambda: True)
     move_all(0)
     fill(cluster, args.megabytes)
     cluster.call("SAVE")
-    _, before = until(cluster, 3 * args.seconds, lambda: True)
     took, during = move_all(1)
     lost = sum(value != VALUE for keys in megabytes(args.megabytes) for value in cluster.call("MGET", *keys))
     table(f"{args.megabytes} MB in values of 1 kB move in {took:.0f} s; {lost} are lost:", [""], COLUMNS)
-    row("before", *against(before, before))
+    row("two logs at rest", *against(before, before))
     row("meanwhile", *against(during, before))
 
 
@@ -152,6 +153,7 @@ def proxy(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=1000)
+    parser.add_argument("--move-rate", default="1gb")
     parts = {"move": move, "replace": replace, "witness": witness, "guest": guest, "proxy": proxy}
     run_parts(parser, parts, ",".join(parts), 2)
 

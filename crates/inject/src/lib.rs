@@ -218,6 +218,8 @@ ExpiryInvalidatedLate,
     RecoverySkipsResync,
     /// A replica keeps serving although a majority has another digest (R146).
     DivergedReplicaServes,
+    /// A damaged log is cut if log 0 has a leader, although another log has none (R141).
+    DiscardAsksOnlyLogZero,
     /// Commands can change the keys in a slot range while it is locked for a migration (R137).
     MovingRangeIsOpen,
     /// The leader executes the reads of a non-hosting node without a read index (R135).

@@ -167,7 +167,7 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
         Bug::PipelineRunsOverlap | Bug::PipelineOutlivesFailure => Promise::ProgramOrder,
         Bug::PreparedRunOutOfOrder | Bug::CommitBeforeAllPrepared => Promise::ProgramOrder,
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
-        Bug::MovingRangeIsOpen => Promise::NoLostAck,
+        Bug::MovingRangeIsOpen | Bug::DiscardAsksOnlyLogZero => Promise::NoLostAck,
         // The other survivor would have to truncate committed entries.
         Bug::RecoveryTakesAnyCopy => Promise::Assertions,
         _ => Promise::Heals,

@@ -173,7 +173,10 @@ async fn execute(node: &Rc<Gateway>, pipelines: Vec<Pipeline>) {
         clock::sleep(pause).await;
         txn.tid = node.new_transaction();
     }
-    if timeout(patience(node), spawn_local(txn.commit(pipelines))).await.is_err() {
+    // Within this task, so that the next transaction is prepared in the entries that run this one.
+    let mut commit = Box::pin(txn.commit(pipelines));
+    if timeout(patience(node), &mut commit).await.is_err() {
+        spawn_local(commit);
         mark_unresponsive(node, 0);
     }
 }

@@ -46,7 +46,10 @@ impl Cluster {
         let answers = join_all(view.members.keys().map(|id| log.surviving_copy(*id))).await;
         let survivors: Vec<_> = answers.into_iter().flatten().collect();
         let mut copies = survivors.clone();
-        copies.retain(|copy| copy.last.1 > 0 && (copy.has_data || view.is_witness(copy.node)));
+        // A log that has never had a leader consists of its founders, at index 0.
+        copies.retain(|copy| {
+            copy.voters.iter().any(|set| !set.is_empty()) && (copy.has_data || view.is_witness(copy.node))
+        });
         if !is_injected(Bug::RecoveryTakesAnyCopy) {
             copies.sort_by_key(|copy| std::cmp::Reverse((copy.last, copy.has_data)));
         }

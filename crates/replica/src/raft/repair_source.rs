@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Op, Queue, Stream};
 use quorate_inject::{Bug, is_injected};
@@ -40,7 +40,11 @@ impl RpcServer {
                 }
             }
             RepairRequest::MayDiscard => {
-                (self.can_do_without(caller.hello.from).await.then_some(GoodCopy::Bytes(Bytes::new())), None)
+                let others = (1..).map_while(|shard| self.shards.get(ShardId(shard)));
+                let servers = Vec::from_iter(std::iter::once(self.clone()).chain(others));
+                let each =
+                    join_all(servers.iter().map(|server| server.can_do_without(caller.hello.from))).await;
+                (Some(GoodCopy::Bytes(each.into_iter().map(u8::from).collect())), None)
             }
         };
         respond(&self.proposer.env, &mut stream, copy).await
@@ -77,7 +81,7 @@ impl RpcServer {
         )))
     }
 
-    /// Whether this node has every committed entry, whatever the log of node `id` contains.
+    /// Whether this node has every committed entry of its shard, whatever the log of node `id` contains.
     async fn can_do_without(&self, id: NodeId) -> bool {
         let is_pair = {
             let metrics = self.raft.metrics();

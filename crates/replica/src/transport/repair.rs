@@ -33,7 +33,7 @@ pub(crate) enum RepairRequest {
     Entry { shard: u32, index: u64, term: u64 },
     /// A snapshot file that covers at least this index. For a witness it is metadata-only.
     Snapshot { shard: u32, index: u64, is_for_witness: bool },
-    /// An empty response, which confirms that the cluster has every committed entry without the caller's log.
+    /// One byte for each shard: 1 if the responding node has every committed entry, whatever the caller's log contains.
     MayDiscard,
 }
 

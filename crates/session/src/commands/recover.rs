@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_cluster::shards::quorum_loss::LostLog;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::{CommandError, Reply};
+use quorate_keyspace::{CommandError, INITIAL_VOTERS_PREFIX, Keyspace, Reply};
 use quorate_replica::{Admin, NodeId, Outcome};
 
 use super::count;
@@ -15,6 +15,7 @@ use super::table::Task;
 use crate::node::Node;
 
 const USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE RECOVER [ACCEPT-LOSS [node-id ...]]");
+const NOT_OPEN: CommandError = CommandError::fixed("a new log is not open yet");
 /// How long each step after the forced membership is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -76,9 +77,26 @@ fn describe(log: &LostLog, reply: &mut Reply<'_>) {
 
 /// Every step can be repeated, so running the command again completes an interrupted recovery.
 async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, CommandError> {
-    let logs =
-        node.cluster.force_lost_logs(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))?;
-    let gateway = &node.gateway;
+    let force = async || {
+        node.cluster.force_lost_logs(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))
+    };
+    let (opened, gateway) = (node.cluster.groups().len(), &node.gateway);
+    let mut logs = force().await?;
+    retry(async || quorate_txn::read_barrier(gateway, [0]).await).await?;
+    // The entries that log 0 has committed just now may announce new logs, whose founders include the lost nodes.
+    let founded =
+        |k: &Keyspace| k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count();
+    let announced = 1 + node.replica.with_keyspace(founded);
+    if announced > opened {
+        let is_open = async || (node.cluster.groups().len() >= announced).then_some(()).ok_or(NOT_OPEN);
+        logs.extend(
+            retry(async || {
+                is_open().await?;
+                force().await
+            })
+            .await?,
+        );
+    }
     retry(async || quorate_txn::read_barrier(gateway, 0..node.shards.all().len()).await).await?;
     for id in lost {
         retry(async || {
@@ -103,16 +121,17 @@ async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, C
     Ok(logs)
 }
 
-async fn retry(step: impl AsyncFn() -> Result<(), CommandError>) -> Result<(), CommandError> {
+async fn retry<T>(step: impl AsyncFn() -> Result<T, CommandError>) -> Result<T, CommandError> {
     let began = Instant::now();
-    while let Err(error) = step().await {
-        if began.elapsed() > STEP_TIMEOUT {
-            return Err(CommandError::new(format!(
-                "TRYAGAIN recovery is not finished: {}. Run the command again",
-                error.text()
-            )));
+    loop {
+        match step().await {
+            Err(error) if began.elapsed() > STEP_TIMEOUT => {
+                let why =
+                    format!("TRYAGAIN recovery is not finished: {}. Run the command again", error.text());
+                return Err(CommandError::new(why));
+            }
+            Err(_) => clock::sleep(RETRY_PAUSE).await,
+            done => return done,
         }
-        clock::sleep(RETRY_PAUSE).await;
     }
-    Ok(())
 }

@@ -18,9 +18,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const ALL: [usize; 3] = [1, 2, 3];
 /// It has a file as soon as a log is being cut.
-const QUARANTINE: &str = "data/quarantine";
+pub(super) const QUARANTINE: &str = "data/quarantine";
 
-fn disk(lab: &mut Lab, n: usize) -> DiskFaults {
+pub(super) fn disk(lab: &mut Lab, n: usize) -> DiskFaults {
     let machine = lab.c.machine(n);
     lab.c.world().disk(machine)
 }
@@ -36,7 +36,7 @@ fn find(disk: &DiskFaults, text: &str) -> (String, usize) {
 }
 
 /// Inverts `count` bytes of a node's log, from the end of `key` backwards. More than 100 reach into the record's header.
-fn damage(lab: &mut Lab, n: usize, key: &str, count: usize) {
+pub(super) fn damage(lab: &mut Lab, n: usize, key: &str, count: usize) {
     let disk = disk(lab, n);
     let (path, end) = find(&disk, key);
     (end - count..end).for_each(|at| disk.flip_bit(&path, at as u64, 0).expect("the byte exists"));

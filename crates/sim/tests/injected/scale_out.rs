@@ -6,9 +6,9 @@ use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::hot_counters::{HotCounters, Request};
 use quorate_sim::{Settings, SimCluster};
 
-use super::Scenario;
 use super::cross_shard::{ask, key_in, say, text, unless};
 use super::lab::{Lab, MS, SECOND};
+use super::{Scenario, repair};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ForwardedReadSkipsReadIndex, a_deposed_leader_serves_a_non_hosting_node, 1),
@@ -21,6 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::SharedLocksStarveCommands, a_transaction_meets_pipelines_on_hot_keys, 3),
     (Bug::CommitBeforeAllPrepared, one_log_of_a_long_pipeline_is_cut_off, 1),
     (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
+    (Bug::DiscardAsksOnlyLogZero, a_log_is_damaged_while_its_group_has_no_majority, 1),
     (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 1),
     (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_an_abort, 1),
     (Bug::RecoverySkipsResync, the_surviving_copy_lacks_a_migration, 1),
@@ -276,6 +277,40 @@ fn keys_are_incremented_while_they_move(seed: u64) -> Vec<Violation> {
         Promise::NoLostAck,
         format!("{seen} of {count} increments are left"),
     )
+}
+
+/// Only the damaged node and the absent leader have the write.
+fn a_log_is_damaged_while_its_group_has_no_majority(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (log, lost, survivor) = scene.losable();
+    let (key, lab) = (key_in(log, "written"), &mut scene.lab);
+    lab.cut(survivor, lost[0]);
+    let line = lab.connect(lost[0]);
+    (0..3).for_each(|_| assert!(lab.write(line, &key)));
+    lost.iter().for_each(|n| lab.c.crash(*n));
+    repair::damage(lab, lost[1], &key, 100);
+    lab.c.start(lost[1]);
+    lab.run_for(2 * SECOND);
+    let is_cut = !repair::disk(lab, lost[1]).list(repair::QUARANTINE).is_empty();
+    violation(!is_cut, Promise::NoLostAck, "a log was cut although its group had no leader".to_owned())
+}
+
+/// The cluster has announced a log, and a majority of its founders is lost before it has a leader.
+#[test]
+fn a_log_without_a_first_leader_is_recovered() {
+    let lab = Lab::new(0, 3, Settings::default().with("shard-logs", "separate"));
+    let mut scene = Scene { lab, hosts: Vec::new() };
+    let roles = scene.lab.roles();
+    let line = scene.lab.connect(roles[0]);
+    scene.lab.c.power_loss(roles[2]);
+    scene.lab.delay(roles[0], roles[1], 30 * MS);
+    say(&mut scene.lab, line, "QUORATE SHARDS 2");
+    let (machine, is_announced) = (scene.lab.c.machine(roles[0]), |name: &String| name.starts_with("shards"));
+    let disk = scene.lab.c.world().disk(machine);
+    assert!(scene.lab.run_until(|_| disk.list("data").iter().any(is_announced), 5 * SECOND));
+    let logs = scene.try_to_recover(roles[0], &roles[1..]);
+    assert_eq!(logs.as_ref().and_then(Value::as_array).map(<[Value]>::len), Some(2), "{logs:?}");
+    assert!(scene.lab.run_until(|c| c.slots_to_move() == 0, 10 * SECOND), "{}", scene.lab.c.describe());
 }
 
 /// Log 0 loses all its voters. Of the learners, only the last has the write.

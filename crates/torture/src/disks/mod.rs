@@ -111,9 +111,10 @@ impl Disks {
         let logs = |id| lock(&self.disks[index(id)].tree).contents(|path| path.contains(CORRUPTIBLE_DIRS[0]));
         let (files, copies) = (logs(id), logs(good));
         let (path, bytes) = files.iter().rfind(|(_, bytes)| memmem::find(bytes, KEY).is_some())?;
-        let places = Vec::from_iter(memmem::find_iter(bytes, KEY));
-        let at = fastrand::Rng::with_seed(self.seed ^ id ^ places.len() as u64).choice(places)?;
-        let command = bytes.get(at..at + 32)?;
+        // The other node may have compacted older entries, and damage to the last one looks like a torn write.
+        let places = Vec::from_iter(memmem::rfind_iter(bytes, KEY).skip(3).take(20));
+        let at = fastrand::Rng::with_seed(self.seed ^ id ^ *places.first()? as u64).choice(places)?;
+        let command = bytes.get(at.checked_sub(4)?..at + 32).filter(|command| command.starts_with(b"SET"))?;
         copies.iter().find_map(|(_, copy)| memmem::find(copy, command))?;
         lock(&self.disks[index(id)].tree).flip_bit(path, at as u64);
         Some(format!("node {id}, {path}, byte {at}"))

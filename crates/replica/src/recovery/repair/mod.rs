@@ -13,6 +13,7 @@
 mod peers;
 mod snapshots;
 
+use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -91,9 +92,7 @@ impl Repair {
             // Without its vote the node must ask all voters for their terms, and a shortened log may not name them all.
             let may_discard = !recovery.vote_lost;
             let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
-                None if may_discard => {
-                    peers.first(RepairRequest::MayDiscard, async |_| Ok(Some(()))).await.map(|_| None)
-                }
+                None if may_discard => others_have_everything(peers).await.then_some(None),
                 fetched => fetched.map(Some),
             };
             match self.peers.wait_for(&damage, attempt).await? {
@@ -147,6 +146,21 @@ impl Repair {
         // On a full disk, the space is better used for the log.
         copy().inspect_err(|_| drop(disk.run(vec![Op::Remove { path: path.to_path_buf() }])))
     }
+}
+
+/// Whether each shard has a node with all its committed entries (R141). All shards share the log, so a cut affects all of them.
+async fn others_have_everything(peers: &peers::Client) -> bool {
+    let is_covered = RefCell::new(Vec::new());
+    let receive = async |mut download: crate::transport::repair::Download| {
+        let answer = download.next().await?.unwrap_or_default();
+        let mut is_covered = is_covered.borrow_mut();
+        let shards = is_covered.len().max(answer.len());
+        is_covered.resize(shards, false);
+        is_covered.iter_mut().zip(&answer).for_each(|(is_covered, has_all)| *is_covered |= *has_all == 1);
+        let shards = if is_injected(Bug::DiscardAsksOnlyLogZero) { 1 } else { shards };
+        Ok((!is_covered.is_empty() && !is_covered[..shards].contains(&false)).then_some(()))
+    };
+    peers.first(RepairRequest::MayDiscard, receive).await.is_some()
 }
 
 /// The patch for a damaged entry, and the address of the peer that had it.
