@@ -113,5 +113,5 @@ def test_without_root_they_are_left_out_and_the_report_says_why():
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     reasons = {kind: reason for kind, reason in report["faults_left_out"].items() if reason != "not asked for"}
-    assert set(reasons) == {"power-loss", "disk-full", "damage"}
+    assert set(reasons) == {"power-loss", "disk-full", "damage", "damage-several"}
     assert all("only root" in reason for reason in reasons.values())

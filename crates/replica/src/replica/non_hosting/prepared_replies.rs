@@ -11,6 +11,9 @@ use quorate_keyspace::command::{self, Command};
 use quorate_keyspace::{CallContext, CommandError, Element, FinishedCommand, Host, Meter, Reply, TxnId};
 use serde::{Deserialize, Serialize};
 
+/// The fields of an ACL denial.
+type OwnedDenial = (Vec<u8>, Reason, Vec<u8>);
+
 /// The replies of one transaction.
 #[derive(Serialize, Deserialize)]
 pub(super) struct PreparedReplies {
@@ -27,7 +30,7 @@ pub(super) struct PreparedReplies {
 struct Stopwatch {
     begun: Instant,
     took_ns: Cell<Option<u64>>,
-    denial: RefCell<Option<(Vec<u8>, Reason, Vec<u8>)>>,
+    denial: RefCell<Option<OwnedDenial>>,
 }
 
 impl Meter for Stopwatch {
