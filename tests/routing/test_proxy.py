@@ -94,6 +94,19 @@ def test_who_waits_at_a_node_that_stops_waits_on_elsewhere(make_cluster, start_p
         assert c.receive() == [b"jobs", b"one"]
 
 
+def test_a_connection_in_a_snapshot_stays_at_its_node(make_cluster, start_proxy):
+    cluster = make_cluster(["shards=1"]).start(3)
+    proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
+    with proxy.connect(timeout=60) as c:
+        c.pipeline([("SET", "k", "old"), ("READONLY",), ("QUORATE", "SNAPSHOT")])
+        cluster.leader().call("SET", "k", "new")
+        cluster.wait_caught_up()
+        assert {c.call("GET", "k") for _ in range(20)} == {b"old"}
+        home(cluster, c.call("CLIENT", "ID")).kill()
+        with pytest.raises(ConnectionError):
+            c.call("GET", "k")
+
+
 def test_every_home_is_a_master(make_cluster, start_proxy):
     cluster = make_cluster(["shards=2"]).start(3)
     proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)

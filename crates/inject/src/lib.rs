@@ -236,6 +236,12 @@ ExpiryInvalidatedLate,
     CommitBeforeAllPrepared,
     /// A command does not wait for a shared lock on its key (R132).
     SharedLockIgnored,
+    /// Keys in a read snapshot expire by the current time (R179).
+    SnapshotKeysExpire,
+    /// A read snapshot stays open beyond the memory limit (R183).
+    SnapshotMemoryUnbounded,
+    /// A read snapshot does not keep a flushed database (R184).
+    SnapshotLosesFlushedKeys,
     /// Shared locks are granted on keys for which a command waits (R132).
     SharedLocksStarveCommands,
     /// A shared lock is granted on a key that has an exclusive lock (R134).

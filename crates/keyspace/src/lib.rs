@@ -102,6 +102,7 @@ pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
 pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
 pub use state::locked_keys::ParticipantWrites;
 pub use state::metadata_only::{Position, ShardMetadata};
+pub use state::read_views::ReadView;
 pub use state::slot_map::moves::{MigrationLeg, SlotMigration};
 pub use state::slot_map::plan::{RebalancePlan, Weights};
 pub use state::slot_map::ranges::KeyRange;

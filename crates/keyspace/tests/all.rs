@@ -40,6 +40,7 @@ mod member_expiry;
 mod memory;
 mod parallel;
 mod queues;
+mod read_views;
 mod redis_8_8;
 mod redis_replica;
 mod replica;

@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use quorate_inject::{Bug, inject};
 
 use crate::{
-    admission, change_capture, generic_paths, jobs, member_expiry, parallel, redis_replica,
+    admission, change_capture, generic_paths, jobs, member_expiry, parallel, read_views, redis_replica,
     shards::world::World, transaction_locks,
 };
 
@@ -22,6 +22,12 @@ const BUGS: &[(Bug, Test)] = &[
     (
         Bug::RecountCountsTwice,
         Test::Rule(crate::shard_counts::counts_are_exact_although_keys_change_during_the_recount),
+    ),
+    (Bug::SnapshotKeysExpire, Test::Rule(read_views::keys_and_members_expire_by_the_time_of_the_view)),
+    (Bug::SnapshotMemoryUnbounded, Test::Rule(read_views::the_oldest_view_is_closed_beyond_the_memory_limit)),
+    (
+        Bug::SnapshotLosesFlushedKeys,
+        Test::Rule(read_views::flushed_and_swapped_databases_stay_readable_until_they_are_refilled),
     ),
     (Bug::TasksShareKey, Test::Rule(parallel::elements_with_a_common_key_run_in_order)),
     (Bug::SpeculationKeepsVersions, Test::Rule(parallel::versions_are_assigned_in_log_order)),

@@ -688,6 +688,18 @@ impl Replica {
         self.on_executor(move || this.with_keyspace(f)).await
     }
 
+    /// Opens a read view of the locally applied state.
+    ///
+    /// # Errors
+    /// As [`Keyspace::open_view`].
+    pub async fn open_view(
+        &self,
+        bytes_max: usize,
+    ) -> Result<quorate_keyspace::ReadView, quorate_keyspace::CommandError> {
+        let _lock = self.lock_keyspace().await;
+        self.shared.inner.borrow_mut().keyspace.exclusive().open_view(bytes_max)
+    }
+
     /// Runs `f` on the executor.
     async fn on_executor<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
         let executor = self.shared.inner.borrow().options.executor.clone();

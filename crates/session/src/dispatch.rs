@@ -8,6 +8,7 @@
 //! | `cross_shard` | starts commands that touch several shards |
 //! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
 //! | `redirect` | MOVED redirects |
+//! | `snapshot` | the commands of a connection that has an open snapshot |
 
 pub(crate) mod admission;
 pub(crate) mod cross_shard;
@@ -16,6 +17,7 @@ mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
 mod redirect;
+mod snapshot;
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -200,6 +202,7 @@ impl State {
             return Dispatch::WhenResumed;
         }
         if self.connection.redirects.get()
+            && self.connection.snapshot.borrow().is_none()
             && let Some(moved) = self.redirect(command, args)
         {
             return self.refuse(&moved);
@@ -277,6 +280,11 @@ impl State {
         if self.connection.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
         }
+        if self.connection.snapshot.borrow().is_some()
+            && let Some(error) = snapshot::refusal(command, args, self.queue.is_some())
+        {
+            return Some(self.refuse(&error));
+        }
         let writes = command.flags.contains(Flags::WRITE)
             || command.name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.writes);
         let runs = || matches!(command.name, "eval" | "evalsha" | "fcall");
@@ -307,6 +315,11 @@ impl State {
 
     /// Executes or submits a command that has passed all checks.
     fn execute(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
+        if let Some(open) = &*self.connection.snapshot.borrow()
+            && snapshot::is_read(command, args)
+        {
+            return self.read_snapshot(open.clone(), command, args);
+        }
         if let Some(origins) = &self.node.origins
             && let Some(future) = origins.intercept(
                 command,

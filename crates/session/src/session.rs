@@ -50,6 +50,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.1.closing.set(true);
         self.1.unblock(self.0.replica_of(&self.1), UnblockReason::Timeout);
+        self.1.snapshot.take();
         self.0.closed(&self.1);
     }
 }

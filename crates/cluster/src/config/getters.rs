@@ -285,6 +285,8 @@ getters! {
         percent @ ..0 => BytesOrPercent::Percent(percent.unsigned_abs()),
         bytes => BytesOrPercent::Bytes(bytes.unsigned_abs()),
     };
+    /// The memory limit for all read snapshots of this node together.
+    history_memory_max: usize = "history-memory-max" size;
     /// The number of databases.
     databases: usize = "databases" size;
     /// The number of shards.

@@ -193,7 +193,10 @@ const SUBJECTS: &[(&str, Members)] = &[
              follower-log-max scrub-*",
         ),
     ),
-    ("Memory and eviction", Members::Named("maxmemory* lfu-* pending-writes-max queue-memory-limit")),
+    (
+        "Memory and eviction",
+        Members::Named("maxmemory* history-* lfu-* pending-writes-max queue-memory-limit"),
+    ),
     (
         "Sharding and cores",
         Members::Named(

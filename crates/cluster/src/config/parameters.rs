@@ -779,6 +779,15 @@ const GENERAL: &[Parameter] = &[
          those that set CLIENT NO-EVICT. 0 means no limit.",
     },
     Parameter {
+        name: "history-memory-max",
+        scope: Scope::Node,
+        kind: bytes(1024, i64::MAX),
+        default: "256mb",
+        mutability: Mutability::Live,
+        doc: "Limits the memory in which this node keeps old values for `QUORATE SNAPSHOT`. Beyond it, the oldest snapshot is closed. \
+         A new value takes effect when the next snapshot opens.",
+    },
+    Parameter {
         name: "databases",
         scope: Scope::Cluster,
         kind: count(1, 10_000),

@@ -12,15 +12,23 @@ use crate::{
         context::{ReadCtx, WriteCtx},
         reply::Reply,
     },
-    state::{keyspace::Keyspace, table::Record},
+    state::{keyspace::Keyspace, read_views::ViewDatabase, table::Record},
 };
 
 /// `KEYS pattern`
 pub(super) fn keys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     ctx.depend_on_database();
-    let (pattern, glob) = (ctx.arg(1), Glob::new(ctx.arg(1)));
+    reply_keys(ctx.arg(1), live_from(ctx, 0).map(|(_, record)| record), reply)
+}
+
+fn reply_keys<'a>(
+    pattern: &[u8],
+    records: impl Iterator<Item = &'a Record>,
+    reply: &mut Reply<'_>,
+) -> Result<(), CommandError> {
+    let glob = Glob::new(pattern);
     let mut found: Vec<&[u8]> = Vec::new();
-    for (_, record) in live_from(ctx, 0) {
+    for record in records {
         let key = record.key.as_bytes();
         if pattern == b"*" || glob.matches(key)? {
             found.push(key);
@@ -91,27 +99,60 @@ pub(crate) fn random_record<'a>(
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(super) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let cursor = Cursor::parse(ctx.arg(1))?;
+    let from = |hash| {
+        let records = ctx.keyspace.databases[ctx.db()].table.iter_from(hash);
+        records.map(|(hash, record)| (hash, Some(record).filter(|record| !ctx.keyspace.is_expired(record))))
+    };
+    reply_scan(ctx.args, || ctx.depend_on_database(), from, reply)
+}
+
+/// `from` iterates from a hash on, and yields `None` for a record that counts as work but is not returned.
+fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
+    args: &[&[u8]],
+    on_parsed: impl FnOnce(),
+    from: impl FnOnce(u64) -> I,
+    reply: &mut Reply<'_>,
+) -> Result<(), CommandError> {
+    let cursor = Cursor::parse(args[1])?;
     let mut type_name: Option<&[u8]> = None;
-    let options = ScanOptions::parse(ctx.args.get(2..).unwrap_or_default(), |option, value| {
+    let options = ScanOptions::parse(&args[2..], |option, value| {
         type_name = Some(value);
         option.eq_ignore_ascii_case(b"type")
     })?;
-    ctx.depend_on_database();
-    let table = &ctx.keyspace.databases[ctx.db()].table;
-    let is_type =
-        |name: &[u8], record: &Record| name.eq_ignore_ascii_case(record.value.type_name().as_bytes());
-    let page = options.page(
-        cursor,
-        |hash| table.iter_from(hash),
-        |record| {
-            !ctx.keyspace.is_expired(record)
-                && type_name.is_none_or(|name| is_type(name, record))
-                && options.matches(record.key.as_bytes())
-        },
-    )?;
-    page.reply(reply, 1, |reply, record| reply.bulk(record.key.as_bytes()));
+    on_parsed();
+    let is_wanted = |record: &Record| {
+        type_name.is_none_or(|name| name.eq_ignore_ascii_case(record.value.type_name().as_bytes()))
+            && options.matches(record.key.as_bytes())
+    };
+    let page = options.page(cursor, from, |record| record.is_some_and(is_wanted))?;
+    page.reply(reply, 1, |reply, record| record.iter().for_each(|record| reply.bulk(record.key.as_bytes())));
     Ok(())
+}
+
+/// A command on a whole database of a read view. It gets the arguments and a seed, and writes nothing if it fails.
+type ViewHandler = fn(ViewDatabase<'_>, &[&[u8]], u64, &mut Reply<'_>) -> Result<(), CommandError>;
+
+/// The handler of KEYS, SCAN, DBSIZE or RANDOMKEY in a read view.
+pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
+    Some(match name {
+        "keys" => |database, args, _, reply| {
+            reply_keys(args[1], database.iter_from(0).filter_map(|(_, record)| record), reply)
+        },
+        "scan" => |database, args, _, reply| reply_scan(args, || (), |hash| database.iter_from(hash), reply),
+        "dbsize" => |database, _, _, reply| {
+            reply.count(database.keys);
+            Ok(())
+        },
+        "randomkey" => |database, _, seed, reply| {
+            let start = Random::new(seed).next_u64();
+            match database.iter_from(start).chain(database.iter_from(0)).find_map(|(_, record)| record) {
+                Some(record) => reply.bulk(record.key.as_bytes()),
+                None => reply.null(),
+            }
+            Ok(())
+        },
+        _ => return None,
+    })
 }
 
 fn live_from<'a>(ctx: &ReadCtx<'a>, hash: u64) -> impl Iterator<Item = (u64, &'a Record)> {

@@ -33,7 +33,7 @@ pub(crate) mod blocking;
 pub(crate) mod cache_leases;
 pub(crate) mod client_pause;
 mod connection;
-mod databases;
+pub(crate) mod databases;
 mod debug;
 pub(crate) mod dump;
 mod functions;

@@ -320,6 +320,7 @@ impl Keyspace {
         for scan in self.scans.all() {
             scan.flushed(db, &table);
         }
+        self.scans.views.flushed(db, &table);
         self.timers.flushed(db);
         self.signal_all(db, true);
         self.free_table_lazily(table);
@@ -348,6 +349,7 @@ impl Keyspace {
         for scan in self.scans.all() {
             scan.swapped(a, b);
         }
+        self.scans.views.swapped(a, b);
         self.signal_all(a, false);
         self.signal_all(b, false);
     }

@@ -18,6 +18,7 @@ use super::lazy_free::Garbage;
 use super::migration_inventory::Inventory;
 use super::once_sessions::OnceSessions;
 use super::psync_journal::Journal;
+use super::read_views::ReadViews;
 use super::rollback::UndoLog;
 use super::slot_map::SlotMap;
 use super::snapshot_scan::SnapshotScan;
@@ -198,13 +199,15 @@ pub struct DatabaseStats {
     pub expires: usize,
 }
 
-/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log and the PSYNC journal.
+/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal and the read
+/// views.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
     pub(crate) undo: Option<Box<UndoLog>>,
     pub(crate) journal: Option<Box<Journal>>,
+    pub(super) views: ReadViews,
 }
 
 impl Scans {
@@ -221,12 +224,16 @@ impl Scans {
         let digest = self.digest.as_ref().map(|digest| digest.contents.scan.retained_bytes());
         let copies =
             self.journal.iter().flat_map(|journal| journal.scans.values().map(SnapshotScan::retained_bytes));
-        snapshot.max(digest).max(copies.max()).unwrap_or(0)
+        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes()
     }
 
     /// Whether nothing needs old values.
     pub(super) fn is_idle(&self) -> bool {
-        self.snapshot.is_none() && self.digest.is_none() && self.undo.is_none() && self.journal.is_none()
+        self.snapshot.is_none()
+            && self.digest.is_none()
+            && self.undo.is_none()
+            && self.journal.is_none()
+            && self.views.is_empty()
     }
 
     #[inline]
@@ -246,6 +253,7 @@ impl Scans {
         if let Some(journal) = &mut self.journal {
             journal.save_old(db, record, goes);
         }
+        self.views.save_old(db, hash, record, goes);
     }
 
     /// The rollback marks of the snapshot scan and the digest scan.
@@ -661,6 +669,7 @@ impl Keyspace {
             for scan in self.scans.all() {
                 scan.resized(wanted);
             }
+            self.scans.views.resized(wanted);
         }
     }
 

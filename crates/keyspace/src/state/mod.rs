@@ -23,6 +23,7 @@
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
 //! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
+//! | `read_views` | the old records that `QUORATE SNAPSHOT` reads |
 //! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
 //! | `metadata_only` | the state of a witness or a non-hosting node |
 //! | `slot`, `slot_map`, `migration_inventory` | hash slots; their assignment to shards; the keys of a slot migration |
@@ -51,6 +52,7 @@ pub(crate) mod metadata_only;
 pub(crate) mod migration_inventory;
 pub(crate) mod once_sessions;
 pub(crate) mod psync_journal;
+pub(crate) mod read_views;
 pub mod renames;
 pub(crate) mod reports;
 pub(crate) mod rollback;

@@ -205,6 +205,7 @@ impl Keyspace {
                 let (a, b) = (both[0].0, both[1].0);
                 self.databases.swap(a, b);
                 self.scans.all().for_each(|scan| scan.swapped(a, b));
+                self.scans.views.swapped(a, b);
                 for (db, watch_versions, version) in *both {
                     (self.databases[db].watch_versions, self.databases[db].swapped_version) =
                         (watch_versions, version);

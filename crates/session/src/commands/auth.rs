@@ -183,6 +183,7 @@ pub(crate) fn reset(state: &State) {
     c.no_evict.set(false);
     c.no_touch.set(false);
     c.notices.take();
+    c.snapshot.take();
     c.name.borrow_mut().clear();
     c.log_out(state.node.is_passwordless());
     c.reply(&mut |reply| reply.simple("RESET"));

@@ -185,6 +185,8 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "active_defrag_running": 0,
         "lazyfree_pending_objects": pending,
         "lazyfreed_objects": cx.node.totals_since_reset().usage.freed,
+        "quorate_read_snapshots": cx.node.replica.with_keyspace(|k| k.view_usage().0),
+        "quorate_read_snapshots_bytes": cx.node.replica.with_keyspace(|k| k.view_usage().1),
         "quorate_pending_writes_bytes": cx.node.shards.sum(|shard| shard.pending_bytes() as u64),
         "quorate_queue_limit": queues.limit(),
         "quorate_queue_bytes": queues.used(),

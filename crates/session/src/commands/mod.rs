@@ -41,6 +41,7 @@ mod save;
 mod sentinel;
 mod slots;
 mod slowlog;
+mod snapshot;
 pub(crate) mod table;
 mod tracking;
 

@@ -232,6 +232,7 @@ static RECORDS: &[Record] = &[
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
         .in_multi(InMulti::BeforeApply),
     deferred("quorate|slots", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|snapshot", |t| Box::pin(super::snapshot::execute(t))),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {

@@ -3,10 +3,12 @@
 //! - `input`: memory admission for large commands.
 //! - `output`: writes replies to the socket.
 //! - `describe`: the format of CLIENT LIST.
+//! - `snapshot`: reads in a snapshot.
 
 pub(crate) mod describe;
 pub(crate) mod input;
 pub(crate) mod output;
+pub(crate) mod snapshot;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -152,6 +154,8 @@ pub struct Connection {
     pub(crate) redirects: Cell<bool>,
     pub(crate) no_evict: Cell<bool>,
     pub(crate) no_touch: Cell<bool>,
+    /// QUORATE SNAPSHOT.
+    pub(crate) snapshot: RefCell<Option<Rc<snapshot::Snapshot>>>,
     pub(crate) notices: Cell<Notices>,
     pub(crate) last_command: Cell<&'static str>,
     pub(crate) last_active: Cell<Instant>,
@@ -261,6 +265,7 @@ impl Connection {
             redirects: Cell::new(false),
             no_evict: Cell::new(false),
             no_touch: Cell::new(false),
+            snapshot: RefCell::default(),
             notices: Cell::default(),
             last_command: Cell::new("NULL"),
             last_active: Cell::new(now),

@@ -168,6 +168,7 @@ impl State {
             && c.early_login.borrow().is_none()
             && c.reply_mode.get() == ReplyMode::On
             && c.tracked.borrow().is_none()
+            && c.snapshot.borrow().is_none()
             && c.subscriptions.borrow().is_empty()
             && !c.closing.get()
             && !c.quit.get();

@@ -190,7 +190,9 @@ impl State {
         let c = self.connection.clone();
         let shard_set = self.shards_of_exec();
         let is_large = || self.queue.as_ref().is_some_and(|queue| queue.transaction.bytes() >= LARGE_BYTES);
+        let snapshot = c.snapshot.borrow().clone();
         let stays = self.gathered() == 0
+            && snapshot.is_none()
             && !(self.node.shards.is_multi_shard() && is_large())
             && match shard_set {
                 ShardSet::Anywhere => c.shard.get() == 0,
@@ -219,6 +221,9 @@ impl State {
         queue.subscriptions.expect(&self.node.channels);
         // Queued commands are counted only when they are executed.
         self.count_commands(queue.transaction.len());
+        if let Some(snapshot) = snapshot {
+            return self.exec_in_snapshot(snapshot, queue.transaction);
+        }
         let shard = match shard_set {
             ShardSet::Anywhere => 0,
             ShardSet::One(shard) => shard,

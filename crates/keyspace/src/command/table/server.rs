@@ -434,6 +434,18 @@ pub(super) static SERVER: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "quorate|snapshot",
+                level: 7,
+                arity: -2,
+                arguments: &[token("end", "END").optional()],
+                flags: flags!(NOSCRIPT),
+                since: "7.2.0",
+                summary: "Makes this connection read the whole database as it is now, until END.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                ..BASE
+            },
+            Command {
                 name: "quorate|redirect",
                 level: 6,
                 arity: 3,

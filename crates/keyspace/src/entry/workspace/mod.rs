@@ -10,11 +10,13 @@
 //! ```
 //!
 //! `analysis` finds the keys that commands name. `remote_read` fetches keys from a shard that this node does not host.
+//! `view_reads` executes the reads of `QUORATE SNAPSHOT`.
 
 pub(crate) mod analysis;
 pub(crate) mod remote_read;
 #[cfg(test)]
 mod tests;
+mod view_reads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,0 +1,222 @@
+//! Read views. The checker compares every reply in a view with that of a copy of the keyspace, taken when the view opened.
+
+use quorate_keyspace::batch::{BatchBuilder, only_element};
+use quorate_keyspace::command::{Flags, Handler, resolve};
+use quorate_keyspace::{Host, Keyspace, ReadView, Reply, Workspace};
+use quorate_resp::Protocol;
+
+use crate::families::lines::Lines;
+use crate::replica::{Replica, describe, restore};
+
+const UNLIMITED: usize = usize::MAX;
+/// The replies of these commands depend on the seed, or on the node.
+const VARIABLE: [&str; 8] = [
+    "randomkey",
+    "srandmember",
+    "hrandfield",
+    "zrandmember",
+    "object|idletime",
+    "object|freq",
+    "memory|usage",
+    "scan",
+];
+
+#[derive(Default)]
+struct Buffer(Vec<u8>);
+
+impl Host for Buffer {
+    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        run(&mut Reply::new(&mut self.0, Protocol::Resp2));
+    }
+}
+
+fn read_bytes(keyspace: &Keyspace, view: &ReadView, db: usize, args: &[&[u8]]) -> Vec<u8> {
+    let mut batch = BatchBuilder::new();
+    batch.command(db, args);
+    let payload = batch.finish_alone();
+    match Workspace::new().read_in_view(keyspace, view, &only_element(&payload), 1, Buffer::default) {
+        Ok(buffer) => buffer.0,
+        Err(error) => format!("-{}\r\n", error.text()).into_bytes(),
+    }
+}
+
+fn read(replica: &Replica, view: &ReadView, db: usize, line: &str) -> String {
+    describe(&read_bytes(
+        &replica.keyspace,
+        view,
+        db,
+        &line.split(' ').map(str::as_bytes).collect::<Vec<_>>(),
+    ))
+}
+
+fn is_kept(replica: &mut Replica, view: &ReadView) -> bool {
+    replica.keyspace.free_garbage(usize::MAX);
+    !read(replica, view, 0, "DBSIZE").contains("TOOOLD")
+}
+
+/// The keys of a whole SCAN, in order.
+fn scan(keyspace: &Keyspace, view: &ReadView, db: usize) -> Vec<Vec<u8>> {
+    let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
+    loop {
+        let reply = read_bytes(keyspace, view, db, &[b"SCAN", &cursor, b"COUNT", b"3"]);
+        let (mut rest, mut strings) = (&reply[..], Vec::new());
+        while let Some(end) = rest.windows(2).position(|pair| pair == b"\r\n") {
+            let len: usize = std::str::from_utf8(&rest[1..end]).unwrap().parse().unwrap();
+            let is_string = rest[0] == b'$';
+            rest = &rest[end + 2..];
+            if is_string {
+                strings.push(rest[..len].to_vec());
+                rest = &rest[len + 2..];
+            }
+        }
+        cursor = strings.remove(0);
+        keys.extend(strings);
+        if cursor == b"0" {
+            return keys;
+        }
+    }
+}
+
+fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines: &mut Lines) {
+    let compare = |db: usize, args: &[&[u8]]| {
+        let mut expected = Vec::new();
+        copy.read(db, args, copy.time_ms(), 1, &mut Reply::new(&mut expected, Protocol::Resp2));
+        let found = read_bytes(keyspace, view, db, args);
+        let line = args.join(&b' ');
+        assert_eq!(
+            found.escape_ascii().to_string(),
+            expected.escape_ascii().to_string(),
+            "{}",
+            line.escape_ascii()
+        );
+    };
+    for db in 0..copy.databases() {
+        let mut keys = Vec::new();
+        copy.for_each_key(db, &mut |key| keys.push(key.to_vec()));
+        assert_eq!(scan(keyspace, view, db), keys);
+        compare(db, &[b"DBSIZE"]);
+        for key in &keys {
+            compare(db, &[b"DUMP", key]);
+            compare(db, &[b"PTTL", key]);
+        }
+    }
+    for _ in 0..300 {
+        let line = lines.next();
+        let args: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
+        let Ok(command) = resolve(&args) else { continue };
+        let is_read = command.flags.contains(Flags::READONLY) && matches!(command.handler, Handler::Read(_));
+        if is_read && !VARIABLE.contains(&command.name) {
+            compare(0, &args);
+        }
+    }
+}
+
+#[test]
+fn a_view_reads_its_moment_whatever_is_written_later() {
+    for seed in 0..3 {
+        let (mut replica, mut plain, mut lines) = (Replica::new(1), Replica::new(1), Lines::new(seed));
+        let mut views = Vec::new();
+        for step in 0..2400 {
+            let line = lines.next();
+            let args: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
+            if resolve(&args).is_ok_and(|command| command.name.starts_with("acl")) {
+                continue;
+            }
+            let (db, elapsed_ms) = (usize::from(lines.below(8) == 0), lines.below(5) as u64);
+            for replica in [&mut replica, &mut plain] {
+                let mut batch = BatchBuilder::new();
+                batch.command(db, &args);
+                replica.time_ms += elapsed_ms;
+                replica.apply_payload(&batch.finish(&replica.header()), &mut quorate_keyspace::NoHost);
+            }
+            if step % 200 == 100 {
+                views.push((replica.keyspace.open_view(UNLIMITED).unwrap(), restore(&plain.snapshot())));
+            }
+            if step % 400 == 399 {
+                views.iter().for_each(|(view, copy)| check(&replica.keyspace, view, copy, &mut lines));
+                views.remove(lines.below(views.len()));
+                replica.keyspace.free_garbage(usize::MAX);
+            }
+        }
+        assert!(views.iter().any(|(_, copy)| copy.keys() > 10));
+        assert_eq!(replica.keyspace.digest(), plain.keyspace.digest(), "views do not affect apply");
+    }
+}
+
+#[test]
+pub(crate) fn keys_and_members_expire_by_the_time_of_the_view() {
+    let mut replica = Replica::new(1);
+    replica.run(0, "SET k v PX 100");
+    replica.run(0, "HSETEX h PX 100 FIELDS 1 f v");
+    let lines = ["GET k", "PTTL k", "HGET h f", "KEYS *", "DBSIZE"];
+    let before = lines.map(|line| replica.read(0, line, replica.time_ms).unwrap());
+    let view = replica.keyspace.open_view(UNLIMITED).unwrap();
+    replica.time_ms += 1000;
+    assert_eq!(replica.run(0, "DBSIZE"), "0");
+    assert_eq!(lines.map(|line| read(&replica, &view, 0, line)), before);
+}
+
+#[test]
+pub(crate) fn flushed_and_swapped_databases_stay_readable_until_they_are_refilled() {
+    let mut replica = Replica::new(1);
+    let fill = |replica: &mut Replica| (0..100).for_each(|n| drop(replica.run(0, &format!("SET k{n} {n}"))));
+    fill(&mut replica);
+    let view = replica.keyspace.open_view(2000).unwrap();
+    for line in ["SWAPDB 0 1", "SET k7 new", "FLUSHALL", "SET k8 new"] {
+        replica.run(0, line);
+        assert!(is_kept(&mut replica, &view));
+        assert_eq!(read(&replica, &view, 0, "EXISTS k7 k8 k9"), "3");
+        assert_eq!(read(&replica, &view, 1, "EXISTS k7 k8 k9"), "0");
+    }
+    fill(&mut replica);
+    assert!(!is_kept(&mut replica, &view));
+}
+
+#[test]
+pub(crate) fn the_oldest_view_is_closed_beyond_the_memory_limit() {
+    let mut replica = Replica::new(1);
+    let set = |replica: &mut Replica, n: usize| replica.run(0, &format!("SET k{n} {}", "v".repeat(10_000)));
+    (0..10).for_each(|n| drop(set(&mut replica, n)));
+    let older = replica.keyspace.open_view(55_000).unwrap();
+    (0..4).for_each(|n| drop(set(&mut replica, n)));
+    let newer = replica.keyspace.open_view(55_000).unwrap();
+    assert!(is_kept(&mut replica, &older));
+    assert!(replica.keyspace.retained_bytes() >= 40_000, "eviction does not count old values");
+    set(&mut replica, 5);
+    assert!(!is_kept(&mut replica, &older) && is_kept(&mut replica, &newer));
+    drop(newer);
+    assert!(replica.keyspace.has_garbage());
+    replica.keyspace.free_garbage(usize::MAX);
+    assert_eq!(replica.keyspace.view_usage(), (0, 0));
+}
+
+#[test]
+fn a_small_change_of_a_large_collection_is_charged_little() {
+    let mut replica = Replica::new(1);
+    (0..5000).for_each(|n| drop(replica.run(0, &format!("ZADD z {n} member:{n}"))));
+    let view = replica.keyspace.open_view(20_000).unwrap();
+    replica.run(0, "ZADD z 1 new");
+    assert!(is_kept(&mut replica, &view));
+    assert_eq!(read(&replica, &view, 0, "ZCARD z"), "5000");
+    replica.run(0, "DEL z");
+    assert!(!is_kept(&mut replica, &view));
+}
+
+#[test]
+fn a_replaced_keyspace_does_not_read_the_present_for_an_old_view() {
+    let mut replica = Replica::new(1);
+    let old = replica.keyspace.open_view(UNLIMITED).unwrap();
+    replica.keyspace = restore(&replica.snapshot());
+    let new = replica.keyspace.open_view(UNLIMITED).unwrap();
+    assert!(!is_kept(&mut replica, &old) && is_kept(&mut replica, &new));
+}
+
+#[test]
+fn a_script_finds_undeclared_keys_in_the_view() {
+    let mut replica = Replica::new(1);
+    (0..100).for_each(|n| drop(replica.run(0, &format!("SET {n} {}", n + 1))));
+    let view = replica.keyspace.open_view(UNLIMITED).unwrap();
+    replica.run(0, "SET 50 end");
+    let script = b"local k = '0' while redis.call('EXISTS', k) == 1 do k = redis.call('GET', k) end return tonumber(k)";
+    assert_eq!(read_bytes(&replica.keyspace, &view, 0, &[b"EVAL_RO", script, b"0"]), b":100\r\n");
+}

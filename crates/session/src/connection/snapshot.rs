@@ -1,0 +1,63 @@
+//! The snapshot that a connection has opened with QUORATE SNAPSHOT, and the execution of reads in it.
+
+use std::cell::RefCell;
+
+use quorate_keyspace::batch::only_element;
+use quorate_keyspace::{Host, Keyspace, ReadView, Reply, Workspace};
+use quorate_replica::{Client as _, LocalStep};
+
+use super::Connection;
+
+/// An open snapshot.
+pub(crate) struct Snapshot {
+    view: ReadView,
+    workspace: RefCell<Workspace>,
+}
+
+impl Snapshot {
+    pub(crate) fn new(view: ReadView) -> Self {
+        Self { view, workspace: RefCell::default() }
+    }
+
+    /// Executes the command or transaction in `payload`, and replies. The connection has no command in flight.
+    pub(crate) fn read(
+        &self,
+        keyspace: &Keyspace,
+        connection: &Connection,
+        payload: &[u8],
+        locals: Vec<LocalStep>,
+        seed: u64,
+    ) {
+        let locals = RefCell::new(locals);
+        let new_host = || {
+            connection.stats.restart_timer();
+            BufferedReply { connection, locals: &locals, bytes: Vec::new() }
+        };
+        connection.begin_exclusive();
+        let mut workspace = self.workspace.borrow_mut();
+        let result = workspace.read_in_view(keyspace, &self.view, &only_element(payload), seed, new_host);
+        connection.write_reply(connection.written.get(), &mut |reply| match &result {
+            Ok(buffered) => reply.raw(&buffered.bytes),
+            Err(error) => reply.error(error),
+        });
+    }
+}
+
+/// Collects the reply of one run, which is discarded if the run lacks keys.
+struct BufferedReply<'a> {
+    connection: &'a Connection,
+    locals: &'a RefCell<Vec<LocalStep>>,
+    bytes: Vec<u8>,
+}
+
+impl Host for BufferedReply<'_> {
+    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.connection.write_deferred(&mut self.bytes, run);
+    }
+
+    fn local(&mut self, _: usize, number: u64) {
+        if let Some(local) = self.locals.borrow_mut().get_mut(number as usize) {
+            self.connection.write_deferred(&mut self.bytes, local);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Dispatch on a connection that has an open snapshot.
+
+use std::rc::Rc;
+
+use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::command::{Command, Flags, Handler};
+use quorate_keyspace::{CommandError, keys_of};
+use quorate_replica::Transaction;
+
+use super::{Dispatch, State, runs_within_multi};
+use crate::connection::snapshot::Snapshot;
+
+/// Whether a command reads the snapshot.
+pub(super) fn is_read(command: &Command, args: &[&[u8]]) -> bool {
+    command.flags.contains(Flags::READONLY)
+        && !command.may_block(args)
+        && !matches!(command.handler, Handler::Session | Handler::Container)
+}
+
+/// The error for a command that would change data, or read the current keys. A transaction may contain only reads, because it is not
+/// written to the log.
+pub(super) fn refusal(command: &Command, args: &[&[u8]], in_multi: bool) -> Option<CommandError> {
+    let is_allowed = match command.name {
+        _ if is_read(command, args) => true,
+        "watch" | "client|tracking" | "cluster|countkeysinslot" | "cluster|getkeysinslot" => false,
+        _ if in_multi => runs_within_multi(command) || matches!(command.handler, Handler::Connection(_)),
+        // Client libraries load a script when EVALSHA_RO fails.
+        "script|load" => true,
+        _ => {
+            !command.flags.contains(Flags::WRITE)
+                && !matches!(command.handler, Handler::Write(_))
+                && keys_of(args).next().is_none()
+        }
+    };
+    let name = command.name;
+    (!is_allowed).then(|| {
+        CommandError::new(format!("ERR '{name}' is not allowed in a snapshot: QUORATE SNAPSHOT END ends it"))
+    })
+}
+
+impl State {
+    pub(super) fn read_snapshot(
+        &self,
+        snapshot: Rc<Snapshot>,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> Dispatch {
+        let (c, replica) = (self.connection.clone(), self.node.replica.clone());
+        if c.pending.get() > 0 {
+            return Dispatch::WhenIdle;
+        }
+        let mut batch = BatchBuilder::new();
+        batch.command_by(c.user.get(), c.db.get(), args);
+        let (payload, seed) = (batch.finish_alone(), replica.seed());
+        if command.flags.contains(Flags::FAST) {
+            replica.with_keyspace(|k| snapshot.read(k, &c, &payload, Vec::new(), seed));
+            return Dispatch::Done;
+        }
+        Dispatch::Async(Box::pin(async move {
+            replica
+                .with_keyspace_on_executor(move |k| snapshot.read(k, &c, &payload, Vec::new(), seed))
+                .await;
+        }))
+    }
+
+    pub(super) fn exec_in_snapshot(&self, snapshot: Rc<Snapshot>, transaction: Transaction) -> Dispatch {
+        let (c, replica) = (self.connection.clone(), self.node.replica.clone());
+        Dispatch::Async(Box::pin(async move {
+            let ((payload, locals), seed) = (transaction.into_payload(c.user.get()).await, replica.seed());
+            replica.with_keyspace_on_executor(move |k| snapshot.read(k, &c, &payload, locals, seed)).await;
+        }))
+    }
+}
