@@ -56,6 +56,9 @@ pub struct NodeStatus {
     pub warnings: Vec<String>,
     /// The shards. Empty until the node has caught up.
     pub shards: Vec<ShardStatus>,
+    /// The regions. Empty if no member has one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub regions: Vec<RegionStatus>,
     /// All members, this node included.
     pub members: Vec<MemberStatus>,
 }
@@ -126,6 +129,9 @@ pub struct MemberStatus {
     pub role: String,
     /// The failure domain.
     pub zone: String,
+    /// The region, if it has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub region: String,
     /// The Raft match index: the last entry that the member has stored durably, as reported by the leader.
     pub matched: Option<u64>,
     /// The number of entries by which the member lags behind the leader's log.
@@ -134,4 +140,34 @@ pub struct MemberStatus {
     pub reachable: Option<bool>,
     /// The milliseconds since its last response.
     pub answered_ms_ago: Option<u64>,
+}
+
+/// One region. The figures are those of `QUORATE REGION`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct RegionStatus {
+    pub(crate) name: String,
+    pub(crate) role: &'static str,
+    nodes: usize,
+    pub(crate) reachable: usize,
+    pub(crate) stored_ms: Option<u64>,
+    pub(crate) applied_ms: Option<u64>,
+    pub(crate) at_risk: Option<u64>,
+    pub(crate) backlog_bytes: Option<u64>,
+}
+
+impl From<quorate_cluster::RegionStatus> for RegionStatus {
+    fn from(region: quorate_cluster::RegionStatus) -> Self {
+        let role = region.role();
+        let quorate_cluster::RegionStatus {
+            name,
+            nodes,
+            reachable,
+            stored_ms,
+            applied_ms,
+            at_risk,
+            backlog_bytes,
+            ..
+        } = region;
+        Self { name, role, nodes, reachable, stored_ms, applied_ms, at_risk, backlog_bytes }
+    }
 }

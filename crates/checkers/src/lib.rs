@@ -22,6 +22,7 @@
 //! | `notifications` | [`check_notifications`] | keyspace notifications (`messages`) |
 //! | `permissions` | [`check_journal`], [`check_journal_read`], [`check_authentication`], [`check_channel_access`] | ACL changes (`users`) |
 //! | `session` | [`check_session`] | follower reads on one connection (`session-reads`) |
+//! | `regions` | [`RegionHistory`] | snapshot reads and regions (`as-of`, `prefix`, `one-writer`, `honest-rpo`) |
 //! | `leaders` | [`Leaders`] | at most one leader per term (`one-leader`) |
 //! | `availability` | [`Availability`] | write pauses (`fast-failover`) |
 //!
@@ -44,6 +45,7 @@ mod pipeline;
 mod program_order;
 mod promise;
 mod queue;
+mod regions;
 mod register;
 mod session;
 mod unique;
@@ -66,6 +68,7 @@ pub use pipeline::{Step as PipelineStep, check_pipeline};
 pub use program_order::check_program_order;
 pub use promise::{OpOutcome, Promise, Violation};
 pub use queue::{Queue, QueueAction, QueueOp, check_queue};
+pub use regions::{RegionHistory, RegionRequest, Takeover};
 pub use register::{Action, Op, check_register, has_order};
 pub use session::{Step as SessionStep, check_session};
 pub use unique::check_unique;

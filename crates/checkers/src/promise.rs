@@ -29,6 +29,14 @@ pub enum Promise {
     Users,
     /// The memory use of a node stays within what its settings and its data account for.
     Bounded,
+    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it opened.
+    AsOf,
+    /// A node of the standby region shows the state after some log entry.
+    Prefix,
+    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow even then.
+    OneWriter,
+    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
+    HonestRpo,
 }
 
 impl Promise {
@@ -48,6 +56,10 @@ impl Promise {
             Self::Messages => "messages",
             Self::Users => "users",
             Self::Bounded => "bounded",
+            Self::AsOf => "as-of",
+            Self::Prefix => "prefix",
+            Self::OneWriter => "one-writer",
+            Self::HonestRpo => "honest-rpo",
         }
     }
 }

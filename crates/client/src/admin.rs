@@ -1,7 +1,7 @@
 //! Typed wrappers for the administrative `QUORATE` commands.
 
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use anyhow::Context;
 use quorate_resp::Value;
@@ -20,7 +20,10 @@ pub struct Member {
     pub http: String,
     /// The failure domain.
     pub zone: String,
-    /// `leader`, `follower`, `witness`, `learner` or `reader`.
+    /// The region, if it has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub region: String,
+    /// `leader`, `follower`, `witness`, `learner`, `reader` or `standby`.
     pub role: String,
 }
 
@@ -62,6 +65,8 @@ pub struct NodeView {
     pub failures_to_spare: Option<i64>,
     /// The shards as the node sees them. Only [`member_view`] fills this in.
     pub shards: Vec<Shard>,
+    /// The regions as the node sees them. Only [`member_view`] fills this in.
+    pub regions: Vec<Region>,
     /// The downtime of the cluster in each window.
     pub downtime: Vec<Downtime>,
     /// The active warnings for the operator.
@@ -113,6 +118,7 @@ fn member(row: &Value) -> Member {
         addr: fields.text("addr"),
         http: fields.text("http"),
         zone: fields.text("zone"),
+        region: fields.text("region"),
         role: fields.text("role"),
     }
 }
@@ -160,6 +166,48 @@ pub fn shards(client: &mut Client) -> Vec<Shard> {
     reply.as_array().unwrap_or_default().iter().map(shard).collect()
 }
 
+/// A row of QUORATE REGION.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Region {
+    /// Its name.
+    pub name: String,
+    /// `primary` or `standby`.
+    pub role: String,
+    /// The standby has stored all writes older than this.
+    pub stored_ms: Option<u64>,
+    /// The standby has applied all writes older than this.
+    pub applied_ms: Option<u64>,
+    /// The committed log entries that the standby lacks.
+    pub at_risk: Option<u64>,
+    /// The log that the leader retains for the standby.
+    pub backlog_bytes: Option<u64>,
+}
+
+impl fmt::Display for Region {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.name, self.role)?;
+        match self.stored_ms {
+            Some(ms) => write!(f, ", has stored all writes older than {ms} ms"),
+            None if self.role == "standby" => write!(f, ", its lag is unknown"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Runs QUORATE REGION. The list is empty on an error.
+pub fn regions(client: &mut Client) -> Vec<Region> {
+    let Ok(reply) = client.expect(&["QUORATE", "REGION"]) else { return Vec::new() };
+    let region = |fields: Fields<'_>| Region {
+        name: fields.text("name"),
+        role: fields.text("role"),
+        stored_ms: fields.number("stored-ms"),
+        applied_ms: fields.number("applied-ms"),
+        at_risk: fields.number("at-risk"),
+        backlog_bytes: fields.number("backlog-bytes"),
+    };
+    reply.as_array().unwrap_or_default().iter().map(Fields).map(region).collect()
+}
+
 /// Runs QUORATE STATUS.
 pub fn node_view(client: &mut Client) -> io::Result<NodeView> {
     let reply = client.expect(&["QUORATE", "STATUS"])?;
@@ -183,6 +231,7 @@ pub fn node_view(client: &mut Client) -> io::Result<NodeView> {
         backups_enabled: fields.number("backups-enabled") == Some(1),
         failures_to_spare: fields.get("failures-to-spare").and_then(Value::as_int),
         shards: Vec::new(),
+        regions: Vec::new(),
         downtime: rows.iter().filter_map(downtime).collect(),
         warnings: warnings.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
     })
@@ -197,7 +246,11 @@ pub fn member_view(client: &mut Client, member: &Member, cluster: Option<&str>) 
     if view.id != member.id {
         return Err(io::Error::other(format!("node {} answers at its address", view.id)));
     }
-    Ok(NodeView { shards: shards(client), ..view })
+    Ok(NodeView {
+        shards: shards(client),
+        regions: if member.region.is_empty() { Vec::new() } else { regions(client) },
+        ..view
+    })
 }
 
 /// The ID of a node's cluster, if the node reports it.

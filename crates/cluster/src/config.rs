@@ -207,7 +207,20 @@ fn default_setting(parameter: &Parameter) -> Setting {
 /// A pseudo-parameter that sets both `bind` and `port`, like `--listen`.
 const LISTEN: &str = "listen";
 
+/// Whether a parameter with this value gives the shards separate logs.
+#[must_use]
+pub fn is_several_logs(name: &str, value: &str) -> bool {
+    matches!((name, value), ("shard-logs", "separate") | ("shard-placement", "spread"))
+}
+
 impl Config {
+    /// Whether the shards have separate logs, or will have once there are several.
+    pub(crate) fn wants_several_logs(&self) -> bool {
+        ["shard-logs", "shard-placement"]
+            .iter()
+            .any(|name| self.get(name).is_some_and(|value| is_several_logs(name, &value)))
+    }
+
     /// Sets a parameter at startup. All parameters except fixed ones can be set then.
     pub fn set_at_start(&self, name: &str, value: &str) -> Result<(), ConfigError> {
         self.set_from(Source::Other, name, value)

@@ -247,6 +247,7 @@ pub fn role(view: &RaftView, id: NodeId) -> &'static str {
         _ if view.leader == Some(id) => "leader",
         Some(Role::Witness) if view.voters.contains(&id) => "witness",
         _ if view.voters.contains(&id) => "follower",
+        _ if view.is_standby(id) => "standby",
         Some(Role::Reader) => "reader",
         _ => "learner",
     }

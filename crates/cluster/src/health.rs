@@ -13,7 +13,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_replica::{Consensus, DiskSpace, Role};
 use tokio::sync::Notify;
 
-use crate::failure_detector::{Liveness, MEMBER_TIMEOUT};
+use crate::failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness};
 use crate::membership::Cluster;
 use crate::placement::replicas::list;
 
@@ -235,8 +235,10 @@ impl Cluster {
         let factor = self.inner.replication_factor();
         // An even number of voters survives no more failures than one fewer.
         let wanted = factor.saturating_sub(1) | 1;
-        let candidates =
-            liveness.members.values().filter(|status| status.member.role != Role::Reader).count();
+        let view = self.view();
+        let may_vote =
+            |status: &&MemberLiveness| status.member.role != Role::Reader && !view.is_standby(status.id);
+        let candidates = liveness.members.values().filter(may_vote).count();
         let counts = (0..).zip(self.groups()).map(|(shard, group)| (shard, group.view().voters.len()));
         let short: Vec<(u64, usize)> = counts.filter(|(_, voters)| (1..wanted).contains(voters)).collect();
         let fewest = short.iter().map(|(_, voters)| *voters).min().filter(|_| candidates > 1)?;
@@ -270,6 +272,7 @@ impl Cluster {
             .chain(self.replica_warning(&liveness))
             .chain(self.voter_count_warning(&liveness))
             .chain(lacking)
+            .chain(self.region_warning())
             .chain(liveness.disk_warnings(self.is_out_of_space()))
             .chain(liveness.clock_warnings(&clocks))
             .chain(of_process.into_values().map(|text| format!("node {}: {text}", self.node_id())))

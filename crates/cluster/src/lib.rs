@@ -7,6 +7,7 @@
 //! - `disk_space`: rejects writes before the disks fill up.
 //! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
+//! - `regions`: a standby region, with switchover and takeover.
 //! - `upgrade`: raises the cluster version.
 //! - `hot_keys`: hot-key sampling.
 //! - [`config`]: parameters, configuration files and CONFIG.
@@ -18,6 +19,7 @@ mod health;
 pub(crate) mod hot_keys;
 mod membership;
 pub(crate) mod placement;
+mod regions;
 pub mod shards;
 mod start;
 mod upgrade;
@@ -29,5 +31,7 @@ pub use hot_keys::HOT_KEY_WINDOW_SECONDS;
 pub use membership::Cluster;
 pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
 pub use placement::voters::{DRAINED_PREFIX, PlacementPrefs};
+pub use regions::follow::Fenced;
+pub use regions::{RegionStatus, check_region_name};
 pub use start::data_directory::BootstrapMode;
 pub use start::{Keep, StartArgs, start};

@@ -17,8 +17,8 @@ use quorate_env::net::BoxFuture;
 use quorate_keyspace::level::OLDEST;
 use quorate_log::Durability;
 use quorate_replica::{
-    Admin, ClusterHandler, Consensus, HotKeySample, Member, NOT_LEADING, NodeId, Outcome, RaftView, Role,
-    SharedTiming, WITNESS_LEVEL,
+    Admin, ClusterHandler, Consensus, HotKeySample, Member, NOT_LEADING, NodeId, Outcome, RaftView,
+    RegionRequest, RegionResponse, Role, SharedTiming, WITNESS_LEVEL,
 };
 
 use crate::config::{Appendfsync, NODE_ID_MAX};
@@ -26,6 +26,7 @@ use crate::failure_detector::{FailureDetector, MemberLiveness};
 use crate::health::Health;
 use crate::hot_keys::KeySamples;
 use crate::placement::voters::{Candidate, PlacementPrefs, VoterSwap};
+use crate::regions::{Regions, check_region_change};
 use crate::shards::RaftGroups;
 use crate::upgrade::Upgrade;
 
@@ -63,6 +64,7 @@ pub(crate) struct Inner {
     failure_detector: FailureDetector,
     pub(crate) upgrade: Upgrade,
     pub(crate) shards: RaftGroups,
+    pub(crate) regions: Regions,
     pub(crate) key_samples: KeySamples,
     pub(crate) sizes: Mutex<crate::placement::replicas::ShardSizes>,
     prefs: Mutex<Arc<PlacementPrefs>>,
@@ -71,7 +73,7 @@ pub(crate) struct Inner {
 }
 
 impl Cluster {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(regions: Regions) -> Self {
         let inner = Inner {
             consensus: OnceLock::new(),
             replication_factor: AtomicUsize::new(0),
@@ -81,6 +83,7 @@ impl Cluster {
             failure_detector: FailureDetector::default(),
             upgrade: Upgrade::default(),
             shards: RaftGroups::default(),
+            regions,
             key_samples: KeySamples::default(),
             sizes: Mutex::default(),
             prefs: Mutex::default(),
@@ -283,6 +286,10 @@ impl Inner {
         self.replication_factor.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_everysec(&self) -> bool {
+        self.everysec.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn prefs(&self) -> Arc<PlacementPrefs> {
         self.prefs.lock().expect("not poisoned").clone()
     }
@@ -317,6 +324,9 @@ impl Inner {
                 ));
             }
             return Outcome::Joined { id: known, cluster };
+        }
+        if let Err(outcome) = self.check_region_of_joiner(&view, &member) {
+            return outcome;
         }
         let ours = self.consensus().timing().shared();
         if pace != ours {
@@ -400,6 +410,12 @@ impl Inner {
                 "node {id} is a reader, which never votes: restart it with --role data, then it can"
             ));
         }
+        if view.is_standby(id) {
+            return Outcome::Failed(format!(
+                "node {id} is in the standby region: QUORATE REGION SWITCH {} gives that region the votes",
+                member.region
+            ));
+        }
         let wanted = self.replication_factor();
         if view.voters.len() >= wanted {
             return Outcome::Failed(format!(
@@ -453,7 +469,7 @@ impl Inner {
         }
     }
 
-    async fn transfer(&self, to: Option<NodeId>) -> Outcome {
+    pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Outcome {
         let view = self.consensus().view();
         let me = self.consensus().identity().node_id();
         if to == Some(me) {
@@ -498,6 +514,13 @@ impl Inner {
         if !self.has_applied_earlier_terms(&view) || self.consensus().identity().is_witness() {
             return Ok(());
         }
+        if view.is_standby(self.consensus().identity().node_id()) {
+            // A switchover has changed the voters. If it is this leader's own, it holds the lock.
+            if let Ok(_one) = self.change_lock.try_lock() {
+                self.transfer(None).await;
+            }
+            return Ok(());
+        }
         let surplus = self.surplus_voters(&view).await;
         if !surplus.is_empty() {
             return self.demote(&surplus).await;
@@ -528,7 +551,7 @@ impl Inner {
                 && (!view.is_leader || has_caught_up(view, status.id)),
             zone: status.member.zone,
         };
-        liveness.members.into_values().map(candidate).collect()
+        liveness.members.into_values().filter(|status| !view.is_standby(status.id)).map(candidate).collect()
     }
 
     /// Replaces one voter with a better-placed learner, if there is one.
@@ -623,6 +646,9 @@ impl Inner {
                 Outcome::Failed(format!("node {id} is a member with another data folder"))
             }
             Some(known) if *known == member => Outcome::Done("nothing has changed".to_owned()),
+            Some(known) if let Err(why) = check_region_change(view, known, &member.region) => {
+                Outcome::Failed(format!("node {id} keeps its addresses: {why}"))
+            }
             Some(_) => {
                 let _one = self.change_lock.lock().await;
                 match self.consensus().set_member(id, member).await {
@@ -659,6 +685,10 @@ impl Inner {
             return Outcome::Failed(
                 "another change of the voters is under way: try again when it is done".to_owned(),
             );
+        }
+        // A switchover may have finished while the caller waited for the lock.
+        if voters.iter().any(|id| view.is_standby(*id)) {
+            return Outcome::Failed("nothing was changed: the primary region has changed".to_owned());
         }
         if !has_data_in_each_majority(&view, &voters) {
             return Outcome::Failed(
@@ -705,7 +735,9 @@ impl Inner {
             return Ok(());
         }
         let eligible = |m: &BTreeMap<NodeId, Member>, id: &NodeId| {
-            m.get(id).is_some_and(|m| m.role != Role::Reader) && !self.prefs().drained.contains(id)
+            m.get(id).is_some_and(|m| m.role != Role::Reader)
+                && !self.prefs().drained.contains(id)
+                && !view.is_standby(*id)
         };
         let learners: Vec<NodeId> = view
             .members
@@ -749,6 +781,10 @@ impl ClusterHandler for Inner {
 
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome> {
         Box::pin(self.handle_admin(request))
+    }
+
+    fn region(&self, request: RegionRequest) -> BoxFuture<'_, RegionResponse> {
+        Box::pin(self.handle_region(request))
     }
 
     fn hot_key_samples(&self) -> Vec<HotKeySample> {

@@ -81,6 +81,8 @@ pub struct Behaviour {
     pub shares_logs: bool,
     /// A slot migration locks only the slots that move, and a non-hosting node reads without log entries.
     pub scales_out: bool,
+    /// Members may name a region, and a takeover skips fencing tokens.
+    pub supports_regions: bool,
 }
 
 impl Behaviour {
@@ -123,6 +125,7 @@ impl Behaviour {
             checks_nested_commands: seven,
             shares_logs: seven,
             scales_out: seven,
+            supports_regions: seven,
         }
     }
 }

@@ -242,6 +242,34 @@ ExpiryInvalidatedLate,
     SnapshotMemoryUnbounded,
     /// A read snapshot does not keep a flushed database (R184).
     SnapshotLosesFlushedKeys,
+    /// A read snapshot lacks later entries of its own millisecond (R178).
+    SnapshotOpensWithinMoment,
+    /// A snapshot of the past loses the changes that leave the history (R182).
+    SnapshotLosesTrimmedHistory,
+    /// A read before the start of the history is answered (R182).
+    HistoryGapIgnored,
+    /// The history keeps the changes of a job that was rolled back (R180).
+    HistoryKeepsRolledBackChanges,
+    /// A takeover does not skip fencing tokens (R157).
+    TakeoverReusesTokens,
+    /// A standby region confirms a write that only one of its nodes has stored (R153).
+    RegionWaitCountsOneNode,
+    /// A standby region confirms a write that it has not fsynced (R153).
+    RegionWaitSkipsFsync,
+    /// A takeover continues from the log of the node that got the command (R158).
+    TakeoverTakesAnyLog,
+    /// A standby node keeps accepting entries of the primary region during a takeover (R156).
+    TakeoverLeavesLinkOpen,
+    /// A fenced node does not save the writes that a takeover has lost (R160).
+    LostWritesNotSaved,
+    /// The nodes of a fenced region may elect a leader before they have the entry of the takeover (R160).
+    FencedRegionElects,
+    /// The primary region serves without a lease from the standby or the arbiter (R176).
+    RegionLeaseIgnored,
+    /// An automatic takeover ignores `region-loss-max` (R159).
+    TakeoverIgnoresLag,
+    /// Log compaction ignores what the standby region lacks (R192).
+    BacklogPurged,
     /// Shared locks are granted on keys for which a command waits (R132).
     SharedLocksStarveCommands,
     /// A shared lock is granted on a key that has an exclusive lock (R134).

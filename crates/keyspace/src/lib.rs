@@ -70,7 +70,7 @@ pub use self::command::execute::ReadOutcome;
 pub use self::command::meter::{CallContext, FinishedCommand, Meter};
 pub use self::command::recorded_reply::{RecordedReply, ReplyFormat};
 pub use self::command::reply::{CommandStart, DeferredLength, Mark, Reply};
-pub use self::entry::apply::{Applied, Host, NoHost, Outcome};
+pub use self::entry::apply::{Applied, Host, NoHost, Outcome, TAKEOVER_TERMS};
 pub use self::entry::batch::{self, Element};
 pub use self::entry::jobs::DueCall;
 pub use self::restore::merge::MergeError;

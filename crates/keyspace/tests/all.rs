@@ -25,6 +25,7 @@ mod generic_paths;
 mod geo;
 mod guarded_scripts;
 mod hashes;
+mod history;
 mod hostile;
 mod hyperloglog;
 mod idempotent_retries;

@@ -29,6 +29,16 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::SnapshotLosesFlushedKeys,
         Test::Rule(read_views::flushed_and_swapped_databases_stay_readable_until_they_are_refilled),
     ),
+    (Bug::SnapshotOpensWithinMoment, Test::Rule(read_views::a_view_has_all_entries_of_its_millisecond)),
+    (
+        Bug::SnapshotLosesTrimmedHistory,
+        Test::Rule(crate::history::a_snapshot_of_the_past_outlives_the_history),
+    ),
+    (Bug::HistoryGapIgnored, Test::Rule(crate::history::the_memory_limit_drops_the_oldest_moments)),
+    (
+        Bug::HistoryKeepsRolledBackChanges,
+        Test::Rule(crate::history::a_job_that_was_rolled_back_has_changed_nothing),
+    ),
     (Bug::TasksShareKey, Test::Rule(parallel::elements_with_a_common_key_run_in_order)),
     (Bug::SpeculationKeepsVersions, Test::Rule(parallel::versions_are_assigned_in_log_order)),
     (Bug::SpeculationIgnoresBlockedClient, Test::Rule(parallel::a_served_blocked_client_ends_the_run)),

@@ -8,7 +8,7 @@ use quorate_resp::Protocol;
 use crate::families::lines::Lines;
 use crate::replica::{Replica, describe, restore};
 
-const UNLIMITED: usize = usize::MAX;
+pub(crate) const UNLIMITED: usize = usize::MAX;
 /// The replies of these commands depend on the seed, or on the node.
 const VARIABLE: [&str; 8] = [
     "randomkey",
@@ -40,13 +40,43 @@ fn read_bytes(keyspace: &Keyspace, view: &ReadView, db: usize, args: &[&[u8]]) -
     }
 }
 
-fn read(replica: &Replica, view: &ReadView, db: usize, line: &str) -> String {
+pub(crate) fn read(replica: &Replica, view: &ReadView, db: usize, line: &str) -> String {
     describe(&read_bytes(
         &replica.keyspace,
         view,
         db,
         &line.split(' ').map(str::as_bytes).collect::<Vec<_>>(),
     ))
+}
+
+/// Opens a view of the present, and lets the log time pass it.
+fn open(replica: &mut Replica, bytes_max: usize) -> ReadView {
+    replica.keyspace.set_history(0, bytes_max, replica.time_ms);
+    let view = replica.keyspace.open_view(None).unwrap();
+    tick(replica);
+    view
+}
+
+/// Applies an entry one millisecond later.
+pub(crate) fn tick(replica: &mut Replica) {
+    replica.time_ms += 1;
+    replica.run(0, "PING");
+}
+
+/// Applies a random line to both replicas.
+pub(crate) fn apply_next(lines: &mut Lines, replicas: [&mut Replica; 2]) {
+    let line = lines.next();
+    let args: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
+    if resolve(&args).is_ok_and(|command| command.name.starts_with("acl")) {
+        return;
+    }
+    let (db, elapsed_ms) = (usize::from(lines.below(8) == 0), lines.below(5) as u64);
+    for replica in replicas {
+        let mut batch = BatchBuilder::new();
+        batch.command(db, &args);
+        replica.time_ms += elapsed_ms;
+        replica.apply_payload(&batch.finish(&replica.header()), &mut quorate_keyspace::NoHost);
+    }
 }
 
 fn is_kept(replica: &mut Replica, view: &ReadView) -> bool {
@@ -77,7 +107,7 @@ fn scan(keyspace: &Keyspace, view: &ReadView, db: usize) -> Vec<Vec<u8>> {
     }
 }
 
-fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines: &mut Lines) {
+pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines: &mut Lines) {
     let compare = |db: usize, args: &[&[u8]]| {
         let mut expected = Vec::new();
         copy.read(db, args, copy.time_ms(), 1, &mut Reply::new(&mut expected, Protocol::Resp2));
@@ -117,20 +147,10 @@ fn a_view_reads_its_moment_whatever_is_written_later() {
         let (mut replica, mut plain, mut lines) = (Replica::new(1), Replica::new(1), Lines::new(seed));
         let mut views = Vec::new();
         for step in 0..2400 {
-            let line = lines.next();
-            let args: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
-            if resolve(&args).is_ok_and(|command| command.name.starts_with("acl")) {
-                continue;
-            }
-            let (db, elapsed_ms) = (usize::from(lines.below(8) == 0), lines.below(5) as u64);
-            for replica in [&mut replica, &mut plain] {
-                let mut batch = BatchBuilder::new();
-                batch.command(db, &args);
-                replica.time_ms += elapsed_ms;
-                replica.apply_payload(&batch.finish(&replica.header()), &mut quorate_keyspace::NoHost);
-            }
+            apply_next(&mut lines, [&mut replica, &mut plain]);
             if step % 200 == 100 {
-                views.push((replica.keyspace.open_view(UNLIMITED).unwrap(), restore(&plain.snapshot())));
+                views.push((open(&mut replica, UNLIMITED), restore(&plain.snapshot())));
+                tick(&mut plain);
             }
             if step % 400 == 399 {
                 views.iter().for_each(|(view, copy)| check(&replica.keyspace, view, copy, &mut lines));
@@ -150,7 +170,7 @@ pub(crate) fn keys_and_members_expire_by_the_time_of_the_view() {
     replica.run(0, "HSETEX h PX 100 FIELDS 1 f v");
     let lines = ["GET k", "PTTL k", "HGET h f", "KEYS *", "DBSIZE"];
     let before = lines.map(|line| replica.read(0, line, replica.time_ms).unwrap());
-    let view = replica.keyspace.open_view(UNLIMITED).unwrap();
+    let view = open(&mut replica, UNLIMITED);
     replica.time_ms += 1000;
     assert_eq!(replica.run(0, "DBSIZE"), "0");
     assert_eq!(lines.map(|line| read(&replica, &view, 0, line)), before);
@@ -161,7 +181,7 @@ pub(crate) fn flushed_and_swapped_databases_stay_readable_until_they_are_refille
     let mut replica = Replica::new(1);
     let fill = |replica: &mut Replica| (0..100).for_each(|n| drop(replica.run(0, &format!("SET k{n} {n}"))));
     fill(&mut replica);
-    let view = replica.keyspace.open_view(2000).unwrap();
+    let view = open(&mut replica, 2000);
     for line in ["SWAPDB 0 1", "SET k7 new", "FLUSHALL", "SET k8 new"] {
         replica.run(0, line);
         assert!(is_kept(&mut replica, &view));
@@ -177,9 +197,9 @@ pub(crate) fn the_oldest_view_is_closed_beyond_the_memory_limit() {
     let mut replica = Replica::new(1);
     let set = |replica: &mut Replica, n: usize| replica.run(0, &format!("SET k{n} {}", "v".repeat(10_000)));
     (0..10).for_each(|n| drop(set(&mut replica, n)));
-    let older = replica.keyspace.open_view(55_000).unwrap();
+    let older = open(&mut replica, 55_000);
     (0..4).for_each(|n| drop(set(&mut replica, n)));
-    let newer = replica.keyspace.open_view(55_000).unwrap();
+    let newer = open(&mut replica, 55_000);
     assert!(is_kept(&mut replica, &older));
     assert!(replica.keyspace.retained_bytes() >= 40_000, "eviction does not count old values");
     set(&mut replica, 5);
@@ -194,7 +214,7 @@ pub(crate) fn the_oldest_view_is_closed_beyond_the_memory_limit() {
 fn a_small_change_of_a_large_collection_is_charged_little() {
     let mut replica = Replica::new(1);
     (0..5000).for_each(|n| drop(replica.run(0, &format!("ZADD z {n} member:{n}"))));
-    let view = replica.keyspace.open_view(20_000).unwrap();
+    let view = open(&mut replica, 20_000);
     replica.run(0, "ZADD z 1 new");
     assert!(is_kept(&mut replica, &view));
     assert_eq!(read(&replica, &view, 0, "ZCARD z"), "5000");
@@ -205,9 +225,9 @@ fn a_small_change_of_a_large_collection_is_charged_little() {
 #[test]
 fn a_replaced_keyspace_does_not_read_the_present_for_an_old_view() {
     let mut replica = Replica::new(1);
-    let old = replica.keyspace.open_view(UNLIMITED).unwrap();
+    let old = open(&mut replica, UNLIMITED);
     replica.keyspace = restore(&replica.snapshot());
-    let new = replica.keyspace.open_view(UNLIMITED).unwrap();
+    let new = open(&mut replica, UNLIMITED);
     assert!(!is_kept(&mut replica, &old) && is_kept(&mut replica, &new));
 }
 
@@ -215,8 +235,19 @@ fn a_replaced_keyspace_does_not_read_the_present_for_an_old_view() {
 fn a_script_finds_undeclared_keys_in_the_view() {
     let mut replica = Replica::new(1);
     (0..100).for_each(|n| drop(replica.run(0, &format!("SET {n} {}", n + 1))));
-    let view = replica.keyspace.open_view(UNLIMITED).unwrap();
+    let view = open(&mut replica, UNLIMITED);
     replica.run(0, "SET 50 end");
     let script = b"local k = '0' while redis.call('EXISTS', k) == 1 do k = redis.call('GET', k) end return tonumber(k)";
     assert_eq!(read_bytes(&replica.keyspace, &view, 0, &[b"EVAL_RO", script, b"0"]), b":100\r\n");
+}
+
+#[test]
+pub(crate) fn a_view_has_all_entries_of_its_millisecond() {
+    let mut replica = Replica::new(1);
+    replica.keyspace.set_history(0, UNLIMITED, replica.time_ms);
+    let view = replica.keyspace.open_view(None).unwrap();
+    replica.run(0, "SET k same");
+    tick(&mut replica);
+    replica.run(0, "SET k later");
+    assert_eq!(read(&replica, &view, 0, "GET k"), "\"same\"");
 }

@@ -14,7 +14,7 @@ use quorate_env::Instant;
 
 use crate::cluster_file::{self, ClusterFile};
 use crate::interrupt::{StopFlag, stop_flag};
-use crate::{ClusterSpec, LocalCluster, LocalNode};
+use crate::{ClusterSpec, LocalCluster, LocalNode, regions};
 
 const NODES: u16 = 3;
 const PORT: u16 = 7001;
@@ -32,6 +32,8 @@ pub fn run(command: &Dev) -> anyhow::Result<ExitCode> {
     let mut cluster = LocalCluster::new(&plan)?;
     // This comes before any change, because the same cluster may already be running.
     cluster.check_ports()?;
+    let round_trip = Duration::from_millis(command.latency.unwrap_or(regions::ROUND_TRIP_MS));
+    let _network = plan.has_regions.then(|| regions::start_network(&plan, round_trip)).transpose()?;
     cluster_file::retire(&plan.dir)?;
     print_line(&format!("starting {} in {}", count(plan.nodes), plan.dir.display()))?;
     if let Err(error) = cluster.start(START_TIMEOUT, &stop) {
@@ -60,25 +62,36 @@ fn plan(command: &Dev) -> anyhow::Result<ClusterSpec> {
     let dir = std::path::absolute(&command.data_dir)
         .with_context(|| format!("the directory {}", command.data_dir.display()))?;
     fs::create_dir_all(&dir).with_context(|| format!("the directory {}", dir.display()))?;
-    let (nodes, port) = match cluster_file::read(&dir)? {
-        Some(last) => existing_layout(command, &last)?,
+    let last = cluster_file::read(&dir)?;
+    let had_regions = last
+        .as_ref()
+        .map(|last| last.nodes.iter().any(|node| node.argv.iter().any(|word| word == "--region")));
+    let has_regions = had_regions.unwrap_or(command.regions == Some(2));
+    let regions = 1 + u16::from(has_regions);
+    ensure!(
+        command.regions.is_none_or(|wanted| wanted == regions),
+        "{} holds a cluster with another number of regions: omit --regions, or use another --data-dir",
+        command.data_dir.display()
+    );
+    ensure!(has_regions || command.latency.is_none(), "--latency needs --regions 2");
+    let (nodes, port) = match &last {
+        Some(last) => existing_layout(command, last, regions)?,
         None => (command.nodes.unwrap_or(NODES), command.port.unwrap_or(PORT)),
     };
     let shards = command.shards.map(|shards| format!("shards={shards}"));
     Ok(ClusterSpec {
         dir,
-        nodes,
+        nodes: nodes * regions,
+        has_regions,
         port,
         sets: shards.into_iter().chain(command.set.iter().cloned()).collect(),
-        announced: None,
-        places: Vec::new(),
-        own_disks: false,
+        ..ClusterSpec::default()
     })
 }
 
-/// The node count and first port for restarting an existing cluster. The count may only grow.
-fn existing_layout(command: &Dev, last: &ClusterFile) -> anyhow::Result<(u16, u16)> {
-    let nodes = u16::try_from(last.nodes.len())?;
+/// The nodes per region and the first port for restarting an existing cluster. Only a cluster without regions may grow.
+fn existing_layout(command: &Dev, last: &ClusterFile, regions: u16) -> anyhow::Result<(u16, u16)> {
+    let nodes = u16::try_from(last.nodes.len())? / regions;
     let port = last
         .nodes
         .first()
@@ -90,9 +103,9 @@ fn existing_layout(command: &Dev, last: &ClusterFile) -> anyhow::Result<(u16, u1
         "{dir} holds a cluster on port {port}: omit --port, or use another --data-dir"
     );
     ensure!(
-        command.nodes.is_none_or(|wanted| wanted >= nodes),
+        command.nodes.is_none_or(|wanted| wanted == nodes || wanted > nodes && regions == 1),
         "{dir} holds a cluster of {}: omit --nodes, or use another --data-dir",
-        count(nodes)
+        count(nodes * regions)
     );
     Ok((command.nodes.unwrap_or(nodes), port))
 }
@@ -184,7 +197,10 @@ fn table(cluster: &LocalCluster) -> String {
         port(last),
         first.addr
     ));
-    if cluster.nodes().len() >= 3 {
+    if let Some(standby) = members.iter().find(|member| member.role == "standby") {
+        lines.push(format!("  redis-cli -p {} QUORATE REGION SWITCH {}", port(first), standby.region));
+    }
+    if members.iter().filter(|member| member.is_voter()).count() >= 3 {
         lines.push(format!(
             "  kill -9 {}     # kill any one node: no acknowledged write is lost",
             first.pid()
@@ -211,6 +227,7 @@ pub(crate) const DEV_EXAMPLES: &str = "\
 Examples:
   quorate dev
   quorate dev --nodes 5 --port 8001 --data-dir /tmp/five --restart
+  quorate dev --regions 2 --latency 80
 
 Node i listens on PORT + i - 1 and logs to DIR/node-i/quorate.log. Once all nodes are ready, DIR/cluster.json lists their
 addresses, process IDs and command lines. Running again with the same DIR restarts the cluster with its data.";
@@ -219,7 +236,7 @@ addresses, process IDs and command lines. Running again with the same DIR restar
 #[derive(Debug, Args)]
 #[command(after_help = DEV_EXAMPLES)]
 pub struct Dev {
-    /// Number of nodes [default: 3, or that of the cluster in DIR]
+    /// Number of nodes in each region [default: 3, or that of the cluster in DIR]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     pub nodes: Option<u16>,
 
@@ -239,6 +256,14 @@ pub struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
     pub shards: Option<u16>,
 
+    /// Number of regions. With 2, the nodes of east are followed by those of west, its standby [default: 1, or that of the cluster in DIR]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=2))]
+    pub regions: Option<u16>,
+
+    /// Round-trip time between the regions, in milliseconds [default: 100]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=500))]
+    pub latency: Option<u64>,
+
     /// Set a parameter on every node; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     pub(crate) set: Vec<String>,
@@ -250,7 +275,16 @@ mod tests {
     use crate::cluster_file::NodeEntry;
 
     fn command(nodes: Option<u16>, port: Option<u16>) -> super::Dev {
-        super::Dev { nodes, port, data_dir: "d".into(), restart: false, shards: None, set: Vec::new() }
+        super::Dev {
+            nodes,
+            port,
+            data_dir: "d".into(),
+            restart: false,
+            shards: None,
+            regions: None,
+            latency: None,
+            set: Vec::new(),
+        }
     }
 
     fn last(nodes: u16) -> ClusterFile {
@@ -267,17 +301,23 @@ mod tests {
 
     #[test]
     fn the_same_cluster_comes_back() {
-        assert_eq!(existing_layout(&command(None, None), &last(3)).unwrap(), (3, 8001));
-        assert_eq!(existing_layout(&command(Some(5), Some(8001)), &last(3)).unwrap(), (5, 8001));
+        assert_eq!(existing_layout(&command(None, None), &last(3), 1).unwrap(), (3, 8001));
+        assert_eq!(existing_layout(&command(Some(5), Some(8001)), &last(3), 1).unwrap(), (5, 8001));
     }
 
     #[test]
     fn another_cluster_does_not_take_its_place() {
         assert!(
-            existing_layout(&command(Some(2), None), &last(3)).unwrap_err().to_string().contains("--nodes")
+            existing_layout(&command(Some(2), None), &last(3), 1)
+                .unwrap_err()
+                .to_string()
+                .contains("--nodes")
         );
         assert!(
-            existing_layout(&command(None, Some(9001)), &last(3)).unwrap_err().to_string().contains("--port")
+            existing_layout(&command(None, Some(9001)), &last(3), 1)
+                .unwrap_err()
+                .to_string()
+                .contains("--port")
         );
     }
 

@@ -6,6 +6,8 @@
 //! | [`dev`] | `quorate dev`, a development cluster |
 //! | [`demo`] | `quorate demo`, a failover demonstration |
 //! | `cluster_file` | `cluster.json`, which describes the nodes to scripts |
+//! | [`regions`] | two regions on one host |
+//! | [`proxy`] | a TCP proxy between the nodes, with latency and faults |
 //! | [`interrupt`] | SIGINT and SIGTERM handling |
 //! | [`parent`] | makes nodes exit with the process that started them |
 
@@ -20,6 +22,8 @@ pub mod demo;
 pub mod dev;
 pub mod interrupt;
 pub mod parent;
+pub mod proxy;
+pub mod regions;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -76,7 +80,7 @@ pub fn bus_port(port: u16) -> u16 {
 }
 
 /// The layout of a local cluster.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ClusterSpec {
     /// The absolute path of the cluster's directory. It is created if missing.
     pub dir: PathBuf,
@@ -93,6 +97,8 @@ pub struct ClusterSpec {
     pub places: Vec<NodeHost>,
     /// Whether the caller has mounted a separate disk for each node. The data is on that disk, but the log file is not.
     pub own_disks: bool,
+    /// Whether the second half of the nodes is a standby region. See [`regions`].
+    pub has_regions: bool,
 }
 
 /// Where a node runs, such as in a network namespace.
@@ -125,7 +131,8 @@ pub struct LocalNode {
     /// The address that other nodes connect to: `addr`, or the proxy in front of it.
     announced: String,
     pub(crate) http: String,
-    pub(crate) data_dir: PathBuf,
+    /// The data directory.
+    pub data_dir: PathBuf,
     log: PathBuf,
     /// The file with a simulated boot ID, which replaces the kernel's.
     boot_id: Option<PathBuf>,
@@ -141,7 +148,8 @@ impl LocalCluster {
     pub fn new(plan: &ClusterSpec) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of this binary")?;
         let program = program.to_str().context("the path of this binary is not UTF-8")?.to_owned();
-        let last_port = u32::from(plan.port) + u32::from(plan.nodes) - 1 + u32::from(PORT_OFFSETS[1]);
+        let last_port = u32::from(plan.port) + u32::from(plan.nodes) - 1
+            + u32::from(if plan.has_regions { regions::PROXY_OFFSET } else { PORT_OFFSETS[1] });
         ensure!(
             last_port <= u32::from(u16::MAX),
             "port {} is too high: the bus of the last node would need port {last_port}",
@@ -157,8 +165,7 @@ impl LocalCluster {
     /// A single-node cluster on a data directory that `quorate restore` has created.
     pub fn from_data_dir(data_dir: &Path, port: u16) -> anyhow::Result<Self> {
         let dir = data_dir.parent().context("the data directory has no parent directory")?.to_owned();
-        let (sets, places) = (Vec::new(), Vec::new());
-        let plan = ClusterSpec { dir, nodes: 1, port, sets, announced: None, places, own_disks: false };
+        let plan = ClusterSpec { dir, nodes: 1, port, ..ClusterSpec::default() };
         let mut cluster = Self::new(&plan)?;
         let node = &mut cluster.nodes[0];
         let path = data_dir.to_str().context("the path of the data directory is not UTF-8")?;
@@ -392,7 +399,7 @@ fn missing(members: &[Member], wanted: usize) -> Option<String> {
         Some(format!("{} of {wanted} members", members.len()))
     } else if leaders != 1 {
         Some("no leader".into())
-    } else if wanted >= 3 && voters < 3 {
+    } else if members.iter().filter(|member| member.role != "standby").count() >= 3 && voters < 3 {
         Some(format!("{voters} of 3 voters"))
     } else {
         None
@@ -418,7 +425,10 @@ impl LocalNode {
         let secret = secret.to_str().context("the path of the cluster's directory is not UTF-8")?;
         argv.extend(["--cluster-secret-file", secret].map(str::to_owned));
         if id > 1 {
-            let first = format!("{}:{}", host(1), plan.announced.unwrap_or(plan.port));
+            let mut first = format!("{}:{}", host(1), plan.announced.unwrap_or(plan.port));
+            if plan.has_regions {
+                first += &format!("@{}", plan.port + regions::PROXY_OFFSET);
+            }
             argv.extend(["--join".to_owned(), first]);
         } else {
             argv.push("--found".to_owned());
@@ -427,6 +437,13 @@ impl LocalNode {
         if plan.announced.is_some() {
             let http = addr(port + PORT_OFFSETS[2]);
             argv.extend(["--announce".to_owned(), announced.clone(), "--http-listen".to_owned(), http]);
+        }
+        if plan.has_regions {
+            let bus = format!("cluster-announce-bus-port={}", port + regions::PROXY_OFFSET);
+            argv.extend(
+                ["--region", regions::name_of(id.into(), plan.nodes.into()), "--set", &bus]
+                    .map(str::to_owned),
+            );
         }
         // The nodes share the CPUs of this host.
         argv.extend(["--set", "cores=1"].map(str::to_owned));
@@ -553,9 +570,7 @@ mod tests {
             nodes,
             port,
             sets: vec!["appendfsync=everysec".into()],
-            announced: None,
-            places: Vec::new(),
-            own_disks: false,
+            ..ClusterSpec::default()
         }
     }
 

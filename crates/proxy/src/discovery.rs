@@ -90,6 +90,7 @@ async fn poll_topology(
                     id,
                     addr: addr.to_owned(),
                     zone: text(member, "zone").to_owned(),
+                    is_standby: text(member, "role") == "standby",
                     ..before.remove(&id).unwrap_or_default()
                 };
                 known.nodes.insert(id, node);

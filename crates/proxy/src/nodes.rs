@@ -38,6 +38,8 @@ pub struct NodeHealth {
     pub addr: String,
     /// Its `--zone`.
     pub zone: String,
+    /// It is in the standby region.
+    pub is_standby: bool,
     /// The node responds and reports that it is ready.
     pub is_ready: bool,
     /// Its replication lag exceeds the limit.
@@ -124,7 +126,14 @@ impl Nodes {
         let is_far = |node: &NodeHealth| !zone.is_empty() && node.zone != zone;
         let has_one_log = known.shards.iter().all(|shard| shard.log == Some(0));
         nodes.sort_by_key(|node| {
-            (!node.is_ready, node.lags, !(node.leads && has_one_log), is_far(node), node.clients)
+            (
+                !node.is_ready,
+                node.lags,
+                !(node.leads && has_one_log),
+                node.is_standby,
+                is_far(node),
+                node.clients,
+            )
         });
         nodes.into_iter().map(|node| node.id).collect()
     }
@@ -139,6 +148,7 @@ impl Nodes {
             .nodes
             .iter()
             .filter_map(|id| known.nodes.get(id))
+            .filter(|node| !node.is_standby || !options.zone.is_empty() && node.zone == options.zone)
             .filter(|node| node.is_ready && !node.lags && !failed.contains(&node.id));
         let (leader, followers): (Vec<_>, _) = able.partition(|node| shard.leader == Some(node.id));
         options

@@ -78,6 +78,7 @@ pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::secret::Secret;
+pub use identity::timeline::{Ancestry, Timeline};
 pub use integrity::Integrity;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
@@ -86,6 +87,7 @@ pub use raft::consensus::{ClusterHandler, Consensus, NOT_LEADING, Outcome, RaftA
 pub use raft::divergence::Diverged;
 pub use raft::forced_membership::SurvivingCopy;
 pub use raft::heartbeat::next_beat;
+pub use raft::regions::TimelineClient;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;
 pub use replica::apply::script_log::report as report_script_line;
@@ -97,7 +99,7 @@ pub use replica::scrub::DamagedFile;
 pub use replica::shared_keyspace::{KeyspaceLock, KeyspaceReader};
 pub use replica::{Cores, EntryId, ShardSize};
 pub use replica::{
-    EventLoop, Milestone, OnLeader, OnMetadata, OnMilestone, OnUsers, Options, Replica, Stats,
+    EventLoop, LiveLimits, Milestone, OnLeader, OnMetadata, OnMilestone, OnUsers, Options, Replica, Stats,
 };
 pub use runtime::seed_thread;
 pub use timing::SharedTiming;
@@ -108,6 +110,7 @@ pub use transport::messages::CopyStatus;
 pub use transport::messages::HotKeySample;
 pub use transport::messages::LogDoubts;
 pub use transport::messages::{Admin, Probe};
+pub use transport::regions::{RegionRequest, RegionResponse, StandbyReport, TimelineStatus};
 pub use transport::{
     CalledBy, ClusterSubscribers, CountsByName, Publication, SubscriptionKind, caller, handshake_refusal,
     listen_for_members, listening,

@@ -126,6 +126,17 @@ pub enum Milestone {
 /// Called at each milestone.
 pub type OnMilestone = Rc<dyn Fn(Milestone)>;
 
+/// The limits that may change while a node runs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LiveLimits {
+    /// How long the history of the keys is kept; zero turns it off.
+    pub history_keep: Duration,
+    /// The memory limit of the history and the read views.
+    pub history_bytes_max: usize,
+    /// The limit on bytes of log kept for a standby region.
+    pub backlog_bytes_max: u64,
+}
+
 /// The limits and callbacks of a replica.
 #[derive(Clone)]
 pub struct Options {
@@ -155,6 +166,8 @@ pub struct Options {
     pub log_keep_bytes: u64,
     /// The limit on bytes of log kept for a follower that cannot keep up. The size of the last snapshot applies if it is larger.
     pub follower_log_max: u64,
+    /// Reports the limits that may change.
+    pub limits: Rc<dyn Fn() -> LiveLimits>,
 }
 
 impl Default for Options {
@@ -173,6 +186,7 @@ impl Default for Options {
             snapshot_log_bytes: 256 << 20,
             log_keep_bytes: 64 << 20,
             follower_log_max: 1 << 30,
+            limits: Rc::new(LiveLimits::default),
         }
     }
 }
@@ -688,16 +702,22 @@ impl Replica {
         self.on_executor(move || this.with_keyspace(f)).await
     }
 
-    /// Opens a read view of the locally applied state.
+    /// Opens a read view of a past moment, or of the locally applied log time.
     ///
     /// # Errors
     /// As [`Keyspace::open_view`].
     pub async fn open_view(
         &self,
-        bytes_max: usize,
+        past_ms: Option<u64>,
     ) -> Result<quorate_keyspace::ReadView, quorate_keyspace::CommandError> {
         let _lock = self.lock_keyspace().await;
-        self.shared.inner.borrow_mut().keyspace.exclusive().open_view(bytes_max)
+        self.shared.inner.borrow_mut().keyspace.exclusive().open_view(past_ms)
+    }
+
+    /// Applies a change of the [limits](Options::limits) of the history at once.
+    pub async fn update_history_limits(&self) {
+        let _lock = self.lock_keyspace().await;
+        self.note_clock(&mut self.shared.inner.borrow_mut());
     }
 
     /// Runs `f` on the executor.

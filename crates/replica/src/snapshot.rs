@@ -65,6 +65,8 @@ pub(crate) struct SnapshotStore {
     unique: Arc<AtomicU64>,
     sending: Arc<AtomicU64>,
     pinned: Pinned,
+    /// The last index that the standby region has; the maximum without one.
+    standby_index: Arc<AtomicU64>,
     partial: transfer::PartialSlot,
 }
 
@@ -119,6 +121,7 @@ impl SnapshotStore {
             unique: Arc::default(),
             sending: Arc::default(),
             pinned: Pinned::default(),
+            standby_index: Arc::new(u64::MAX.into()),
             partial: Arc::default(),
         })
     }
@@ -212,15 +215,40 @@ impl SnapshotStore {
         self.keep_newest(2);
     }
 
-    /// Removes all but the newest `count` snapshots, except pinned ones.
+    /// Removes all but the newest `count` snapshots, except pinned ones and the base of the backlog.
     pub(crate) fn keep_newest(&self, count: usize) {
         let Ok(mut names) = self.env.disk.list(&self.dir) else { return };
         names.retain(|n| n.ends_with(".snap"));
         names.truncate(names.len().saturating_sub(count));
+        let base = self.backlog_base();
+        names.retain(|name| base.is_none() || Self::last_entry_of(name).map(|(index, _)| index) != base);
         let pinned = self.pinned.lock().expect("not poisoned");
         let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !pinned.contains_key(&**path));
         let ops = old.map(|path| Op::Remove { path }).collect();
         self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+    }
+
+    /// Sets the last index that the standby region has, or `None` if there is no such region.
+    pub(crate) fn retain_base_for(&self, index: Option<u64>) {
+        self.standby_index.store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// The last index that log compaction may purge for the sake of the standby region; the maximum without one.
+    pub(crate) fn backlog_floor(&self) -> u64 {
+        match self.standby_index.load(Ordering::Relaxed) {
+            u64::MAX => u64::MAX,
+            standby => self.backlog_base().filter(|base| *base <= standby).unwrap_or(0),
+        }
+    }
+
+    /// The index of the snapshot to which a takeover would rewind this node: the newest that the standby region has reached, or else the
+    /// oldest that the log continues.
+    fn backlog_base(&self) -> Option<u64> {
+        let standby = Some(self.standby_index.load(Ordering::Relaxed)).filter(|index| *index != u64::MAX)?;
+        let (names, purged) = (self.env.disk.list(&self.dir).ok()?, self.log.state(ShardId(0)).purged);
+        let usable = names.iter().filter_map(|name| Some(Self::last_entry_of(name)?.0));
+        let usable = usable.filter(|index| purged.is_none_or(|(purged, _)| *index >= purged));
+        usable.clone().rfind(|index| *index <= standby).or(usable.min())
     }
 
     /// Protects a snapshot from deletion.

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         Command::Server(command) => server(&command).map(|()| ExitCode::SUCCESS),
         Command::Proxy(command) => proxy::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Dev(command) => dev::run(&command),
-        Command::Demo => demo::run(),
+        Command::Demo(options) => demo::run(&options),
         Command::Torture(command) => quorate_torture::run(&command),
         Command::Status(command) => status::run(&command),
         Command::Upgrade(command) => upgrade::run(&command),
@@ -104,15 +104,23 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
     args.log_startup();
     let result = run_with_large_stack(|| node::run(args, log_file));
     if let Err(error) = &result
-        && is_caused_by::<quorate_replica::Diverged>(error)
+        && let Some(remedy) = remedy_by_restart(error)
     {
-        tracing::error!("{error:#}: this node restarts, and copies the shard from another node");
+        tracing::error!("{error:#}: this node restarts, and {remedy}");
         let mut words = std::env::args_os();
         let mut again = std::process::Command::new(std::env::current_exe()?);
         return Err(again.arg0(words.next().unwrap_or_default()).args(words).exec())
             .context("cannot restart");
     }
     result
+}
+
+/// What the next start does about an error, if a restart resolves it.
+fn remedy_by_restart(error: &anyhow::Error) -> Option<&'static str> {
+    if is_caused_by::<quorate_replica::Diverged>(error) {
+        return Some("copies the shard from another node");
+    }
+    is_caused_by::<quorate_cluster::Fenced>(error).then_some("rejoins the cluster")
 }
 
 /// Whether an error is an I/O error that wraps an `E`.

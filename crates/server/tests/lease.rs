@@ -21,10 +21,6 @@
     reason = "runs the binary as a user does, and reports skipped checks"
 )]
 
-#[allow(dead_code, reason = "`quorate torture` uses more of this proxy")]
-#[path = "../../torture/src/proxy.rs"]
-mod proxy;
-
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -34,9 +30,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate_local::proxy::{CallerId, Link, Network, PortForward};
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
-
-use proxy::{CallerId, Link, Network, PortForward};
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 /// The variable that selects the bug to inject, in builds that support it.

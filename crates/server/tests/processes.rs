@@ -192,6 +192,20 @@ fn the_same_dir_brings_the_same_cluster_back() {
 }
 
 #[test]
+fn dev_runs_two_regions_and_remembers_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut first, cluster) =
+        dev(dir.path(), &["--port", "17200", "--regions", "2", "--nodes", "1", "--latency", "200"]);
+    let begin = Instant::now();
+    assert_eq!(call(addr(&cluster, 2), &["SET", "key", "far"]), Some(Value::Simple("OK".into())));
+    assert!(begin.elapsed() >= Duration::from_millis(200), "a write at the standby takes a round trip");
+    first.signal(Signal::INT);
+    assert_eq!(first.end(), Some(0));
+    let (_again, cluster) = dev(dir.path(), &[]);
+    assert_eq!(get(addr(&cluster, 2), "key").as_deref(), Some("far"));
+}
+
+#[test]
 fn nodes_never_outlive_dev() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, cluster) = dev(dir.path(), &["--port", "17030"]);

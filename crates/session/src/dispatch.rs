@@ -34,6 +34,7 @@ use quorate_replica::{Client, Replica, Transaction};
 
 use crate::commands::multi::{Queue, Watches};
 use crate::commands::{self, Action};
+use crate::connection::snapshot::is_read as is_snapshot_read;
 use crate::connection::{Connection, LARGE_BYTES, Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::Node;
 use crate::stats::Monitors;
@@ -316,7 +317,7 @@ impl State {
     /// Executes or submits a command that has passed all checks.
     fn execute(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         if let Some(open) = &*self.connection.snapshot.borrow()
-            && snapshot::is_read(command, args)
+            && is_snapshot_read(command, args)
         {
             return self.read_snapshot(open.clone(), command, args);
         }
@@ -822,7 +823,7 @@ fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
 /// Whether a command is allowed before the node has caught up: it neither depends on data nor changes anything.
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     let lists_nodes = args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"));
-    matches!(command.name, "info" | "quorate|recover" | "quorate|status" | "role")
+    matches!(command.name, "info" | "quorate|recover" | "quorate|region" | "quorate|status" | "role")
         || (command.name == "quorate|node" && lists_nodes)
         || command.name.starts_with("command")
 }

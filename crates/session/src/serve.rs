@@ -15,8 +15,8 @@ use quorate_cluster::{Cluster, DRAINED_PREFIX, PLACEMENT_SETTING, PlacementPrefs
 use quorate_env::{Env, Keepalive, ListenOptions, Listener, LocalBoxFuture, clock};
 use quorate_keyspace::UnblockReason;
 use quorate_replica::{
-    Executor, Memory, Milestone, OnMetadata, OnMilestone, Options, Replica, ReplicaFeed, Rerouted,
-    on_executor,
+    Executor, LiveLimits, Memory, Milestone, OnMetadata, OnMilestone, Options, Replica, ReplicaFeed,
+    Rerouted, on_executor,
 };
 use quorate_txn::TxnState;
 use tokio::io::AsyncWriteExt;
@@ -137,6 +137,14 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         snapshot_log_bytes: config.snapshot_log_size(),
         log_keep_bytes: config.log_keep_size(),
         follower_log_max: config.follower_log_max(),
+        limits: {
+            let config = config.clone();
+            Rc::new(move || LiveLimits {
+                history_keep: config.history_keep(),
+                history_bytes_max: config.history_memory_max(),
+                backlog_bytes_max: config.region_backlog_max(),
+            })
+        },
     };
     let of_shard =
         |shard| Options { on_rerouted: rerouted(shard), ..options_of(shard, options.clone(), &shards) };
@@ -217,6 +225,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         ended = shards.keep_open(&cluster, of_shard) => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
         result = main => result,
         () = stopping => Ok(()),
+        fenced = cluster.fenced() => Err(io::Error::other(fenced)),
         removed = cluster.removed() => Err(io::Error::new(io::ErrorKind::PermissionDenied, removed)),
     };
     if result.is_ok() {

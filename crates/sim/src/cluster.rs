@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_cluster::config::Config;
 use quorate_cluster::{BootstrapMode, Liveness, StartArgs};
 use quorate_env::Env;
-use quorate_keyspace::{TxnId, level};
+use quorate_keyspace::{Keyspace, TAKEOVER_TERMS, TxnId, level};
 use quorate_replica::{Member, RaftView, Replica, Role, Secret, Stats, Timing};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
@@ -62,6 +62,8 @@ pub struct Settings {
     pub learners: usize,
     /// The number of witnesses. They are the last nodes.
     pub witnesses: usize,
+    /// Whether the learners are the region `west`, and the other nodes the region `east`.
+    pub has_standby: bool,
 }
 
 impl Settings {
@@ -306,6 +308,16 @@ impl SimCluster {
             quorate_proxy::Proxy::start(options).serve(listener).await
         });
         N
+    }
+
+    /// Starts a second cluster of one node, at `n200:6379`. Returns its machine.
+    pub fn start_arbiter(&mut self) -> NodeId {
+        const N: usize = 200;
+        let (mut machine, config) = (Machine::new(&mut self.world, N), Config::default());
+        config.set_at_start("protected-mode", "no").expect("the parameter exists");
+        config.set_at_start("segment-size", "1mb").expect("the parameter exists");
+        machine.start(&mut self.world, N, Vec::new(), config);
+        machine.id
     }
 
     fn others(&self, n: usize) -> Vec<String> {
@@ -654,10 +666,9 @@ impl SimCluster {
                 memory::note_uncounted(self.machine(n), bytes.unwrap_or(0));
             }
         }
-        for (n, index, digest) in self.digests() {
-            if self.is_witness(n) {
-                continue;
-            }
+        for n in self.data_nodes() {
+            let look = |node: &Node| node.replica().with_keyspace(|k| (place_in_log(k), k.digest()));
+            let Some((index, digest)) = self.with_node(n, look) else { continue };
             let verdict = self.digests.observe(n, index, digest);
             self.report(Promise::EqualDigests, verdict);
         }
@@ -721,7 +732,7 @@ impl SimCluster {
                 node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys))
             });
             self.report(Promise::NoLostAck, foreign.unwrap_or(Ok(())));
-            let look = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.content_digest()));
+            let look = |replica: &Replica| replica.with_keyspace(|k| (place_in_log(k), k.content_digest()));
             let seen = self.with_node(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
             for (shard, (index, digest)) in seen.into_iter().flatten().enumerate() {
                 if self.is_non_hosting(n, shard) {
@@ -757,7 +768,9 @@ impl SimCluster {
     fn config_of(&self, n: usize, own: &[(&str, &str)]) -> Config {
         let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
         let role = self.is_witness(n).then_some(("role", "witness"));
-        self.config(&[own, zone.as_slice(), role.as_slice()].concat())
+        let region =
+            self.settings.has_standby.then_some(("region", if n > self.voters() { "west" } else { "east" }));
+        self.config(&[own, zone.as_slice(), role.as_slice(), region.as_slice()].concat())
     }
 
     fn config(&self, own: &[(&str, &str)]) -> Config {
@@ -796,6 +809,7 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
             },
             addr: format!("{}:{PORT}", bus.ip()),
             bus: bus.to_string(),
+            region: config.region().to_string(),
             ..Member::default()
         },
         join,
@@ -807,6 +821,7 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
         segment_bytes: config.segment_size(),
         newest: level::NEWEST,
         keep: quorate_cluster::Keep::default(),
+        config: config.clone(),
     }
 }
 
@@ -848,8 +863,13 @@ async fn run(
     result
 }
 
+/// The applied index. Timelines have different entries at the same index, so each gets a range of its own.
+fn place_in_log(keyspace: &Keyspace) -> u64 {
+    keyspace.index() + keyspace.term() / TAKEOVER_TERMS * 1_000_000_000
+}
+
 /// Checks that a shard owns all its keys. Any other key is effectively lost, because no command is routed to it.
-fn has_own_keys(shard: &quorate_keyspace::Keyspace) -> Result<(), String> {
+fn has_own_keys(shard: &Keyspace) -> Result<(), String> {
     let mut verdict = Ok(());
     for db in 0..shard.databases() {
         shard.for_each_key(db, &mut |key| {

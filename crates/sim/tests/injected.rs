@@ -23,6 +23,7 @@ mod migration;
 mod non_hosting;
 mod patterns;
 mod proxies;
+mod regions;
 mod repair;
 mod scale_out;
 mod shared_log;
@@ -171,6 +172,17 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
         // The other survivor would have to truncate committed entries.
         Bug::RecoveryTakesAnyCopy => Promise::Assertions,
         _ => Promise::Heals,
+    });
+}
+
+#[test]
+fn bugs_of_regions_are_caught() {
+    prove(regions::SCENARIOS, |bug| match bug {
+        Bug::TakeoverReusesTokens | Bug::RegionLeaseIgnored => Promise::OneWriter,
+        // A leader would overwrite the committed entries of another.
+        Bug::TakeoverLeavesLinkOpen | Bug::FencedRegionElects => Promise::Assertions,
+        Bug::BacklogPurged => Promise::Heals,
+        _ => Promise::HonestRpo,
     });
 }
 

@@ -36,12 +36,21 @@ What it does:
   The nodes run with a small log, to force many snapshots (segment-size=1mb snapshot-log-size=2mb log-keep-size=1mb),
   and with queue-memory-limit=64mb. --set overrides these.
 
+  With --regions 2, the run alternates node faults with switchovers, a cut link, and takeovers from a killed or a
+  partitioned region. It checks no-lost-ack, equal-digests, heals, and:
+
+  as-of           a snapshot shows one moment, the same on every node
+  prefix          the standby region never shows half a transaction
+  one-writer      only one region serves, and fencing tokens keep growing
+  honest-rpo      a takeover loses nothing that was confirmed or reported as stored, and saves the rest in a file
+
   Clock jumps are not injected. The project's simulator covers them.
 
 Examples:
   quorate torture
   quorate torture --seconds 900 --nodes 5 --clients 32
   quorate torture --faults kill,partition --seed 7 --keep /tmp/torture
+  quorate torture --regions 2
   sudo quorate torture --faults power-loss
   sudo quorate torture --faults power-loss --ignore-fsync
       Test the tool itself, with disks that ignore fsync. The run must report lost writes.
@@ -58,7 +67,11 @@ pub struct Torture {
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
 
-    /// Number of nodes
+    /// Number of regions. Two are joined by a proxy with a round trip of 100 ms
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=2))]
+    pub regions: u16,
+
+    /// Number of nodes in each region
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
 

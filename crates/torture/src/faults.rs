@@ -11,8 +11,8 @@ use crate::Testbed;
 use crate::disks::Disks;
 use crate::majority_loss::MajorityLoss;
 use crate::network::Links;
-use crate::proxy::Link;
 use crate::target::Machines;
+use quorate_local::proxy::Link;
 
 /// The time between the starts of two faults, in milliseconds.
 const GAP_MS: std::ops::Range<u64> = 300..1800;
@@ -600,7 +600,7 @@ fn nanos(time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::{CallerId, Network};
+    use quorate_local::proxy::{CallerId, Network};
 
     /// Fake machines that log what is done to them.
     #[derive(Default)]

@@ -10,11 +10,12 @@
 //! | `target`, `sentinel` | the system under test: Quorate, or Redis with Sentinel |
 //! | `clients`, `keys`, `history` | the workload, its keys, and the recorded operations |
 //! | `faults`, `majority_loss` | the fault injector |
-//! | `network`, `proxy`, `netns` | network faults, through a TCP proxy or network namespaces |
+//! | `network`, `netns` | network faults, through a TCP proxy or network namespaces |
 //! | `disks` | disk faults, through FUSE |
 //! | `watcher` | polls the nodes for leaders, digests and memory use |
 //! | `final_state`, `verdict` | reads all keys at the end; checks the history |
 //! | `restored` | checks point-in-time recovery from the backups of the run |
+//! | `regions` | a run with two regions, which has its own workload |
 //! | `report` | the report, as text or JSON |
 #![allow(
     clippy::disallowed_types,
@@ -32,7 +33,7 @@ mod keys;
 mod majority_loss;
 mod netns;
 mod network;
-mod proxy;
+mod regions;
 mod report;
 mod restored;
 mod selection;
@@ -104,6 +105,9 @@ pub fn run(command: &cli::Torture) -> anyhow::Result<ExitCode> {
     // A short seed is easy to type again.
     let seed = command.seed.unwrap_or_else(|| wall_ms() % 1_000_000);
     let run = TortureRun { command, seed, stop, dir: run_dir.path().to_owned() };
+    if command.regions > 1 {
+        return run.run_regions(run_dir);
+    }
     let outcome = match command.target {
         Target::Quorate => run.run_quorate(),
         Target::RedisSentinel => run.run_redis(),
@@ -238,9 +242,8 @@ impl TortureRun<'_> {
             nodes,
             port: first,
             sets,
-            announced: None,
-            places: Vec::new(),
             own_disks: disks.is_some(),
+            ..ClusterSpec::default()
         };
         let (test_network, network_info) = TestNetwork::new(self.command, first, first + nodes)?;
         test_network.configure(&mut plan);

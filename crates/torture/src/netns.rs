@@ -21,7 +21,7 @@ use anyhow::{Context, bail, ensure};
 use quorate_local::NodeHost;
 
 use crate::network::Links;
-use crate::proxy::Link;
+use quorate_local::proxy::Link;
 
 /// The directory of named network namespaces.
 const NAMESPACES: &str = "/run/netns";

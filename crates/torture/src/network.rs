@@ -7,7 +7,7 @@ use quorate_local::{ClusterSpec, bus_port};
 
 use crate::cli;
 use crate::netns::Namespaces;
-use crate::proxy::{self, CallerId, Link, PortForward};
+use quorate_local::proxy::{self, CallerId, Link, PortForward};
 
 /// The kind of network between the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -70,6 +70,19 @@ pub(crate) struct Verdict {
     pub(crate) examples: Vec<String>,
 }
 
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:<20} {:<7} {}", self.promise, self.verdict, self.checked)?;
+        for example in &self.examples {
+            writeln!(f, "    {example}")?;
+        }
+        if self.violations > self.examples.len() {
+            writeln!(f, "    ... and {} more", self.violations - self.examples.len())?;
+        }
+        Ok(())
+    }
+}
+
 /// Statistics of the client operations.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Operations {
@@ -272,15 +285,7 @@ impl Report {
     fn write(&self, out: &mut String) -> fmt::Result {
         let o = &self.operations;
         writeln!(out)?;
-        for verdict in &self.verdicts {
-            writeln!(out, "{:<20} {:<7} {}", verdict.promise, verdict.verdict, verdict.checked)?;
-            for example in &verdict.examples {
-                writeln!(out, "    {example}")?;
-            }
-            if verdict.violations > verdict.examples.len() {
-                writeln!(out, "    ... and {} more", verdict.violations - verdict.examples.len())?;
-            }
-        }
+        self.verdicts.iter().try_for_each(|verdict| write!(out, "{verdict}"))?;
         let p = &self.pauses;
         writeln!(
             out,

@@ -19,8 +19,8 @@ use quorate_local::free_ports;
 use quorate_local::interrupt::{Interrupted, StopFlag};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::proxy::{CallerId, Network, PortForward};
 use crate::target::{Machines, PRIMARY, Route, primary};
+use quorate_local::proxy::{CallerId, Network, PortForward};
 
 const PROGRAM: &str = "redis-server";
 const START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_checkers::{Leaders, Promise, Violation};
 use quorate_client::{Client, admin};
 
-use crate::proxy::machine_id;
+use quorate_local::proxy::machine_id;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

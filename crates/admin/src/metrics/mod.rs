@@ -29,7 +29,7 @@ use quorate_replica::Histogram;
 use quorate_session::{Downtime, Node, NodeTotals};
 
 use crate::history::{History, Sample};
-use crate::status::{DowntimeStatus, NodeStatus, ShardStatus};
+use crate::status::{DowntimeStatus, NodeStatus, RegionStatus, ShardStatus};
 use label::{HIDDEN, label};
 
 /// How often the node thread publishes its statistics. This bounds their staleness.
@@ -70,6 +70,10 @@ struct NodeStats {
     queues: Vec<QueueStats>,
     claims: [(&'static str, usize); 3],
     origins: Vec<origins::OriginStats>,
+    /// The number of open read views, and their bytes.
+    read_views: (usize, usize),
+    /// The oldest moment of the history, and its bytes.
+    history: (Option<u64>, usize),
 }
 
 impl NodeStats {
@@ -132,6 +136,8 @@ impl SharedStats {
                 latency: node.replica().latencies(),
                 family_times: node.family_times(),
                 origins: origins.stats(),
+                read_views: node.replica().with_keyspace(|k| k.view_usage()),
+                history: node.replica().with_keyspace(|k| k.history_usage()),
                 queues: node.replica().with_keyspace(|k| k.queues(QUEUES_MAX, wall_ms())),
                 claims: node.replica().with_keyspace(|k| k.claim_counts()),
             };
@@ -263,6 +269,11 @@ impl Collector for NodeMetrics {
         let members = |role: &str| status.members.iter().filter(|m| m.role == role).count();
         let unreachable = status.members.iter().filter(|m| m.reachable == Some(false)).count();
         let ready = if status.not_ready.is_none() { 1.0 } else { 0.0 };
+        let standby = status.regions.iter().find(|region| region.role == "standby");
+        // An unknown lag must not look like none.
+        let of_standby = |figure: fn(&RegionStatus) -> Option<u64>| {
+            standby.map_or(f64::NAN, |region| figure(region).map_or(f64::INFINITY, |n| n as f64))
+        };
         let gauges = [
             ("ready", "1 if this node can serve linearizable reads and is not shutting down", ready),
             (
@@ -325,6 +336,43 @@ impl Collector for NodeMetrics {
                 "warnings",
                 "Number of active warnings; /status and INFO replication show their text",
                 status.warnings.len() as f64,
+            ),
+            ("regions", "Number of regions", status.regions.len() as f64),
+            (
+                "standby_stored_lag_seconds",
+                "The standby region has stored all writes older than this (+Inf if unknown, NaN without a standby)",
+                of_standby(|region| region.stored_ms) / 1000.0,
+            ),
+            (
+                "standby_applied_lag_seconds",
+                "The standby region has applied all writes older than this",
+                of_standby(|region| region.applied_ms) / 1000.0,
+            ),
+            (
+                "standby_at_risk_entries",
+                "Committed log entries that the standby region lacks",
+                of_standby(|region| region.at_risk),
+            ),
+            (
+                "standby_backlog_bytes",
+                "Log that the leader retains for the standby region",
+                of_standby(|region| region.backlog_bytes),
+            ),
+            (
+                "standby_nodes_reachable",
+                "Nodes of the standby region that respond to this node",
+                of_standby(|region| Some(region.reachable as u64)),
+            ),
+            ("read_snapshots", "Open snapshots of QUORATE SNAPSHOT", figures.read_views.0 as f64),
+            (
+                "history_bytes",
+                "Memory of the history and of the open snapshots, which history-memory-max limits",
+                (figures.history.1 + figures.read_views.1) as f64,
+            ),
+            (
+                "history_oldest_seconds",
+                "Unix timestamp of the oldest moment in the history (NaN without a history)",
+                figures.history.0.map_or(f64::NAN, |ms| ms as f64 / 1000.0),
             ),
             ("backups_enabled", "1 if backup-to is set", f64::from(figures.backups_enabled)),
             (

@@ -143,9 +143,12 @@ pub fn has_passwords(bytes: &[u8]) -> bool {
     let Ok(text) = text::decode(bytes) else { return false };
     let mut lines = text.lines().map(|line| line.trim_start().trim_start_matches(['"', '\'']));
     lines.any(|line| {
-        let (name, value) = line.split_at(line.find(|c: char| !c.is_alphanumeric()).unwrap_or(line.len()));
+        let (name, value) =
+            line.split_at(line.find(|c: char| !c.is_alphanumeric() && c != '-').unwrap_or(line.len()));
         match &*name.to_ascii_lowercase() {
-            "requirepass" | "masterauth" | "primaryauth" => value.contains(char::is_alphanumeric),
+            "requirepass" | "masterauth" | "primaryauth" | "region-arbiter-password" => {
+                value.contains(char::is_alphanumeric)
+            }
             "user" => value.contains(['>', '#']),
             _ => false,
         }

@@ -285,7 +285,21 @@ getters! {
         percent @ ..0 => BytesOrPercent::Percent(percent.unsigned_abs()),
         bytes => BytesOrPercent::Bytes(bytes.unsigned_abs()),
     };
-    /// The memory limit for all read snapshots of this node together.
+    /// How long the history of the keys is kept; zero turns it off.
+    history_keep: Duration = "history-keep" seconds;
+    /// The region of this node; empty if it was not given.
+    region: Arc<str> = "region" |slot| slot.text();
+    /// The most log that is retained for the standby region.
+    region_backlog_max: u64 = "region-backlog-max" bytes;
+    /// The addresses of the arbiter; empty means none.
+    region_arbiter: Arc<str> = "region-arbiter" |slot| slot.text();
+    /// The user at the arbiter.
+    region_arbiter_user: Arc<str> = "region-arbiter-user" |slot| slot.text();
+    /// The password at the arbiter; empty means none.
+    region_arbiter_password: Arc<str> = "region-arbiter-password" |slot| slot.text();
+    /// The greatest lag of the standby region that allows an automatic takeover.
+    region_loss_max: Duration = "region-loss-max" seconds;
+    /// The memory limit for the history and all read snapshots of this node together.
     history_memory_max: usize = "history-memory-max" size;
     /// The number of databases.
     databases: usize = "databases" size;

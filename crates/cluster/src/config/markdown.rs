@@ -203,6 +203,7 @@ const SUBJECTS: &[(&str, Members)] = &[
             "shards shard-logs shard-placement shard-groups cores move-* balance-after pipeline-order redirect",
         ),
     ),
+    ("Regions", Members::Named("region*")),
     ("Backup", Members::Named("backup-*")),
     ("Databases and encodings", Members::Named("databases hash-* set-* zset-* list-* stream-* hll-*")),
     ("Scripts, jobs and cache origins", Members::Named("script-* user-jobs-max origin")),

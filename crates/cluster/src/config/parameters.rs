@@ -313,6 +313,57 @@ const GENERAL: &[Parameter] = &[
         doc: "Specifies the file that contains the secret shared by all nodes of the cluster. `--cluster-secret-file` also sets it.",
     },
     Parameter {
+        name: "region",
+        scope: Scope::Node,
+        kind: Kind::Text,
+        default: "",
+        mutability: Mutability::AtStart,
+        doc: "Names the region of this node; `--region` also sets it. The nodes of one region are the voters, and a second region is \
+         the standby. A member keeps its region.",
+    },
+    Parameter {
+        name: "region-backlog-max",
+        scope: Scope::Node,
+        kind: bytes(MB, i64::MAX),
+        default: "32gb",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum amount of log that this node retains for the standby region. A standby that falls further behind is \
+         sent a snapshot.",
+    },
+    Parameter {
+        name: "region-arbiter",
+        scope: Scope::Node,
+        kind: Kind::Text,
+        default: "",
+        mutability: Mutability::AtStart,
+        doc: "Lists the client addresses of the arbiter, a separate cluster at a third site, separated by spaces or commas; \
+         `--region-arbiter` also sets it. With an arbiter, the standby region takes over automatically. Set it on all nodes.",
+    },
+    Parameter {
+        name: "region-arbiter-user",
+        scope: Scope::Node,
+        kind: Kind::Text,
+        default: "default",
+        mutability: Mutability::Live,
+        doc: "Sets the ACL user with which this node logs in to the arbiter.",
+    },
+    Parameter {
+        name: "region-arbiter-password",
+        scope: Scope::Node,
+        kind: Kind::Secret,
+        default: "",
+        mutability: Mutability::Live,
+        doc: "Sets the password with which this node logs in to the arbiter. If empty, the node does not log in.",
+    },
+    Parameter {
+        name: "region-loss-max",
+        scope: Scope::Node,
+        kind: seconds(0, INT_MAX),
+        default: "5",
+        mutability: Mutability::Live,
+        doc: "Prevents an automatic takeover if the standby region was last known to lag by more than this many seconds.",
+    },
+    Parameter {
         name: "zone",
         scope: Scope::Node,
         kind: Kind::Text,
@@ -779,13 +830,22 @@ const GENERAL: &[Parameter] = &[
          those that set CLIENT NO-EVICT. 0 means no limit.",
     },
     Parameter {
+        name: "history-keep",
+        scope: Scope::Node,
+        kind: seconds(0, INT_MAX),
+        default: "0",
+        mutability: Mutability::Live,
+        doc: "Sets how many seconds of history this node keeps for `QUORATE AT`, `QUORATE SNAPSHOT AT` and `QUORATE HISTORY`. 0 turns \
+         the history off.",
+    },
+    Parameter {
         name: "history-memory-max",
         scope: Scope::Node,
         kind: bytes(1024, i64::MAX),
         default: "256mb",
         mutability: Mutability::Live,
-        doc: "Limits the memory in which this node keeps old values for `QUORATE SNAPSHOT`. Beyond it, the oldest snapshot is closed. \
-         A new value takes effect when the next snapshot opens.",
+        doc: "Limits the memory in which this node keeps old values for the history and for `QUORATE SNAPSHOT`. Beyond it, the node \
+         drops the oldest history, and then closes the oldest snapshot.",
     },
     Parameter {
         name: "databases",

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_env::{Env, Listener, LocalBoxFuture, clock};
+use quorate_keyspace::level::behaviour;
 use quorate_log::{Durability, Log, Options as LogOptions};
 use quorate_replica::recovery::repair::Repair;
 use quorate_replica::{
@@ -21,7 +22,10 @@ use quorate_replica::{
     Secret, Timing, serve_empty,
 };
 
+use crate::config::Config;
 use crate::membership::Cluster;
+use crate::regions::Regions;
+use crate::regions::follow::follow_at_start;
 use bootstrap::Bootstrap;
 use data_directory::BootstrapMode;
 
@@ -56,6 +60,8 @@ pub struct StartArgs {
     pub segment_bytes: u64,
     /// The newest cluster version that this node supports. Only upgrade tests set it lower than the binary's.
     pub newest: u16,
+    /// The parameters, of which startup uses those of regions.
+    pub config: Config,
 }
 
 /// The values that an existing member keeps from its membership record, because the operator did not set them.
@@ -105,13 +111,14 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     let bootstraps_cluster =
         join_or_bootstrap(&env, &identity, &secret, &args, &member, early.as_mut()).await?;
     data_directory::check_not_copied(&env, &identity, &args, &member)?;
+    follow_at_start(&env, &identity, &secret, &args.join, !member.region.is_empty()).await?;
     let mut repair = Repair::new(&env, &identity, &secret, args.bus, &args.join);
     let (log, doubts) = open_log(&mut repair, &args, &identity).await?;
     let bus = match early.or(repair.into_listener()) {
         Some(bus) => bus,
         None => listen().await?,
     };
-    let cluster = Cluster::new();
+    let cluster = Cluster::new(Regions::new(env.clone(), args.config));
     let start = RaftArgs {
         env,
         dir: args.data_dir.join("snapshots"),
@@ -124,6 +131,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     };
     let (consensus, feed) = Consensus::start(start, cluster.handler()).await?;
     cluster.attach(consensus.clone());
+    cluster.spawn_region_tasks(args.join.clone());
     if bootstraps_cluster && !identity.is_initialized() {
         consensus.bootstrap(member.clone()).await?;
     }
@@ -312,9 +320,9 @@ fn data_loss_error(args: &StartArgs, what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Updates this node's membership record whenever its addresses, role or zone differ from it.
+/// Updates this node's membership record whenever its addresses, role, zone or region differ from it.
 async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
-    let id = cluster.node_id();
+    let (id, region) = (cluster.node_id(), member.region.clone());
     loop {
         clock::sleep(Duration::from_secs(1)).await;
         let Some(known) = cluster.view().members.remove(&id) else { continue };
@@ -324,6 +332,17 @@ async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
         if keep.zone {
             member.zone.clone_from(&known.zone);
         }
+        let may_set_region =
+            known.region.is_empty() && behaviour(cluster.consensus().level()).supports_regions;
+        member.region.clone_from(if may_set_region { &region } else { &known.region });
+        let is_ignored = !region.is_empty() && !known.region.is_empty() && region != known.region;
+        let warning = || {
+            format!(
+                "it stays in region {}: to move it to {region}, remove it and join it again",
+                known.region
+            )
+        };
+        cluster.set_process_warning("region", is_ignored.then(warning));
         if known != member && known.incarnation == member.incarnation {
             let outcome = cluster.admin(Admin::Readdress(id, member.clone())).await;
             tracing::info!(?outcome, "sent this node's new addresses, role or zone to the cluster");

@@ -140,7 +140,7 @@ pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
         },
         "scan" => |database, args, _, reply| reply_scan(args, || (), |hash| database.iter_from(hash), reply),
         "dbsize" => |database, _, _, reply| {
-            reply.count(database.keys);
+            reply.count(database.count_keys(usize::MAX));
             Ok(())
         },
         "randomkey" => |database, _, seed, reply| {

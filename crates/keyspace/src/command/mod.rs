@@ -43,6 +43,7 @@ mod hyperloglog;
 pub(crate) mod idempotent_retries;
 mod internal;
 pub(crate) mod job_queues;
+mod key_history;
 mod keys;
 mod lists;
 mod locks;

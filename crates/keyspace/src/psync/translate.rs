@@ -99,17 +99,32 @@ struct Cause<'a> {
 }
 
 impl WriteCtx<'_> {
-    /// Calls the handler of the command, and records its effect if a Redis replica follows.
+    /// Calls the handler of the command, and records its effect for Redis replicas and its author for the history.
     #[inline(always)]
     pub(crate) fn call(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
         if self.keyspace.capture_count() > 0 {
             self.check_origins()?;
         }
-        if self.keyspace.scans.journal.is_none() {
+        if self.keyspace.scans.journal.is_none() && self.keyspace.scans.history.is_none() {
             handler(self, reply)
         } else {
-            self.call_journaled(handler, reply)
+            self.call_recorded(handler, reply)
         }
+    }
+
+    #[inline(never)]
+    fn call_recorded(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        if let Some(history) = &mut self.keyspace.scans.history {
+            history.begin_command(self.keyspace.caller, self.args);
+        }
+        let result = match self.keyspace.scans.journal {
+            None => handler(self, reply),
+            Some(_) => self.call_journaled(handler, reply),
+        };
+        if let Some(history) = &mut self.keyspace.scans.history {
+            history.end_command();
+        }
+        result
     }
 
     #[cold]

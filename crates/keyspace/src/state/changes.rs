@@ -321,6 +321,10 @@ impl Keyspace {
             scan.flushed(db, &table);
         }
         self.scans.views.flushed(db, &table);
+        let keys_before = self.stored_keys() + table.len();
+        if let Some(history) = &mut self.scans.history {
+            history.flushed(db, &table, keys_before);
+        }
         self.timers.flushed(db);
         self.signal_all(db, true);
         self.free_table_lazily(table);
@@ -350,6 +354,9 @@ impl Keyspace {
             scan.swapped(a, b);
         }
         self.scans.views.swapped(a, b);
+        if let Some(history) = &mut self.scans.history {
+            history.swapped(a, b);
+        }
         self.signal_all(a, false);
         self.signal_all(b, false);
     }

@@ -12,6 +12,7 @@ use super::cache_leases::CacheLeases;
 use super::change_capture::Capture;
 use super::due_calls::DueCalls;
 use super::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
+use super::history::History;
 use super::hll_cache::HllCache;
 use super::key::KnownHash;
 use super::lazy_free::Garbage;
@@ -199,15 +200,16 @@ pub struct DatabaseStats {
     pub expires: usize,
 }
 
-/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal and the read
-/// views.
+/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal, the read views
+/// and the history.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
     pub(crate) undo: Option<Box<UndoLog>>,
     pub(crate) journal: Option<Box<Journal>>,
-    pub(super) views: ReadViews,
+    pub(crate) views: ReadViews,
+    pub(crate) history: Option<Box<History>>,
 }
 
 impl Scans {
@@ -224,7 +226,8 @@ impl Scans {
         let digest = self.digest.as_ref().map(|digest| digest.contents.scan.retained_bytes());
         let copies =
             self.journal.iter().flat_map(|journal| journal.scans.values().map(SnapshotScan::retained_bytes));
-        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes()
+        let history = self.history.as_ref().map_or(0, |history| history.retained_bytes());
+        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes() + history
     }
 
     /// Whether nothing needs old values.
@@ -233,6 +236,7 @@ impl Scans {
             && self.digest.is_none()
             && self.undo.is_none()
             && self.journal.is_none()
+            && self.history.is_none()
             && self.views.is_empty()
     }
 
@@ -252,6 +256,9 @@ impl Scans {
         }
         if let Some(journal) = &mut self.journal {
             journal.save_old(db, record, goes);
+        }
+        if let Some(history) = &mut self.history {
+            history.save_old(db, hash, record, goes);
         }
         self.views.save_old(db, hash, record, goes);
     }
@@ -670,6 +677,9 @@ impl Keyspace {
                 scan.resized(wanted);
             }
             self.scans.views.resized(wanted);
+            if let Some(history) = self.scans.history.as_mut().filter(|h| h.generations.len() != wanted) {
+                history.resized(wanted);
+            }
         }
     }
 

@@ -22,6 +22,7 @@ pub(super) enum Garbage {
 impl Keyspace {
     /// Frees up to about `items_max` deleted values and keys. Returns true if more are left.
     pub fn free_garbage(&mut self, items_max: usize) -> bool {
+        self.trim_history(items_max);
         self.close_views();
         let mut left = items_max;
         while left > 0 {
@@ -63,7 +64,7 @@ impl Keyspace {
     /// Whether anything waits for [`Keyspace::free_garbage`].
     #[must_use]
     pub fn has_garbage(&self) -> bool {
-        !self.garbage.is_empty() || self.view_to_close().is_some()
+        !self.garbage.is_empty() || self.view_to_close().is_some() || self.has_expired_history()
     }
 
     /// How many keys and large values wait for [`Keyspace::free_garbage`].

@@ -23,7 +23,7 @@
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
 //! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
-//! | `read_views` | the old records that `QUORATE SNAPSHOT` reads |
+//! | `read_views`, `history` | the old records that `QUORATE SNAPSHOT` and `QUORATE AT` read |
 //! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
 //! | `metadata_only` | the state of a witness or a non-hosting node |
 //! | `slot`, `slot_map`, `migration_inventory` | hash slots; their assignment to shards; the keys of a slot migration |
@@ -41,6 +41,7 @@ pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;
 pub(crate) mod evict;
+pub(crate) mod history;
 pub(crate) mod hll_cache;
 pub(crate) mod job_counts;
 pub(crate) mod key;

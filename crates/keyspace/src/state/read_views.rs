@@ -1,16 +1,18 @@
-//! Read views: the keys as they were after one log entry, while later entries change them. `QUORATE SNAPSHOT` opens one.
+//! Read views: the keys as they were at one moment, while later entries change them. `QUORATE SNAPSHOT` opens one.
 //!
-//! A view saves a record before its first change; the clone shares its bytes. A record that has changed or was created since the view opened
-//! is recognized by its version. Rollback needs no support: it restores a record that equals the saved one (R180). Views are local to the
-//! node, and no result of apply depends on them.
+//! A moment is a log time, and includes all entries up to that time. A view saves a record before its first change; the clone shares its
+//! bytes. A record that has changed or was created since the moment is recognized by its version. A view of the past finds the changes
+//! from before it opened in the [history](super::history). Rollback needs no support: it restores a record that equals the saved one
+//! (R180). Views are local to the node, and no result of apply depends on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use quorate_data::error::CommandError;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
+use super::history::{Change, DatabaseChangeKind, History};
 use super::keyspace::{Keyspace, is_past};
 use super::lazy_free::Garbage;
 use super::table::{Record, Table};
@@ -18,7 +20,7 @@ use super::table::{Record, Table};
 /// Every write visits every view, so their number is limited.
 const VIEWS_MAX: usize = 256;
 /// The estimated bytes that one change copies from a collection that a view shares.
-const BYTES_PER_CHANGE: usize = 4 << 10;
+pub(super) const BYTES_PER_CHANGE: usize = 4 << 10;
 /// The size of a flushed table is estimated from this many records.
 const SAMPLES: usize = 1024;
 
@@ -26,19 +28,65 @@ const TOO_OLD: CommandError = CommandError::fixed(
     "TOOOLD this node no longer keeps the snapshot: it exceeded history-memory-max, or the node has replaced its data. \
      QUORATE SNAPSHOT opens a new one",
 );
+const NO_HISTORY: CommandError =
+    CommandError::fixed("TOOOLD this node keeps no history: CONFIG SET history-keep seconds turns it on");
+const STRING_NOT_KEPT: CommandError = CommandError::fixed(
+    "TOOOLD the history does not keep a string of more than 1 MiB that was later changed in place",
+);
+const NOT_PAST: CommandError = CommandError::fixed("ERR this time has not passed yet");
 const TOO_MANY: CommandError = CommandError::fixed("ERR this node already has 256 open snapshots");
 const SEPARATE_LOGS: CommandError =
     CommandError::fixed("ERR snapshots need a cluster with one log, and a node that hosts it");
 
 /// The handle of a read view. The view closes when the handle is dropped.
 #[derive(Debug)]
-pub struct ReadView(Arc<u64>);
+pub struct ReadView {
+    time_ms: Arc<u64>,
+    /// False for a view that only reads the history, and that the keyspace does not know of.
+    is_open: bool,
+}
 
 impl ReadView {
+    /// A view of a past moment that needs no opening. Each read fails unless the history still has the moment.
+    #[must_use]
+    pub fn of_history(time_ms: u64) -> Self {
+        Self { time_ms: Arc::new(time_ms), is_open: false }
+    }
+
     /// The log time of the view, in milliseconds since 1970.
     #[must_use]
     pub fn time_ms(&self) -> u64 {
-        *self.0
+        *self.time_ms
+    }
+}
+
+/// The estimated size of flushed tables.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct FlushedKeys {
+    pub(super) bytes: usize,
+    keys: usize,
+}
+
+impl FlushedKeys {
+    pub(super) fn of(table: &Table) -> Self {
+        let sampled: usize = table.iter_from(0).take(SAMPLES).map(|(_, record)| record.memory_bytes()).sum();
+        Self { bytes: sampled / table.len().clamp(1, SAMPLES) * table.len(), keys: table.len() }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.keys += other.keys;
+    }
+
+    pub(super) fn remove(&mut self, other: Self) {
+        self.bytes -= other.bytes;
+        self.keys -= other.keys;
+    }
+
+    /// Flushed keys count towards the memory limit only as far as new keys have replaced them (R184).
+    pub(super) fn charged_bytes(self, keys_then: usize, keys_now: usize) -> usize {
+        let replaced = self.keys.saturating_sub(keys_then.saturating_sub(keys_now));
+        self.bytes.checked_div(self.keys).unwrap_or(0) * replaced
     }
 }
 
@@ -46,34 +94,50 @@ impl ReadView {
 #[derive(Debug, Default)]
 pub(crate) struct ReadViews {
     open: Vec<View>,
-    bytes_max: usize,
+    /// Views of the current log time. Each opens before the first entry with a later time (R178).
+    pub(crate) waiting: Vec<Weak<u64>>,
+    /// The memory limit for the views and the history together.
+    pub(super) bytes_max: usize,
 }
 
 #[derive(Debug)]
 struct View {
     /// Identifies the view, also after the keyspace was replaced.
     handle: Weak<u64>,
-    /// The keyspace version when it opened.
+    time_ms: u64,
+    /// The keyspace version at that time.
     version: u64,
-    /// Indexed by the database numbers when it opened.
+    /// Indexed by the database numbers at that time.
     sections: Vec<Section>,
     /// The section of each database, indexed by its current number.
     section_of: Vec<Option<usize>>,
     saved_bytes: usize,
-    flushed_bytes: usize,
-    flushed_keys: usize,
+    flushed: FlushedKeys,
+    /// The number of keys in the sources when it opened.
+    keys: usize,
 }
 
 /// One database of a view.
 #[derive(Debug)]
 struct Section {
     source: Source,
-    /// The number of live keys when the view opened.
-    keys: usize,
+    /// In a view of the past: the generation of the database in the history.
+    generation: Option<u32>,
+    /// The number of live keys, if it is known.
+    keys: Option<usize>,
     /// The records that have changed since.
     saved: Option<Box<Table>>,
+    /// The hashes of the saved records that lack their value.
+    without_value: BTreeSet<u64>,
     /// By hash, the bytes that a saved collection still shares with the live one.
     shared_bytes: BTreeMap<u64, usize>,
+}
+
+impl Section {
+    fn new(source: Source, generation: Option<u32>, keys: Option<usize>) -> Self {
+        let (saved, without_value, shared_bytes) = Default::default();
+        Self { source, generation, keys, saved, without_value, shared_bytes }
+    }
 }
 
 /// The location of the unchanged records of a section.
@@ -84,8 +148,8 @@ enum Source {
 }
 
 impl View {
-    fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
-        let Some(section) = self.section_of[db].map(|section| &mut self.sections[section]) else { return };
+    fn save_old(&mut self, section: usize, hash: u64, record: &Record, is_removed: bool) {
+        let section = &mut self.sections[section];
         if record.version() <= self.version {
             let saved = section.saved.get_or_insert_default();
             if saved.get(hash, record.key.as_bytes()).is_none() {
@@ -104,16 +168,6 @@ impl View {
             self.saved_bytes += copied;
         }
     }
-
-    /// The bytes that count towards the limit. Flushed keys count only as far as new keys have replaced them (R184).
-    fn charged_bytes(&self, keys_now: usize) -> usize {
-        if self.flushed_keys == 0 {
-            return self.saved_bytes;
-        }
-        let keys_then: usize = self.sections.iter().map(|section| section.keys).sum();
-        let replaced = self.flushed_keys.saturating_sub(keys_then.saturating_sub(keys_now));
-        self.saved_bytes + self.flushed_bytes / self.flushed_keys * replaced
-    }
 }
 
 impl ReadViews {
@@ -123,7 +177,33 @@ impl ReadViews {
 
     /// Called before a record changes or, with `is_removed`, loses its value.
     pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
-        self.open.iter_mut().for_each(|view| view.save_old(db, hash, record, is_removed));
+        for view in &mut self.open {
+            if let Some(section) = view.section_of[db] {
+                view.save_old(section, hash, record, is_removed);
+            }
+        }
+    }
+
+    /// Takes over a change that leaves the history, for the views of earlier moments (R182).
+    pub(super) fn inherit(&mut self, change: &Change) {
+        for view in self.open.iter_mut().filter(|view| view.time_ms < change.time_ms) {
+            let section = view.sections.iter().position(|s| s.generation == Some(change.generation));
+            let Some(section) = section.filter(|_| !is_injected(Bug::SnapshotLosesTrimmedHistory)) else {
+                continue;
+            };
+            view.save_old(section, change.hash, &change.before, false);
+            if !change.has_value && change.before.version() <= view.version {
+                view.sections[section].without_value.insert(change.hash);
+            }
+        }
+    }
+
+    /// Called when the history has ended. A new one uses the same generations for other tables.
+    pub(super) fn history_dropped(&mut self) {
+        self.open
+            .iter_mut()
+            .flat_map(|view| &mut view.sections)
+            .for_each(|section| section.generation = None);
     }
 
     /// Called when a database is flushed.
@@ -131,13 +211,11 @@ impl ReadViews {
         if self.is_empty() || is_injected(Bug::SnapshotLosesFlushedKeys) {
             return;
         }
-        let sampled: usize = table.iter_from(0).take(SAMPLES).map(|(_, record)| record.memory_bytes()).sum();
-        let bytes = sampled / table.len().clamp(1, SAMPLES) * table.len();
+        let size = FlushedKeys::of(table);
         for view in &mut self.open {
             if let Some(section) = view.section_of[db].take() {
                 view.sections[section].source = Source::Flushed(Arc::clone(table));
-                view.flushed_bytes += bytes;
-                view.flushed_keys += table.len();
+                view.flushed.add(size);
             }
         }
     }
@@ -166,8 +244,13 @@ impl ReadViews {
 
     /// The approximate bytes that only the views retain.
     pub(super) fn retained_bytes(&self) -> usize {
-        let flushed = self.open.iter().map(|view| view.flushed_bytes).max().unwrap_or(0);
+        let flushed = self.open.iter().map(|view| view.flushed.bytes).max().unwrap_or(0);
         flushed + self.open.iter().map(|view| view.saved_bytes).sum::<usize>()
+    }
+
+    /// The bytes that count towards the memory limit, while the keyspace has `keys_now` keys.
+    pub(super) fn charged_bytes(&self, keys_now: usize) -> usize {
+        self.open.iter().map(|view| view.saved_bytes + view.flushed.charged_bytes(view.keys, keys_now)).sum()
     }
 }
 
@@ -175,74 +258,176 @@ impl ReadViews {
 #[derive(Clone, Copy)]
 pub(crate) struct ViewDatabase<'a> {
     current: &'a Table,
-    saved: Option<&'a Table>,
+    section: Option<&'a Section>,
+    /// In a view of the past: the history, and the generation of the database.
+    past: Option<(&'a History, u32)>,
     version: u64,
     /// Keys expire by the time of the view (R179).
     time_ms: u64,
-    /// The number of live keys.
-    pub(crate) keys: usize,
+}
+
+/// Merges two iterators that are in hash order.
+fn merge<T>(
+    a: impl Iterator<Item = (u64, T)>,
+    b: impl Iterator<Item = (u64, T)>,
+) -> impl Iterator<Item = (u64, T)> {
+    let (mut a, mut b) = (a.peekable(), b.peekable());
+    std::iter::from_fn(move || {
+        let limit = b.peek().map_or(u64::MAX, |(hash, _)| *hash);
+        a.next_if(|(hash, _)| *hash <= limit).or_else(|| b.next())
+    })
 }
 
 impl<'a> ViewDatabase<'a> {
     /// The record of a key that exists in the view.
-    pub(crate) fn get(self, hash: u64, key: &[u8]) -> Option<&'a Record> {
-        let saved = self.saved.and_then(|saved| saved.get(hash, key));
-        saved.or_else(|| self.current.get(hash, key)).filter(|record| self.contains(record))
+    pub(crate) fn get(self, hash: u64, key: &[u8]) -> Result<Option<&'a Record>, CommandError> {
+        let (record, has_value) = match self.saved(hash, key) {
+            Some(saved) => (Some(saved), self.section.is_none_or(|s| !s.without_value.contains(&hash))),
+            None => match self.current.get(hash, key).filter(|record| record.version() <= self.version) {
+                Some(unchanged) => (Some(unchanged), true),
+                None => self.in_history(hash, key).map_or((None, true), |c| (Some(&c.before), c.has_value)),
+            },
+        };
+        match record.filter(|record| self.contains(record)) {
+            Some(_) if !has_value => Err(STRING_NOT_KEPT),
+            record => Ok(record),
+        }
     }
 
-    /// The records from a hash on, in hash order. Each record that the view skips yields `None`, so that callers can limit their work.
+    /// The records from a hash on, in hash order. Their values may be missing. Each record that the view skips yields `None`, so that
+    /// callers can limit their work.
     pub(crate) fn iter_from(self, from: u64) -> impl Iterator<Item = (u64, Option<&'a Record>)> {
-        let mut saved = self.saved.into_iter().flat_map(move |saved| saved.iter_from(from)).peekable();
-        let mut current = self.current.iter_from(from).peekable();
-        std::iter::from_fn(move || {
-            let limit = current.peek().map_or(u64::MAX, |(hash, _)| *hash);
-            if let Some((hash, record)) = saved.next_if(|(hash, _)| *hash <= limit) {
-                return Some((hash, self.contains(record).then_some(record)));
-            }
-            let (hash, record) = current.next()?;
-            let is_saved =
-                || self.saved.is_some_and(|saved| saved.get(hash, record.key.as_bytes()).is_some());
-            Some((hash, (self.contains(record) && !is_saved()).then_some(record)))
-        })
+        let saved = self.section.and_then(|section| section.saved.as_deref());
+        let saved = saved.into_iter().flat_map(move |saved| saved.iter_from(from));
+        let changed = self.past.into_iter().flat_map(move |(history, _)| history.keys_from(from));
+        let changed = changed.map(move |(hash, key)| (hash, self.in_history(hash, key).map(|c| &c.before)));
+        let unsaved = merge(changed, self.current.iter_from(from).map(|(hash, record)| (hash, Some(record))));
+        let unsaved = unsaved.map(move |(hash, record)| {
+            (hash, record.filter(|record| self.saved(hash, record.key.as_bytes()).is_none()))
+        });
+        merge(saved.map(|(hash, record)| (hash, Some(record))), unsaved)
+            .map(move |(hash, record)| (hash, record.filter(|record| self.contains(record))))
+    }
+
+    /// The number of keys, or any number from `limit` on. A view of the past has to count them.
+    pub(crate) fn count_keys(self, limit: usize) -> usize {
+        let counted = || self.iter_from(0).filter(|(_, record)| record.is_some()).take(limit).count();
+        self.section.and_then(|section| section.keys).unwrap_or_else(counted)
+    }
+
+    fn saved(self, hash: u64, key: &[u8]) -> Option<&'a Record> {
+        self.section?.saved.as_ref()?.get(hash, key)
+    }
+
+    /// The change that has replaced the record of the moment.
+    fn in_history(self, hash: u64, key: &[u8]) -> Option<&'a Change> {
+        let (history, generation) = self.past?;
+        let later = history.changes_of(hash, key).map(|(_, change)| change);
+        later
+            .take_while(|change| change.time_ms > self.time_ms)
+            .find(|change| change.generation == generation && change.before.version() <= self.version)
     }
 
     fn contains(self, record: &Record) -> bool {
-        record.version() <= self.version && !is_past(record.expire_at_ms(), self.time_ms)
+        let expired_members = record.value.expirations().map(|members| members.count_until(self.time_ms));
+        record.version() <= self.version
+            && !is_past(record.expire_at_ms(), self.time_ms)
+            && expired_members.is_none_or(|expired| expired < record.value.member_count())
     }
 }
 
 impl Keyspace {
-    /// Opens a view of the state after the last applied entry. From now on, all views together may keep `bytes_max`.
+    /// Whether this keyspace has all keys of the cluster.
+    pub(super) fn has_all_keys(&self) -> bool {
+        self.slot_map.is_none() && !self.is_metadata_only()
+    }
+
+    /// The number of records, including expired ones.
+    pub(super) fn stored_keys(&self) -> usize {
+        self.databases.iter().map(|database| database.table.len()).sum()
+    }
+
+    /// Opens a view of a past moment, or else of the current log time. That view can be read once an entry with a later time is applied.
     ///
     /// # Errors
-    /// If this keyspace does not have all keys of the cluster, or has too many views.
-    pub fn open_view(&mut self, bytes_max: usize) -> Result<ReadView, CommandError> {
-        if self.slot_map.is_some() || self.is_metadata_only() {
+    /// If this keyspace does not have all keys of the cluster or has too many views, or if the history does not have the moment.
+    pub fn open_view(&mut self, past_ms: Option<u64>) -> Result<ReadView, CommandError> {
+        if !self.has_all_keys() {
             return Err(SEPARATE_LOGS);
         }
-        self.scans.views.bytes_max = bytes_max;
         self.close_views();
-        if self.scans.views.open.len() >= VIEWS_MAX {
+        self.scans.views.waiting.retain(|handle| handle.strong_count() > 0);
+        if self.scans.views.open.len() + self.scans.views.waiting.len() >= VIEWS_MAX {
             return Err(TOO_MANY);
         }
-        let handle = Arc::new(self.meta.time_ms);
-        let section = |db| Section {
-            source: Source::Database(db),
-            keys: self.live_keys(db),
-            saved: None,
-            shared_bytes: BTreeMap::new(),
-        };
-        let view = View {
-            handle: Arc::downgrade(&handle),
-            version: self.meta.version,
-            sections: (0..self.databases()).map(section).collect(),
-            section_of: (0..self.databases()).map(Some).collect(),
-            saved_bytes: 0,
-            flushed_bytes: 0,
-            flushed_keys: 0,
-        };
+        let time_ms = Arc::new(past_ms.unwrap_or(self.meta.time_ms));
+        let handle = Arc::downgrade(&time_ms);
+        if let Some(past_ms) = past_ms {
+            let (history, version) = self.history_at(past_ms)?;
+            let section = |(generation, place): (u32, Result<usize, &Arc<Table>>)| {
+                let source = place.map_or_else(|table| Source::Flushed(Arc::clone(table)), Source::Database);
+                Section::new(source, Some(generation), None)
+            };
+            let sections = databases_at(history, past_ms).into_iter().map(section).collect();
+            self.add_view(handle, past_ms, version, sections);
+        } else {
+            self.scans.views.waiting.push(handle);
+            if is_injected(Bug::SnapshotOpensWithinMoment) {
+                self.open_waiting_views();
+            }
+        }
+        Ok(ReadView { time_ms, is_open: true })
+    }
+
+    /// Called before the log time advances.
+    #[cold]
+    pub(crate) fn open_waiting_views(&mut self) {
+        for handle in std::mem::take(&mut self.scans.views.waiting) {
+            let section = |db| Section::new(Source::Database(db), None, Some(self.live_keys(db)));
+            let sections = (0..self.databases()).map(section).collect();
+            self.add_view(handle, self.meta.time_ms, self.meta.version, sections);
+        }
+    }
+
+    fn add_view(&mut self, handle: Weak<u64>, time_ms: u64, version: u64, sections: Vec<Section>) {
+        let (mut section_of, mut flushed, mut keys) =
+            (vec![None; self.databases()], FlushedKeys::default(), 0);
+        for (number, section) in sections.iter().enumerate() {
+            keys += self.table_of(&section.source).len();
+            match &section.source {
+                Source::Database(db) => section_of[*db] = Some(number),
+                Source::Flushed(table) => flushed.add(FlushedKeys::of(table)),
+            }
+        }
+        let view = View { handle, time_ms, version, sections, section_of, saved_bytes: 0, flushed, keys };
         self.scans.views.open.push(view);
-        Ok(ReadView(handle))
+    }
+
+    fn table_of<'a>(&'a self, source: &'a Source) -> &'a Table {
+        match source {
+            Source::Database(db) => &self.databases[*db].table,
+            Source::Flushed(table) => table,
+        }
+    }
+
+    /// The history, or the reason why there is none.
+    pub(crate) fn require_history(&self) -> Result<&History, CommandError> {
+        self.history().ok_or(if self.has_all_keys() { NO_HISTORY } else { SEPARATE_LOGS })
+    }
+
+    /// The history if it has a moment, and the keyspace version at that moment.
+    fn history_at(&self, time_ms: u64) -> Result<(&History, u64), CommandError> {
+        let history = self.require_history()?;
+        let oldest_ms = history.oldest_ms();
+        if time_ms < oldest_ms {
+            return Err(CommandError::new(format!(
+                "TOOOLD the history of this node begins at {oldest_ms}: see history-keep and history-memory-max"
+            )));
+        }
+        if time_ms >= self.meta.time_ms {
+            return Err(NOT_PAST);
+        }
+        Ok((history, history.version_at(time_ms).unwrap_or(self.meta.version)))
     }
 
     /// The number of open views, and the approximate bytes that only they retain.
@@ -252,35 +437,42 @@ impl Keyspace {
     }
 
     /// The databases of a view, in order. TOOOLD if the view is no longer kept (R182).
-    pub(crate) fn view_databases(
-        &self,
-        handle: &ReadView,
-    ) -> Result<impl Iterator<Item = ViewDatabase<'_>> + use<'_>, CommandError> {
-        let view = self.scans.views.open.iter().find(|view| view.handle.as_ptr() == Arc::as_ptr(&handle.0));
-        let view = view.filter(|_| !self.is_metadata_only()).ok_or(TOO_OLD)?;
+    pub(crate) fn view_databases(&self, handle: &ReadView) -> Result<Vec<ViewDatabase<'_>>, CommandError> {
         let time_ms = if is_injected(Bug::SnapshotKeysExpire) { self.time_ms() } else { handle.time_ms() };
-        Ok(view.sections.iter().map(move |section| ViewDatabase {
-            current: match &section.source {
-                Source::Database(db) => &self.databases[*db].table,
-                Source::Flushed(table) => table,
-            },
-            saved: section.saved.as_deref(),
+        if !handle.is_open {
+            let (history, version) = self.history_at(handle.time_ms())?;
+            let databases = databases_at(history, handle.time_ms()).into_iter();
+            let databases = databases.map(|(generation, place)| ViewDatabase {
+                current: place.map_or_else(|table| &**table, |db| &self.databases[db].table),
+                section: None,
+                past: Some((history, generation)),
+                version,
+                time_ms,
+            });
+            return Ok(databases.collect());
+        }
+        let view =
+            self.scans.views.open.iter().find(|view| view.handle.as_ptr() == Arc::as_ptr(&handle.time_ms));
+        let view = view.filter(|_| !self.is_metadata_only()).ok_or(TOO_OLD)?;
+        let databases = view.sections.iter().map(|section| ViewDatabase {
+            current: self.table_of(&section.source),
+            section: Some(section),
+            past: self.scans.history.as_deref().zip(section.generation),
             version: view.version,
             time_ms,
-            keys: section.keys,
-        }))
+        });
+        Ok(databases.collect())
     }
 
     /// The position of a view that must be closed: one whose handle was dropped or, beyond the memory limit, the oldest (R183).
     pub(super) fn view_to_close(&self) -> Option<usize> {
-        let ReadViews { open, bytes_max } = &self.scans.views;
-        if open.is_empty() {
+        let views = &self.scans.views;
+        if views.open.is_empty() {
             return None;
         }
-        let keys = self.databases.iter().map(|database| database.table.len()).sum();
-        let bytes: usize = open.iter().map(|view| view.charged_bytes(keys)).sum();
-        let is_over = bytes > *bytes_max && !is_injected(Bug::SnapshotMemoryUnbounded);
-        open.iter().position(|view| view.handle.strong_count() == 0).or(is_over.then_some(0))
+        let is_over = views.charged_bytes(self.stored_keys()) > views.bytes_max
+            && !is_injected(Bug::SnapshotMemoryUnbounded);
+        views.open.iter().position(|view| view.handle.strong_count() == 0).or(is_over.then_some(0))
     }
 
     /// Closes the views that must be closed, and queues their records for lazy freeing.
@@ -294,4 +486,18 @@ impl Keyspace {
             }
         }
     }
+}
+
+/// For each database number at a moment: its generation, and either its current number or its flushed table.
+fn databases_at(history: &History, time_ms: u64) -> Vec<(u32, Result<usize, &Arc<Table>>)> {
+    let mut databases: Vec<_> = history.generations.iter().copied().zip((0..).map(Ok)).collect();
+    for change in history.database_changes.iter().rev().take_while(|change| change.time_ms > time_ms) {
+        match &change.kind {
+            DatabaseChangeKind::Swap(a, b) => databases.swap(*a, *b),
+            DatabaseChangeKind::Flush { db, generation, table, .. } => {
+                databases[*db] = (*generation, Err(table))
+            }
+        }
+    }
+    databases
 }

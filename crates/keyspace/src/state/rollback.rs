@@ -66,6 +66,8 @@ pub(crate) struct UndoLog {
     metadata: Option<BTreeMap<String, Vec<u8>>>,
     /// The marks of the snapshot scans.
     scans: [Option<(usize, usize)>; 2],
+    /// The sequence number of the next change in the history.
+    history: u64,
     work: WorkMark,
     timers: BTreeSet<(usize, Box<[u8]>)>,
     added_jobs: Counts,
@@ -104,6 +106,7 @@ impl Keyspace {
             users: Arc::clone(&self.meta.users),
             metadata: None,
             scans: self.scans.marks(),
+            history: self.scans.history.as_ref().map_or(0, |history| history.next()),
             work: self.blocked.mark(),
             timers: self.timers.all_changed().clone(),
             added_jobs: self.timers.owners.added.clone(),
@@ -174,6 +177,9 @@ impl Keyspace {
         (self.meta.version, self.meta.last_token) = (undo.version, undo.last_token);
         (self.effects, self.changed) = (undo.effects, false);
         self.scans.rollback_to(undo.scans);
+        if let Some(history) = &mut self.scans.history {
+            history.rollback_to(undo.history);
+        }
         if let Some(journal) = &mut self.scans.journal {
             journal.undo();
         }
@@ -206,6 +212,9 @@ impl Keyspace {
                 self.databases.swap(a, b);
                 self.scans.all().for_each(|scan| scan.swapped(a, b));
                 self.scans.views.swapped(a, b);
+                if let Some(history) = &mut self.scans.history {
+                    history.undo_swap(a, b);
+                }
                 for (db, watch_versions, version) in *both {
                     (self.databases[db].watch_versions, self.databases[db].swapped_version) =
                         (watch_versions, version);
@@ -235,6 +244,9 @@ impl Keyspace {
         }
         if let (Some(journal), Some(key)) = (&mut self.scans.journal, came) {
             journal.key_created(db, key);
+        }
+        if let (Some(history), Some(key)) = (&mut self.scans.history, came) {
+            history.key_created(db, hash, key);
         }
         // A workspace and a scratch keyspace do not check WATCH.
         if self.access_set.is_none() && self.write_set.is_none() {

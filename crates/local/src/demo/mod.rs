@@ -1,13 +1,14 @@
 //! `quorate demo`: a failover demonstration.
 //!
 //! It starts three nodes, writes through all of them (`writers`) and kills the leader. It then reads back every acknowledged write,
-//! restarts the killed node and compares the digests of all nodes.
+//! restarts the killed node and compares the digests of all nodes. With `--regions 2` it shows a switchover and a takeover (`regions`).
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
     reason = "a subcommand that uses real ports and real time"
 )]
 
+mod regions;
 mod writers;
 
 use std::io::{self, Write};
@@ -16,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use clap::Args;
 use quorate_client::admin::{self, Digest};
 use quorate_env::Instant;
 use quorate_resp::Value;
@@ -38,21 +40,27 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BATCH: usize = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The options of `quorate demo`.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Number of regions. With 2, demonstrate a switchover, the loss of the primary region, a takeover and the region's return
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=2))]
+    regions: u16,
+}
+
 /// Runs the demo. The exit code is 1 if an acknowledged write was lost or the nodes differ.
-pub fn run() -> anyhow::Result<ExitCode> {
+pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let stop = stop_flag()?;
     let temp = tempfile::Builder::new().prefix("quorate-demo-").tempdir().context("a temporary directory")?;
     let plan = ClusterSpec {
         dir: temp.path().to_owned(),
-        nodes: NODES,
-        port: free_ports(NODES)?,
-        sets: Vec::new(),
-        announced: None,
-        places: Vec::new(),
-        own_disks: false,
+        nodes: NODES * options.regions,
+        port: free_ports(NODES * options.regions)?,
+        has_regions: options.regions > 1,
+        ..ClusterSpec::default()
     };
     let demo = Demo { cluster: LocalCluster::new(&plan)?, stop };
-    match demo.run() {
+    match if plan.has_regions { demo.run_regions(&plan) } else { demo.run() } {
         Ok(true) => Ok(ExitCode::SUCCESS),
         Ok(false) => {
             print_line(&format!("the data and logs of the nodes are kept in {}", temp.keep().display()))?;
@@ -107,10 +115,19 @@ impl Demo {
 
     /// Runs the clients, and kills the leader while they write.
     fn write_and_kill(&mut self) -> anyhow::Result<WritePhase> {
-        let addrs: Vec<String> = self.cluster.nodes().iter().map(|node| node.addr.clone()).collect();
         print_line(&format!(
             "{CLIENTS} clients are writing unique keys through all nodes, without retrying failed writes"
         ))?;
+        let ((killed, killed_at), records, time) = self.while_writing(Self::kill_in_the_middle)?;
+        Ok(WritePhase { records, killed, killed_at, time })
+    }
+
+    /// Runs the clients during `events`. Returns their records, and for how long they have written.
+    fn while_writing<T>(
+        &mut self,
+        events: impl FnOnce(&mut Self, &Control) -> anyhow::Result<T>,
+    ) -> anyhow::Result<(T, Vec<Record>, Duration)> {
+        let addrs: Vec<String> = self.cluster.nodes().iter().map(|node| node.addr.clone()).collect();
         let control = Control::new();
         thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENTS)
@@ -119,12 +136,11 @@ impl Demo {
                     scope.spawn(move || writers::write(client, addrs, control))
                 })
                 .collect();
-            let killed = self.kill_in_the_middle(&control);
+            let outcome = events(self, &control);
             control.stop();
             let time = Duration::from_nanos(control.now());
             let records = clients.into_iter().map(|client| client.join().unwrap_or_default()).collect();
-            let (killed, killed_at) = killed?;
-            Ok(WritePhase { records, killed, killed_at, time })
+            Ok((outcome?, records, time))
         })
     }
 
@@ -202,7 +218,12 @@ impl Demo {
         let (killed, stop) = (phase.killed, self.stop.clone());
         self.cluster.wait(begin + CATCH_UP_TIMEOUT, &stop, |cluster| behind(cluster, killed))?;
         print_line(&format!("restarted node {killed}, and it has caught up ({})", took(begin)))?;
-        let digests = self.digests(begin + CATCH_UP_TIMEOUT)?;
+        self.compare(begin + CATCH_UP_TIMEOUT)
+    }
+
+    /// Returns whether all nodes have the same digest.
+    fn compare(&self, deadline: Instant) -> anyhow::Result<bool> {
+        let digests = self.digests(deadline)?;
         let equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
         if equal {
             print_line(&format!(
@@ -224,7 +245,8 @@ impl Demo {
     fn digests(&self, deadline: Instant) -> anyhow::Result<Vec<Digest>> {
         loop {
             let digest = |id| admin::digest(&mut self.cluster.connect(id, REPLY_TIMEOUT)?);
-            let digests: anyhow::Result<Vec<Digest>> = (1..=u64::from(NODES)).map(digest).collect();
+            let digests: anyhow::Result<Vec<Digest>> =
+                self.cluster.nodes().iter().map(|node| node.id).map(digest).collect();
             // Retries, because an entry may be applied between two queries, and a node that has just caught up may still refuse.
             match digests {
                 Ok(digests) if digests.windows(2).all(|pair| pair[0].index == pair[1].index) => {

@@ -6,15 +6,17 @@
 //! - `credentials`: what a node presents in a handshake.
 //! - `secret`: the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
+//! - `timeline`: which takeover of a region the node has followed.
 
 pub(crate) mod credentials;
 pub(crate) mod secret;
 pub(crate) mod start_records;
+pub(crate) mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,6 +33,7 @@ use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
 use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use secret::Secret;
+use timeline::Timeline;
 
 /// The name of the identity file in the data directory.
 const FILE: &str = "identity";
@@ -66,6 +69,8 @@ pub(crate) struct IdentityFile {
     /// Whether the directory belongs to a witness, which has no data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) witness: bool,
+    #[serde(default, skip_serializing_if = "Timeline::is_first")]
+    timeline: Timeline,
 }
 
 /// Where a data directory was stored, and the bus address of its node.
@@ -88,6 +93,7 @@ pub struct Identity {
     /// The highest cluster version that this binary supports.
     max_level: Arc<AtomicU16>,
     stored: Arc<Mutex<IdentityFile>>,
+    bus_cluster: Arc<AtomicU64>,
     known: Arc<Mutex<KnownMembers>>,
     /// Log positions in this shard.
     logs: Mutex<LogPositions>,
@@ -209,6 +215,7 @@ impl Identity {
             new,
             shard: ShardId(0),
             max_level: Arc::new(level::NEWEST.into()),
+            bus_cluster: Arc::new(stored.bus_cluster().into()),
             stored: Arc::new(Mutex::new(stored)),
             known: Arc::default(),
             logs: Mutex::default(),
@@ -241,6 +248,7 @@ impl Identity {
             shard,
             max_level: self.max_level.clone(),
             stored: self.stored.clone(),
+            bus_cluster: self.bus_cluster.clone(),
             known: self.known.clone(),
             logs: Mutex::default(),
             runs: self.runs.clone(),
@@ -535,6 +543,9 @@ impl Identity {
             s.node_id = node_id;
             s.cluster = cluster;
             s.place = None;
+            // A recovered cluster has no standby region (R154).
+            s.timeline = Timeline::default();
+            self.bus_cluster.store(s.bus_cluster(), Ordering::SeqCst);
         }
         self.save()
     }

@@ -32,6 +32,7 @@ use super::network::Network;
 use super::publish_inbox::Inbox;
 use super::read_readiness::ReadFreshness;
 use super::recovering_voter::LogTrust;
+use super::regions::RegionLease;
 use super::rpc_server::{RpcServer, ShardServers, serve};
 use super::shard_hosts::HostState;
 use super::state_machine::{Event, EventSender, StateMachine};
@@ -47,6 +48,7 @@ use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::timing::{SharedTiming, Timing};
 use crate::transport::connection_limit::ConnectionLimiter;
 use crate::transport::messages::{Admin, JoinRequest, LogDoubts, Probe, ReadIndex, Request, Response};
+use crate::transport::regions::{RegionRequest, RegionResponse};
 use crate::transport::{ClusterSubscribers, Denied, Dialer, Keyring, Message, Peers, Publisher, Shutdown};
 use crate::types::responder::Responder;
 use crate::types::{Batch, Member, NodeId, Role, SnapshotMeta, TypeConfig};
@@ -112,6 +114,8 @@ pub trait ClusterHandler: Send + Sync {
     fn join(&self, id: NodeId, member: Member, pace: SharedTiming, newest: u16) -> BoxFuture<'_, Outcome>;
     /// Handles an operator's request.
     fn admin(&self, request: Admin) -> BoxFuture<'_, Outcome>;
+    /// Handles a request about regions.
+    fn region(&self, request: RegionRequest) -> BoxFuture<'_, RegionResponse>;
     /// Whether this node is willing to take over the leadership of a shard other than shard 0.
     fn would_lead(&self) -> bool;
     /// Samples of the keys that this node's clients used recently.
@@ -132,6 +136,7 @@ pub(crate) struct Proposer {
     pub(crate) level: Arc<AtomicU16>,
     /// Keeps this node's own proposals in order.
     order_lock: Arc<tokio::sync::Mutex<()>>,
+    region_lease: RegionLease,
 }
 
 impl Proposer {
@@ -150,6 +155,9 @@ impl Proposer {
     /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch was rejected before the
     /// append, in which case it is certainly not applied.
     async fn propose(&self, batch: Bytes, on_refused: impl FnOnce() + Send + 'static) {
+        if !self.region_lease.is_valid() {
+            return on_refused();
+        }
         let responder = Responder::new(move |result| {
             if let Err(ClientWriteError::ForwardToLeader(_)) = result {
                 on_refused();
@@ -301,6 +309,15 @@ impl RaftView {
     pub fn is_witness(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| member.role == Role::Witness)
     }
+
+    /// Whether a member belongs to the standby region: all voters are in another one.
+    #[must_use]
+    pub fn is_standby(&self, id: NodeId) -> bool {
+        let region_of = |id: &NodeId| self.members.get(id).map_or("", |member| &member.region);
+        let region = region_of(&id);
+        !region.is_empty()
+            && self.voters.iter().map(region_of).all(|other| !other.is_empty() && other != region)
+    }
 }
 
 impl Consensus {
@@ -436,6 +453,7 @@ impl Consensus {
         let config = Arc::new(raft_config(&timing).map_err(io::Error::other)?);
         let raft = Raft::new(identity.node_id(), config, network, storage, machine);
         let raft = adaptive_timeouts::scope(raft_clock.clone(), raft).await.map_err(io::Error::other)?;
+        let region_lease = RegionLease::default();
         let proposer = Proposer {
             raft: raft.clone(),
             env: env.clone(),
@@ -444,6 +462,7 @@ impl Consensus {
             few_replicas: Arc::default(),
             level: Arc::new(level::OLDEST.into()),
             order_lock: Arc::default(),
+            region_lease: region_lease.clone(),
         };
         let leadership = Leadership {
             raft: raft.clone(),
@@ -452,6 +471,7 @@ impl Consensus {
             timing: timing.clone(),
             is_silent,
             heard_ns: Arc::default(),
+            region_lease,
         };
         let probe = Arc::new(Mutex::new(Probe { pace: timing.shared(), ..Probe::default() }));
         let this = Self {
@@ -481,7 +501,7 @@ impl Consensus {
         };
         this.update_members(&alone);
         let is_free = !has_voted || (doubts.is_trusted() && alone.load(Ordering::Relaxed));
-        raft.runtime_config().elect(is_free && bootstrap_from.is_none());
+        raft.runtime_config().elect(is_free && bootstrap_from.is_none() && this.may_campaign());
         tokio::spawn(this.clone().watch(alone.clone()).instrument(this.span()));
         if shard == ShardId(0) {
             tokio::spawn(leadership.clone().run_monitor());
@@ -557,6 +577,9 @@ impl Consensus {
     ) {
         tokio::spawn(self.clone().announce_run());
         clock::sleep_until(votes_from).await;
+        while !self.may_campaign() {
+            clock::sleep(self.timing.heartbeat).await;
+        }
         if let Some(first) = bootstrap_from {
             self.favor_preferred_leader(&first).await;
         }
@@ -834,7 +857,7 @@ impl Consensus {
     }
 
     /// Makes another member fsync its log, regardless of `appendfsync`. Returns the last durable index.
-    pub(crate) async fn sync_on(&self, id: NodeId, limit: Duration) -> io::Result<u64> {
+    pub async fn sync_on(&self, id: NodeId, limit: Duration) -> io::Result<u64> {
         match self.call(id, Request::Sync, limit).await? {
             Response::Synced(index) => Ok(index),
             other => Err(io::Error::other(format!("an answer that does not fit: {other:?}"))),

@@ -14,6 +14,7 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 
 use super::Raft;
+use super::regions::RegionLease;
 use crate::runtime::adaptive_timeouts::RaftClock;
 use crate::timing::Timing;
 use crate::transport::Peers;
@@ -38,6 +39,7 @@ pub(crate) struct Leadership {
     pub(crate) is_silent: Arc<AtomicBool>,
     /// When this node last accepted a heartbeat, or 0 if never. See [`super::heartbeat`].
     pub(crate) heard_ns: Arc<AtomicU64>,
+    pub(crate) region_lease: RegionLease,
 }
 
 impl Leadership {
@@ -47,6 +49,11 @@ impl Leadership {
         let lease = self.timing.election.1.mul_f64(1.0 - self.timing.drift);
         let lease = if is_injected(Bug::NoLeaseMargin) { self.timing.election.1 } else { lease };
         loop {
+            if !self.region_lease.is_valid() {
+                return Err(
+                    "the primary region has no lease from the standby region or the arbiter".to_owned()
+                );
+            }
             let (age, changes) =
                 self.raft_clock.lease(if self.timing.lease_reads { lease } else { Duration::ZERO });
             let option = LinearizerOption::new(Some(age), true).with_wait_timeout(self.timing.election.1);

@@ -11,6 +11,7 @@
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
 //! | `forced_membership` | forces new voters after the loss of a majority |
+//! | `regions` | the lease of the primary region, the backlog of the standby, and the log entry of a takeover |
 //! | `divergence` | compares digests with the other replicas |
 //! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
@@ -30,6 +31,7 @@ pub(crate) mod peer_discovery;
 pub(crate) mod publish_inbox;
 pub(crate) mod read_readiness;
 pub(crate) mod recovering_voter;
+pub(crate) mod regions;
 pub(crate) mod repair_source;
 pub(crate) mod rpc_server;
 pub(crate) mod shard_bootstrap;

@@ -44,7 +44,7 @@ use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
 };
-use crate::types::{LogId, NodeId, TypeConfig, Vote, log_id};
+use crate::types::{LogId, NodeId, TypeConfig, Vote, log_id, term_of};
 
 /// The maximum number of responses queued for one peer.
 const RESPONSES_MAX: usize = 1024;
@@ -119,6 +119,8 @@ struct Caller {
     run: RunId,
     /// The highest cluster version that it supports.
     max_level: u16,
+    /// The cluster ID in its handshake.
+    cluster: u64,
 }
 
 /// Accepts connections from other nodes. Never returns.
@@ -198,13 +200,19 @@ impl RpcServer {
             return heard.respond(&mut stream, Err(refusal)).await;
         }
         heard.respond(&mut stream, Ok(self.identity.credentials())).await?;
-        let caller = Caller { id: hello.from, run: caller.run(), max_level: hello.max_level() };
+        let caller = Caller {
+            id: hello.from,
+            run: caller.run(),
+            max_level: hello.max_level(),
+            cluster: hello.cluster,
+        };
+        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(hello.cluster));
         let (r, w) = tokio::io::split(stream);
-        let (mut reader, writer) = (MessageReader::new(r, JOIN_BYTES_MAX), MessageWriter::new(w));
+        let (mut reader, writer) =
+            (MessageReader::new(r, JOIN_BYTES_MAX), MessageWriter::new(w).guarded_by(timeline));
         match hello.class {
             Class::Join => {
-                self.control(Caller { max_level: caller.max_level, ..Caller::default() }, reader, writer)
-                    .await
+                self.control(Caller { id: 0, run: RunId::default(), ..caller }, reader, writer).await
             }
             class => {
                 reader.set_limit(MESSAGE_BYTES_MAX);
@@ -218,7 +226,7 @@ impl RpcServer {
                     Class::Control => self.control(caller, reader, writer).await,
                     Class::Log => self.log(caller, reader, writer).await,
                     Class::Forward => self.forward(caller, reader, writer).await,
-                    Class::Snapshot => self.snapshot(reader, writer).await,
+                    Class::Snapshot => self.snapshot(caller, reader, writer).await,
                     Class::Messages => self.inbox.receive(caller.id, reader, || self.check_run(caller)).await,
                     Class::NonHosting => {
                         let (ours, driven) = Pipe::pair();
@@ -231,8 +239,12 @@ impl RpcServer {
         }
     }
 
-    /// Checks that the caller is still the latest run of its data directory. A second copy may have connected meanwhile (R5).
+    /// Checks that the caller is still the latest run of its data directory. A second copy may have connected meanwhile (R5). Also
+    /// checks that this node is still on the caller's timeline.
     fn check_run(&self, caller: Caller) -> io::Result<()> {
+        if caller.id != 0 {
+            self.identity.timeline_guard(caller.cluster).check()?;
+        }
         self.identity.check_run(caller.id, caller.run).map_err(io::Error::other)
     }
 
@@ -255,8 +267,12 @@ impl RpcServer {
         if hello.class == Class::Join {
             return Ok(());
         }
-        if hello.cluster != self.identity.cluster() {
-            return Err("the caller belongs to another cluster".to_owned().into());
+        if hello.cluster != self.identity.bus_cluster() {
+            let why = match self.identity.timeline().peers.is_empty() {
+                true => "the caller belongs to another cluster",
+                false => "the caller belongs to another cluster, or a takeover separates it from this node",
+            };
+            return Err(why.to_owned().into());
         }
         if hello.to != self.identity.node_id() {
             return Err(format!("this is node {}, not node {}", self.identity.node_id(), hello.to).into());
@@ -299,8 +315,13 @@ impl RpcServer {
                     let id = m.get(..8).ok_or(io::ErrorKind::InvalidData)?;
                     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
                     let (mut request, rest) = decode_first::<Request>(&m[8..])?;
-                    // A caller without a node ID has skipped the identity check, so it may only join (R5).
-                    if from.id == 0 && !matches!(request, Request::Join(_)) {
+                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or ask about a takeover.
+                    let needs_identity = match &request {
+                        Request::Join(_) => false,
+                        Request::Region(r) => !r.crosses_timelines() || from.cluster != self.identity.cluster(),
+                        _ => true,
+                    };
+                    if from.id == 0 && needs_identity {
                         return Err(io::ErrorKind::InvalidData.into());
                     }
                     if let Request::Join(join) = &mut request {
@@ -404,6 +425,7 @@ impl RpcServer {
             Request::Force(r) => force(&self.raft, &self.trust, r)
                 .await
                 .map_or_else(Response::Failed, |()| Response::Done(String::new())),
+            Request::Region(r) => Response::Region(self.handler.region(r).await),
             Request::HotKeys => Response::HotKeys(self.handler.hot_key_samples()),
             Request::WouldLead => {
                 let is_willing = self.trust.is_trusted() && self.handler.would_lead();
@@ -441,7 +463,9 @@ impl RpcServer {
     fn may_vote(&self, request: &VoteRequest<TypeConfig>, is_transfer: bool) -> bool {
         let is_free =
             || is_transfer || Instant::now() >= self.votes_from || self.is_only_voter.load(Ordering::Relaxed);
-        self.trust.allows(request.last_log_id.as_ref(), is_transfer) && is_free()
+        self.trust.allows(request.last_log_id.as_ref(), is_transfer)
+            && is_free()
+            && self.identity.may_lead_after(request.last_log_id.as_ref().map_or(0, term_of))
     }
 
     /// An injected bug: treats a candidate's log as at least as long as this node's.
@@ -554,6 +578,7 @@ impl RpcServer {
 
     async fn snapshot<R, W>(
         self: Arc<Self>,
+        from: Caller,
         mut reader: MessageReader<R>,
         mut writer: MessageWriter<W>,
     ) -> io::Result<()>
@@ -579,6 +604,7 @@ impl RpcServer {
             transfer.write(reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?).await?;
         }
         let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
+        self.identity.timeline_guard(from.cluster).check()?;
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());
@@ -630,7 +656,7 @@ impl RpcServer {
         heard: &AuthenticatedCaller,
         mut stream: Stream,
     ) -> io::Result<()> {
-        if heard.hello.cluster != self.identity.cluster() {
+        if heard.hello.cluster != self.identity.bus_cluster() {
             let refusal = "the caller belongs to another cluster".to_owned().into();
             return heard.respond(&mut stream, Err(refusal)).await;
         }

@@ -4,10 +4,12 @@
 //! - [`restore`]: creates the data directory of a new cluster from a restored keyspace.
 //! - [`point_in_time`]: point-in-time recovery, the search for mass deletions, and backup verification.
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
+//! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub(crate) mod data_directory;
 pub mod point_in_time;
 pub mod repair;
 pub mod restore;
+pub mod rewind;
 pub mod unsafe_recovery;

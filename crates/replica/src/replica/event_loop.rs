@@ -440,14 +440,14 @@ impl Replica {
         }
     }
 
-    /// Passes the log's time to the clock, and this node's time to the keyspace for LRU and LFU data.
+    /// Passes the log's time to the clock, and this node's time to the keyspace for LRU and LFU data and for the history.
     pub(super) fn note_clock(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
         consensus.clock.record_log_time(inner.keyspace.time_ms());
-        inner
-            .keyspace
-            .exclusive()
-            .set_access_clock(consensus.clock.now_ms() / 1000, usage_seed(&consensus.identity));
+        let (now_ms, limits) = (consensus.clock.now_ms(), (inner.options.limits)());
+        let keyspace = inner.keyspace.exclusive();
+        keyspace.set_access_clock(now_ms / 1000, usage_seed(&consensus.identity));
+        keyspace.set_history(limits.history_keep.as_millis() as u64, limits.history_bytes_max, now_ms);
     }
 
     /// Sends the pending batches, if the leader is reachable and not too many are in flight.

@@ -197,7 +197,7 @@ impl Replica {
                 inner.growth.purgeable(keep)
             }
         };
-        if let Some(upto) = upto.map(|i| i.min(covered).min(self.backup_floor())) {
+        if let Some(upto) = upto.map(|i| i.min(covered).min(self.retention_floor())) {
             self.shared.inner.borrow_mut().growth.purge_requested = upto;
             self.shared.consensus.purge(upto);
         }
@@ -209,19 +209,34 @@ impl Replica {
         self.shared.inner.borrow_mut().growth.retained = index;
     }
 
-    /// The last entry that may be purged as far as backups are concerned.
-    fn backup_floor(&self) -> u64 {
-        let inner = self.shared.inner.borrow();
-        let is_short = self.shared.consensus.disk_space().is_some_and(|space| space.is_short);
+    /// The last entry that may be purged as far as backups and the standby region are concerned.
+    fn retention_floor(&self) -> u64 {
+        let (inner, consensus) = (self.shared.inner.borrow(), &self.shared.consensus);
+        if consensus.disk_space().is_some_and(|space| space.is_short) {
+            return u64::MAX;
+        }
         let most = inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes);
-        let retained = inner.growth.retained.filter(|_| !is_short);
-        retained.map_or(u64::MAX, |index| index.max(inner.growth.purgeable(most).unwrap_or(0)))
+        let retained = inner.growth.retained;
+        let backups = retained.map_or(u64::MAX, |index| index.max(inner.growth.purgeable(most).unwrap_or(0)));
+        let (most, log) =
+            ((inner.options.limits)().backlog_bytes_max, consensus.log.state(consensus.shard()));
+        // The sizes of the entries before the startup snapshot are not known one by one.
+        let beyond_limit = inner.growth.purgeable(most).unwrap_or_else(|| {
+            let [purged, last] = [log.purged, log.last].map(|entry| entry.map_or(0, |(index, _)| index));
+            let surplus = u128::from(last - purged) * u128::from(log.bytes.saturating_sub(most));
+            purged + (surplus / u128::from(log.bytes.max(1))) as u64
+        });
+        if is_injected(Bug::BacklogPurged) {
+            backups
+        } else {
+            backups.min(inner.snapshots.backlog_floor().max(beyond_limit))
+        }
     }
 
     /// Purges this shard's whole log, after a new snapshot if necessary. All shards share the log files, so a rarely written shard would
     /// otherwise pin everything that the others have written since (R48).
     pub fn compact_whole_log(&self) {
-        let floor = self.backup_floor();
+        let floor = self.retention_floor();
         let covered = {
             let mut inner = self.shared.inner.borrow_mut();
             if inner.snapshot_in_progress.is_some()

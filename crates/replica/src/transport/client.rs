@@ -69,7 +69,7 @@ impl Dialer {
         Hello {
             magic: MAGIC,
             version: PROTOCOL_VERSION,
-            cluster: self.identity.cluster(),
+            cluster: if class == Class::Join { self.identity.cluster() } else { self.identity.bus_cluster() },
             from: self.identity.node_id(),
             to,
             class,
@@ -119,9 +119,10 @@ impl Dialer {
         self.identity.check(hello.to, &it, is_home).map_err(|refusal| Denied::proven(refusal.why))?;
         self.identity.record_max_level(hello.to, extension);
         let (r, w) = tokio::io::split(stream);
+        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(hello.cluster));
         Ok(Connection {
             reader: MessageReader::new(r, MESSAGE_BYTES_MAX),
-            writer: MessageWriter::new(w),
+            writer: MessageWriter::new(w).guarded_by(timeline),
             run: it.run(),
         })
     }

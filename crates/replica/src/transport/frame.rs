@@ -11,6 +11,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use quorate_env::{Budget, Charge, MemoryUse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::identity::timeline::TimelineGuard;
+
 /// The largest payload of one frame.
 pub(crate) const FRAME_BYTES_MAX: usize = 256 << 10;
 /// The maximum message size: the largest entry, 1 MiB of other entries before it, and their headers.
@@ -123,6 +125,7 @@ pub(crate) struct MessageWriter<W> {
     /// Large messages, which are framed while they are written. Each has the offset in `buf` at which it belongs.
     large: VecDeque<(usize, Vec<Bytes>)>,
     large_bytes: usize,
+    timeline: Option<TimelineGuard>,
 }
 
 /// A message up to this size is copied into the buffer and shares a write with others.
@@ -132,7 +135,12 @@ const BUFFER_KEEP_BYTES: usize = 1 << 20;
 
 impl<W: AsyncWrite + Unpin> MessageWriter<W> {
     pub(crate) fn new(io: W) -> Self {
-        Self { io, buf: Vec::new(), large: VecDeque::new(), large_bytes: 0 }
+        Self { io, buf: Vec::new(), large: VecDeque::new(), large_bytes: 0, timeline: None }
+    }
+
+    /// Makes [`Self::flush`] fail once this node has left the timeline of the connection.
+    pub(crate) fn guarded_by(self, timeline: Option<TimelineGuard>) -> Self {
+        Self { timeline, ..self }
     }
 
     /// Buffers one message.
@@ -158,6 +166,7 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
 
     /// Writes the buffered messages. Not cancel-safe: after a cancellation the connection is unusable.
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        self.timeline.as_ref().map_or(Ok(()), TimelineGuard::check)?;
         let mut from = 0;
         while let Some((at, parts)) = self.large.pop_front() {
             self.io.write_all(&self.buf[from..at]).await?;

@@ -9,6 +9,7 @@ use openraft::raft::{
 use quorate_keyspace::slot;
 use serde::{Deserialize, Serialize};
 
+use super::regions::{RegionRequest, RegionResponse};
 use crate::disk_space::DiskSpace;
 use crate::identity::credentials::{Refusal, ShardPrefix};
 use crate::timing::SharedTiming;
@@ -109,6 +110,8 @@ pub(crate) enum Request {
     DigestAt(u64),
     /// Forces new voters. Since cluster version 7.
     Force(ForcedVoters),
+    /// Since cluster version 7.
+    Region(RegionRequest),
 }
 
 /// A membership that a node must append without a leader.
@@ -211,6 +214,7 @@ pub(crate) enum Response {
     CopyStatus(CopyStatus),
     /// A running digest, unless the node does not have it.
     Digest(Option<u64>),
+    Region(RegionResponse),
 }
 
 /// The leader's response to a read index request.

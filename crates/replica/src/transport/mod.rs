@@ -7,7 +7,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `frame`, `messages`, `append` | the wire format |
+//! | `frame`, `messages`, `append`, `regions` | the wire format |
 //! | `handshake`, `keyring`, `connection_limit`, `rejection` | authentication, secret rotation, and their limits and diagnostics |
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
 //! | `keepalive`, `round_trip` | dead-peer detection and round-trip times |
@@ -33,6 +33,7 @@ pub(crate) mod malformed_tests;
 pub(crate) mod messages;
 mod pipe;
 pub(crate) mod publish;
+pub(crate) mod regions;
 mod rejection;
 pub(crate) mod repair;
 pub(crate) mod round_trip;

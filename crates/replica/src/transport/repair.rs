@@ -98,7 +98,7 @@ pub(crate) async fn read_request(
     stream: &mut Stream,
     identity: &Identity,
 ) -> io::Result<RepairRequest> {
-    if caller.hello.cluster != identity.cluster() {
+    if caller.hello.cluster != identity.bus_cluster() {
         caller.respond(stream, Err("the caller belongs to another cluster".to_owned().into())).await?;
         return Err(io::ErrorKind::PermissionDenied.into());
     }

@@ -51,6 +51,7 @@ pub enum Role {
 
 /// A cluster member, as recorded in the replicated membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "StoredMember", into = "StoredMember")]
 pub struct Member {
     /// The address for clients, `host:port`.
     pub addr: String,
@@ -64,6 +65,34 @@ pub struct Member {
     pub zone: String,
     /// Its role.
     pub role: Role,
+    /// Its region; empty if not given. Since cluster version 7.
+    pub region: String,
+}
+
+/// The encoding of a member, which is frozen. A region follows the zone, after a NUL character.
+#[derive(Serialize, Deserialize)]
+struct StoredMember {
+    addr: String,
+    bus: String,
+    http: String,
+    incarnation: u64,
+    zone: String,
+    role: Role,
+}
+
+impl From<Member> for StoredMember {
+    fn from(Member { addr, bus, http, incarnation, zone, role, region }: Member) -> Self {
+        let zone = if region.is_empty() { zone } else { format!("{zone}\0{region}") };
+        Self { addr, bus, http, incarnation, zone, role }
+    }
+}
+
+impl From<StoredMember> for Member {
+    fn from(StoredMember { addr, bus, http, incarnation, zone, role }: StoredMember) -> Self {
+        let (zone, region) =
+            zone.rsplit_once('\0').filter(|(_, region)| !region.is_empty()).unwrap_or((&zone, ""));
+        Self { addr, bus, http, incarnation, zone: zone.to_owned(), role, region: region.to_owned() }
+    }
 }
 
 /// The commands of one log entry, encoded by `quorate_keyspace::batch`.

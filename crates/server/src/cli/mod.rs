@@ -45,7 +45,7 @@ pub(crate) enum Command {
     /// Run a local development cluster in the foreground.
     Dev(Dev),
     /// Demonstrate a failover: kill the leader of a local cluster under load, measure the pause and verify that no write is lost.
-    Demo,
+    Demo(quorate_local::demo::Options),
     /// Inject faults into a local cluster and check its guarantees. Exits with 1 on a violation.
     Torture(Torture),
     /// Show the status of a cluster. Exits with 1 if it has no leader, no node is ready, or it is unreachable.

@@ -269,6 +269,7 @@ fn start_args(args: &NodeArgs) -> anyhow::Result<StartArgs> {
             incarnation: 0,
             zone: args.zone.clone().unwrap_or_default(),
             role: args.role.unwrap_or_default(),
+            region: config.region().to_string(),
         },
         keep: Keep { role: args.role.is_none(), zone: args.zone.is_none() },
         join: args.join.iter().map(|addr| bus_address(addr)).collect::<anyhow::Result<_>>()?,
@@ -279,6 +280,7 @@ fn start_args(args: &NodeArgs) -> anyhow::Result<StartArgs> {
         timing: Timing::from(config),
         segment_bytes: config.segment_size(),
         newest: level::NEWEST,
+        config: config.clone(),
     })
 }
 
@@ -323,6 +325,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         downtime: Vec::new(),
         shards: Vec::new(),
         warnings: cluster.warnings(),
+        regions: cluster.regions().into_iter().map(Into::into).collect(),
         members: liveness
             .members
             .values()
@@ -332,6 +335,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
                 http: seen.member.http.clone(),
                 role: role(&view, seen.id).to_owned(),
                 zone: seen.member.zone.clone(),
+                region: seen.member.region.clone(),
                 matched: seen.matched,
                 lag: seen.matched.map(|m| end.saturating_sub(m)),
                 reachable: (seen.is_up() || seen.is_down).then(|| seen.is_up()),

@@ -86,7 +86,7 @@ pub(crate) struct Server {
     #[arg(long, help_heading = "Cluster")]
     pub(crate) moved: bool,
 
-    /// Failure domain of this node, such as a rack, availability zone or region [default: its previous zone]
+    /// Failure domain of this node, such as a rack or an availability zone [default: its previous zone]
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
     pub(crate) zone: Option<String>,
 
@@ -102,6 +102,19 @@ pub(crate) struct Server {
     /// ID of this node in the cluster [default: the next free ID]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=NODE_ID_MAX), help_heading = "Cluster")]
     pub(crate) node_id: Option<u64>,
+
+    /// Region of this node. The region of the voters is the primary, and a second region is its standby [default: its previous region]
+    #[arg(long, value_name = "NAME", help_heading = "Regions")]
+    pub(crate) region: Option<String>,
+
+    /// Join the standby region of the cluster that has a node at this client address; may be repeated. Like --join, but needs --region
+    #[arg(long, value_name = "HOST:PORT[@PORT]", help_heading = "Regions")]
+    pub(crate) follow: Vec<String>,
+
+    /// Client address of the arbiter, a separate cluster at a third site; may be repeated. The standby region then takes over
+    /// automatically. Give it to all nodes
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Regions")]
+    pub(crate) region_arbiter: Vec<String>,
 
     /// Number of CPU cores for client connections and for applying heavy writes of different shards in parallel [default: all cores, at
     /// most 8]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::Client;
-use quorate_client::admin::{self, Downtime, Member, NodeView, Shard};
+use quorate_client::admin::{self, Downtime, Member, NodeView, Region, Shard};
 use quorate_client::login::LoginOptions;
 use quorate_replica::calendar;
 use serde::Serialize;
@@ -32,6 +32,8 @@ struct Report {
     /// How long at least one shard was unavailable.
     downtime: Vec<Downtime>,
     shards: Vec<Shard>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    regions: Vec<Region>,
     nodes: Vec<Row>,
 }
 
@@ -127,6 +129,8 @@ fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
         .map(|view| view.last);
     let answered: Vec<&NodeView> = views.iter().flatten().collect();
     let (warnings, shards) = (overview::warnings(&answered), overview::shards(&answered));
+    let regions = answered.iter().max_by_key(|view| (view.term, Some(view.id) == leader));
+    let regions = regions.map_or_else(Vec::new, |view| view.regions.clone());
     let failures_to_spare = overview::failures_to_spare(&answered);
     let backups_enabled = answered.iter().any(|view| view.backups_enabled);
     let backups_complete_ms = views.iter().flatten().filter_map(|view| view.backups_complete_ms).max();
@@ -142,6 +146,7 @@ fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
         failures_to_spare,
         downtime,
         shards,
+        regions,
         nodes,
     }
 }
@@ -191,6 +196,10 @@ fn table(report: &Report) -> String {
     }
     if report.shards.len() > 1 {
         lines.extend(report.shards.iter().map(show_shard));
+    }
+    for region in &report.regions {
+        let nodes = report.nodes.iter().filter(|row| row.member.region == region.name);
+        lines.push(format!("region {region}, on nodes {:?}", Vec::from_iter(nodes.map(|row| row.member.id))));
     }
     if let Some(spare) = report.failures_to_spare.filter(|spare| *spare >= 0) {
         lines.push(format!("failures to spare: {spare}"));

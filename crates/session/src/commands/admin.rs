@@ -141,6 +141,31 @@ pub(super) async fn wait(node: Rc<Node>, connection: Rc<Connection>, args: Vec<V
     connection.reply(&mut |reply| reply.int(have));
 }
 
+/// `WAIT numregions timeout` of QUORATE REGION: replies with 1 once the standby region has the connection's last write, and otherwise with 0.
+pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: &[Vec<u8>]) {
+    let (wanted, limit) = match parse_wait(args) {
+        Ok(parsed) => parsed,
+        Err(error) => return finish(connection, Err(error)),
+    };
+    let (guard, written, mut have) = (WaitGuard::begin(connection), connection.written.get(), 0);
+    let waiting = async {
+        loop {
+            have = i64::from(node.cluster.is_stored_by_standby(written).await);
+            if have >= wanted || is_cancelled(connection) {
+                return;
+            }
+            clock::sleep(POLL_INTERVAL).await;
+        }
+    };
+    match limit {
+        Some(limit) => drop(quorate_env::timeout(limit, waiting).await),
+        None => waiting.await,
+    }
+    if !close_if_abandoned(connection, wanted, have) {
+        finish(connection, guard.error().map(|()| connection.reply(&mut |reply| reply.int(have))));
+    }
+}
+
 /// WAITAOF counts only fsynced copies. It always syncs the local log, because the majority that acknowledged a write may not include this
 /// node.
 pub(super) async fn waitaof(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {

@@ -32,6 +32,9 @@ pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
     // Lowered limits take effect before the next command.
     node.tracking.limit_keys(node.config.tracking_table_max_keys());
     node.evict_clients();
+    if changes.iter().any(|change| change.name.starts_with("history-")) {
+        node.replica.update_history_limits().await;
+    }
     let line = match replicated_command(&node, &changes) {
         Ok(Some(line)) => line,
         Ok(None) => return connection.reply(&mut |r| r.ok()),

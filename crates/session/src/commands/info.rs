@@ -187,6 +187,8 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "lazyfreed_objects": cx.node.totals_since_reset().usage.freed,
         "quorate_read_snapshots": cx.node.replica.with_keyspace(|k| k.view_usage().0),
         "quorate_read_snapshots_bytes": cx.node.replica.with_keyspace(|k| k.view_usage().1),
+        "quorate_history_oldest_ms": cx.node.replica.with_keyspace(|k| k.history_usage().0.unwrap_or(0)),
+        "quorate_history_bytes": cx.node.replica.with_keyspace(|k| k.history_usage().1),
         "quorate_pending_writes_bytes": cx.node.shards.sum(|shard| shard.pending_bytes() as u64),
         "quorate_queue_limit": queues.limit(),
         "quorate_queue_bytes": queues.used(),
@@ -442,6 +444,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
     for (n, warning) in cx.node.cluster.warnings().iter().enumerate() {
         let _ = write!(out, "quorate_warning{n}:{warning}\r\n");
     }
+    super::region::info(cx.node, out);
 }
 
 fn cpu(cx: &Cx<'_>, out: &mut String) {

@@ -37,6 +37,7 @@ mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
 mod recover;
+mod region;
 mod save;
 mod sentinel;
 mod slots;
@@ -95,7 +96,8 @@ impl Cx<'_> {
 
     /// The status of the members, with the addresses that this client can use.
     fn liveness(&self) -> Liveness {
-        let mut liveness = self.node.cluster.liveness();
+        let (mut liveness, view) = (self.node.cluster.liveness(), self.node.cluster.view());
+        liveness.members.retain(|id, _| !self.node.is_in_distant_standby(&view, *id));
         if self.connection.is_tls.get() {
             let members = liveness.members.values_mut();
             members.for_each(|seen| self.node.use_tls_address(seen.id, &mut seen.member));
@@ -155,7 +157,7 @@ pub(crate) fn with_stats(
     Box::pin(async move {
         let mut begun = node.stats.restart_timer();
         work.await;
-        if matches!(command.name, "wait" | "waitaof") {
+        if matches!(command.name, "wait" | "waitaof" | "quorate|region") {
             begun = node.stats.restart_timer();
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();

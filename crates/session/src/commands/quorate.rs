@@ -244,7 +244,7 @@ async fn list(node: &Rc<Node>, connection: &Rc<Connection>) {
         reply.array(view.members.len());
         for ((id, member), probe) in view.members.iter().zip(&probes) {
             let role = quorate_cluster::role(&view, *id);
-            reply.map(9);
+            reply.map(10);
             for (field, value) in [
                 ("addr", member.addr.as_str()),
                 ("bus", &member.bus),
@@ -263,6 +263,8 @@ async fn list(node: &Rc<Node>, connection: &Rc<Connection>) {
             number(reply, "matched", probe.as_ref().map_or(0, |p| p.last));
             number(reply, "applied", probe.as_ref().map_or(0, |p| p.applied));
             number(reply, "reachable", u64::from(probe.is_some()));
+            reply.bulk(b"region");
+            reply.bulk(member.region.as_bytes());
         }
     });
 }

@@ -232,7 +232,10 @@ static RECORDS: &[Record] = &[
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
         .in_multi(InMulti::BeforeApply),
     deferred("quorate|slots", |t| Box::pin(slots::execute(t))),
-    deferred("quorate|snapshot", |t| Box::pin(super::snapshot::execute(t))),
+    deferred("quorate|snapshot", |t| Box::pin(super::snapshot::snapshot(t))),
+    deferred("quorate|at", |t| Box::pin(super::snapshot::at(t))),
+    deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
+    deferred("quorate|region", |t| Box::pin(super::region::execute(t))),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {

@@ -3,10 +3,18 @@
 use std::cell::RefCell;
 
 use quorate_keyspace::batch::only_element;
+use quorate_keyspace::command::{Command, Flags, Handler};
 use quorate_keyspace::{Host, Keyspace, ReadView, Reply, Workspace};
 use quorate_replica::{Client as _, LocalStep};
 
 use super::Connection;
+
+/// Whether a command can read a snapshot.
+pub(crate) fn is_read(command: &Command, args: &[&[u8]]) -> bool {
+    command.flags.contains(Flags::READONLY)
+        && !command.may_block(args)
+        && !matches!(command.handler, Handler::Session | Handler::Container)
+}
 
 /// An open snapshot.
 pub(crate) struct Snapshot {

@@ -8,14 +8,7 @@ use quorate_keyspace::{CommandError, keys_of};
 use quorate_replica::Transaction;
 
 use super::{Dispatch, State, runs_within_multi};
-use crate::connection::snapshot::Snapshot;
-
-/// Whether a command reads the snapshot.
-pub(super) fn is_read(command: &Command, args: &[&[u8]]) -> bool {
-    command.flags.contains(Flags::READONLY)
-        && !command.may_block(args)
-        && !matches!(command.handler, Handler::Session | Handler::Container)
-}
+use crate::connection::snapshot::{Snapshot, is_read};
 
 /// The error for a command that would change data, or read the current keys. A transaction may contain only reads, because it is not
 /// written to the log.
@@ -25,7 +18,7 @@ pub(super) fn refusal(command: &Command, args: &[&[u8]], in_multi: bool) -> Opti
         "watch" | "client|tracking" | "cluster|countkeysinslot" | "cluster|getkeysinslot" => false,
         _ if in_multi => runs_within_multi(command) || matches!(command.handler, Handler::Connection(_)),
         // Client libraries load a script when EVALSHA_RO fails.
-        "script|load" => true,
+        "script|load" | "quorate|history" => true,
         _ => {
             !command.flags.contains(Flags::WRITE)
                 && !matches!(command.handler, Handler::Write(_))
@@ -52,7 +45,8 @@ impl State {
         let mut batch = BatchBuilder::new();
         batch.command_by(c.user.get(), c.db.get(), args);
         let (payload, seed) = (batch.finish_alone(), replica.seed());
-        if command.flags.contains(Flags::FAST) {
+        // A snapshot of the past has to count its keys.
+        if command.flags.contains(Flags::FAST) && command.name != "dbsize" {
             replica.with_keyspace(|k| snapshot.read(k, &c, &payload, Vec::new(), seed));
             return Dispatch::Done;
         }

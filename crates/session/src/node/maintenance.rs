@@ -177,15 +177,16 @@ pub(crate) fn send_due_notices(node: &Node) -> bool {
     any
 }
 
-/// The plain and TLS addresses for MOVING: the next serving member, in this zone if possible. All clients get the same one, because a
+/// The plain and TLS addresses for MOVING: the next serving member, in this region and zone if possible. All clients get the same one, because a
 /// connection pool moves as a whole.
 fn successor(node: &Node) -> Option<[Option<String>; 2]> {
     let (liveness, me) = (node.cluster.liveness(), node.cluster.node_id());
-    let zone = &liveness.members.get(&me)?.member.zone;
+    let own = &liveness.members.get(&me)?.member;
     let others = liveness.members.values().filter(|seen| seen.id != me && seen.member.role != Role::Witness);
-    let next = others
-        .filter(|seen| seen.is_up() && !node.cluster.is_drained(seen.id))
-        .min_by_key(|seen| (seen.member.zone != *zone, seen.id < me, seen.id))?;
+    let next =
+        others.filter(|seen| seen.is_up() && !node.cluster.is_drained(seen.id)).min_by_key(|seen| {
+            (seen.member.region != own.region, seen.member.zone != own.zone, seen.id < me, seen.id)
+        })?;
     Some([Some(next.member.addr.clone()), tls_address_of(node, next.id)])
 }
 

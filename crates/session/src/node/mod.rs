@@ -393,12 +393,13 @@ impl Node {
         self.view_of_shard(0, connection)
     }
 
-    /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients.
+    /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby region outside of it.
     pub(crate) fn view_of_shard(&self, shard: usize, connection: &Connection) -> RaftView {
         let mut view =
             if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
-        let witnesses: Vec<NodeId> = view.members.keys().copied().filter(|id| view.is_witness(*id)).collect();
-        for id in witnesses.iter().filter(|_| !self.is_witness) {
+        let is_hidden = |id: &NodeId| view.is_witness(*id) || self.is_in_distant_standby(&view, *id);
+        let hidden: Vec<NodeId> = view.members.keys().copied().filter(is_hidden).collect();
+        for id in hidden.iter().filter(|_| !self.is_witness) {
             view.members.remove(id);
             view.matched.remove(id);
             view.leader.take_if(|leader| leader == id);
@@ -407,6 +408,11 @@ impl Node {
             view.members.iter_mut().for_each(|(id, member)| self.use_tls_address(*id, member));
         }
         view
+    }
+
+    /// Whether a member is in the standby region and this node is not. Clients of this node should not read from it.
+    pub(crate) fn is_in_distant_standby(&self, view: &RaftView, id: NodeId) -> bool {
+        view.is_standby(id) && !view.is_standby(self.cluster.node_id()) && view.leader != Some(id)
     }
 
     pub(crate) fn use_tls_address(&self, id: NodeId, member: &mut Member) {

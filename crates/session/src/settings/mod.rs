@@ -6,7 +6,7 @@
 pub(crate) mod changes;
 pub(crate) mod initial;
 
-use quorate_cluster::config::{Change, Scope};
+use quorate_cluster::config::{Change, Scope, is_several_logs};
 use quorate_keyspace::CommandError;
 
 use crate::node::Node;
@@ -45,6 +45,11 @@ pub(crate) fn replicated_command(
     for change in changes.iter().filter(|c| c.scope == Scope::Cluster) {
         if change.name == "shards" {
             check_shards(node, change.value.parse().unwrap_or(0))?;
+        }
+        if is_several_logs(change.name, &change.value) && node.cluster.has_two_regions() {
+            return Err(CommandError::fixed(
+                "ERR a cluster with a standby region has one log: QUORATE REGION REMOVE it first",
+            ));
         }
         // Tools write back what CONFIG GET returned, so the placeholder keeps the password.
         let is_shown = change.name == PASSWORD && change.value == PASSWORD_SHOWN;

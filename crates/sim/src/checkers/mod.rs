@@ -62,6 +62,14 @@ pub enum Promise {
     Users,
     /// The health that a node reports, of itself and of others, matches what a client would experience (R108).
     AccurateHealth,
+    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it opened.
+    AsOf,
+    /// A node of the standby region shows the state after some log entry.
+    Prefix,
+    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow even then.
+    OneWriter,
+    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
+    HonestRpo,
     /// The cluster serves writes and reads again after the faults end.
     Heals,
     /// No assertion in the production code fails.
@@ -87,6 +95,10 @@ impl fmt::Display for Promise {
             Self::Messages => "messages",
             Self::Users => "users",
             Self::AccurateHealth => "tells-the-truth",
+            Self::AsOf => "as-of",
+            Self::Prefix => "prefix",
+            Self::OneWriter => "one-writer",
+            Self::HonestRpo => "honest-rpo",
             Self::Heals => "heals",
             Self::Assertions => "assertions",
         })

@@ -3,6 +3,7 @@
 //! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `subscribers`, `users`.
 //! - Faults and operator actions: `faults`, `damage`, `majority_loss`, `operator`, `growth`.
 //! - Final checks: `verdict`, `types`.
+//! - `regions` is a separate simulation of two regions.
 
 mod bank;
 mod choose;
@@ -14,6 +15,7 @@ mod growth;
 mod majority_loss;
 mod operator;
 mod pipelines;
+pub(crate) mod regions;
 mod subscribers;
 mod types;
 mod users;

@@ -1,6 +1,6 @@
 //! Server commands.
 
-use super::{BASE, arg, block, categories, flags, one_of, token};
+use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{Command, Group, Handler, ScriptPolicy, connection, databases, introspect};
 
 pub(super) static SERVER: &[Command] = &[
@@ -437,10 +437,70 @@ pub(super) static SERVER: &[Command] = &[
                 name: "quorate|snapshot",
                 level: 7,
                 arity: -2,
-                arguments: &[token("end", "END").optional()],
+                arguments: &[one_of(
+                    "moment",
+                    &[token("end", "END"), block("at", &[token("at", "AT"), arg("time", "string")])],
+                )
+                .optional()],
                 flags: flags!(NOSCRIPT),
                 since: "7.2.0",
-                summary: "Makes this connection read the whole database as it is now, until END.",
+                summary: "Makes this connection read the whole database as it is now or was at a time, until END.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                ..BASE
+            },
+            Command {
+                name: "quorate|at",
+                level: 7,
+                arity: -4,
+                arguments: &[
+                    arg("time", "string"),
+                    arg("command", "string"),
+                    arg("arg", "string").optional().multiple(),
+                ],
+                flags: flags!(NOSCRIPT),
+                since: "7.2.0",
+                summary: "Executes a read-only command on the database as it was at a time.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                ..BASE
+            },
+            Command {
+                name: "quorate|history",
+                level: 7,
+                arity: -3,
+                keys: &[range(2, 0, 1, key_flags!(RO ACCESS))],
+                arguments: &[
+                    key("key", 0),
+                    block("count", &[token("count", "COUNT"), arg("count", "integer")]).optional(),
+                ],
+                flags: flags!(ADMIN NOSCRIPT),
+                since: "7.2.0",
+                summary: "Lists the recent changes of a key: when, by which user and by which command.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                ..BASE
+            },
+            Command {
+                name: "quorate|region",
+                level: 7,
+                arity: -2,
+                arguments: &[one_of(
+                    "action",
+                    &[
+                        block("switch", &[token("switch", "SWITCH"), arg("region", "string")]),
+                        block("takeover", &[token("takeover", "TAKEOVER"), arg("region", "string")]),
+                        block("remove", &[token("remove", "REMOVE"), arg("region", "string")]),
+                        block(
+                            "wait",
+                            &[token("wait", "WAIT"), arg("numregions", "integer"), arg("timeout", "integer")],
+                        ),
+                    ],
+                )
+                .optional()],
+                flags: flags!(NOSCRIPT LOADING STALE),
+                since: "7.2.0",
+                summary: "Lists the regions and their lag, changes the primary region, or waits until the standby has stored a write.",
                 group: Group::Cluster,
                 script: ScriptPolicy::Refused,
                 ..BASE

@@ -64,6 +64,7 @@ impl Keyspace {
     fn can_speculate(&self) -> bool {
         self.level().hashes_elements_apart
             && self.scans.journal.is_none()
+            && self.scans.history.is_none()
             && self.capture_count() == 0
             && self.meta.leases.is_empty()
             && self.txn_locks.weight() == 0

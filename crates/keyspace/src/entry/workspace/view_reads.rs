@@ -8,7 +8,7 @@ use crate::command::{databases, meter::CallContext, resolve};
 use crate::entry::apply::Host;
 use crate::entry::batch::{Element, Header};
 use crate::state::keyspace::Keyspace;
-use crate::state::read_views::ReadView;
+use crate::state::read_views::{ReadView, ViewDatabase};
 
 /// A script that still finds new keys after this many runs gets all keys.
 const RUNS_MAX: usize = 64;
@@ -34,12 +34,12 @@ impl Workspace {
         seed: u64,
         mut new_host: impl FnMut() -> H,
     ) -> Result<H, CommandError> {
-        let mut view_databases = keyspace.view_databases(view)?;
+        let view_databases = keyspace.view_databases(view)?;
         if let Element::Command { db, args, .. } = element
             && let Ok(command) = resolve(args)
             && let Some(handler) = databases::view_handler(command.name)
         {
-            let database = view_databases.nth(*db).ok_or(CommandError::DB_OUT_OF_RANGE)?;
+            let database = *view_databases.get(*db).ok_or(CommandError::DB_OUT_OF_RANGE)?;
             let mut host = new_host();
             host.reply(0, &mut |reply| {
                 let begun = reply.begin();
@@ -51,7 +51,7 @@ impl Workspace {
             return Ok(host);
         }
         self.begin(Default::default(), std::slice::from_ref(element));
-        let result = self.run_until_complete(keyspace, view, seed, new_host);
+        let result = self.run_until_complete(keyspace, &view_databases, view.time_ms(), seed, new_host);
         self.clear();
         result
     }
@@ -59,11 +59,12 @@ impl Workspace {
     fn run_until_complete<H: Host>(
         &mut self,
         keyspace: &Keyspace,
-        view: &ReadView,
+        view: &[ViewDatabase<'_>],
+        time_ms: u64,
         seed: u64,
         mut new_host: impl FnMut() -> H,
     ) -> Result<H, CommandError> {
-        let header = Header { time_ms: view.time_ms(), seed, ..Header::default() };
+        let header = Header { time_ms, seed, ..Header::default() };
         let mut runs = 0;
         loop {
             let mut host = new_host();
@@ -73,28 +74,29 @@ impl Workspace {
             }
             runs += 1;
             if result.needs_all.is_some() || runs >= RUNS_MAX {
-                self.load_whole_view(keyspace, view)?;
+                self.load_whole_view(view)?;
             }
             for key in result.missing {
                 if self.access_set().mark_loaded(&key) {
                     let hash = keyspace.hash(&key);
-                    for (db, database) in keyspace.view_databases(view)?.enumerate() {
-                        self.loaded.records.extend(database.get(hash, &key).map(|r| (db, hash, r.clone())));
+                    for (db, database) in view.iter().enumerate() {
+                        self.loaded.records.extend(database.get(hash, &key)?.map(|r| (db, hash, r.clone())));
                     }
                 }
             }
         }
     }
 
-    fn load_whole_view(&mut self, keyspace: &Keyspace, view: &ReadView) -> Result<(), CommandError> {
-        if keyspace.view_databases(view)?.map(|database| database.keys).sum::<usize>() > ALL_KEYS_MAX {
+    fn load_whole_view(&mut self, view: &[ViewDatabase<'_>]) -> Result<(), CommandError> {
+        if view.iter().map(|database| database.count_keys(ALL_KEYS_MAX + 1)).sum::<usize>() > ALL_KEYS_MAX {
             return Err(TOO_MANY_KEYS);
         }
         self.loaded.records.clear();
-        for (db, database) in keyspace.view_databases(view)?.enumerate() {
-            let records =
-                database.iter_from(0).filter_map(|(hash, record)| Some((db, hash, record?.clone())));
-            self.loaded.records.extend(records);
+        for (db, database) in view.iter().enumerate() {
+            for (hash, record) in database.iter_from(0).filter_map(|(hash, record)| Some((hash, record?))) {
+                let whole = database.get(hash, record.key.as_bytes())?;
+                self.loaded.records.extend(whole.map(|record| (db, hash, record.clone())));
+            }
         }
         self.access_set().mark_shard_loaded(0);
         Ok(())

@@ -79,6 +79,7 @@ fn member(id: u64) -> Member {
         incarnation: u64::MAX - id,
         zone: "rack 7".to_owned(),
         role: if id == 3 { Role::Reader } else { Role::Data },
+        region: String::new(),
     }
 }
 

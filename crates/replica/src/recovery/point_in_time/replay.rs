@@ -94,6 +94,24 @@ impl Replay {
         ))
     }
 
+    /// Replays the log of shard 0 up to the entry `index`. `None` if no snapshot is old enough.
+    pub(crate) fn of_log_until(env: &Env, dir: &Path, log: &Log, index: u64) -> io::Result<Option<Self>> {
+        let (snapshots, purged) = (snapshots_of(env, dir, log, ShardId(0))?, log.state(ShardId(0)).purged);
+        let usable = purged.map_or(0, |(purged, _)| purged)..=index;
+        let all = snapshots.all()?;
+        let base =
+            all.iter().rfind(|(meta, _)| meta.last_log_id.is_some_and(|id| usable.contains(&id.index)));
+        let keyspace = match base {
+            Some((_, file)) => load(snapshots.reader(file)?)?,
+            None if purged.is_none() => Keyspace::new(DATABASES_DEFAULT),
+            None => return Ok(None),
+        };
+        let base = Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() };
+        let mut replay = Self::from_base(base, Source::Log(log.clone(), ShardId(0)));
+        while replay.keyspace.index() < index && replay.next(&mut NoHost)?.is_some() {}
+        Ok(Some(replay))
+    }
+
     /// Starts from a base backup.
     pub(super) fn from_base(Base { keyspace, horizon, tail }: Base, source: Source) -> Self {
         Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail }

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use quorate_client::address::host_and_port;
+use quorate_cluster::check_region_name;
 use quorate_cluster::config::{
     Config, Files, PREFIX, RunningConfig, Source, has_passwords, locate, password_hash, rewrite,
 };
@@ -117,7 +119,12 @@ fn merge_options(command: &flags::Server, config: &Config) -> anyhow::Result<fla
     let options = [
         ("http-listen", command.http_listen.clone()),
         ("announce", command.announce.clone()),
-        ("join", Some(command.join.join(" ")).filter(|join| !join.is_empty())),
+        (
+            "join",
+            Some([&command.join[..], &command.follow].concat().join(" ")).filter(|join| !join.is_empty()),
+        ),
+        ("region", command.region.clone()),
+        ("region-arbiter", Some(command.region_arbiter.join(" ")).filter(|arbiter| !arbiter.is_empty())),
         ("origin", Some(command.origin.join(" ")).filter(|origin| !origin.is_empty())),
         ("cluster-secret-file", path(&command.cluster_secret_file)),
         ("zone", command.zone.clone()),
@@ -135,6 +142,15 @@ fn merge_options(command: &flags::Server, config: &Config) -> anyhow::Result<fla
     let if_set = |name| config.get(name).filter(|_| config.source(name) != Source::Default);
     let words =
         |text: String| text.split([' ', ',']).filter(|word| !word.is_empty()).map(str::to_owned).collect();
+    check_region_name(&config.region()).map_err(anyhow::Error::msg).context("--region")?;
+    ensure!(
+        command.follow.is_empty() || given("region").is_some(),
+        "--follow needs --region, the name of the standby region"
+    );
+    let arbiters: Vec<String> = given("region-arbiter").map(words).unwrap_or_default();
+    for addr in arbiters {
+        host_and_port(&addr).context("--region-arbiter")?;
+    }
     Ok(flags::Server {
         http_listen: given("http-listen"),
         announce: given("announce"),

@@ -1,7 +1,7 @@
 //! Network faults through a TCP proxy that carries every connection between two nodes.
 //!
 //! A cut link holds data back without losing it, as TCP would by retransmitting until the partition heals. New connections over it stall. A
-//! slow link delays its data.
+//! slow link delays its data. A latency also delays it, but does not limit the throughput.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "the proxy connects real processes")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,36 +10,39 @@ use std::time::Duration;
 use std::{io, thread};
 
 use anyhow::Context;
-use quorate_env::{sleep, timeout};
-use quorate_local::NODE_ID_STEP;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use quorate_env::{Instant, clock, sleep, timeout};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+
+use crate::NODE_ID_STEP;
 
 /// The size of the forwarding buffer, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
+/// The most chunks in flight on a link with latency.
+const CHUNKS_MAX: usize = 1024;
 /// The timeout for a caller's handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_BYTES: usize = 64 << 10;
 
 /// A directed link: the IDs of the sending and the receiving node. A caller that is not a node has the ID 0.
-pub(crate) type Link = (u64, u64);
+pub type Link = (u64, u64);
 
 /// Forwards the announced address of a node to its real address.
 #[derive(Debug, Clone)]
-pub(crate) struct PortForward {
+pub struct PortForward {
     /// The node ID.
-    pub(crate) node: u64,
+    pub node: u64,
     /// The address that others connect to.
-    pub(crate) listen: String,
+    pub listen: String,
     /// The address that the node listens on.
-    pub(crate) upstream: String,
+    pub upstream: String,
 }
 
 /// How the proxy identifies the caller of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CallerId {
+pub enum CallerId {
     /// By the handshake of Quorate's cluster bus.
     Handshake,
     /// By its source address: node i connects from 127.0.1.i.
@@ -51,19 +54,20 @@ pub(crate) enum CallerId {
 struct NetworkFaults {
     cut: BTreeSet<Link>,
     slow: BTreeMap<Link, Duration>,
+    latency: BTreeMap<Link, Duration>,
     /// How many times the connections of each link were broken.
     broken: BTreeMap<Link, u64>,
 }
 
 /// A handle to the proxy, which runs until the process exits.
 #[derive(Debug)]
-pub(crate) struct Network {
+pub struct Network {
     faults: watch::Sender<NetworkFaults>,
 }
 
 impl Network {
     /// Binds the listeners, and starts the proxy on its own thread.
-    pub(crate) fn start(port_forwards: Vec<PortForward>, callers: CallerId) -> anyhow::Result<Self> {
+    pub fn start(port_forwards: Vec<PortForward>, callers: CallerId) -> anyhow::Result<Self> {
         let (faults, seen) = watch::channel(NetworkFaults::default());
         let listeners = port_forwards
             .into_iter()
@@ -87,12 +91,12 @@ impl Network {
     }
 
     /// Blocks all traffic on these links.
-    pub(crate) fn cut(&self, links: &[Link]) {
+    pub fn cut(&self, links: &[Link]) {
         self.faults.send_modify(|faults| faults.cut.extend(links));
     }
 
     /// Restores links that were cut or slowed. With `breaks`, their existing connections are broken.
-    pub(crate) fn heal(&self, links: &[Link], breaks: bool) {
+    pub fn heal(&self, links: &[Link], breaks: bool) {
         self.faults.send_modify(|faults| {
             for link in links {
                 faults.cut.remove(link);
@@ -104,8 +108,13 @@ impl Network {
         });
     }
 
+    /// Sets the one-way latency of new connections on these links.
+    pub fn set_latency(&self, links: &[Link], latency: Duration) {
+        self.faults.send_modify(|faults| faults.latency.extend(links.iter().map(|link| (*link, latency))));
+    }
+
     /// Delays the traffic on these links.
-    pub(crate) fn slow(&self, links: &[Link], delay: Duration) {
+    pub fn slow(&self, links: &[Link], delay: Duration) {
         self.faults.send_modify(|faults| faults.slow.extend(links.iter().map(|link| (*link, delay))));
     }
 }
@@ -159,9 +168,35 @@ async fn forward(
     let (near_read, near_write) = stream.into_split();
     let (far_read, far_write) = upstream.into_split();
     // If one direction fails, its socket halves are dropped. The other one ends when the processes notice.
-    tokio::spawn(pump(near_read, far_write, there, faults.clone()));
-    tokio::spawn(pump(far_read, near_write, back, faults));
+    for (from, to, link) in [(near_read, far_write, there), (far_read, near_write, back)] {
+        match faults.borrow().latency.get(&link) {
+            Some(latency) => tokio::spawn(pump(delayed(from, *latency), to, link, faults.clone())),
+            None => tokio::spawn(pump(from, to, link, faults.clone())),
+        };
+    }
     Ok(())
+}
+
+/// A stream that yields each byte of `from` after `latency`.
+fn delayed(mut from: OwnedReadHalf, latency: Duration) -> impl AsyncRead + Unpin {
+    let ((sender, mut in_flight), (mut writer, reader)) =
+        (mpsc::channel(CHUNKS_MAX), tokio::io::duplex(CHUNK_BYTES));
+    tokio::spawn(async move {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Ok(count @ 1..) = from.read(&mut chunk).await
+            && sender.send((Instant::now() + latency, chunk[..count].to_vec())).await.is_ok()
+        {}
+    });
+    tokio::spawn(async move {
+        while let Some((due, chunk)) = in_flight.recv().await {
+            if Instant::now() < due {
+                clock::sleep_until(due).await;
+            }
+            writer.write_all(&chunk).await?;
+        }
+        io::Result::Ok(())
+    });
+    reader
 }
 
 /// Node i connects from 127.0.1.i. Any other address is a client.
@@ -173,7 +208,7 @@ fn by_address(address: IpAddr) -> u64 {
 }
 
 /// Maps a current or former member ID to the ID of its machine. A replaced node rejoins under a new member ID.
-pub(crate) fn machine_id(number: u64) -> u64 {
+pub fn machine_id(number: u64) -> u64 {
     number % NODE_ID_STEP
 }
 
@@ -198,7 +233,7 @@ async fn wait_until_open(faults: &mut watch::Receiver<NetworkFaults>, link: Link
 }
 
 async fn pump(
-    mut from: OwnedReadHalf,
+    mut from: impl AsyncRead + Unpin,
     mut to: OwnedWriteHalf,
     link: Link,
     mut faults: watch::Receiver<NetworkFaults>,

@@ -1,0 +1,124 @@
+//! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the standby takes over.
+//!
+//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, and the last lag.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use quorate_env::timeout;
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::LEASE;
+use crate::membership::Inner;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_BYTES_MAX: usize = 4096;
+/// The arbiter's lease is longer than the leader assumes, because the arbiter's log time may step.
+const LEASE_MARGIN: Duration = Duration::from_millis(500);
+
+/// Arguments: timeline, region, lag, a claim that has failed, TTL. Returns 0, or the claim of the other region.
+const RENEW: &str = "\
+local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
+if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and timeline ~= ARGV[4] then
+  return tonumber(timeline)
+end
+redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3])
+redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
+return 0";
+
+/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string. Returns 0, or why the claim is refused.
+const CLAIM: &str = "\
+if redis.call('EXISTS', KEYS[2]) == 1 then return 'the primary region has a lease from the arbiter' end
+local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
+if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
+  return 'the arbiter knows of a later takeover'
+end
+if ARGV[4] ~= '' and not lag then return 'the arbiter has never heard from the primary region' end
+if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region lagged by more than region-loss-max' end
+redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', ARGV[2])
+return 0";
+
+impl Inner {
+    /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that prevents it, if there is one.
+    pub(super) async fn renew_at_arbiter(
+        &self,
+        lag_ms: u64,
+        failed_claim: u64,
+    ) -> Result<Option<u64>, String> {
+        let ttl = (LEASE + LEASE_MARGIN).as_millis();
+        let reply = self
+            .run_at_arbiter(RENEW, &[lag_ms.to_string(), failed_claim.to_string(), ttl.to_string()])
+            .await?;
+        let claim = reply.as_int().ok_or("its reply is not a number")?;
+        Ok((claim > 0).then_some(claim.unsigned_abs()))
+    }
+
+    /// Claims the record for the takeover with this term. From then on the other region cannot renew its lease.
+    pub(super) async fn claim_at_arbiter(&self, term: u64, is_automatic: bool) -> Result<(), String> {
+        let lag_max = Some(self.regions.config.region_loss_max())
+            .filter(|_| is_automatic && !is_injected(Bug::TakeoverIgnoresLag));
+        let args = [term.to_string(), lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default()];
+        match self
+            .run_at_arbiter(CLAIM, &args)
+            .await
+            .map_err(|why| format!("the arbiter does not answer: {why}"))?
+        {
+            reply if reply.as_int() == Some(0) => Ok(()),
+            reply => Err(reply.as_str().unwrap_or("the reply of the arbiter is not valid").to_owned()),
+        }
+    }
+
+    /// Runs a script with this node's timeline and region, and then `args`. Returns the first reply.
+    async fn run_at_arbiter(&self, script: &str, args: &[String]) -> Result<Value, String> {
+        let (identity, config) = (self.consensus().identity(), &self.regions.config);
+        let region = self.consensus().view().members.remove(&identity.node_id()).unwrap_or_default().region;
+        let record = format!("quorate:arbiter:{{{:016x}}}", identity.cluster());
+        let (lease, timeline) = (format!("{record}:lease"), identity.timeline().term.to_string());
+        let line = ["EVAL", script, "2", &record, &lease, &timeline, &region]
+            .into_iter()
+            .chain(args.iter().map(String::as_str));
+        let (mut request, password) = (Vec::new(), config.region_arbiter_password());
+        if !password.is_empty() {
+            encode_command(&mut request, &["AUTH", &config.region_arbiter_user(), &password]);
+        }
+        encode_command(&mut request, &line.collect::<Vec<_>>());
+        let addresses = config.region_arbiter();
+        let addresses = addresses.split([' ', ',']).filter(|addr| !addr.is_empty());
+        // Both scripts can be repeated, so every node of the arbiter gets the request.
+        let exchanges: Vec<_> = addresses
+            .map(|addr| Box::pin(self.exchange(addr, &request, 1 + usize::from(!password.is_empty()))))
+            .collect();
+        if exchanges.is_empty() {
+            return Err("region-arbiter has no address".to_owned());
+        }
+        let first = timeout(REQUEST_TIMEOUT, select_ok(exchanges)).await.map_err(|_| "timed out")?;
+        first.map(|(reply, _)| reply).map_err(|error| error.to_string())
+    }
+
+    /// Sends a request, and returns the last of its `replies`. An error reply is an error.
+    async fn exchange(&self, addr: &str, request: &[u8], mut replies: usize) -> io::Result<Value> {
+        let mut stream = self.regions.env.net.connect(addr).await?;
+        stream.write_all(request).await?;
+        let mut decoder = ValueDecoder::new(ValueLimits {
+            bulk_bytes: REPLY_BYTES_MAX,
+            reply_bytes: REPLY_BYTES_MAX,
+            ..ValueLimits::default()
+        });
+        loop {
+            match decoder.next().map_err(io::Error::other)? {
+                Some(reply) => match reply.as_error() {
+                    Some(error) => return Err(io::Error::other(error.to_owned())),
+                    None if replies == 1 => return Ok(reply),
+                    None => replies -= 1,
+                },
+                None if stream.read_buf(decoder.buffer()).await? == 0 => {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! A standby region: members in another data centre that follow the log as learners, and that can become the voters.
+//!
+//! The primary region is the one with the voters, so the membership is the only replicated state.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `monitor` | the leader's reports, the backlog, and the lease of the primary region |
+//! | `switchover` | makes the standby the primary without loss; removes a region |
+//! | `takeover` | makes the standby the primary when the primary is gone |
+//! | `follow` | finds a later timeline and follows it |
+//! | `arbiter` | the client of the arbiter |
+
+mod arbiter;
+pub(crate) mod follow;
+mod monitor;
+mod switchover;
+mod takeover;
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use quorate_env::{Env, Instant};
+use quorate_keyspace::level::behaviour;
+use quorate_replica::{
+    Member, NodeId, Outcome, RaftView, RegionRequest, RegionResponse, Role, StandbyReport,
+};
+use tokio::sync::Notify;
+
+use crate::config::Config;
+use crate::membership::{Cluster, Inner};
+
+/// With an arbiter, the primary region serves for this long after the standby or the arbiter has last granted it a lease.
+const LEASE: Duration = Duration::from_secs(10);
+/// A takeover that has not started its timeline within this time gives up, so that promises and claims can expire.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest name of a region.
+const NAME_BYTES_MAX: usize = 63;
+
+/// A region, as one node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RegionStatus {
+    /// Its name.
+    pub name: String,
+    /// Whether it has voters.
+    pub is_primary: bool,
+    /// The number of its members.
+    pub nodes: usize,
+    /// How many of them respond to this node.
+    pub reachable: usize,
+    /// For the standby: it has stored all writes older than this. `None` if that is unknown.
+    pub stored_ms: Option<u64>,
+    /// For the standby: it has applied all writes older than this.
+    pub applied_ms: Option<u64>,
+    /// For the standby: the committed entries that it lacked at the leader's last report.
+    pub at_risk: Option<u64>,
+    /// For the standby: the bytes of log that the leader retained for it at that report.
+    pub backlog_bytes: Option<u64>,
+}
+
+impl RegionStatus {
+    /// `primary` or `standby`.
+    #[must_use]
+    pub fn role(&self) -> &'static str {
+        if self.is_primary { "primary" } else { "standby" }
+    }
+}
+
+/// A node's state that concerns regions.
+pub(crate) struct Regions {
+    env: Env,
+    config: Config,
+    heard: Mutex<Heard>,
+    /// Held during a takeover that this node performs.
+    takeover_lock: tokio::sync::Mutex<()>,
+    /// Notified when this node has promised a takeover.
+    promised: Notify,
+    /// Notified when this node is fenced.
+    fenced: Notify,
+}
+
+/// What this node has last heard from other nodes.
+struct Heard {
+    report: Option<StandbyReport>,
+    /// When that report arrived, or else when this node started.
+    report_at: Instant,
+    /// When this node last promised a takeover, or else when it started.
+    promised_at: Instant,
+}
+
+impl Regions {
+    pub(crate) fn new(env: Env, config: Config) -> Self {
+        let heard = Heard { report: None, report_at: Instant::now(), promised_at: Instant::now() };
+        let (takeover_lock, promised, fenced) = Default::default();
+        Self { env, config, heard: Mutex::new(heard), takeover_lock, promised, fenced }
+    }
+
+    fn heard(&self) -> std::sync::MutexGuard<'_, Heard> {
+        self.heard.lock().expect("not poisoned")
+    }
+
+    fn has_region(&self) -> bool {
+        !self.config.region().is_empty()
+    }
+
+    fn has_arbiter(&self) -> bool {
+        !self.config.region_arbiter().is_empty()
+    }
+
+    /// The leader's last report, if it is about this region.
+    fn report_on(&self, region: &str) -> Option<StandbyReport> {
+        self.heard().report.clone().filter(|report| report.region == region)
+    }
+}
+
+/// Checks the name of a region.
+///
+/// # Errors
+/// A message for the operator.
+pub fn check_region_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!("the name of a region has at most {NAME_BYTES_MAX} letters, digits, '-', '_' and '.'"))
+}
+
+/// The names of the members' regions.
+fn names(view: &RaftView) -> BTreeSet<&str> {
+    view.members.values().map(|member| &*member.region).filter(|name| !name.is_empty()).collect()
+}
+
+/// The name of the standby region. There is none during a switchover.
+fn standby_name(view: &RaftView) -> Option<&str> {
+    view.members.iter().find(|(id, _)| view.is_standby(**id)).map(|(_, member)| &*member.region)
+}
+
+/// The nodes of a region that have the data and may vote. What a majority of them has stored survives a takeover.
+fn data_nodes(view: &RaftView, region: &str) -> Vec<NodeId> {
+    let nodes =
+        view.members.iter().filter(|(_, member)| member.region == region && member.role == Role::Data);
+    nodes.map(|(id, _)| *id).collect()
+}
+
+/// The greatest value that a majority of the nodes has reached.
+fn of_majority<T: Ord + Copy>(nodes: &[NodeId], value: impl Fn(NodeId) -> T) -> Option<T> {
+    let mut values: Vec<T> = nodes.iter().map(|id| value(*id)).collect();
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.get(nodes.len() / 2).copied()
+}
+
+impl Inner {
+    pub(crate) async fn handle_region(&self, request: RegionRequest) -> RegionResponse {
+        let result = match request {
+            RegionRequest::Report(report) => return self.receive_report(report),
+            RegionRequest::Status => return RegionResponse::Status(self.timeline_status().await),
+            RegionRequest::Promise(term) => {
+                return self.promise(term).await.map_or_else(RegionResponse::Failed, RegionResponse::Status);
+            }
+            RegionRequest::WaitFor(index) => self.wait_for_standby(index).await,
+            RegionRequest::Switch(region) => self.switch_to(&region).await,
+            RegionRequest::TakeOver { is_automatic } => self.take_over_here(is_automatic).await,
+        };
+        result.map_or_else(RegionResponse::Failed, |()| RegionResponse::Done)
+    }
+
+    /// Checks the region of a node that asks to join.
+    pub(crate) fn check_region_of_joiner(&self, view: &RaftView, member: &Member) -> Result<(), Outcome> {
+        let (names, region) = (names(view), &*member.region);
+        let are_all_named = view.members.values().all(|member| !member.region.is_empty());
+        let listed = Vec::from_iter(names.iter().copied()).join(" and ");
+        let why = match region {
+            "" if are_all_named => format!("the nodes of this cluster have a region ({listed}): start this one with --region"),
+            _ if region.is_empty() || names.contains(region) => return Ok(()),
+            _ if !behaviour(self.consensus().level()).supports_regions => {
+                return Err(Outcome::Failed("regions need a newer cluster version: see QUORATE UPGRADE".to_owned()));
+            }
+            _ if !are_all_named => {
+                return Err(Outcome::Failed("the cluster's nodes have no region yet: restart each of them with --region".to_owned()));
+            }
+            _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
+            _ if self.consensus().log().shards().len() > 1 || self.regions.config.wants_several_logs() => {
+                "a standby region needs a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        Err(Outcome::Refused(why))
+    }
+}
+
+/// Checks that a member may get this region. It can only get the one that the other members already have.
+pub(crate) fn check_region_change(view: &RaftView, known: &Member, region: &str) -> Result<(), String> {
+    match names(view).into_iter().find(|name| *name != region) {
+        Some(other) if known.region != region => {
+            Err(format!("it cannot move to region {region}, because members are in region {other}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Cluster {
+    /// Starts the tasks that concern regions. `hints` are the bus addresses of `--join`.
+    pub(crate) fn spawn_region_tasks(&self, hints: Vec<String>) {
+        if self.inner.regions.has_arbiter() {
+            self.consensus().set_region_lease(Some(Instant::now()));
+            tokio::spawn(self.clone().take_over_when_silent());
+        }
+        tokio::spawn(self.clone().monitor_regions());
+        tokio::spawn(self.clone().follow_timelines(hints));
+    }
+
+    /// Whether the members are in two regions.
+    #[must_use]
+    pub fn has_two_regions(&self) -> bool {
+        names(&self.consensus().view()).len() > 1
+    }
+
+    /// The regions, by name. Empty if no member has one.
+    #[must_use]
+    pub fn regions(&self) -> Vec<RegionStatus> {
+        let (view, liveness) = (self.consensus().view(), self.liveness());
+        let now_ms = self.consensus().clock().now_ms();
+        let lag = |until_ms: u64| (until_ms > 0).then(|| now_ms.saturating_sub(until_ms));
+        let status = |name: &str| {
+            let nodes = liveness.members.values().filter(|node| node.member.region == name);
+            let is_primary = standby_name(&view) != Some(name);
+            let report = self.inner.regions.report_on(name).filter(|_| !is_primary);
+            RegionStatus {
+                name: name.to_owned(),
+                is_primary,
+                nodes: nodes.clone().count(),
+                reachable: nodes.filter(|node| node.is_up()).count(),
+                stored_ms: report.as_ref().and_then(|report| lag(report.stored_until_ms)),
+                applied_ms: report.as_ref().and_then(|report| lag(report.applied_until_ms)),
+                at_risk: report.as_ref().filter(|report| report.stored > 0).map(|report| report.at_risk),
+                backlog_bytes: report.map(|report| report.backlog_bytes),
+            }
+        };
+        names(&view).into_iter().map(status).collect()
+    }
+
+    /// Warnings about the standby region.
+    pub(crate) fn region_warning(&self) -> Option<String> {
+        if !self.has_two_regions() {
+            return None;
+        }
+        let standby = self.regions().into_iter().find(|region| !region.is_primary)?;
+        let (name, most) = (&standby.name, self.inner.regions.config.region_loss_max());
+        let has_started = self.inner.regions.heard().report.is_some();
+        let is_down = |node: &&crate::MemberLiveness| node.is_down && node.member.region == *name;
+        match self.liveness().members.values().filter(is_down).count() {
+            0 if has_started
+                && standby.stored_ms.is_none_or(|ms| u128::from(ms) > most.as_millis().max(1000)) =>
+            {
+                Some(format!(
+                    "the standby region {name} lags by more than region-loss-max: a takeover would lose more writes. See QUORATE REGION"
+                ))
+            }
+            0 => None,
+            down => Some(format!(
+                "no answer from {down} of the {} nodes of the standby region {name}",
+                standby.nodes
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_has_reached_the_median() {
+        let nodes = [1, 2, 3, 4];
+        let reached = [0, 1, 2, 3, 4].map(|count| of_majority(&nodes[..count], |id| id * 10));
+        assert_eq!(reached, [None, Some(10), Some(10), Some(20), Some(20)]);
+    }
+}

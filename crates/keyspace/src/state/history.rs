@@ -1,0 +1,388 @@
+//! The history of the keys: the record before each change of the last `history-keep` seconds, and who made the change.
+//!
+//! The changes form one queue in log order. The changes of one key are linked from the newest to the oldest. A clone of a record shares
+//! its memory with the live one. The history is local to the node, and no result of apply depends on it.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use quorate_data::types::string::Str;
+use quorate_data::value::Value;
+use quorate_data::varint::{put_bytes, put_varint};
+use quorate_inject::{Bug, is_injected};
+
+use super::key::Key;
+use super::keyspace::Keyspace;
+use super::read_views::{BYTES_PER_CHANGE, FlushedKeys};
+use super::table::{Record, Table, VERSION_MAX};
+
+/// A longer string is not kept when it changes in place, because each change would copy it (R185).
+const STRING_BYTES_MAX: usize = 1 << 20;
+/// The history keeps this many words of a command, and this many bytes of each.
+const WORDS_MAX: usize = 8;
+const WORD_BYTES_MAX: usize = 64;
+/// The history is kept a little longer than configured, so that a read as of `history-keep` ago succeeds.
+const KEEP_MARGIN_MS: u64 = 1000;
+/// The estimated bytes of a change beside its old record and its command: the queue entry and the index entry.
+const CHANGE_BYTES: usize = 128;
+
+/// One change of one key.
+#[derive(Debug)]
+pub(crate) struct Change {
+    /// The log time of its entry.
+    pub(crate) time_ms: u64,
+    /// The keyspace version before its entry.
+    version: u64,
+    pub(super) hash: u64,
+    /// The sequence number of the key's previous change in any database, or 0.
+    previous: u64,
+    pub(crate) db: u16,
+    /// See [`History::generations`].
+    pub(super) generation: u32,
+    bytes: usize,
+    /// The record before the change. It has [`VERSION_MAX`] if no moment can see it: the key was missing, or the same entry wrote it.
+    pub(crate) before: Record,
+    /// False if `before` lacks its value.
+    pub(super) has_value: bool,
+    /// The encoded user and command. `None` for a change that no command made.
+    pub(crate) author: Option<Arc<[u8]>>,
+}
+
+/// A change of whole databases.
+#[derive(Debug)]
+pub(crate) struct DatabaseChange {
+    pub(crate) time_ms: u64,
+    /// The sequence number of the next change of a key.
+    pub(crate) next: u64,
+    pub(crate) author: Option<Arc<[u8]>>,
+    pub(crate) kind: DatabaseChangeKind,
+}
+
+#[derive(Debug)]
+pub(crate) enum DatabaseChangeKind {
+    Flush { db: usize, generation: u32, table: Arc<Table>, size: FlushedKeys, keys_before: usize },
+    Swap(usize, usize),
+}
+
+/// The history of one keyspace.
+#[derive(Debug)]
+pub(crate) struct History {
+    /// The earliest moment that the changes can restore.
+    complete_from_ms: u64,
+    /// The changes up to this time are due to be dropped.
+    expired_ms: u64,
+    changes: VecDeque<Change>,
+    /// The sequence number of the first change.
+    first: u64,
+    /// Has a record for each changed key. Its version is the sequence number of the key's newest change.
+    newest: Table,
+    pub(crate) database_changes: VecDeque<DatabaseChange>,
+    /// By database number: an ID of its table, which SWAPDB moves and FLUSHDB replaces.
+    pub(super) generations: Vec<u32>,
+    next_generation: u32,
+    bytes: usize,
+    flushed: FlushedKeys,
+    /// The time of the current entry, and the keyspace version and the next sequence number before it.
+    entry: (u64, u64, u64),
+    /// The encoded running command, and the copy that its changes share.
+    command: Vec<u8>,
+    author: Option<Arc<[u8]>>,
+}
+
+fn placeholder(key: Key, expire_at_ms: u64, version: u64) -> Record {
+    Record::new(key, Value::String(Str::new(b"")), expire_at_ms, version)
+}
+
+impl History {
+    pub(super) fn new(databases: usize, time_ms: u64, version: u64) -> Self {
+        Self {
+            complete_from_ms: time_ms,
+            expired_ms: 0,
+            changes: VecDeque::new(),
+            first: 1,
+            newest: Table::new(),
+            database_changes: VecDeque::new(),
+            generations: (0..databases as u32).collect(),
+            next_generation: databases as u32,
+            bytes: 0,
+            flushed: FlushedKeys::default(),
+            entry: (time_ms, version, 1),
+            command: Vec::new(),
+            author: None,
+        }
+    }
+
+    /// The earliest moment that can be read.
+    pub(super) fn oldest_ms(&self) -> u64 {
+        if is_injected(Bug::HistoryGapIgnored) { 0 } else { self.complete_from_ms.max(self.expired_ms) }
+    }
+
+    /// The sequence number of the next change.
+    pub(super) fn next(&self) -> u64 {
+        self.first + self.changes.len() as u64
+    }
+
+    pub(crate) fn begin_entry(&mut self, time_ms: u64, version: u64) {
+        self.entry = (time_ms, version, self.next());
+        self.end_command();
+    }
+
+    /// Names the author of the changes that follow.
+    pub(crate) fn begin_command(&mut self, user: u64, args: &[&[u8]]) {
+        self.end_command();
+        put_varint(&mut self.command, user);
+        put_varint(&mut self.command, args.len() as u64);
+        for word in args.iter().take(WORDS_MAX) {
+            put_varint(&mut self.command, word.len() as u64);
+            put_bytes(&mut self.command, &word[..word.len().min(WORD_BYTES_MAX)]);
+        }
+    }
+
+    pub(crate) fn end_command(&mut self) {
+        self.command.clear();
+        self.author = None;
+    }
+
+    fn author(&mut self) -> Option<Arc<[u8]>> {
+        let command = Some(&self.command[..]).filter(|command| !command.is_empty())?;
+        Some(Arc::clone(self.author.get_or_insert_with(|| command.into())))
+    }
+
+    /// Called before a record changes or, with `is_removed`, loses its value.
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
+        if record.version() > self.entry.1 {
+            return self.key_created(db, hash, record.key.as_bytes());
+        }
+        match (&record.value, record.memory_bytes()) {
+            (Value::String(string), _) if !is_removed && string.len() > STRING_BYTES_MAX => {
+                let before = placeholder(record.key.clone(), record.expire_at_ms(), record.version());
+                self.push(db, hash, before, false, 0);
+            }
+            (Value::String(_), bytes) => self.push(db, hash, record.clone(), true, bytes),
+            (_, bytes) => {
+                let copied = if is_removed { bytes } else { bytes.min(BYTES_PER_CHANGE) };
+                self.push(db, hash, record.clone(), true, copied);
+            }
+        }
+    }
+
+    /// Records a change before which no moment sees the key.
+    pub(super) fn key_created(&mut self, db: usize, hash: u64, key: &[u8]) {
+        // A command may change a key in several steps.
+        let is_repeated = |change: &Change| {
+            usize::from(change.db) == db
+                && change.author.as_ref().zip(self.author.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+        };
+        if self.author.is_none() || !self.changes_of(hash, key).next().is_some_and(|(_, c)| is_repeated(c)) {
+            self.push(db, hash, placeholder(Key::new(key), 0, VERSION_MAX), true, 0);
+        }
+    }
+
+    fn push(&mut self, db: usize, hash: u64, before: Record, has_value: bool, bytes: usize) {
+        let next = self.next();
+        let previous = match self.newest.find(hash, before.key.as_bytes()) {
+            Some(place) => self.newest.at_mut(place).stamp.set_version(next),
+            None => {
+                self.newest.insert(hash, placeholder(before.key.clone(), 0, next));
+                0
+            }
+        };
+        let own = bytes.max(size_of::<Record>() + before.key.heap_bytes());
+        let bytes = CHANGE_BYTES + own + if self.author.is_none() { self.command.len() } else { 0 };
+        self.bytes += bytes;
+        let ((time_ms, version, _), generation, author) = (self.entry, self.generations[db], self.author());
+        self.changes.push_back(Change {
+            time_ms,
+            version,
+            hash,
+            previous,
+            db: db as u16,
+            generation,
+            bytes,
+            before,
+            has_value,
+            author,
+        });
+    }
+
+    /// Called when a database is flushed. All databases together had `keys_before` keys.
+    pub(super) fn flushed(&mut self, db: usize, table: &Arc<Table>, keys_before: usize) {
+        let generation = std::mem::replace(&mut self.generations[db], self.next_generation);
+        self.next_generation = self.next_generation.wrapping_add(1);
+        let (table, size) = (Arc::clone(table), FlushedKeys::of(table));
+        self.flushed.add(size);
+        self.push_database_change(DatabaseChangeKind::Flush { db, generation, table, size, keys_before });
+    }
+
+    pub(super) fn swapped(&mut self, a: usize, b: usize) {
+        self.generations.swap(a, b);
+        self.push_database_change(DatabaseChangeKind::Swap(a, b));
+    }
+
+    /// Called when the number of databases changes, which ends the earlier history. Dropped databases are empty.
+    pub(super) fn resized(&mut self, databases: usize) {
+        let fresh = std::iter::successors(Some(self.next_generation), |n| Some(n.wrapping_add(1)));
+        self.generations = self.generations.iter().copied().chain(fresh).take(databases).collect();
+        self.next_generation = self.next_generation.wrapping_add(databases as u32);
+        self.complete_from_ms = self.entry.0;
+    }
+
+    fn push_database_change(&mut self, kind: DatabaseChangeKind) {
+        let (time_ms, next, author) = (self.entry.0, self.next(), self.author());
+        self.bytes += CHANGE_BYTES;
+        self.database_changes.push_back(DatabaseChange { time_ms, next, author, kind });
+    }
+
+    /// Reverts the last call of [`Self::swapped`].
+    pub(super) fn undo_swap(&mut self, a: usize, b: usize) {
+        self.generations.swap(a, b);
+        self.database_changes.pop_back();
+        self.bytes -= CHANGE_BYTES;
+    }
+
+    /// Drops the changes from the sequence number `next` on, which were rolled back (R180).
+    pub(super) fn rollback_to(&mut self, next: u64) {
+        while self.next() > next && !is_injected(Bug::HistoryKeepsRolledBackChanges) {
+            let Some(change) = self.changes.pop_back() else { return };
+            self.bytes -= change.bytes;
+            let key = change.before.key.as_bytes();
+            match self.newest.find(change.hash, key) {
+                Some(place) if change.previous >= self.first => {
+                    self.newest.at_mut(place).stamp.set_version(change.previous);
+                }
+                _ => drop(self.newest.remove(change.hash, key)),
+            }
+        }
+    }
+
+    /// The changes of a key in all databases with their sequence numbers, newest first.
+    pub(crate) fn changes_of(&self, hash: u64, key: &[u8]) -> impl Iterator<Item = (u64, &Change)> + use<'_> {
+        let at = |number: u64| Some((number, self.changes.get(number.checked_sub(self.first)? as usize)?));
+        let newest = self.newest.get(hash, key).and_then(|record| at(record.version()));
+        std::iter::successors(newest, move |(_, change)| at(change.previous))
+    }
+
+    /// The changed keys from a hash on, in hash order.
+    pub(super) fn keys_from(&self, from: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        self.newest.iter_from(from).map(|(hash, record)| (hash, record.key.as_bytes()))
+    }
+
+    /// The keyspace version at a moment. `None` if no key has changed since.
+    pub(super) fn version_at(&self, time_ms: u64) -> Option<u64> {
+        let later = self.changes.partition_point(|change| change.time_ms <= time_ms);
+        self.changes.get(later).map(|change| change.version)
+    }
+
+    /// The number of keys before the first flush that the history has.
+    fn keys_before_flush(&self) -> usize {
+        let keys_before = |change: &DatabaseChange| match change.kind {
+            DatabaseChangeKind::Flush { keys_before, .. } => Some(keys_before),
+            DatabaseChangeKind::Swap(..) => None,
+        };
+        let flushes = (self.flushed.bytes > 0).then(|| self.database_changes.iter().find_map(keys_before));
+        flushes.flatten().unwrap_or(0)
+    }
+
+    /// The approximate bytes that only the history retains.
+    pub(super) fn retained_bytes(&self) -> usize {
+        self.bytes + self.flushed.bytes
+    }
+
+    /// The time of the oldest change.
+    fn first_ms(&self) -> Option<u64> {
+        let of_databases = self.database_changes.front().map(|change| change.time_ms);
+        self.changes.front().map(|change| change.time_ms).into_iter().chain(of_databases).min()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.first_ms().is_some_and(|first_ms| first_ms <= self.expired_ms)
+    }
+}
+
+impl Keyspace {
+    /// Configures the history and the read views. `keep_ms` of 0 turns the history off. `now_ms` is this node's time.
+    pub fn set_history(&mut self, keep_ms: u64, bytes_max: usize, now_ms: u64) {
+        self.scans.views.bytes_max = bytes_max;
+        if keep_ms > 0 && self.has_all_keys() {
+            let history = self.scans.history.get_or_insert_with(|| {
+                Box::new(History::new(self.databases.len(), self.meta.time_ms, self.meta.version))
+            });
+            history.expired_ms = now_ms.saturating_sub(keep_ms.saturating_add(KEEP_MARGIN_MS));
+        } else if let Some(history) = &mut self.scans.history {
+            // It is freed in slices.
+            history.expired_ms = u64::MAX;
+            if history.first_ms().is_none() {
+                self.scans.history = None;
+                self.scans.views.history_dropped();
+            }
+        }
+    }
+
+    /// The earliest moment that the history can read, and the approximate bytes that only the history retains.
+    #[must_use]
+    pub fn history_usage(&self) -> (Option<u64>, usize) {
+        let bytes = self.scans.history.as_ref().map_or(0, |history| history.retained_bytes());
+        (self.history().map(History::oldest_ms), bytes)
+    }
+
+    /// The history, if it is on.
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.scans.history.as_deref().filter(|history| history.expired_ms != u64::MAX && self.has_all_keys())
+    }
+
+    /// Whether [`Self::trim_history`] has work.
+    pub(super) fn has_expired_history(&self) -> bool {
+        let is_due = |history: &History| history.has_expired() || history.bytes > self.history_room(history);
+        self.scans.history.as_deref().is_some_and(is_due)
+    }
+
+    /// What the memory limit leaves for the changes. Open views and flushed keys come first (R183, R184).
+    fn history_room(&self, history: &History) -> usize {
+        let keys = self.stored_keys();
+        let flushed = history.flushed.charged_bytes(history.keys_before_flush(), keys);
+        let taken = self.scans.views.charged_bytes(keys) + flushed;
+        self.scans.views.bytes_max.saturating_sub(taken)
+    }
+
+    /// Trims the history after an entry, at least as fast as entries extend it.
+    #[cold]
+    pub(crate) fn trim_history_after_entry(&mut self) {
+        let added = self.scans.history.as_ref().map_or(0, |history| history.next() - history.entry.2);
+        self.trim_history(2 * added as usize);
+    }
+
+    /// Drops the oldest changes: all that exceed the memory limit, and up to `expired_max` that are older than `history-keep`.
+    pub(super) fn trim_history(&mut self, mut expired_max: usize) {
+        let Some(mut history) = self.scans.history.take() else { return };
+        let mut room = self.history_room(&history);
+        while let Some(first_ms) = history.first_ms() {
+            if history.bytes <= room && (expired_max == 0 || first_ms > history.expired_ms) {
+                break;
+            }
+            expired_max = expired_max.saturating_sub(1);
+            history.complete_from_ms = history.complete_from_ms.max(first_ms);
+            let first = history.first;
+            if let Some(change) = history.database_changes.pop_front_if(|change| change.next <= first) {
+                history.bytes -= CHANGE_BYTES;
+                if let DatabaseChangeKind::Flush { table, size, .. } = change.kind {
+                    history.flushed.remove(size);
+                    self.free_table_lazily(table);
+                }
+                room = self.history_room(&history);
+            } else if let Some(change) = history.changes.pop_front() {
+                let key = change.before.key.as_bytes();
+                if history.newest.get(change.hash, key).is_some_and(|newest| newest.version() == first) {
+                    history.newest.remove(change.hash, key);
+                }
+                history.first += 1;
+                history.bytes -= change.bytes;
+                self.scans.views.inherit(&change);
+                self.free_lazily(change.before.value);
+            }
+        }
+        if history.changes.len() < history.changes.capacity() / 4 {
+            history.changes.shrink_to(history.changes.len() * 2);
+        }
+        self.scans.history = Some(history);
+    }
+}

@@ -1,0 +1,220 @@
+//! What a standby region needs from Raft. Its nodes are learners; `quorate_cluster` decides when they become the voters.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_env::{Env, Instant, timeout};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::parse_header;
+use quorate_log::{Log, ShardId};
+
+use super::consensus::Consensus;
+use super::forced_membership::force;
+use crate::codec::EntryKind;
+use crate::identity::Identity;
+use crate::identity::secret::Secret;
+use crate::identity::timeline::{Ancestry, Timeline};
+use crate::transport::messages::{ForcedVoters, Request, Response};
+use crate::transport::regions::{RegionRequest, RegionResponse};
+use crate::transport::{Dialer, Keyring, join_rpc};
+use crate::types::{Member, NodeId, term_of};
+
+/// A timeline remembers this many inherited terms. A node whose log ends before them is copied anew.
+const ANCESTRY_MAX: usize = 256;
+/// The search for an entry with a timestamp gives up after this many entries without one.
+const BLANK_ENTRIES_MAX: u64 = 64;
+
+/// Until when the leader may serve, if the cluster has an arbiter (R176).
+#[derive(Clone)]
+pub(crate) struct RegionLease(Arc<AtomicU64>);
+
+impl Default for RegionLease {
+    fn default() -> Self {
+        Self(Arc::new(u64::MAX.into()))
+    }
+}
+
+impl RegionLease {
+    pub(super) fn is_valid(&self) -> bool {
+        match self.0.load(Ordering::Relaxed) {
+            u64::MAX => true,
+            until => Instant::now().as_nanos() < until || is_injected(Bug::RegionLeaseIgnored),
+        }
+    }
+}
+
+/// The terms of a log, each with its last index, oldest first.
+pub(crate) fn terms_of(log: &Log) -> Ancestry {
+    let (state, mut terms) = (log.state(ShardId(0)), Vec::new());
+    let (first, mut last) = (state.purged.map_or(0, |(index, _)| index), state.last);
+    while let Some((index, term)) = last {
+        terms.push((term, index));
+        let (mut low, mut high) = (first, index);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            (low, high) = if log.term_of(ShardId(0), middle) == Some(term) {
+                (low, middle)
+            } else {
+                (middle + 1, high)
+            };
+        }
+        last = low.checked_sub(1).and_then(|index| Some((index, log.term_of(ShardId(0), index)?)));
+    }
+    terms.reverse();
+    terms
+}
+
+/// The last index up to which a log with these terms equals the inherited log. Entries of one term come from one leader.
+pub(crate) fn common_index(terms: &Ancestry, ancestry: &Ancestry) -> Option<u64> {
+    let common = |(term, last): &(u64, u64)| {
+        ancestry.iter().find(|(other, _)| other == term).map(|(_, end)| *end.min(last))
+    };
+    terms.iter().rev().find_map(common)
+}
+
+fn region_response(response: Response) -> io::Result<RegionResponse> {
+    match response {
+        Response::Region(response) => Ok(response),
+        Response::Refused(why) => Err(io::Error::other(why)),
+        other => Err(io::Error::other(format!("an answer that does not fit: {other:?}"))),
+    }
+}
+
+/// Sends requests to members on any timeline, also before Raft runs.
+#[derive(Clone)]
+pub struct TimelineClient(Dialer);
+
+impl TimelineClient {
+    /// A client for a node that is starting.
+    #[must_use]
+    pub fn new(env: &Env, identity: &Arc<Identity>, secret: &Secret) -> Self {
+        Self(Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) })
+    }
+
+    /// Sends a request to a bus address, on a connection of its own.
+    pub async fn call(
+        &self,
+        bus: &str,
+        request: RegionRequest,
+        limit: Duration,
+    ) -> io::Result<RegionResponse> {
+        let answer = timeout(limit, join_rpc(&self.0, bus, Request::Region(request))).await;
+        region_response(answer.map_err(|_| io::ErrorKind::TimedOut)??)
+    }
+}
+
+impl Consensus {
+    /// The client for members on any timeline.
+    #[must_use]
+    pub fn timeline_client(&self) -> TimelineClient {
+        TimelineClient(self.peers.dialer.clone())
+    }
+
+    /// Sends a request to a member on this node's timeline.
+    pub async fn region_call(
+        &self,
+        to: NodeId,
+        request: RegionRequest,
+        limit: Duration,
+    ) -> io::Result<RegionResponse> {
+        region_response(self.call(to, Request::Region(request), limit).await?)
+    }
+
+    /// Lets this node serve as the leader only until the given time. `None` needs no lease.
+    pub fn set_region_lease(&self, until: Option<Instant>) {
+        self.leadership.region_lease.0.store(until.map_or(u64::MAX, Instant::as_nanos), Ordering::Relaxed);
+    }
+
+    /// Retains the log after `index` for the standby region, and a snapshot from which a rewind can replay it. `None` ends the retention.
+    pub fn retain_backlog_after(&self, index: Option<u64>) {
+        self.snapshots.retain_base_for(index);
+    }
+
+    /// The timestamp of the first batch in `from..=to`. `Ok(None)` if there is none.
+    ///
+    /// # Errors
+    /// If the log no longer has these entries.
+    pub fn first_time_in(&self, from: u64, to: u64) -> io::Result<Option<u64>> {
+        for index in (from..=to).take(BLANK_ENTRIES_MAX as usize) {
+            let entry =
+                self.log.read(self.shard(), index..index + 1, 1)?.pop().ok_or(io::ErrorKind::NotFound)?;
+            if let (true, Ok(header)) = (entry.kind == EntryKind::Batch as u8, parse_header(&entry.payload)) {
+                return Ok(Some(header.time_ms));
+            }
+        }
+        if from + BLANK_ENTRIES_MAX <= to { Err(io::ErrorKind::NotFound.into()) } else { Ok(None) }
+    }
+
+    /// The term and the index of the last entry, after the appends that Raft has already received.
+    pub async fn last_entry(&self) -> (u64, u64) {
+        let last = self.raft.with_raft_state(|state| state.log_ids.last().copied()).await;
+        last.ok().flatten().map_or((0, 0), |id| (term_of(&id), id.index))
+    }
+
+    pub(super) fn may_campaign(&self) -> bool {
+        self.identity.may_lead_after(self.log.state(self.shard()).last.map_or(0, |(_, term)| term))
+    }
+
+    /// Starts the timeline `term` from this node's log, with these voters. All other members remain as learners.
+    ///
+    /// # Errors
+    /// If this node has promised a later takeover, or on an I/O error.
+    pub async fn start_timeline(&self, term: u64, voters: BTreeMap<NodeId, Member>) -> Result<(), String> {
+        let after = self.last_entry().await;
+        let (terms, old) = (terms_of(&self.log), self.identity.timeline());
+        if old.promised != term || old.is_fenced || terms.last() != Some(&after) {
+            return Err("another takeover has started, or the log has changed meanwhile".to_owned());
+        }
+        let mut ancestry = old.ancestry;
+        ancestry.retain(|(term, _)| *term < terms[0].0);
+        ancestry.extend(terms);
+        ancestry.drain(..ancestry.len().saturating_sub(ANCESTRY_MAX));
+        let started = |timeline: &mut Timeline| {
+            (timeline.term, timeline.ancestry, timeline.is_committed) = (term, ancestry, false)
+        };
+        self.identity.update_timeline(started).map_err(|error| error.to_string())?;
+        force(&self.raft, &self.trust, ForcedVoters { after, term, seen: after.1, voters, lost: Vec::new() })
+            .await
+    }
+
+    /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart and rewind: it has entries that
+    /// the timeline lacks, or it may be leading.
+    pub async fn follow_timeline(&self, later: &Timeline) -> io::Result<bool> {
+        // No entry of the old timeline may arrive after the comparison.
+        self.identity.update_timeline(|own| own.promised = own.promised.max(later.term))?;
+        let promised = self.identity.timeline().promised;
+        let (last, terms) = (self.last_entry().await, terms_of(&self.log));
+        let is_prefix = terms.is_empty() || common_index(&terms, &later.ancestry) == Some(last.1);
+        let can_follow = is_prefix && !self.view().voters.contains(&self.identity.node_id());
+        let has_new_promise = self.identity.timeline().promised != promised;
+        if has_new_promise || !can_follow {
+            return self.identity.update_timeline(|own| own.is_fenced = !has_new_promise).map(|()| false);
+        }
+        self.identity.update_timeline(|own| own.follow(later))?;
+        // It has acknowledged nothing on this timeline.
+        self.trust.mark_trusted();
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_agree_up_to_the_shorter_end_of_their_last_common_term() {
+        let ancestry = vec![(1, 10), (3, 20), (4, 25)];
+        for (terms, common) in [
+            (vec![(1, 10), (3, 20), (4, 30)], Some(25)),
+            (vec![(3, 15)], Some(15)),
+            (vec![(1, 12), (2, 18)], Some(10)),
+            (vec![(3, 20), (5, 40)], Some(20)),
+            (vec![(5, 40)], None),
+        ] {
+            assert_eq!(common_index(&terms, &ancestry), common, "{terms:?}");
+        }
+    }
+}

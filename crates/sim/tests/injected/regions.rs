@@ -1,0 +1,151 @@
+//! Scenarios with a standby region.
+
+use quorate_inject::Bug;
+use quorate_sim::Settings;
+use quorate_sim::checkers::{Promise, Violation};
+
+use super::lab::{MS, SECOND};
+use crate::simulation::regions::{EAST, TwoRegions, WEST};
+
+const TAKEOVER: [&str; 4] = ["QUORATE", "REGION", "TAKEOVER", "east"];
+
+fn start(seed: u64, has_arbiter: bool) -> TwoRegions {
+    let mut regions = TwoRegions::new(seed, has_arbiter, 20 * MS, Settings::default());
+    regions.run_for(2 * SECOND);
+    regions
+}
+
+fn crash(regions: &mut TwoRegions, nodes: &[usize]) {
+    nodes.iter().for_each(|n| regions.c.crash(*n));
+}
+
+/// The primary region keeps serving behind a cut link while the standby takes over.
+fn split_brain(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, false);
+    regions.disaster(WEST, false, |r| {
+        r.isolate(EAST);
+        r.insist(4, &TAKEOVER);
+        r.run_for(8 * SECOND);
+    });
+    regions.finish()
+}
+
+/// Only `ahead` of the standby's nodes get the last writes. Then `lost` fail, and node 6 gets the order to take over.
+fn uneven_logs(seed: u64, ahead: usize, lost: &[usize]) -> Vec<Violation> {
+    let mut regions = start(seed, false);
+    regions.disaster(WEST, true, |r| {
+        r.cut(&EAST.1, &WEST.1[ahead..]);
+        r.run_for(2 * SECOND);
+        crash(r, lost);
+        r.insist(6, &TAKEOVER);
+    });
+    regions.finish()
+}
+
+/// Under `everysec`, the standby region loses power together with the primary.
+fn standby_loses_power(seed: u64) -> Vec<Violation> {
+    let mut regions =
+        TwoRegions::new(seed, false, 5 * MS, Settings::default().with("appendfsync", "everysec"));
+    // The reported lag does not cover a power loss under `everysec`.
+    regions.reads_lag = false;
+    regions.run_for(2700 * MS);
+    regions.disaster(WEST, true, |r| {
+        crash(r, &EAST.1);
+        for n in WEST.1 {
+            r.c.power_loss(n);
+            r.c.start(n);
+        }
+        r.insist(4, &TAKEOVER);
+    });
+    regions.finish()
+}
+
+/// Entries of the primary region arrive in the middle of a slow takeover.
+fn late_entries(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, false);
+    regions.disaster(WEST, false, |r| {
+        r.delay(&WEST.1, &WEST.1, 20 * MS);
+        r.cut(&EAST.1, &WEST.1[..1]);
+        r.delay(&EAST.1, &WEST.1[1..], 1720 * MS + 40 * MS * seed as u32);
+        r.run_for(1100 * MS);
+        let _may_fail = r.call(4, &TAKEOVER);
+        r.run_for(4 * SECOND);
+    });
+    regions.finish()
+}
+
+/// The former primary region returns, and reaches all nodes of the new one except its leader.
+fn returns_without_leader(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, false);
+    regions.disaster(WEST, true, |r| {
+        crash(r, &EAST.1);
+        r.insist(4, &TAKEOVER);
+        r.run_for(SECOND);
+        let leader = r.c.leader();
+        r.cut(&EAST.1, leader.as_slice());
+        EAST.1.into_iter().for_each(|n| r.c.start(n));
+        r.run_for(8 * SECOND);
+    });
+    regions.finish()
+}
+
+/// The primary region loses both the standby and the arbiter, and its clients stay.
+fn primary_is_isolated(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, true);
+    regions.disaster(WEST, true, |r| {
+        r.isolate(EAST);
+        r.run_for(20 * SECOND);
+        assert!(r.c.leader().is_some_and(|leader| leader > 3), "no automatic takeover{}", r.c.describe());
+    });
+    regions.finish()
+}
+
+/// The link is down for long, and then the primary region fails.
+fn standby_is_stale(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, true);
+    regions.disaster(WEST, true, |r| {
+        r.cut(&EAST.1, &WEST.1);
+        r.run_for(22 * SECOND);
+        crash(r, &EAST.1);
+        r.run_for(13 * SECOND);
+    });
+    regions.finish()
+}
+
+/// The standby region is down while the primary writes more log than it keeps for a follower.
+fn standby_is_away(seed: u64) -> Vec<Violation> {
+    let small = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
+    let mut regions = TwoRegions::new(seed, false, 5 * MS, small);
+    regions.run_for(2 * SECOND);
+    crash(&mut regions, &WEST.1);
+    regions.run_for(6 * SECOND);
+    let value = "v".repeat(200_000);
+    for round in 0..30 {
+        regions.insist(1, &["SET", "large", &value]);
+        if round == 15 {
+            EAST.1.into_iter().for_each(|n| regions.c.restart(n));
+        }
+    }
+    regions.run_for(SECOND);
+    regions.heal();
+    match WEST.1.into_iter().find(|n| regions.c.stats(*n).is_some_and(|stats| stats.installs > 0)) {
+        Some(n) => {
+            vec![Violation { promise: Promise::Heals, what: format!("node {n} has needed a full copy") }]
+        }
+        None => regions.finish(),
+    }
+}
+
+/// The bug that each scenario is for.
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::TakeoverReusesTokens, split_brain, 1),
+    (Bug::LostWritesNotSaved, split_brain, 1),
+    (Bug::RegionWaitCountsOneNode, |seed| uneven_logs(seed, 1, &[1, 2, 3, 4]), 2),
+    (Bug::TakeoverTakesAnyLog, |seed| uneven_logs(seed, 2, &EAST.1), 1),
+    (Bug::RegionWaitSkipsFsync, standby_loses_power, 5),
+    (Bug::TakeoverLeavesLinkOpen, late_entries, 4),
+    (Bug::FencedRegionElects, returns_without_leader, 2),
+    (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
+    (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
+    (Bug::BacklogPurged, standby_is_away, 1),
+];
