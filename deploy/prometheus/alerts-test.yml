@@ -162,3 +162,17 @@ tests:
               summary: "A command panicked on a (internal error)"
               runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/internal-error.md
       - {eval_time: 90m, alertname: QuorateCommandPanicked}
+  - name: a standby region that falls behind
+    interval: 1m
+    input_series:
+      - {series: 'quorate_standby_stored_lag_seconds{instance="a",job="shop"}', values: "0x10 60+60x20"}
+      - {series: 'quorate_standby_stored_lag_seconds{instance="b",job="single"}', values: "NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: QuorateStandbyLags}
+      - eval_time: 15m
+        alertname: QuorateStandbyLags
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: "The standby region is more than 30 seconds behind: a takeover would lose those writes"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/region-failure.md

@@ -115,6 +115,13 @@ groups:
         annotations:
           summary: "The backup chain has a gap: quorate restore --verify shows the interval that cannot be restored"
           runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/backup-and-restore.md
+      - alert: QuorateStandbyLags
+        expr: "min by (job, namespace) (quorate_standby_stored_lag_seconds >= 0) > 30"
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "The standby region is more than 30 seconds behind: a takeover would lose those writes"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/region-failure.md
       - alert: QuorateSagaStuck
         expr: 'max by (db, queue) (quorate_jobs{state="stuck"}) > 0'
         for: 5m

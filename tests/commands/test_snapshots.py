@@ -1,4 +1,4 @@
-"""QUORATE SNAPSHOT on real nodes: one moment of the whole database, while writers go on."""
+"""QUORATE SNAPSHOT, AT and HISTORY on real nodes: one moment of the whole database, while writers go on."""
 
 import random
 import threading
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 from cluster import eventually
-from resp_client import ErrorReply
+from resp_client import ErrorReply, as_map
 
 ACCOUNTS = 50
 
@@ -121,6 +121,48 @@ def test_a_snapshot_beyond_the_memory_limit_is_too_old(node):
         refused(c, "TOOOLD", "SCAN", 0)
         c.call("QUORATE", "SNAPSHOT")
         assert c.call("GET", "large") == b"new"
+
+
+def test_the_past_can_be_read_after_a_flush_and_a_failover(make_cluster):
+    cluster = make_cluster(["shards=4", "shard-logs=shared", "history-keep=600"]).start(3)
+    leader = cluster.leader()
+    follower = cluster.others(leader)[0]
+    leader.call("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all")
+    leader.call("HSET", "cart", "apples", 3)
+    then = leader.call("QUORATE", "SNAPSHOT")
+    with leader.connect() as app:
+        app.pipeline([("AUTH", "app", "any"), ("HINCRBY", "cart", "apples", 1), ("FLUSHALL",)])
+    leader.kill()
+    cluster.leader()
+    with follower.connect() as c:
+        eventually(lambda: c.call("QUORATE", "AT", then, "HGET", "cart", "apples") == b"3", "the past is readable")
+        changes = [as_map(change) for change in c.call("QUORATE", "HISTORY", "cart", "COUNT", 2)]
+        assert [(change["user"], change["command"][0]) for change in changes] == [("app", b"FLUSHALL"), ("app", b"HINCRBY")]
+        assert c.call("QUORATE", "AT", changes[1]["time"] - 1, "HGET", "cart", "apples") == b"3"
+        assert c.call("QUORATE", "SNAPSHOT", "AT", then) == then and c.call("SCAN", 0) == [b"0", [b"cart"]]
+        follower.call("RESTORE", "cart", 0, c.call("DUMP", "cart"))
+    assert follower.call("QUORATE", "AT", "-0s", "HGET", "cart", "apples") == b"3"
+
+
+def test_reads_of_the_past_are_checked(node):
+    refused(node, "TOOOLD .* history-keep", "QUORATE", "AT", "-1s", "GET", "k")
+    refused(node, "TOOOLD .* history-keep", "QUORATE", "HISTORY", "k")
+    node.call("CONFIG", "SET", "history-keep", 60)
+    refused(node, "TOOOLD the history of this node begins", "QUORATE", "AT", "-1h", "GET", "k")
+    refused(node, "with a unit", "QUORATE", "AT", "-30", "GET", "k")
+    refused(node, "future", "QUORATE", "AT", 2**50, "GET", "k")
+    for line in ("SET k v", "BLPOP k 0", "EVAL return 0", "QUORATE AT -1s GET k", "CONFIG GET port"):
+        refused(node, "only read-only", "QUORATE", "AT", "-0s", *line.split())
+    node.call("MSET", "a", 1, "b", 2)
+    node.call("ACL", "SETUSER", "report", "on", "nopass", "~a", "+get", "+eval_ro", "+quorate|at", "+quorate|history")
+    with node.connect() as c:
+        c.call("AUTH", "report", "any")
+        assert c.call("QUORATE", "AT", "-0s", "GET", "a") == b"1" and len(c.call("QUORATE", "HISTORY", "a")) == 1
+        for line in ("AT -0s GET b", "AT -0s STRLEN a", "HISTORY b"):
+            refused(c, "NOPERM", "QUORATE", *line.split())
+        refused(c, "ACL|NOPERM", "QUORATE", "AT", "-0s", "EVAL_RO", "return redis.call('GET', 'b')", 0)
+    node.call("CONFIG", "SET", "history-keep", 0)
+    eventually(lambda: int(node.info("memory")["quorate_history_bytes"]) == 0, "the history is freed")
 
 
 def test_separate_logs_are_refused(make_cluster):

@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 from cluster import REPOSITORY, SHARDS, eventually
-from pods import CHART, Release, certificate, needs_helm, render
+from pods import CHART, TIMING, Release, certificate, needs_helm, render
 from resp_client import ErrorReply, as_map
 
 pytestmark = needs_helm
@@ -245,3 +245,21 @@ def test_a_release_of_the_released_chart_and_binary_is_upgraded(release, release
     release.apply(render("--set", f"{values},image=quorate:new"))
     assert release.members() == first and parameter(release.pods[0], "maxmemory") == str(1 << 31)
     assert "maxmemory in the configuration of this node was not applied" in str(release.pods[0].warnings())
+
+
+@pytest.mark.parametrize("release", [1], indirect=True)
+def test_a_release_is_the_standby_region_of_another_cluster(release, make_cluster):
+    cluster = make_cluster(["shards=1", "shard-logs=shared", *(f"{name[8:].lower().replace('_', '-')}={ms}" for name, ms in TIMING.items())])
+    east = cluster.add("--region", "east")
+    east.wait_answers()
+    with east.connect() as connection:
+        connection.pipeline([("SET", "k", "v"), ("CONFIG", "SET", "requirepass", "secret")])
+    release.secrets["auth"] = {"password": b"secret", "cluster-secret": cluster.secret_file().read_bytes()}
+    release.apply(render("--set", f"existingSecret=auth,region.name=west,region.follow={{127.0.0.1:{east.port}}}"))
+    assert [as_map(row)["role"] for row in release.pods[0].call("QUORATE", "NODE", "LIST")] == ["leader", *["standby"] * 3]
+    east.kill()
+    eventually(lambda: release.pods[1].call("QUORATE", "REGION", "TAKEOVER", "east"), "west takes over")
+    release.wait_ready()
+    assert release.pods[2].call("GET", "k") == b"v"
+    start = render("--set", "region.name=east,region.domain=east.example")["ConfigMap", "shop"]["data"]["start.sh"]
+    assert '--announce "$HOSTNAME.east.example:6379"' in start

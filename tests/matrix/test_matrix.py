@@ -14,6 +14,7 @@ from lines import BEYOND, LIMITS, MIB, TYPES, commands, generate
 from paths import DONE, LIBRARY, PATHS, Client
 from resp_client import ErrorReply
 from test_proxy import start_proxy  # noqa: F401
+from two_regions import start_regions
 
 pytestmark = pytest.mark.slow_elections
 
@@ -250,3 +251,31 @@ def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, n
     matrix.admin.pipeline([["FLUSHALL"]])
     check_commands_without_keys(matrix, rng)
     cluster.assert_digests_equal()
+
+
+def test_every_command_goes_through_the_history_and_to_the_standby(make_cluster):
+    cluster = make_cluster(["appendfsync=everysec", "enable-debug-command=yes", "write-timeout=60000", "history-keep=600"])
+    (east,), _ = start_regions(cluster, 1)
+    matrix = Matrix(cluster, None)
+    cases = [case for case in keyed_cases(matrix, random.Random(SEED), share=0.2) if case.user == "full"]
+    for case in cases:
+        case.number = next(matrix.numbers)
+    keys = [(name, kind) for case in cases for name, (_, kind) in zip(case.key_names(0), case.keys, strict=True)]
+    matrix.admin.pipeline([[name if word == "@" else word for word in line] for name, kind in keys for line in TYPES[kind]])
+    primary, dumps = Client(east, "full"), [["DUMP", name] for name, _ in keys]
+
+    def moment():
+        time, *values, _ = matrix.admin.pipeline([["QUORATE", "SNAPSHOT"], *dumps, ["QUORATE", "SNAPSHOT", "END"]])
+        return time, normal(values)
+
+    first, before = moment(), itertools.chain(*matrix.look(cases, 0))
+    matrix.admin.pipeline([case.line_for(0) for case in cases])
+    second, after = moment(), itertools.chain(*matrix.look(cases, 0))
+    changed = [name for (name, _), old, new in zip(keys, before, after, strict=True) if old != new]
+    assert len(changed) > 50
+    newest = primary.pipeline([["QUORATE", "HISTORY", name, "COUNT", 1] for name in changed])
+    unlisted = {name for name, changes in zip(changed, newest, strict=True) if changes[0][1] <= first[0]}
+    assert [(case.line, case.keys) for case in cases if unlisted & set(case.key_names(0))] == []
+    primary.pipeline([["FLUSHALL"]])
+    for client, (time, values) in itertools.product((primary, matrix.admin), (first, second)):
+        assert normal(client.pipeline([["QUORATE", "AT", time, *dump] for dump in dumps])) == values

@@ -22,6 +22,7 @@ from resp_client import ErrorReply, as_map
 from runbook import PAGES, Runbook, group
 from runbook_hosts import DATA_DIRECTORY, Hosts
 from test_backup import now
+from two_regions import confirmed, regions
 
 # Pages whose commands need a package or Helm: test_debian_recipe.py and test_kubernetes.py execute them.
 ELSEWHERE = {"operations/install.md", "operations/kubernetes.md"}
@@ -330,6 +331,51 @@ def quorum_loss(page):
     page.section("Verification")
     assert_healthy(page.servers)
     assert page.servers[2].call("GET", "greeting") == b"again" and len(shards(page.servers[0])) == page.shards
+
+
+@scenario("operations/regions.md")
+def standby_region(page):
+    east = page.start_cluster()
+    fill(east[0])
+    shutil.copy(page.hosts.path(f"{DATA_DIRECTORY}/cluster-secret"), page.hosts.home)
+    page.section("Add a standby region")
+    assert_healthy([*east, *page.servers])
+    page.section("Monitor the lag")
+    page.section("Confirm a write")
+    page.section("Remove the standby region")
+    assert [node.wait_exit() for node in page.servers] == [3] * 3 and list(regions(east[0])) == ["east"]
+
+
+@scenario("operations/runbooks/region-failure.md")
+def region_failure(page):
+    hosts, secret = page.hosts, f"../1{DATA_DIRECTORY}/cluster-secret"
+    hosts.configure("region=east")
+    east = page.start_cluster()
+    del hosts.environment["QUORATE_REGION"]
+    for host in (4, 5, 6):
+        hosts.install(host, "region=west")
+    west = [hosts.start_service(host, f"--follow 10.0.0.1:6379 --cluster-secret-file {secret}").wait_ready() for host in (4, 5, 6)]
+    fill(east[0])
+    page.section("Switchover")
+    confirmed(west[0], "SET", "greeting", "confirmed")
+    for node in east:
+        node.stop()
+    # The socket buffers of the stopped nodes fill up, so they never get the last write.
+    with west[0].connect(timeout=60) as connection:
+        connection.pipeline([*[("SET", "large", "v" * (1 << 20))] * 20, ("SET", "greeting", "lost"), ("GET", "greeting")])
+    for node in west:
+        node.kill()
+    for node in east:
+        node.cont()
+    page.step("quorate status", status=1)
+    page.step("TAKEOVER")
+    assert has_keys(east[1]) and east[1].call("GET", "greeting") == b"confirmed"
+    page.section("Rejoin")
+    page.host = 4
+    page.section("Review the lost writes")
+    page.section("Failback")
+    assert_healthy([*east, *west])
+    assert west[0].call("GET", "greeting") == b"lost"
 
 
 @scenario("operations/slot-migration.md")

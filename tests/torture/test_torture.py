@@ -136,3 +136,10 @@ def test_what_cannot_be_done_is_refused_at_once(tmp_path):
     ):
         done = subprocess.run([binary(), "torture", *args], capture_output=True, text=True, timeout=60)
         assert done.returncode != 0 and reason in done.stderr, (args, done.stderr)
+
+
+def test_two_regions_keep_their_promises(tmp_path):
+    code, report = result(torture(tmp_path / "run", "--regions", "2", "--seconds", "15", "--clients", "12", "--seed", "1"))
+    assert (code, broken(report)) == (0, set()), report["verdicts"]
+    assert {"as-of", "prefix", "one-writer", "honest-rpo"} <= set(verdicts(report)) and report["acknowledged"] > 50
+    assert any("takeover" in event for event in report["events"]), report["events"]

@@ -20,6 +20,17 @@ existingSecret: ""
 password: ""
 clusterSecret: ""
 
+# A standby region is a second release, with the same password, cluster secret and CA. See docs/operations/regions.md.
+region:
+  # The region of this release.
+  name: ""
+  # Client addresses (HOST:PORT) of nodes in the other region. A release that has any never bootstraps a cluster.
+  follow: []
+  # Client addresses of the arbiter.
+  arbiter: []
+  # The DNS domain in which both regions resolve the pods of this release. Empty: NAME-nodes.NAMESPACE.svc.
+  domain: ""
+
 storage:
   size: 10Gi
   # Empty: the default storage class.

@@ -27,7 +27,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 
 {{/* The domain of the pods. */}}
 {{- define "quorate.nodes" -}}
-{{ include "quorate.name" . }}-nodes.{{ .Release.Namespace }}.svc
+{{ (.Values.region | default dict).domain | default (printf "%s-nodes.%s.svc" (include "quorate.name" .) .Release.Namespace) }}
 {{- end }}
 
 {{- define "quorate.secret" -}}
@@ -61,6 +61,22 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{/* The configuration file. */}}
 {{- define "quorate.toml" -}}
 {{- $config := deepCopy (.Values.config | default dict) }}
+{{- $region := .Values.region | default dict }}
+{{- with $region.name }}
+{{- $_ := set $config "region" (toString .) }}
+{{- end }}
+{{- with $region.arbiter }}
+{{- $_ := set $config "region-arbiter" (join " " .) }}
+{{- end }}
+{{- if and $region.follow (not $region.name) }}
+{{- fail "region.follow needs region.name" }}
+{{- end }}
+{{- if and $region.follow (not (or .Values.existingSecret (and .Values.password .Values.clusterSecret))) }}
+{{- fail "both regions need the same secrets: set existingSecret, or password and clusterSecret" }}
+{{- end }}
+{{- if and $region.follow .Values.tls.enabled (not .Values.tls.secretName) }}
+{{- fail "both regions need certificates of the same CA: set tls.secretName" }}
+{{- end }}
 {{- if .Values.tls.enabled }}
 {{- range $name, $file := dict "tls-cert-file" "tls.crt" "tls-key-file" "tls.key" "tls-ca-cert-file" "ca.crt" }}
 {{- $_ := set $config $name (printf "/etc/quorate/tls/%s" $file) }}

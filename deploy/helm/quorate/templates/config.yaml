@@ -1,5 +1,6 @@
 {{- $name := include "quorate.name" . }}
 {{- $nodes := include "quorate.nodes" . }}
+{{- $follow := (.Values.region | default dict).follow | default list }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -19,7 +20,7 @@ data:
     export QUORATE_REJOIN=1
     # A generated value changes with every `helm template`, so it never replaces the one that the cluster has.
     export QUORATE_KEEP="cluster-secret{{ if not (or .Values.existingSecret .Values.password) }},requirepass{{ end }}${QUORATE_KEEP:+,$QUORATE_KEEP}"
-    if [ "$ordinal" = "{{ .Values.founder }}" ]; then
+    if [ "$ordinal" = "{{ if $follow }}none{{ else }}{{ .Values.founder }}{{ end }}" ]; then
       export QUORATE_BOOTSTRAP=1
       {{- if include "quorate.rbac" . }}
       # Pods that `kubectl scale` has added must confirm that they have no data, too.
@@ -31,7 +32,7 @@ data:
       [ "${actual:-0}" -le "$replicas" ] || replicas=$actual
       {{- end }}
     fi
-    set --
+    set --{{ range $follow }} --follow '{{ . | toString | replace "'" "" }}'{{ end }}
     peer=0
     while [ "$peer" -lt "$replicas" ]; do
       [ "$peer" = "$ordinal" ] || set -- "$@" --join "{{ $name }}-$peer.{{ $nodes }}:6379"
