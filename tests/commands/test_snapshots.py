@@ -26,8 +26,10 @@ def snapshots(node):
     return int(node.info("memory")["quorate_read_snapshots"])
 
 
-def test_a_scan_sees_whole_transactions_and_outlives_the_leader(make_cluster):
-    cluster = make_cluster(["shards=4", "shard-logs=shared"]).start(3)
+@pytest.mark.parametrize("logs", ["shared", "separate"])
+def test_a_scan_sees_whole_transactions_and_outlives_the_leader(make_cluster, logs):
+    cluster = make_cluster(["shards=4", f"shard-logs={logs}", "write-timeout=30000"]).start(3)
+    eventually(lambda: all(len(node.call("QUORATE", "SHARDS")) == 4 for node in cluster.nodes), "there are four shards")
     leader = cluster.leader()
     follower = cluster.others(leader)[0]
     for n in range(ACCOUNTS):
@@ -53,7 +55,9 @@ def test_a_scan_sees_whole_transactions_and_outlives_the_leader(make_cluster):
         with ThreadPoolExecutor() as pool:
             writing = pool.submit(transfer)
             try:
-                for _ in range(10):
+                for n in range(10):
+                    if n == 3:
+                        eventually(lambda: leader.call("QUORATE", "SLOTS", "MOVE", "0-8000", "TO", 3), "keys move meanwhile")
                     acknowledged = int(leader.call("GET", "transfers") or 0)
                     reader.execute_command("QUORATE", "SNAPSHOT")
                     seen = int(reader.get("transfers") or 0)
@@ -165,7 +169,15 @@ def test_reads_of_the_past_are_checked(node):
     eventually(lambda: int(node.info("memory")["quorate_history_bytes"]) == 0, "the history is freed")
 
 
-def test_separate_logs_are_refused(make_cluster):
-    node = make_cluster(["shards=2", "shard-logs=separate"]).start(1).nodes[0]
-    with node.connect() as c:
-        eventually(lambda: "one log" in str(c.pipeline([("QUORATE", "SNAPSHOT")])[0]), "the node refuses")
+def test_the_history_follows_a_key_to_another_log(make_cluster):
+    (node,) = make_cluster(["shards=2", "shard-logs=separate", "history-keep=600"]).start(1).nodes
+    eventually(lambda: len(node.call("QUORATE", "SHARDS")) == 2 and node.status()["slots-to-move"] == 0, "there are two logs")
+    node.call("SET", "k", "old")
+    then, other = node.call("QUORATE", "SNAPSHOT"), 1 - node.call("QUORATE", "SLOTS", "OF", "k")
+    node.call("QUORATE", "SLOTS", "MOVE", node.call("CLUSTER", "KEYSLOT", "k"), "TO", other)
+    eventually(lambda: node.call("QUORATE", "SLOTS", "OF", "k") == other, "the key has moved")
+    node.call("SET", "k", "new")
+    assert node.call("QUORATE", "AT", then, "GET", "k") == b"old" and node.call("QUORATE", "AT", then, "KEYS", "*") == [b"k"]
+    changes = [as_map(change) for change in node.call("QUORATE", "HISTORY", "k")]
+    assert [change["command"][2] for change in changes if change["cause"] == "command"] == [b"new", b"old"]
+    assert all(node.call("QUORATE", "AT", change["time"], "DBSIZE") == 1 for change in changes)

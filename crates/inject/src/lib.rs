@@ -250,6 +250,10 @@ ExpiryInvalidatedLate,
     HistoryGapIgnored,
     /// The history keeps the changes of a job that was rolled back (R180).
     HistoryKeepsRolledBackChanges,
+    /// The history dates the writes of a cross-shard transaction by the log of each participant (R177).
+    HistoryUsesParticipantTime,
+    /// A snapshot opens while a transaction of its moment is only prepared in some log (R177).
+    SnapshotIgnoresPreparedLocks,
     /// A takeover does not skip fencing tokens (R157).
     TakeoverReusesTokens,
     /// A standby region confirms a write that only one of its nodes has stored (R153).

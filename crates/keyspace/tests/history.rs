@@ -1,6 +1,6 @@
 //! The history. The checker compares every reply as of a past moment with that of a copy of the keyspace, taken at that moment.
 
-use quorate_keyspace::{ReadView, Reply};
+use quorate_keyspace::{Keyspace, ReadView, Reply};
 use quorate_resp::Protocol;
 
 use crate::families::lines::Lines;
@@ -28,7 +28,7 @@ fn at(replica: &Replica, time_ms: u64, line: &str) -> String {
 fn changes(replica: &Replica, key: &str) -> String {
     let mut out = Vec::new();
     let mut reply = Reply::new(&mut out, Protocol::Resp2);
-    replica.keyspace.reply_history(0, key.as_bytes(), 100, &mut reply).unwrap();
+    Keyspace::reply_history(&[&replica.keyspace], 0, key.as_bytes(), 100, &mut reply).unwrap();
     describe(&out).replace('"', "")
 }
 

@@ -34,7 +34,7 @@ fn read_bytes(keyspace: &Keyspace, view: &ReadView, db: usize, args: &[&[u8]]) -
     let mut batch = BatchBuilder::new();
     batch.command(db, args);
     let payload = batch.finish_alone();
-    match Workspace::new().read_in_view(keyspace, view, &only_element(&payload), 1, Buffer::default) {
+    match Workspace::new().read_in_view(&[(keyspace, view)], &only_element(&payload), 1, Buffer::default) {
         Ok(buffer) => buffer.0,
         Err(error) => format!("-{}\r\n", error.text()).into_bytes(),
     }

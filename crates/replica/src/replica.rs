@@ -714,6 +714,19 @@ impl Replica {
         self.shared.inner.borrow_mut().keyspace.exclusive().open_view(past_ms)
     }
 
+    /// Keeps a history until the result is dropped.
+    pub async fn hold_history(&self) -> impl Sized + use<> {
+        let hold = self.with_keyspace(Keyspace::hold_history);
+        self.update_history_limits().await;
+        hold
+    }
+
+    /// Calls `f` with the locally applied states of several replicas.
+    pub fn with_keyspaces<R>(replicas: &[Self], f: impl FnOnce(&[&Keyspace]) -> R) -> R {
+        let borrowed = Vec::from_iter(replicas.iter().map(|replica| replica.shared.inner.borrow()));
+        f(&Vec::from_iter(borrowed.iter().map(|inner| &*inner.keyspace)))
+    }
+
     /// Applies a change of the [limits](Options::limits) of the history at once.
     pub async fn update_history_limits(&self) {
         let _lock = self.lock_keyspace().await;

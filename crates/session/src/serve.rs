@@ -138,10 +138,11 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         log_keep_bytes: config.log_keep_size(),
         follower_log_max: config.follower_log_max(),
         limits: {
-            let config = config.clone();
+            let (config, shards) = (config.clone(), Rc::downgrade(&shards));
             Rc::new(move || LiveLimits {
                 history_keep: config.history_keep(),
-                history_bytes_max: config.history_memory_max(),
+                history_bytes_max: config.history_memory_max()
+                    / shards.upgrade().map_or(1, |shards| shards.opened().len().max(1)),
                 backlog_bytes_max: config.region_backlog_max(),
             })
         },
@@ -178,7 +179,10 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         }
     });
     let main = async {
-        if cluster.consensus().identity().is_founder() {
+        // With regions, the operator must reach this node while it has no leader.
+        if cluster.consensus().identity().is_founder()
+            && cluster.consensus().identity().timeline().peers.is_empty()
+        {
             bootstrap_cluster(&env, &replica, &config).await;
         }
         let sockets = open_listeners(&env, &config, listen).await?;

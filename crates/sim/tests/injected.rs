@@ -115,6 +115,7 @@ fn bugs_of_transactions_over_shards_are_caught() {
         Bug::OldSlotMapCounts | Bug::NewKeyLeftBehind => Promise::NoLostAck,
         Bug::LocalReadIgnoresLock => Promise::SessionReads,
         Bug::OvertakesParkedCommand | Bug::ParkedWithOtherClient => Promise::ProgramOrder,
+        Bug::HistoryUsesParticipantTime | Bug::SnapshotIgnoresPreparedLocks => Promise::AsOf,
         Bug::PublishedByEachShard => Promise::Messages,
         _ => Promise::Linearizable,
     });
@@ -169,8 +170,7 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
         Bug::PreparedRunOutOfOrder | Bug::CommitBeforeAllPrepared => Promise::ProgramOrder,
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
         Bug::MovingRangeIsOpen | Bug::DiscardAsksOnlyLogZero => Promise::NoLostAck,
-        // The other survivor would have to truncate committed entries.
-        Bug::RecoveryTakesAnyCopy => Promise::Assertions,
+        Bug::RecoveryTakesAnyCopy => Promise::NoLostAck,
         _ => Promise::Heals,
     });
 }
@@ -178,9 +178,11 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
 #[test]
 fn bugs_of_regions_are_caught() {
     prove(regions::SCENARIOS, |bug| match bug {
-        Bug::TakeoverReusesTokens | Bug::RegionLeaseIgnored => Promise::OneWriter,
+        Bug::TakeoverReusesTokens | Bug::TakeoverLeavesLinkOpen | Bug::RegionLeaseIgnored => {
+            Promise::OneWriter
+        }
         // A leader would overwrite the committed entries of another.
-        Bug::TakeoverLeavesLinkOpen | Bug::FencedRegionElects => Promise::Assertions,
+        Bug::FencedRegionElects => Promise::Assertions,
         Bug::BacklogPurged => Promise::Heals,
         _ => Promise::HonestRpo,
     });

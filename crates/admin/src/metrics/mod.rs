@@ -136,8 +136,8 @@ impl SharedStats {
                 latency: node.replica().latencies(),
                 family_times: node.family_times(),
                 origins: origins.stats(),
-                read_views: node.replica().with_keyspace(|k| k.view_usage()),
-                history: node.replica().with_keyspace(|k| k.history_usage()),
+                read_views: node.snapshot_usage(),
+                history: node.history_usage(),
                 queues: node.replica().with_keyspace(|k| k.queues(QUEUES_MAX, wall_ms())),
                 claims: node.replica().with_keyspace(|k| k.claim_counts()),
             };

@@ -12,7 +12,11 @@ use crate::{
         context::{ReadCtx, WriteCtx},
         reply::Reply,
     },
-    state::{keyspace::Keyspace, read_views::ViewDatabase, table::Record},
+    state::{
+        keyspace::Keyspace,
+        read_views::{ViewDatabase, iter_logs_from},
+        table::Record,
+    },
 };
 
 /// `KEYS pattern`
@@ -129,23 +133,23 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     Ok(())
 }
 
-/// A command on a whole database of a read view. It gets the arguments and a seed, and writes nothing if it fails.
-type ViewHandler = fn(ViewDatabase<'_>, &[&[u8]], u64, &mut Reply<'_>) -> Result<(), CommandError>;
+/// A command on a whole database of a read view, in all logs. It gets the arguments and a seed, and writes nothing if it fails.
+type ViewHandler = fn(&[ViewDatabase<'_>], &[&[u8]], u64, &mut Reply<'_>) -> Result<(), CommandError>;
 
 /// The handler of KEYS, SCAN, DBSIZE or RANDOMKEY in a read view.
 pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
     Some(match name {
-        "keys" => |database, args, _, reply| {
-            reply_keys(args[1], database.iter_from(0).filter_map(|(_, record)| record), reply)
+        "keys" => |logs, args, _, reply| {
+            reply_keys(args[1], iter_logs_from(logs, 0).filter_map(|(_, record)| record), reply)
         },
-        "scan" => |database, args, _, reply| reply_scan(args, || (), |hash| database.iter_from(hash), reply),
-        "dbsize" => |database, _, _, reply| {
-            reply.count(database.count_keys(usize::MAX));
+        "scan" => |logs, args, _, reply| reply_scan(args, || (), |hash| iter_logs_from(logs, hash), reply),
+        "dbsize" => |logs, _, _, reply| {
+            reply.count(logs.iter().map(|log| log.count_keys(usize::MAX)).sum::<usize>());
             Ok(())
         },
-        "randomkey" => |database, _, seed, reply| {
+        "randomkey" => |logs, _, seed, reply| {
             let start = Random::new(seed).next_u64();
-            match database.iter_from(start).chain(database.iter_from(0)).find_map(|(_, record)| record) {
+            match iter_logs_from(logs, start).chain(iter_logs_from(logs, 0)).find_map(|(_, record)| record) {
                 Some(record) => reply.bulk(record.key.as_bytes()),
                 None => reply.null(),
             }

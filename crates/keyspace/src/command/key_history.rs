@@ -53,18 +53,12 @@ impl<'a> Author<'a> {
     }
 }
 
+/// A change: its order within its log, its time, its encoded author, and whether the key had expired.
+type Listed<'a> = ((u64, u8), u64, Option<&'a [u8]>, bool);
+
 impl Keyspace {
-    /// Replies with the newest `count` changes of a key that the history has, newest first.
-    ///
-    /// # Errors
-    /// If this node keeps no history.
-    pub fn reply_history(
-        &self,
-        db: usize,
-        key: &[u8],
-        count: usize,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
+    /// The newest `count` changes of a key in this log, and maybe some more.
+    fn changes_of(&self, db: usize, key: &[u8], count: usize) -> Result<Vec<Listed<'_>>, CommandError> {
         let (history, hash) = (self.require_history()?, self.hash(key));
         let of_key = history.changes_of(hash, key).filter(|(_, change)| usize::from(change.db) == db);
         let of_key = of_key.take(count).map(|(number, change)| {
@@ -75,13 +69,30 @@ impl Keyspace {
             DatabaseChangeKind::Flush { db: flushed, table, .. } => {
                 *flushed == db && table.get(hash, key).is_some()
             }
-            DatabaseChangeKind::Swap(a, b) => [*a, *b].contains(&db),
+            DatabaseChangeKind::Swap(a, b) => [*a, *b].contains(&db) && self.shard() == 0,
         };
         let of_database = history.database_changes.iter().rev().filter(concerns_key).take(count);
         let of_database =
             of_database.map(|change| ((change.next, 0), change.time_ms, change.author.as_deref(), false));
-        let mut changes: Vec<_> = of_key.chain(of_database).collect();
-        changes.sort_by_key(|(order, ..)| std::cmp::Reverse(*order));
+        Ok(of_key.chain(of_database).collect())
+    }
+
+    /// Replies with the newest `count` changes of a key that the histories of all logs have, newest first.
+    ///
+    /// # Errors
+    /// If this node keeps no history.
+    pub fn reply_history(
+        logs: &[&Self],
+        db: usize,
+        key: &[u8],
+        count: usize,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        let mut changes = Vec::new();
+        for log in logs {
+            changes.extend(log.changes_of(db, key, count)?);
+        }
+        changes.sort_by_key(|(order, time_ms, ..)| std::cmp::Reverse((*time_ms, *order)));
         changes.truncate(count);
         reply.array(changes.len());
         for (_, time_ms, author, has_expired) in changes {
@@ -99,7 +110,7 @@ impl Keyspace {
             reply.bulk(b"cause");
             reply.bulk(cause.as_bytes());
             reply.bulk(b"user");
-            match author.as_ref().and_then(|author| self.users().by_number(author.user)) {
+            match author.as_ref().and_then(|author| logs[0].users().by_number(author.user)) {
                 Some(user) => reply.bulk(user.name()),
                 None => reply.null(),
             }

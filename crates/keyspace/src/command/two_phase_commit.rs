@@ -164,6 +164,11 @@ impl Keyspace {
     /// Executes steps at the transaction's time, within the current command. They were admitted before the commit, so nothing rejects them
     /// now (R28).
     pub(crate) fn execute_steps(&mut self, tid: TxnId, time_ms: u64, mut steps: &[u8]) {
+        let log_ms = self.meta.time_ms.max(time_ms);
+        self.date_changes(
+            if is_injected(Bug::HistoryUsesParticipantTime) { log_ms } else { time_ms },
+            log_ms,
+        );
         // Migrating keys keep even their expired members. The destination shard removes those.
         let stay = |step: Step<'_>| step.args.first() != Some(&&b"\0leave"[..]);
         if take_step(&mut { steps }).ok().flatten().is_some_and(stay)
@@ -215,5 +220,6 @@ impl Keyspace {
         (self.memory_short, self.few_replicas) = lacks;
         self.events.cdc.participant_lacks_memory = false;
         self.fire_skipped_timers(before, stood_still);
+        self.date_changes(log_ms, log_ms);
     }
 }

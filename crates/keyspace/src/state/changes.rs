@@ -276,6 +276,9 @@ impl Keyspace {
         record.touch(version);
         record.stamp.set_access_bits(self.access.initial_bits(&self.settings));
         self.databases[db].insert(hash, record);
+        if let Some(history) = &mut self.scans.history {
+            history.key_created(db, hash, key);
+        }
         self.inventory.key_created(hash, key);
     }
 

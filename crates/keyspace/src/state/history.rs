@@ -4,6 +4,7 @@
 //! its memory with the live one. The history is local to the node, and no result of apply depends on it.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use quorate_data::types::string::Str;
@@ -23,15 +24,19 @@ const WORDS_MAX: usize = 8;
 const WORD_BYTES_MAX: usize = 64;
 /// The history is kept a little longer than configured, so that a read as of `history-keep` ago succeeds.
 const KEEP_MARGIN_MS: u64 = 1000;
+/// How much history is kept while it is held.
+const HOLD_MS: u64 = 3_600_000;
 /// The estimated bytes of a change beside its old record and its command: the queue entry and the index entry.
 const CHANGE_BYTES: usize = 128;
 
 /// One change of one key.
 #[derive(Debug)]
 pub(crate) struct Change {
-    /// The log time of its entry.
+    /// The log time of its entry, or the time of its cross-shard transaction.
     pub(crate) time_ms: u64,
-    /// The keyspace version before its entry.
+    /// The log time when it was applied.
+    log_ms: u64,
+    /// The keyspace version before its entry or transaction.
     version: u64,
     pub(super) hash: u64,
     /// The sequence number of the key's previous change in any database, or 0.
@@ -64,6 +69,45 @@ pub(crate) enum DatabaseChangeKind {
     Swap(usize, usize),
 }
 
+/// Changes that have one time: an entry, or the writes of a cross-shard transaction. The fields are those of [`Change`].
+#[derive(Debug, Clone, Copy)]
+struct Segment {
+    time_ms: u64,
+    log_ms: u64,
+    version: u64,
+}
+
+/// The writes of a cross-shard transaction that were applied after the log had passed the transaction's time.
+#[derive(Debug, Clone)]
+pub(super) struct LateCommit {
+    time_ms: u64,
+    versions: RangeInclusive<u64>,
+}
+
+/// The record versions that were written up to a moment (R177).
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cut<'a> {
+    pub(super) time_ms: u64,
+    /// The keyspace version when the log passed the moment.
+    pub(super) version: u64,
+    /// In log order.
+    pub(super) late: &'a VecDeque<LateCommit>,
+}
+
+impl Cut<'_> {
+    pub(super) fn includes(self, version: u64) -> bool {
+        let late = || self.late.get(self.late.partition_point(|late| *late.versions.end() < version));
+        version <= self.version
+            || late().is_some_and(|late| late.versions.contains(&version) && late.time_ms <= self.time_ms)
+    }
+
+    /// The late commits that belong to the moment.
+    pub(super) fn late_commits(self) -> VecDeque<LateCommit> {
+        let later = self.late.range(self.late.partition_point(|late| *late.versions.end() <= self.version)..);
+        later.filter(|late| late.time_ms <= self.time_ms).cloned().collect()
+    }
+}
+
 /// The history of one keyspace.
 #[derive(Debug)]
 pub(crate) struct History {
@@ -82,8 +126,10 @@ pub(crate) struct History {
     next_generation: u32,
     bytes: usize,
     flushed: FlushedKeys,
-    /// The time of the current entry, and the keyspace version and the next sequence number before it.
-    entry: (u64, u64, u64),
+    segment: Segment,
+    late: VecDeque<LateCommit>,
+    /// The next sequence number before the current entry.
+    entry_first: u64,
     /// The encoded running command, and the copy that its changes share.
     command: Vec<u8>,
     author: Option<Arc<[u8]>>,
@@ -106,7 +152,9 @@ impl History {
             next_generation: databases as u32,
             bytes: 0,
             flushed: FlushedKeys::default(),
-            entry: (time_ms, version, 1),
+            segment: Segment { time_ms, log_ms: time_ms, version },
+            late: VecDeque::new(),
+            entry_first: 1,
             command: Vec::new(),
             author: None,
         }
@@ -123,7 +171,16 @@ impl History {
     }
 
     pub(crate) fn begin_entry(&mut self, time_ms: u64, version: u64) {
-        self.entry = (time_ms, version, self.next());
+        self.entry_first = self.next();
+        self.begin_segment(time_ms, time_ms, version);
+    }
+
+    /// Dates the changes that follow at `time_ms`, while the log's time is `log_ms`.
+    fn begin_segment(&mut self, time_ms: u64, log_ms: u64, version: u64) {
+        let last = std::mem::replace(&mut self.segment, Segment { time_ms, log_ms, version });
+        if last.time_ms < last.log_ms && last.version < version {
+            self.late.push_back(LateCommit { time_ms: last.time_ms, versions: last.version + 1..=version });
+        }
         self.end_command();
     }
 
@@ -150,7 +207,7 @@ impl History {
 
     /// Called before a record changes or, with `is_removed`, loses its value.
     pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
-        if record.version() > self.entry.1 {
+        if record.version() > self.segment.version {
             return self.key_created(db, hash, record.key.as_bytes());
         }
         match (&record.value, record.memory_bytes()) {
@@ -190,9 +247,11 @@ impl History {
         let own = bytes.max(size_of::<Record>() + before.key.heap_bytes());
         let bytes = CHANGE_BYTES + own + if self.author.is_none() { self.command.len() } else { 0 };
         self.bytes += bytes;
-        let ((time_ms, version, _), generation, author) = (self.entry, self.generations[db], self.author());
+        let (Segment { time_ms, log_ms, version }, generation, author) =
+            (self.segment, self.generations[db], self.author());
         self.changes.push_back(Change {
             time_ms,
+            log_ms,
             version,
             hash,
             previous,
@@ -224,11 +283,11 @@ impl History {
         let fresh = std::iter::successors(Some(self.next_generation), |n| Some(n.wrapping_add(1)));
         self.generations = self.generations.iter().copied().chain(fresh).take(databases).collect();
         self.next_generation = self.next_generation.wrapping_add(databases as u32);
-        self.complete_from_ms = self.entry.0;
+        self.complete_from_ms = self.segment.log_ms;
     }
 
     fn push_database_change(&mut self, kind: DatabaseChangeKind) {
-        let (time_ms, next, author) = (self.entry.0, self.next(), self.author());
+        let (time_ms, next, author) = (self.segment.time_ms, self.next(), self.author());
         self.bytes += CHANGE_BYTES;
         self.database_changes.push_back(DatabaseChange { time_ms, next, author, kind });
     }
@@ -267,10 +326,10 @@ impl History {
         self.newest.iter_from(from).map(|(hash, record)| (hash, record.key.as_bytes()))
     }
 
-    /// The keyspace version at a moment. `None` if no key has changed since.
-    pub(super) fn version_at(&self, time_ms: u64) -> Option<u64> {
-        let later = self.changes.partition_point(|change| change.time_ms <= time_ms);
-        self.changes.get(later).map(|change| change.version)
+    /// The cut at a moment. `version` is the current keyspace version.
+    pub(super) fn cut_at(&self, time_ms: u64, version: u64) -> Cut<'_> {
+        let later = self.changes.get(self.changes.partition_point(|change| change.log_ms <= time_ms));
+        Cut { time_ms, version: later.map_or(version, |change| change.version), late: &self.late }
     }
 
     /// The number of keys before the first flush that the history has.
@@ -303,7 +362,9 @@ impl Keyspace {
     /// Configures the history and the read views. `keep_ms` of 0 turns the history off. `now_ms` is this node's time.
     pub fn set_history(&mut self, keep_ms: u64, bytes_max: usize, now_ms: u64) {
         self.scans.views.bytes_max = bytes_max;
-        if keep_ms > 0 && self.has_all_keys() {
+        let keep_ms =
+            if Arc::strong_count(&self.scans.views.holds) > 1 { keep_ms.max(HOLD_MS) } else { keep_ms };
+        if keep_ms > 0 && !self.is_metadata_only() {
             let history = self.scans.history.get_or_insert_with(|| {
                 Box::new(History::new(self.databases.len(), self.meta.time_ms, self.meta.version))
             });
@@ -318,6 +379,20 @@ impl Keyspace {
         }
     }
 
+    /// Tells the history the time of the next changes (R177).
+    pub(crate) fn date_changes(&mut self, time_ms: u64, log_ms: u64) {
+        if let Some(history) = &mut self.scans.history {
+            // The changes of the current command already have the next version.
+            history.begin_segment(time_ms, log_ms, self.meta.version + u64::from(self.changed));
+        }
+    }
+
+    /// Makes [`Self::set_history`] keep a history until the result is dropped. A view of several logs opens from their histories.
+    #[must_use]
+    pub fn hold_history(&self) -> Arc<()> {
+        Arc::clone(&self.scans.views.holds)
+    }
+
     /// The earliest moment that the history can read, and the approximate bytes that only the history retains.
     #[must_use]
     pub fn history_usage(&self) -> (Option<u64>, usize) {
@@ -327,7 +402,10 @@ impl Keyspace {
 
     /// The history, if it is on.
     pub(crate) fn history(&self) -> Option<&History> {
-        self.scans.history.as_deref().filter(|history| history.expired_ms != u64::MAX && self.has_all_keys())
+        self.scans
+            .history
+            .as_deref()
+            .filter(|history| history.expired_ms != u64::MAX && !self.is_metadata_only())
     }
 
     /// Whether [`Self::trim_history`] has work.
@@ -347,7 +425,7 @@ impl Keyspace {
     /// Trims the history after an entry, at least as fast as entries extend it.
     #[cold]
     pub(crate) fn trim_history_after_entry(&mut self) {
-        let added = self.scans.history.as_ref().map_or(0, |history| history.next() - history.entry.2);
+        let added = self.scans.history.as_ref().map_or(0, |history| history.next() - history.entry_first);
         self.trim_history(2 * added as usize);
     }
 
@@ -380,6 +458,8 @@ impl Keyspace {
                 self.free_lazily(change.before.value);
             }
         }
+        let oldest = history.changes.front().map_or(u64::MAX, |change| change.version);
+        while history.late.pop_front_if(|late| *late.versions.end() <= oldest).is_some() {}
         if history.changes.len() < history.changes.capacity() / 4 {
             history.changes.shrink_to(history.changes.len() * 2);
         }

@@ -5,14 +5,14 @@
 //! from before it opened in the [history](super::history). Rollback needs no support: it restores a record that equals the saved one
 //! (R180). Views are local to the node, and no result of apply depends on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 use quorate_data::error::CommandError;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::history::{Change, DatabaseChangeKind, History};
+use super::history::{Change, Cut, DatabaseChangeKind, History, LateCommit};
 use super::keyspace::{Keyspace, is_past};
 use super::lazy_free::Garbage;
 use super::table::{Record, Table};
@@ -35,8 +35,8 @@ const STRING_NOT_KEPT: CommandError = CommandError::fixed(
 );
 const NOT_PAST: CommandError = CommandError::fixed("ERR this time has not passed yet");
 const TOO_MANY: CommandError = CommandError::fixed("ERR this node already has 256 open snapshots");
-const SEPARATE_LOGS: CommandError =
-    CommandError::fixed("ERR snapshots need a cluster with one log, and a node that hosts it");
+const LACKS_LOG: CommandError =
+    CommandError::fixed("ERR this node does not host all shards: ask a node with --role reader");
 
 /// The handle of a read view. The view closes when the handle is dropped.
 #[derive(Debug)]
@@ -98,6 +98,8 @@ pub(crate) struct ReadViews {
     pub(crate) waiting: Vec<Weak<u64>>,
     /// The memory limit for the views and the history together.
     pub(super) bytes_max: usize,
+    /// See [`Keyspace::hold_history`].
+    pub(super) holds: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -105,8 +107,9 @@ struct View {
     /// Identifies the view, also after the keyspace was replaced.
     handle: Weak<u64>,
     time_ms: u64,
-    /// The keyspace version at that time.
+    /// See [`Cut`].
     version: u64,
+    late: VecDeque<LateCommit>,
     /// Indexed by the database numbers at that time.
     sections: Vec<Section>,
     /// The section of each database, indexed by its current number.
@@ -148,9 +151,13 @@ enum Source {
 }
 
 impl View {
+    fn cut(&self) -> Cut<'_> {
+        Cut { time_ms: self.time_ms, version: self.version, late: &self.late }
+    }
+
     fn save_old(&mut self, section: usize, hash: u64, record: &Record, is_removed: bool) {
-        let section = &mut self.sections[section];
-        if record.version() <= self.version {
+        let (is_in_view, section) = (self.cut().includes(record.version()), &mut self.sections[section]);
+        if is_in_view {
             let saved = section.saved.get_or_insert_default();
             if saved.get(hash, record.key.as_bytes()).is_none() {
                 saved.insert(hash, record.clone());
@@ -192,7 +199,7 @@ impl ReadViews {
                 continue;
             };
             view.save_old(section, change.hash, &change.before, false);
-            if !change.has_value && change.before.version() <= view.version {
+            if !change.has_value && view.cut().includes(change.before.version()) {
                 view.sections[section].without_value.insert(change.hash);
             }
         }
@@ -254,14 +261,14 @@ impl ReadViews {
     }
 }
 
-/// One database as a view sees it.
+/// One database of one log, as a view sees it.
 #[derive(Clone, Copy)]
 pub(crate) struct ViewDatabase<'a> {
     current: &'a Table,
     section: Option<&'a Section>,
     /// In a view of the past: the history, and the generation of the database.
     past: Option<(&'a History, u32)>,
-    version: u64,
+    cut: Cut<'a>,
     /// Keys expire by the time of the view (R179).
     time_ms: u64,
 }
@@ -278,12 +285,23 @@ fn merge<T>(
     })
 }
 
+/// [`ViewDatabase::iter_from`] for one database in all logs. A key is in one log at each moment (R181).
+pub(crate) fn iter_logs_from<'a>(
+    logs: &[ViewDatabase<'a>],
+    from: u64,
+) -> impl Iterator<Item = (u64, Option<&'a Record>)> + use<'a> {
+    let mut logs = Vec::from_iter(logs.iter().map(|log| log.iter_from(from).peekable()));
+    std::iter::from_fn(move || {
+        logs.iter_mut().filter_map(|log| Some((log.peek()?.0, log))).min_by_key(|(hash, _)| *hash)?.1.next()
+    })
+}
+
 impl<'a> ViewDatabase<'a> {
     /// The record of a key that exists in the view.
     pub(crate) fn get(self, hash: u64, key: &[u8]) -> Result<Option<&'a Record>, CommandError> {
         let (record, has_value) = match self.saved(hash, key) {
             Some(saved) => (Some(saved), self.section.is_none_or(|s| !s.without_value.contains(&hash))),
-            None => match self.current.get(hash, key).filter(|record| record.version() <= self.version) {
+            None => match self.current.get(hash, key).filter(|record| self.cut.includes(record.version())) {
                 Some(unchanged) => (Some(unchanged), true),
                 None => self.in_history(hash, key).map_or((None, true), |c| (Some(&c.before), c.has_value)),
             },
@@ -325,23 +343,18 @@ impl<'a> ViewDatabase<'a> {
         let later = history.changes_of(hash, key).map(|(_, change)| change);
         later
             .take_while(|change| change.time_ms > self.time_ms)
-            .find(|change| change.generation == generation && change.before.version() <= self.version)
+            .find(|change| change.generation == generation && self.cut.includes(change.before.version()))
     }
 
     fn contains(self, record: &Record) -> bool {
         let expired_members = record.value.expirations().map(|members| members.count_until(self.time_ms));
-        record.version() <= self.version
+        self.cut.includes(record.version())
             && !is_past(record.expire_at_ms(), self.time_ms)
             && expired_members.is_none_or(|expired| expired < record.value.member_count())
     }
 }
 
 impl Keyspace {
-    /// Whether this keyspace has all keys of the cluster.
-    pub(super) fn has_all_keys(&self) -> bool {
-        self.slot_map.is_none() && !self.is_metadata_only()
-    }
-
     /// The number of records, including expired ones.
     pub(super) fn stored_keys(&self) -> usize {
         self.databases.iter().map(|database| database.table.len()).sum()
@@ -350,10 +363,10 @@ impl Keyspace {
     /// Opens a view of a past moment, or else of the current log time. That view can be read once an entry with a later time is applied.
     ///
     /// # Errors
-    /// If this keyspace does not have all keys of the cluster or has too many views, or if the history does not have the moment.
+    /// If this keyspace has no data or too many views, or if the history does not have the moment.
     pub fn open_view(&mut self, past_ms: Option<u64>) -> Result<ReadView, CommandError> {
-        if !self.has_all_keys() {
-            return Err(SEPARATE_LOGS);
+        if self.is_metadata_only() {
+            return Err(LACKS_LOG);
         }
         self.close_views();
         self.scans.views.waiting.retain(|handle| handle.strong_count() > 0);
@@ -363,13 +376,14 @@ impl Keyspace {
         let time_ms = Arc::new(past_ms.unwrap_or(self.meta.time_ms));
         let handle = Arc::downgrade(&time_ms);
         if let Some(past_ms) = past_ms {
-            let (history, version) = self.history_at(past_ms)?;
+            let (history, cut) = self.history_at(past_ms)?;
             let section = |(generation, place): (u32, Result<usize, &Arc<Table>>)| {
                 let source = place.map_or_else(|table| Source::Flushed(Arc::clone(table)), Source::Database);
                 Section::new(source, Some(generation), None)
             };
             let sections = databases_at(history, past_ms).into_iter().map(section).collect();
-            self.add_view(handle, past_ms, version, sections);
+            let view = self.new_view(handle, cut, sections);
+            self.scans.views.open.push(view);
         } else {
             self.scans.views.waiting.push(handle);
             if is_injected(Bug::SnapshotOpensWithinMoment) {
@@ -385,11 +399,13 @@ impl Keyspace {
         for handle in std::mem::take(&mut self.scans.views.waiting) {
             let section = |db| Section::new(Source::Database(db), None, Some(self.live_keys(db)));
             let sections = (0..self.databases()).map(section).collect();
-            self.add_view(handle, self.meta.time_ms, self.meta.version, sections);
+            let cut = Cut { time_ms: self.meta.time_ms, version: self.meta.version, late: &VecDeque::new() };
+            let view = self.new_view(handle, cut, sections);
+            self.scans.views.open.push(view);
         }
     }
 
-    fn add_view(&mut self, handle: Weak<u64>, time_ms: u64, version: u64, sections: Vec<Section>) {
+    fn new_view(&self, handle: Weak<u64>, cut: Cut<'_>, sections: Vec<Section>) -> View {
         let (mut section_of, mut flushed, mut keys) =
             (vec![None; self.databases()], FlushedKeys::default(), 0);
         for (number, section) in sections.iter().enumerate() {
@@ -399,8 +415,8 @@ impl Keyspace {
                 Source::Flushed(table) => flushed.add(FlushedKeys::of(table)),
             }
         }
-        let view = View { handle, time_ms, version, sections, section_of, saved_bytes: 0, flushed, keys };
-        self.scans.views.open.push(view);
+        let (Cut { time_ms, version, .. }, late) = (cut, cut.late_commits());
+        View { handle, time_ms, version, late, sections, section_of, saved_bytes: 0, flushed, keys }
     }
 
     fn table_of<'a>(&'a self, source: &'a Source) -> &'a Table {
@@ -412,11 +428,11 @@ impl Keyspace {
 
     /// The history, or the reason why there is none.
     pub(crate) fn require_history(&self) -> Result<&History, CommandError> {
-        self.history().ok_or(if self.has_all_keys() { NO_HISTORY } else { SEPARATE_LOGS })
+        self.history().ok_or(if self.is_metadata_only() { LACKS_LOG } else { NO_HISTORY })
     }
 
-    /// The history if it has a moment, and the keyspace version at that moment.
-    fn history_at(&self, time_ms: u64) -> Result<(&History, u64), CommandError> {
+    /// The history if it has a moment, and the cut at that moment.
+    fn history_at(&self, time_ms: u64) -> Result<(&History, Cut<'_>), CommandError> {
         let history = self.require_history()?;
         let oldest_ms = history.oldest_ms();
         if time_ms < oldest_ms {
@@ -427,7 +443,7 @@ impl Keyspace {
         if time_ms >= self.meta.time_ms {
             return Err(NOT_PAST);
         }
-        Ok((history, history.version_at(time_ms).unwrap_or(self.meta.version)))
+        Ok((history, history.cut_at(time_ms, self.meta.version)))
     }
 
     /// The number of open views, and the approximate bytes that only they retain.
@@ -440,13 +456,13 @@ impl Keyspace {
     pub(crate) fn view_databases(&self, handle: &ReadView) -> Result<Vec<ViewDatabase<'_>>, CommandError> {
         let time_ms = if is_injected(Bug::SnapshotKeysExpire) { self.time_ms() } else { handle.time_ms() };
         if !handle.is_open {
-            let (history, version) = self.history_at(handle.time_ms())?;
+            let (history, cut) = self.history_at(handle.time_ms())?;
             let databases = databases_at(history, handle.time_ms()).into_iter();
             let databases = databases.map(|(generation, place)| ViewDatabase {
                 current: place.map_or_else(|table| &**table, |db| &self.databases[db].table),
                 section: None,
                 past: Some((history, generation)),
-                version,
+                cut,
                 time_ms,
             });
             return Ok(databases.collect());
@@ -458,7 +474,7 @@ impl Keyspace {
             current: self.table_of(&section.source),
             section: Some(section),
             past: self.scans.history.as_deref().zip(section.generation),
-            version: view.version,
+            cut: view.cut(),
             time_ms,
         });
         Ok(databases.collect())

@@ -33,7 +33,9 @@ pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
     node.tracking.limit_keys(node.config.tracking_table_max_keys());
     node.evict_clients();
     if changes.iter().any(|change| change.name.starts_with("history-")) {
-        node.replica.update_history_limits().await;
+        for replica in node.shards.all() {
+            replica.update_history_limits().await;
+        }
     }
     let line = match replicated_command(&node, &changes) {
         Ok(Some(line)) => line,

@@ -3,12 +3,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_env::clock;
+use futures_util::future::{join_all, try_join_all};
+use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::admission::{Refusal, Route};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{CallContext, CommandError, Keyspace, Meter, ReadView};
+use quorate_replica::{Failure, Replica};
 use quorate_resp::parse_integer;
 
 use super::count;
@@ -52,28 +55,63 @@ fn parse_time(arg: &[u8], now_ms: u64) -> Result<u64, CommandError> {
 }
 
 /// Commits an entry. Once it is applied here, so is every write acknowledged before it, and the log time is current.
-async fn barrier(node: &Node) -> Result<(), CommandError> {
-    Call::write(&node.replica, 0, &[b"PING"]).answer().await.map(drop)
+async fn barrier(log: &Replica) -> Result<(), CommandError> {
+    Call::write(log, 0, &[b"PING"]).answer().await.map(drop)
 }
 
-/// Waits until no further entry can have a time up to `time_ms` (R178).
-async fn pass(node: &Node, time_ms: u64) -> Result<(), CommandError> {
-    while node.replica.with_keyspace(Keyspace::time_ms) <= time_ms {
+/// Waits until no further change of a log can have a time up to `time_ms` (R177, R178).
+async fn pass(node: &Node, log: &Replica, time_ms: u64) -> Result<(), CommandError> {
+    while log.with_keyspace(Keyspace::time_ms) <= time_ms {
         clock::sleep(Duration::from_millis((time_ms + 1).saturating_sub(node.now_ms()))).await;
-        barrier(node).await?;
+        barrier(log).await?;
+    }
+    let began = Instant::now();
+    while !log.with_keyspace(|k| k.stale_locks(time_ms + 1).is_empty())
+        && !is_injected(Bug::SnapshotIgnoresPreparedLocks)
+    {
+        if began.elapsed() > node.config.write_timeout() {
+            return Err(Failure::Held.error());
+        }
+        clock::sleep(Duration::from_millis(1)).await;
     }
     Ok(())
 }
 
-async fn open(node: &Node, time: Option<&[u8]>) -> Result<ReadView, CommandError> {
-    let past_ms = time.map(|time| parse_time(time, node.now_ms())).transpose()?;
-    match past_ms {
-        Some(past_ms) => pass(node, past_ms).await?,
-        None => barrier(node).await?,
+/// Passes a moment in all logs, and returns them. A log that is added meanwhile may have got keys before that moment.
+async fn pass_all(node: &Node, time_ms: u64) -> Result<&[Replica], CommandError> {
+    loop {
+        let logs = node.shards.all();
+        try_join_all(logs.iter().map(|log| pass(node, log, time_ms))).await?;
+        if logs.len() == node.shards.all().len() {
+            return Ok(logs);
+        }
     }
-    let view = node.replica.open_view(past_ms).await?;
-    pass(node, view.time_ms()).await?;
-    Ok(view)
+}
+
+async fn open_at(node: &Node, time_ms: u64) -> Result<(u64, Snapshot), CommandError> {
+    let (logs, mut views) = (pass_all(node, time_ms).await?, Vec::new());
+    for log in logs {
+        views.push(log.open_view(Some(time_ms)).await?);
+    }
+    Ok((time_ms, Snapshot::new(logs, views)))
+}
+
+/// Opens a snapshot of the present. Several logs reach a moment at different times, so they keep a history until all have passed it.
+async fn open_now(node: &Node) -> Result<(u64, Snapshot), CommandError> {
+    if !node.shards.is_multi_shard() {
+        barrier(&node.replica).await?;
+        let view = node.replica.open_view(None).await?;
+        pass(node, &node.replica, view.time_ms()).await?;
+        if !node.shards.is_multi_shard() {
+            return Ok((view.time_ms(), Snapshot::new(node.shards.all(), vec![view])));
+        }
+    }
+    let (logs, mut holds) = (node.shards.all(), Vec::new());
+    for log in logs {
+        holds.push(log.hold_history().await);
+    }
+    try_join_all(logs.iter().map(barrier)).await?;
+    open_at(node, logs.iter().map(|log| log.with_keyspace(Keyspace::time_ms)).max().unwrap_or(0)).await
 }
 
 /// `QUORATE SNAPSHOT [AT time | END]`
@@ -85,14 +123,15 @@ pub(super) async fn snapshot(Task { node, connection: c, args, .. }: Task) {
         }
         _ if c.tracked.borrow().is_some() => Err(TRACKING),
         _ if c.watched.get() > 0 => Err(WATCHING),
-        [] => open(&node, None).await,
-        [word, time] if word.eq_ignore_ascii_case(b"at") => open(&node, Some(time)).await,
+        [] => open_now(&node).await,
+        [word, time] if word.eq_ignore_ascii_case(b"at") => {
+            async { open_at(&node, parse_time(time, node.now_ms())?).await }.await
+        }
         _ => Err(USAGE),
     };
     match opened {
-        Ok(view) => {
-            let time_ms = view.time_ms();
-            c.snapshot.replace(Some(Rc::new(Snapshot::new(view))));
+        Ok((time_ms, snapshot)) => {
+            c.snapshot.replace(Some(Rc::new(snapshot)));
             c.reply(&mut |reply| reply.int(time_ms as i64));
         }
         Err(error) => c.reply(&mut |reply| reply.error(&error)),
@@ -123,14 +162,13 @@ pub(super) async fn at(Task { node, connection: c, args, .. }: Task) {
     let prepared = async {
         let time_ms = parse_time(&args[2], node.now_ms())?;
         let payload = encode_read(&node, &c, &args[3..].iter().map(Vec::as_slice).collect::<Vec<_>>())?;
-        pass(&node, time_ms).await?;
-        Ok((Snapshot::new(ReadView::of_history(time_ms)), payload, node.replica.seed()))
+        let logs = pass_all(&node, time_ms).await?;
+        let views = logs.iter().map(|_| ReadView::of_history(time_ms)).collect();
+        Ok((Snapshot::new(logs, views), payload, node.replica.seed()))
     };
     match prepared.await {
         Ok((past, payload, seed)) => {
-            node.replica
-                .with_keyspace_on_executor(move |k| past.read(k, &c, &payload, Vec::new(), seed))
-                .await;
+            node.replica.with_keyspace_on_executor(move |_| past.read(&c, &payload, Vec::new(), seed)).await;
         }
         Err(error) => c.reply(&mut |reply| reply.error(&error)),
     }
@@ -143,17 +181,21 @@ pub(super) async fn history(Task { node, connection: c, args, .. }: Task) {
         [word, number] if word.eq_ignore_ascii_case(b"count") => count(number),
         _ => Err(HISTORY_USAGE),
     };
+    let logs = node.shards.all().to_vec();
     if most.is_ok() && !c.readonly.get() {
-        let current = node.replica.read_internal_by(NODE_USER, 0, &[b"PING"]).await;
-        if current.starts_with(b"-") {
-            return c.reply(&mut |reply| reply.raw(&current));
+        let current = join_all(logs.iter().map(|log| log.read_internal_by(NODE_USER, 0, &[b"PING"]))).await;
+        if let Some(error) = current.iter().find(|reply| reply.starts_with(b"-")) {
+            return c.reply(&mut |reply| reply.raw(error));
         }
     }
-    let list = move |k: &Keyspace| {
+    let list = move |_: &Keyspace| {
         c.reply(&mut |reply| {
-            let listed =
-                most.clone().and_then(|most| k.reply_history(c.db.get(), &args[2], most as usize, reply));
-            listed.unwrap_or_else(|error| reply.error(&error));
+            let list = |most| {
+                Replica::with_keyspaces(&logs, |logs| {
+                    Keyspace::reply_history(logs, c.db.get(), &args[2], most as usize, reply)
+                })
+            };
+            most.clone().and_then(list).unwrap_or_else(|error| reply.error(&error));
         });
     };
     node.replica.with_keyspace_on_executor(list).await;

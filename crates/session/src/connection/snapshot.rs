@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::command::{Command, Flags, Handler};
-use quorate_keyspace::{Host, Keyspace, ReadView, Reply, Workspace};
-use quorate_replica::{Client as _, LocalStep};
+use quorate_keyspace::{Host, ReadView, Reply, Workspace};
+use quorate_replica::{Client as _, LocalStep, Replica};
 
 use super::Connection;
 
@@ -18,24 +18,19 @@ pub(crate) fn is_read(command: &Command, args: &[&[u8]]) -> bool {
 
 /// An open snapshot.
 pub(crate) struct Snapshot {
-    view: ReadView,
+    /// The logs that the cluster had when it opened, and the view of each.
+    logs: Vec<Replica>,
+    views: Vec<ReadView>,
     workspace: RefCell<Workspace>,
 }
 
 impl Snapshot {
-    pub(crate) fn new(view: ReadView) -> Self {
-        Self { view, workspace: RefCell::default() }
+    pub(crate) fn new(logs: &[Replica], views: Vec<ReadView>) -> Self {
+        Self { logs: logs.to_vec(), views, workspace: RefCell::default() }
     }
 
     /// Executes the command or transaction in `payload`, and replies. The connection has no command in flight.
-    pub(crate) fn read(
-        &self,
-        keyspace: &Keyspace,
-        connection: &Connection,
-        payload: &[u8],
-        locals: Vec<LocalStep>,
-        seed: u64,
-    ) {
+    pub(crate) fn read(&self, connection: &Connection, payload: &[u8], locals: Vec<LocalStep>, seed: u64) {
         let locals = RefCell::new(locals);
         let new_host = || {
             connection.stats.restart_timer();
@@ -43,7 +38,10 @@ impl Snapshot {
         };
         connection.begin_exclusive();
         let mut workspace = self.workspace.borrow_mut();
-        let result = workspace.read_in_view(keyspace, &self.view, &only_element(payload), seed, new_host);
+        let result = Replica::with_keyspaces(&self.logs, |keyspaces| {
+            let views = Vec::from_iter(keyspaces.iter().copied().zip(&self.views));
+            workspace.read_in_view(&views, &only_element(payload), seed, new_host)
+        });
         connection.write_reply(connection.written.get(), &mut |reply| match &result {
             Ok(buffered) => reply.raw(&buffered.bytes),
             Err(error) => reply.error(error),

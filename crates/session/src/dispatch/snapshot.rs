@@ -47,13 +47,11 @@ impl State {
         let (payload, seed) = (batch.finish_alone(), replica.seed());
         // A snapshot of the past has to count its keys.
         if command.flags.contains(Flags::FAST) && command.name != "dbsize" {
-            replica.with_keyspace(|k| snapshot.read(k, &c, &payload, Vec::new(), seed));
+            snapshot.read(&c, &payload, Vec::new(), seed);
             return Dispatch::Done;
         }
         Dispatch::Async(Box::pin(async move {
-            replica
-                .with_keyspace_on_executor(move |k| snapshot.read(k, &c, &payload, Vec::new(), seed))
-                .await;
+            replica.with_keyspace_on_executor(move |_| snapshot.read(&c, &payload, Vec::new(), seed)).await;
         }))
     }
 
@@ -61,7 +59,7 @@ impl State {
         let (c, replica) = (self.connection.clone(), self.node.replica.clone());
         Dispatch::Async(Box::pin(async move {
             let ((payload, locals), seed) = (transaction.into_payload(c.user.get()).await, replica.seed());
-            replica.with_keyspace_on_executor(move |k| snapshot.read(k, &c, &payload, locals, seed)).await;
+            replica.with_keyspace_on_executor(move |_| snapshot.read(&c, &payload, locals, seed)).await;
         }))
     }
 }

@@ -410,6 +410,20 @@ impl Node {
         view
     }
 
+    /// The number of open snapshots of `QUORATE SNAPSHOT`, and their bytes.
+    pub fn snapshot_usage(&self) -> (usize, usize) {
+        let logs = self.shards.all().iter().map(|log| log.with_keyspace(|k| k.view_usage()));
+        logs.fold((0, 0), |(count, bytes), log| (count.max(log.0), bytes + log.1))
+    }
+
+    /// The oldest moment that the history has in all logs, and its bytes.
+    pub fn history_usage(&self) -> (Option<u64>, usize) {
+        let logs = self.shards.all().iter().map(|log| log.with_keyspace(|k| k.history_usage()));
+        logs.fold((Some(0), 0), |(oldest, bytes), log| {
+            (oldest.zip(log.0).map(|(a, b)| a.max(b)), bytes + log.1)
+        })
+    }
+
     /// Whether a member is in the standby region and this node is not. Clients of this node should not read from it.
     pub(crate) fn is_in_distant_standby(&self, view: &RaftView, id: NodeId) -> bool {
         view.is_standby(id) && !view.is_standby(self.cluster.node_id()) && view.leader != Some(id)

@@ -24,6 +24,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::SharedStateInOneShard, user_loses_a_right_on_the_way, 1),
     (Bug::WaitsWhileHolding, two_want_the_same_keys, 1),
     (Bug::WakeUpLost, entry_comes_as_a_client_begins_to_wait, 1),
+    (Bug::HistoryUsesParticipantTime, snapshots_during_transfers, 2),
+    (Bug::SnapshotIgnoresPreparedLocks, snapshots_during_transfers, 2),
     (Bug::OldSlotMapCounts, keys_are_made_while_slots_move, 1),
     (Bug::NewKeyLeftBehind, keys_are_made_while_slots_move, 1),
 ];
@@ -49,6 +51,46 @@ pub(super) fn lab(seed: u64, settings: Settings) -> Lab {
 
 pub(super) fn text(value: Option<Value>) -> String {
     value.and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
+}
+
+/// Transactions increment keys of two shards, of which one commits late. Snapshots and later reads as of their times must see both equal.
+fn snapshots_during_transfers(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let keys = [key_in(1, "a"), key_in(2, "b")];
+    let [a, b] = [keys[0].as_bytes(), keys[1].as_bytes()];
+    let (writer, reader) = (lab.connect(1), lab.connect(2));
+    lab.delay(1, 3, 10 * MS);
+    for _ in 0..400 {
+        lab.post_all(writer, &[&[b"MULTI"], &[b"INCR", a], &[b"INCR", b], &[b"EXEC"]]);
+    }
+    let mut counts = std::collections::BTreeSet::new();
+    for round in 0..60 {
+        let has_history = round >= 30;
+        lab.tell(reader, &[b"CONFIG", b"SET", b"history-keep", if has_history { b"9" } else { b"0" }]);
+        let time = lab
+            .tell(reader, &[b"QUORATE", b"SNAPSHOT"])
+            .and_then(|time| time.as_int())
+            .expect("it opens")
+            .to_string();
+        let first = text(lab.tell(reader, &[b"GET", a]));
+        lab.run_for(7 * MS * (round % 7));
+        let mut seen = vec![text(lab.tell(reader, &[b"GET", b]))];
+        lab.tell(reader, &[b"QUORATE", b"SNAPSHOT", b"END"]);
+        if has_history {
+            seen.extend(
+                [a, b].map(|key| text(lab.tell(reader, &[b"QUORATE", b"AT", time.as_bytes(), b"GET", key]))),
+            );
+        }
+        if seen.iter().any(|other| *other != first) {
+            return vec![Violation {
+                promise: Promise::AsOf,
+                what: format!("as of {time}: {first:?} and {seen:?}"),
+            }];
+        }
+        counts.insert(first);
+    }
+    assert!(counts.len() > 20, "the writer has run meanwhile");
+    lab.c.violations().to_vec()
 }
 
 /// A client has the answer to its MSET, and the shard of the second key is slow to do its part.

@@ -21,29 +21,36 @@ const TOO_MANY_KEYS: CommandError = CommandError::fixed(
 );
 
 impl Workspace {
-    /// Executes a read-only command or transaction in a view. Each run gets a new host from `new_host`. Returns the host of the last run,
+    /// Executes a read-only command or transaction in the views of all logs, from log 0 on. Each run gets a new host from `new_host`. Returns the host of the last run,
     /// which has the valid reply.
     ///
     /// # Errors
     /// If the view is no longer kept, or too many keys would have to be loaded.
     pub fn read_in_view<H: Host>(
         &mut self,
-        keyspace: &Keyspace,
-        view: &ReadView,
+        views: &[(&Keyspace, &ReadView)],
         element: &Element<'_>,
         seed: u64,
         mut new_host: impl FnMut() -> H,
     ) -> Result<H, CommandError> {
-        let view_databases = keyspace.view_databases(view)?;
+        let (keyspace, view) = views[0];
+        let mut view_databases = Vec::new();
+        for (keyspace, view) in views {
+            view_databases.extend(keyspace.view_databases(view)?.into_iter().enumerate());
+        }
         if let Element::Command { db, args, .. } = element
             && let Ok(command) = resolve(args)
             && let Some(handler) = databases::view_handler(command.name)
         {
-            let database = *view_databases.get(*db).ok_or(CommandError::DB_OUT_OF_RANGE)?;
+            let logs =
+                Vec::from_iter(view_databases.iter().filter(|(number, _)| number == db).map(|(_, log)| *log));
+            if logs.is_empty() {
+                return Err(CommandError::DB_OUT_OF_RANGE);
+            }
             let mut host = new_host();
             host.reply(0, &mut |reply| {
                 let begun = reply.begin();
-                if let Err(error) = handler(database, args, seed, reply) {
+                if let Err(error) = handler(&logs, args, seed, reply) {
                     reply.error(&error);
                 }
                 reply.end(begun, command, args, CallContext::Client, 0);
@@ -59,7 +66,7 @@ impl Workspace {
     fn run_until_complete<H: Host>(
         &mut self,
         keyspace: &Keyspace,
-        view: &[ViewDatabase<'_>],
+        view: &[(usize, ViewDatabase<'_>)],
         time_ms: u64,
         seed: u64,
         mut new_host: impl FnMut() -> H,
@@ -79,7 +86,7 @@ impl Workspace {
             for key in result.missing {
                 if self.access_set().mark_loaded(&key) {
                     let hash = keyspace.hash(&key);
-                    for (db, database) in view.iter().enumerate() {
+                    for (db, database) in view.iter().copied() {
                         self.loaded.records.extend(database.get(hash, &key)?.map(|r| (db, hash, r.clone())));
                     }
                 }
@@ -87,12 +94,14 @@ impl Workspace {
         }
     }
 
-    fn load_whole_view(&mut self, view: &[ViewDatabase<'_>]) -> Result<(), CommandError> {
-        if view.iter().map(|database| database.count_keys(ALL_KEYS_MAX + 1)).sum::<usize>() > ALL_KEYS_MAX {
+    fn load_whole_view(&mut self, view: &[(usize, ViewDatabase<'_>)]) -> Result<(), CommandError> {
+        if view.iter().map(|(_, database)| database.count_keys(ALL_KEYS_MAX + 1)).sum::<usize>()
+            > ALL_KEYS_MAX
+        {
             return Err(TOO_MANY_KEYS);
         }
         self.loaded.records.clear();
-        for (db, database) in view.iter().enumerate() {
+        for (db, database) in view.iter().copied() {
             for (hash, record) in database.iter_from(0).filter_map(|(hash, record)| Some((hash, record?))) {
                 let whole = database.get(hash, record.key.as_bytes())?;
                 self.loaded.records.extend(whole.map(|record| (db, hash, record.clone())));
