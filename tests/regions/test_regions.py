@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import redis
 from backups import metrics, run, ship, warnings
-from cluster import eventually
+from cluster import eventually, free_ports
 from load import Load
 from resp_client import ErrorReply
 from test_proxy import start_proxy  # noqa: F401
@@ -47,7 +47,7 @@ def test_a_switchover_loses_nothing_and_clients_of_both_regions_go_on(make_clust
     assert [(region["name"], region["role"]) for region in status["regions"]] == [("east", "primary"), ("west", "standby")]
 
 
-def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates, tmp_path):  # noqa: F811
+def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates, start_proxy, tmp_path):  # noqa: F811
     (tmp_path / "backups").mkdir()
     cluster = make_cluster([f"backup-to={tmp_path}/backups", "history-keep=600"])
     (east,), (west,) = start_regions(cluster, 1, *settings(certificates, 0, tls_cluster="yes"))
@@ -59,7 +59,11 @@ def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates,
     assert confirmed(east, "ONCE", session, 1, "INCRBY", "stock", 5) == 5
     then = west.call("QUORATE", "SNAPSHOT")
     west.kill()
-    east.call("SET", "stock", "lost")
+    proxied = start_proxy(east.port).wait_fit([east]).connect(timeout=60)
+    proxied.call("SET", "stock", "lost")
+    # The backups of east get further than the log of west will.
+    for n in range(100):
+        east.call("DEL", n)
     with east.connect() as connection:
         connection.pipeline([("SELECT", 2), ("MULTI",), ("RPUSH", "list", "a", "b"), ("LPOP", "list"), ("EXEC",), ("DEL", "missing")])
         assert connection.call("QUORATE", "REGION", "WAIT", 1, 100) == 0
@@ -77,12 +81,15 @@ def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates,
         assert app.call("LOCK", "other", 1000) > lost_token and 0 < app.call("TTL", "session") <= 1000
         assert app.call("QPOP", "mail", 1000)[0][2] == b"ann" and app.call("QUORATE", "AT", then, "GET", "stock") == b"5"
         app.call("SET", "after", "takeover")
+    with proxied, pytest.raises(OSError):
+        proxied.call("QUORATE", "REGION", "WAIT", 1, 100)
 
     east.restart()
     assert east.call("MGET", "stock", "after") == [b"5", b"takeover"] and regions(east)["east"]["role"] == "standby"
     assert "rewound the log" in east.log() and "copies all data" not in east.log()
     ship(west)
-    code, text = run("restore", tmp_path / "backups", "--data-dir", tmp_path / "restored")
+    assert "several clusters" in run("restore", tmp_path / "backups")[1]
+    code, text = run("restore", tmp_path / "backups", "--cluster", west.call("QUORATE", "BACKUP", "CLUSTER").decode(), "--data-dir", tmp_path / "restored")
     assert code == 0, text
     copy = make_cluster()
     (tmp_path / "restored").rename(copy.folder / "node1")
@@ -100,12 +107,14 @@ def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates,
     cluster.assert_digests_equal()
 
 
-def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_cluster):
-    arbiter = make_cluster().start(1).nodes[0]
+def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_cluster, certificates):  # noqa: F811
+    tls_port = next(free_ports())
+    arbiter = make_cluster().add(*settings(certificates, tls_port))
+    arbiter.wait_answers()
     arbiter.call("ACL", "SETUSER", "shop", "on", ">secret", "~quorate:arbiter:*", "+eval", "+hmget", "+hset", "+set", "+exists")
     arbiter.call("CONFIG", "SET", "requirepass", "other")
     cluster = make_cluster(["region-arbiter-user=shop", "region-arbiter-password=secret", "region-loss-max=60"])
-    (east,), (west,) = start_regions(cluster, 1, "--region-arbiter", f"127.0.0.1:{arbiter.port}")
+    (east,), (west,) = start_regions(cluster, 1, "--region-arbiter", f"rediss://localhost:{tls_port}", *settings(certificates, 0, tls_cluster="yes"))
     confirmed(east, "SET", "k", "old")
     with arbiter.connect() as connection:
         connection.call("AUTH", "other")

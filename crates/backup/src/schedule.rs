@@ -97,7 +97,11 @@ async fn serve_snapshot(node: Rc<Node>, mut incoming: mpsc::UnboundedReceiver<Sn
         Err(why) => return drop(reply.send(Err(anyhow::Error::msg(why)))),
     };
     let last = (backup.index(), backup.term());
-    let _ = reply.send(Ok(SnapshotInfo { cluster: node.cluster_number(), last, bytes: backup.bytes() }));
+    let _ = reply.send(Ok(SnapshotInfo {
+        cluster: node.replica().consensus().identity().backup_cluster(),
+        last,
+        bytes: backup.bytes(),
+    }));
     while let Some(SnapshotRequest::Read(offset, reply)) = incoming.recv().await {
         let _ = reply.send(backup.read(offset).await.map(|bytes| bytes.to_vec()).map_err(Into::into));
     }
@@ -241,7 +245,7 @@ fn request<A, T>(
 
 impl Source for LocalSource {
     fn cluster(&mut self) -> anyhow::Result<String> {
-        Ok(format!("{:016x}", self.cluster.consensus().identity().cluster()))
+        Ok(self.cluster.consensus().identity().backup_cluster())
     }
 
     fn shards(&mut self) -> anyhow::Result<usize> {

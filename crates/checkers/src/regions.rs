@@ -274,6 +274,17 @@ impl RegionHistory {
                 return Some(format!("{write:?} was acknowledged without the earlier {earlier:?}"));
             }
         }
+        for write in lost {
+            let of_takeover = lost
+                .iter()
+                .filter(|other| self.takeover_during(&other.time) == self.takeover_during(&write.time));
+            let fork = of_takeover.map(|other| other.position - 1).min()?;
+            if let Some(earlier) = self.missed(kept, &write.time, fork) {
+                return Some(format!(
+                    "{write:?} was acknowledged after the other region had acknowledged {earlier:?}"
+                ));
+            }
+        }
         for read in self.reads.iter().filter(|read| read.request == RegionRequest::Read { is_local: false }) {
             if let Some(write) = self.missed(kept, &read.time, read.len) {
                 return Some(format!("{read:?} lacks {write:?}"));

@@ -325,7 +325,7 @@ impl Inner {
             }
             return Outcome::Joined { id: known, cluster };
         }
-        if let Err(outcome) = self.check_region_of_joiner(&view, &member) {
+        if let Some(outcome) = self.region_refusal(&view, &member) {
             return outcome;
         }
         let ours = self.consensus().timing().shared();
@@ -451,7 +451,7 @@ impl Inner {
         {
             return outcome;
         }
-        if let Err(why) = self.until_unplaced(id).await {
+        if let Err(why) = self.record_removal(view, id).await.and(self.until_unplaced(id).await) {
             return Outcome::Failed(format!("node {id} could not be removed: {why}"));
         }
         if self.consensus().view().voters.contains(&id) {

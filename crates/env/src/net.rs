@@ -149,6 +149,12 @@ pub trait Network: Send + Sync {
         self.connect_with(addr, keepalive)
     }
 
+    /// Like [`connect`](Self::connect), to the TLS port of a server. Only a network with TLS supports it.
+    fn connect_tls<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        let _ = addr;
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+
     /// Like [`connect`](Self::connect), with TCP keepalive. A simulated network ignores the settings.
     fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
         let _ = keepalive;

@@ -129,6 +129,8 @@ pub(crate) struct Link {
     pub(crate) node: u64,
     /// The node's start number, which changes with each restart.
     pub(crate) start: u64,
+    /// It changes when a standby region takes over.
+    pub(crate) timeline: i64,
     pub(crate) is_logged_in: bool,
     /// A lower bound of the node's applied position.
     pub(crate) position: Position,
@@ -138,8 +140,8 @@ impl Link {
     /// Connects on behalf of `peer`, and checks that the node belongs to the proxy's cluster.
     pub(crate) async fn open(proxy: &Proxy, addr: &str, peer: Peer) -> io::Result<Self> {
         let wire = BufferedStream::new(proxy, with_timeout((proxy.options.dial)(addr.to_owned())).await?);
-        let (input, frames, node, start, is_logged_in, position) = Default::default();
-        let mut link = Self { wire, input, frames, node, start, is_logged_in, position };
+        let (input, frames, node, start, timeline, is_logged_in, position) = Default::default();
+        let mut link = Self { wire, input, frames, node, start, timeline, is_logged_in, position };
         let response = link.query(&["QUORATE", "VIA", if peer.is_local { "LOCAL" } else { "REMOTE" }]).await;
         let response = response.or_else(|error| {
             if error.to_string().starts_with("ERR unknown") { Ok(Value::Null) } else { Err(error) }
@@ -157,7 +159,8 @@ impl Link {
             ));
         }
         peer.check_certificate(more.first())?;
-        Ok(Self { node: *node as u64, start: *start as u64, is_logged_in: *is_in == 1, ..link })
+        let timeline = more.get(1).and_then(Value::as_int).unwrap_or(0);
+        Ok(Self { node: *node as u64, start: *start as u64, timeline, is_logged_in: *is_in == 1, ..link })
     }
 
     /// Fails unless the connection leads to node `id`.

@@ -63,8 +63,8 @@ pub(crate) struct Relay {
     session: SessionState,
     /// Never sent READONLY, so its reads are linearizable.
     primary: Option<PrimarySession>,
-    /// Whether the client has had a primary session before.
-    has_moved: bool,
+    /// The timeline of the latest primary session, if there was one.
+    timeline: Option<i64>,
     /// READONLY sessions, by node.
     readers: BTreeMap<u64, Link>,
     /// The position that a node must reach to serve this client's reads (session consistency). `None`: the client may have seen everything
@@ -74,9 +74,9 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn new(proxy: Arc<Proxy>, stream: Stream, peer: Peer) -> Self {
-        let (client, (session, primary, has_moved, readers)) =
+        let (client, (session, primary, timeline, readers)) =
             (Client::new(&proxy, stream), Default::default());
-        Self { proxy, client, peer, session, primary, has_moved, readers, seen: Some(Position::default()) }
+        Self { proxy, client, peer, session, primary, timeline, readers, seen: Some(Position::default()) }
     }
 
     /// Serves the client until its connection ends.
@@ -206,7 +206,7 @@ impl Relay {
                 proxy.nodes.with(id, |node| node.clients += 1);
                 let opened = async {
                     let mut link = Self::open(proxy, id, self.peer, &self.session).await?;
-                    if self.has_moved {
+                    if self.timeline.is_some() {
                         // WAIT and PUBLISH at the new node must cover the writes made through the old one.
                         with_timeout(link.call(&["QUORATE", "POSITION", "NOW"])).await?;
                     }
@@ -215,15 +215,15 @@ impl Relay {
                 match opened.await {
                     Ok(link) => {
                         self.session.is_logged_in |= link.is_logged_in;
-                        (self.primary, self.has_moved) = (
-                            Some(PrimarySession {
-                                proxy: proxy.clone(),
-                                link,
-                                last_keepalive: Instant::now(),
-                            }),
-                            true,
-                        );
-                        return Ok(true);
+                        let has_changed =
+                            self.timeline.replace(link.timeline).is_some_and(|old| old != link.timeline);
+                        self.primary = Some(PrimarySession {
+                            proxy: proxy.clone(),
+                            link,
+                            last_keepalive: Instant::now(),
+                        });
+                        // A takeover may have lost the client's writes, so nothing on this connection may confirm them.
+                        return if has_changed { Err(Disconnect) } else { Ok(true) };
                     }
                     Err(error) => {
                         proxy.nodes.with(id, |node| node.clients = node.clients.saturating_sub(1));

@@ -139,6 +139,13 @@ impl Network for TlsNetwork {
         self.plain.connect_with(addr, watch)
     }
 
+    fn connect_tls<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            let stream = self.plain.connect(addr).await?;
+            self.tls.connect(stream, addr).await.map_err(|error| dial_failure(addr, &error, CA_FILE))
+        })
+    }
+
     fn connect_node<'a>(&'a self, addr: &'a str, watch: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(self.dial_node(addr, watch))
     }

@@ -337,7 +337,8 @@ const GENERAL: &[Parameter] = &[
         default: "",
         mutability: Mutability::AtStart,
         doc: "Lists the client addresses of the arbiter, a separate cluster at a third site, separated by spaces or commas; \
-         `--region-arbiter` also sets it. With an arbiter, the standby region takes over automatically. Set it on all nodes.",
+         `--region-arbiter` also sets it. With an arbiter, the standby region takes over automatically. Set it on all nodes. \
+         An address that starts with `rediss://` uses TLS.",
     },
     Parameter {
         name: "region-arbiter-user",

@@ -1,6 +1,7 @@
 //! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the standby takes over.
 //!
-//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, and the last lag.
+//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, the last lag, and
+//! the removed nodes.
 
 use std::io;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use quorate_env::timeout;
 use quorate_inject::{Bug, is_injected};
+use quorate_replica::{NodeId, RaftView};
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -29,8 +31,9 @@ redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
 return 0";
 
-/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string. Returns 0, or why the claim is refused.
+/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node. Returns 0, or why the claim is refused.
 const CLAIM: &str = "\
+if redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1] then return 'this node was removed from the cluster' end
 if redis.call('EXISTS', KEYS[2]) == 1 then return 'the primary region has a lease from the arbiter' end
 local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
@@ -41,7 +44,19 @@ if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region 
 redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', ARGV[2])
 return 0";
 
+/// Arguments: timeline, region, node.
+const REMOVE: &str = "return redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 1)";
+
 impl Inner {
+    /// Called before a node is removed. A standby node that never learns of its removal must not take over.
+    pub(crate) async fn record_removal(&self, view: &RaftView, id: NodeId) -> Result<(), String> {
+        if !self.regions.has_arbiter() || !view.is_standby(id) {
+            return Ok(());
+        }
+        let recorded = self.run_at_arbiter(REMOVE, &[id.to_string()]).await;
+        recorded.map(drop).map_err(|why| format!("the arbiter does not answer: {why}"))
+    }
+
     /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that prevents it, if there is one.
     pub(super) async fn renew_at_arbiter(
         &self,
@@ -60,7 +75,11 @@ impl Inner {
     pub(super) async fn claim_at_arbiter(&self, term: u64, is_automatic: bool) -> Result<(), String> {
         let lag_max = Some(self.regions.config.region_loss_max())
             .filter(|_| is_automatic && !is_injected(Bug::TakeoverIgnoresLag));
-        let args = [term.to_string(), lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default()];
+        let args = [
+            term.to_string(),
+            lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default(),
+            self.consensus().identity().node_id().to_string(),
+        ];
         match self
             .run_at_arbiter(CLAIM, &args)
             .await
@@ -100,8 +119,13 @@ impl Inner {
 
     /// Sends a request, and returns the last of its `replies`. An error reply is an error.
     async fn exchange(&self, addr: &str, request: &[u8], mut replies: usize) -> io::Result<Value> {
-        let mut stream = self.regions.env.net.connect(addr).await?;
+        let net = &self.regions.env.net;
+        let mut stream = addr
+            .strip_prefix("rediss://")
+            .map_or_else(|| net.connect(addr), |addr| net.connect_tls(addr))
+            .await?;
         stream.write_all(request).await?;
+        stream.flush().await?;
         let mut decoder = ValueDecoder::new(ValueLimits {
             bulk_bytes: REPLY_BYTES_MAX,
             reply_bytes: REPLY_BYTES_MAX,

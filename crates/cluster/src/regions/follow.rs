@@ -12,9 +12,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, clock};
 use quorate_replica::recovery::rewind::rewind;
-use quorate_replica::{Identity, RaftView, RegionRequest, RegionResponse, Secret, Timeline, TimelineClient};
+use quorate_replica::{
+    Identity, NodeId, RaftView, RegionRequest, RegionResponse, Secret, Timeline, TimelineClient,
+};
 
-use super::{ATTEMPT_TIMEOUT, names};
+use super::takeover::proposer_of;
+use super::{ATTEMPT_TIMEOUT, data_nodes, names};
 use crate::membership::Cluster;
 
 /// The timeout for asking a node of any region. It covers the handshakes of a new connection.
@@ -143,11 +146,8 @@ impl Cluster {
             others().filter(|m| Some(&m.region) == region).map(|m| m.bus.clone()).collect();
         // During a takeover the other region is probably silent, and waiting for it would delay the election.
         let is_taking_over = own.is_detached() && !has_expired;
-        let addresses = if is_taking_over {
-            neighbours.clone()
-        } else {
-            own.peers.iter().chain(hints).cloned().collect()
-        };
+        let addresses =
+            if is_taking_over { neighbours } else { own.peers.iter().chain(hints).cloned().collect() };
         let client = consensus.timeline_client();
         let answers = tokio::select! {
             biased;
@@ -161,6 +161,12 @@ impl Cluster {
         if (now.term, now.promised) != (own.term, own.promised) {
             return Ok(());
         }
+        let is_not_later = |id: &NodeId| {
+            *id == me || view.members.get(id).is_some_and(|node| answers.not_later.contains(&node.bus))
+        };
+        let nodes = region.map_or_else(Vec::new, |region| data_nodes(view, region));
+        let has_failed = is_not_later(&proposer_of(own.promised))
+            && nodes.iter().filter(|id| is_not_later(id)).count() * 2 > nodes.len();
         match answers.later {
             Some(later) if later.term >= own.promised || has_expired => {
                 if consensus.follow_timeline(&later).await? {
@@ -168,8 +174,8 @@ impl Cluster {
                 }
                 Ok(())
             }
-            // The attempt has ended, and no node has started its timeline.
-            None if own.is_detached() && has_expired && neighbours.is_subset(&answers.not_later) => {
+            // The attempt has ended without starting its timeline.
+            None if own.is_detached() && has_expired && has_failed => {
                 tracing::warn!("a takeover has failed: this node follows the primary region again");
                 identity.update_timeline(|own| own.promised = own.term)
             }

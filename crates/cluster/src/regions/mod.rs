@@ -164,27 +164,27 @@ impl Inner {
         result.map_or_else(RegionResponse::Failed, |()| RegionResponse::Done)
     }
 
-    /// Checks the region of a node that asks to join.
-    pub(crate) fn check_region_of_joiner(&self, view: &RaftView, member: &Member) -> Result<(), Outcome> {
+    /// Why a node cannot join with its region, if it cannot.
+    pub(crate) fn region_refusal(&self, view: &RaftView, member: &Member) -> Option<Outcome> {
         let (names, region) = (names(view), &*member.region);
         let are_all_named = view.members.values().all(|member| !member.region.is_empty());
         let listed = Vec::from_iter(names.iter().copied()).join(" and ");
         let why = match region {
             "" if are_all_named => format!("the nodes of this cluster have a region ({listed}): start this one with --region"),
-            _ if region.is_empty() || names.contains(region) => return Ok(()),
+            _ if region.is_empty() || names.contains(region) => return None,
             _ if !behaviour(self.consensus().level()).supports_regions => {
-                return Err(Outcome::Failed("regions need a newer cluster version: see QUORATE UPGRADE".to_owned()));
+                return Some(Outcome::Failed("regions need a newer cluster version: see QUORATE UPGRADE".to_owned()));
             }
             _ if !are_all_named => {
-                return Err(Outcome::Failed("the cluster's nodes have no region yet: restart each of them with --region".to_owned()));
+                return Some(Outcome::Failed("the cluster's nodes have no region yet: restart each of them with --region".to_owned()));
             }
             _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
             _ if self.consensus().log().shards().len() > 1 || self.regions.config.wants_several_logs() => {
                 "a standby region needs a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
             }
-            _ => return Ok(()),
+            _ => return None,
         };
-        Err(Outcome::Refused(why))
+        Some(Outcome::Refused(why))
     }
 }
 

@@ -94,7 +94,8 @@ impl Inner {
         if view.joint {
             return Err("another change of the voters is under way: try again when it is done".to_owned());
         }
-        if standby_name(&view) == Some(region) {
+        // QUORATE RECOVER may have left voters in both regions.
+        if view.voters.iter().any(|id| view.members[id].region != region) {
             let voters = self.caught_up_voters(&view, region).await?;
             tracing::warn!(region, ?voters, "switchover: the standby region becomes the primary");
             self.consensus().set_voters(voters).await?;

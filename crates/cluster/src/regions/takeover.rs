@@ -25,7 +25,17 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(750);
 /// How long the election on the new timeline may take.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
+const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Each node has its own terms within a block of [`TAKEOVER_TERMS`].
+const TERMS_PER_NODE: u64 = TAKEOVER_TERMS / (NODE_ID_MAX + 1);
+
+/// The node that has picked the term of a takeover.
+pub(super) fn proposer_of(term: u64) -> NodeId {
+    term % TAKEOVER_TERMS / TERMS_PER_NODE
+}
 
 /// The nodes of this region that have answered.
 struct Survey {
@@ -125,7 +135,7 @@ impl Inner {
             .iter()
             .map(|(_, status)| status.timeline.promised.max(status.last.0))
             .fold(view.term, u64::max);
-        let term = (used / TAKEOVER_TERMS + 1) * TAKEOVER_TERMS + me * (TAKEOVER_TERMS / (NODE_ID_MAX + 1));
+        let term = (used / TAKEOVER_TERMS + 1) * TAKEOVER_TERMS + me * TERMS_PER_NODE;
         if self.regions.has_arbiter() {
             self.claim_at_arbiter(term, is_automatic).await?;
         }
@@ -142,14 +152,18 @@ impl Inner {
         self.consensus().start_timeline(term, voters.collect()).await
     }
 
-    /// Whether the other region has voters, or this node's last takeover is unfinished.
+    fn has_unfinished_takeover(&self) -> bool {
+        let timeline = self.consensus().identity().timeline();
+        timeline.is_detached() || timeline.term > 0 && !timeline.is_committed
+    }
+
+    /// Whether the other region has voters, or this node's last takeover is unfinished. A rewound log still lists the former voters.
     fn may_take_over(&self, view: &RaftView) -> bool {
-        let (identity, region_of) =
-            (self.consensus().identity(), |id| view.members.get(&id).map(|member| &member.region));
-        let timeline = identity.timeline();
-        let is_unfinished = timeline.is_detached() || timeline.term > 0 && !timeline.is_committed;
+        let region_of = |id| view.members.get(&id).map(|member| &member.region);
+        let has_other_voters =
+            view.voters.iter().any(|id| region_of(*id) != region_of(self.consensus().identity().node_id()));
         names(view).len() > 1
-            && (is_unfinished || view.voters.iter().any(|id| region_of(*id) != region_of(identity.node_id())))
+            && (has_other_voters || self.has_unfinished_takeover() || !self.consensus().may_campaign())
     }
 
     /// One attempt at a takeover, on the node with the most recent log.
@@ -208,11 +222,18 @@ impl Cluster {
             clock::sleep(RETRY_INTERVAL).await;
             let (silence, lag_ms) = {
                 let heard = inner.regions.heard();
-                (heard.report_at.elapsed(), heard.report.as_ref().map_or(0, |report| report.lag_ms()))
+                (heard.report_at.elapsed(), heard.report.as_ref().map(|report| report.lag_ms()))
             };
             let failure = if silence < LEASE || !inner.may_take_over(&self.consensus().view()) {
                 None
-            } else if u128::from(lag_ms) > inner.regions.config.region_loss_max().as_millis()
+            } else if (lag_ms.is_none() || silence > AUTOMATIC_SILENCE_MAX)
+                && !inner.has_unfinished_takeover()
+            {
+                Some(
+                    "this node has not heard from it in the last minute: see QUORATE REGION TAKEOVER"
+                        .to_owned(),
+                )
+            } else if u128::from(lag_ms.unwrap_or(0)) > inner.regions.config.region_loss_max().as_millis()
                 && !is_injected(Bug::TakeoverIgnoresLag)
             {
                 Some("this region lagged by more than region-loss-max".to_owned())

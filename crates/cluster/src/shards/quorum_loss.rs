@@ -51,7 +51,9 @@ impl Cluster {
             copy.voters.iter().any(|set| !set.is_empty()) && (copy.has_data || view.is_witness(copy.node))
         });
         if !is_injected(Bug::RecoveryTakesAnyCopy) {
-            copies.sort_by_key(|copy| std::cmp::Reverse((copy.last, copy.has_data)));
+            copies.sort_by_key(|copy| {
+                std::cmp::Reverse((copy.last, copy.has_data, !view.is_standby(copy.node)))
+            });
         }
         let voters = survivors.iter().max_by_key(|copy| copy.last)?.voters.clone();
         let of = |id: &NodeId| survivors.iter().find(|copy| copy.node == *id);

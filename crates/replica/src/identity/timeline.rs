@@ -98,6 +98,12 @@ impl Identity {
         Ok(())
     }
 
+    /// The cluster ID in the names of backups. It differs for each timeline, because their logs do not continue each other.
+    pub fn backup_cluster(&self) -> String {
+        let stored = self.stored();
+        format!("{:016x}", stored.cluster ^ stored.timeline.term.reverse_bits())
+    }
+
     /// The cluster ID that handshakes compare. It differs for each timeline, and no other node has that of a detached node.
     pub(crate) fn bus_cluster(&self) -> u64 {
         self.bus_cluster.load(Ordering::SeqCst)

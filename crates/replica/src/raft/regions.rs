@@ -154,7 +154,9 @@ impl Consensus {
         last.ok().flatten().map_or((0, 0), |id| (term_of(&id), id.index))
     }
 
-    pub(super) fn may_campaign(&self) -> bool {
+    /// Whether this node has the entry of the takeover that started its timeline, if there was one.
+    #[must_use]
+    pub fn may_campaign(&self) -> bool {
         self.identity.may_lead_after(self.log.state(self.shard()).last.map_or(0, |(_, term)| term))
     }
 

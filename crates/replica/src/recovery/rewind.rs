@@ -90,19 +90,32 @@ pub async fn rewind(env: &Env, identity: &Identity, later: &Timeline) -> io::Res
 fn save_lost_writes(env: &Env, dir: &Path, log: &Log, kept: u64, timeline: u64) -> io::Result<()> {
     let state = log.state(SHARD);
     let [purged, last] = [state.purged, state.last].map(|entry| entry.map_or(0, |(index, _)| index));
-    let path =
-        dir.join(format!("{FILE_PREFIX}{timeline}{}.resp", if kept < purged { "-incomplete" } else { "" }));
-    if last <= kept || env.disk.len(&path)?.is_some() || is_injected(Bug::LostWritesNotSaved) {
+    let [whole, part] =
+        ["", "-incomplete"].map(|suffix| dir.join(format!("{FILE_PREFIX}{timeline}{suffix}.resp")));
+    if last <= kept
+        || env.disk.len(&whole)?.or(env.disk.len(&part)?).is_some()
+        || is_injected(Bug::LostWritesNotSaved)
+    {
         return Ok(());
     }
-    let mut file = CommandFile::create(env, path)?;
-    let (mut next, mut replay) = (kept.max(purged) + 1, Replay::of_log_until(env, dir, log, kept)?);
+    let mut file = CommandFile::create(env, if kept < purged { part.clone() } else { whole })?;
+    let (mut next, mut replay) =
+        (kept.max(purged) + 1, unless_damaged(Replay::of_log_until(env, dir, log, kept))?.flatten());
     while next <= last {
-        for entry in log.read(SHARD, next..last + 1, READ_BYTES)? {
+        let Some(entries) = unless_damaged(
+            log.read(SHARD, next..last + 1, READ_BYTES).or_else(|_| log.read(SHARD, next..next + 1, 1)),
+        )?
+        else {
+            (next, replay, file.path) = (next + 1, None, part.clone());
+            continue;
+        };
+        for entry in entries {
             next = entry.index + 1;
             let mut effects = Effects::default();
-            if let Some(replay) = &mut replay {
-                replay.next(&mut effects)?;
+            if let Some(state) = &mut replay
+                && unless_damaged(state.next(&mut effects))?.is_none()
+            {
+                replay = None;
             }
             // Without a state to replay, every command is saved, whether or not it had an effect.
             file.add(&entry, |n| replay.is_none() || effects.has_changed(n));
@@ -110,6 +123,16 @@ fn save_lost_writes(env: &Env, dir: &Path, log: &Log, kept: u64, timeline: u64) 
         file.flush()?;
     }
     file.finish()
+}
+
+/// `None` for damaged data. The repair that follows the rewind replaces it.
+fn unless_damaged<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
 }
 
 /// Finds the commands of an entry that have changed something.

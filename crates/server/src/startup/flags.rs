@@ -112,7 +112,7 @@ pub(crate) struct Server {
     pub(crate) follow: Vec<String>,
 
     /// Client address of the arbiter, a separate cluster at a third site; may be repeated. The standby region then takes over
-    /// automatically. Give it to all nodes
+    /// automatically. Give it to all nodes. With rediss:// before it, the connection uses TLS
     #[arg(long, value_name = "HOST:PORT", help_heading = "Regions")]
     pub(crate) region_arbiter: Vec<String>,
 

@@ -57,7 +57,9 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
         [word] if word.eq_ignore_ascii_case(b"now") => request_base(&node, &connection).await,
         [word] if word.eq_ignore_ascii_case(b"begin") => begin(&node, &connection).await,
         [word] if word.eq_ignore_ascii_case(b"cluster") => {
-            connection.reply(&mut |reply| reply.bulk(node.cluster_number().as_bytes()));
+            connection.reply(&mut |reply| {
+                reply.bulk(node.cluster.consensus().identity().backup_cluster().as_bytes())
+            });
             Ok(())
         }
         [word] if word.eq_ignore_ascii_case(b"shards") => {
@@ -121,7 +123,7 @@ impl Node {
         replica.log_after(index, term).await
     }
 
-    /// The cluster ID, as it appears in the names of backups.
+    /// The cluster ID in hexadecimal.
     #[must_use]
     pub fn cluster_number(&self) -> String {
         format!("{:016x}", self.cluster.consensus().identity().cluster())
@@ -238,7 +240,7 @@ async fn begin(node: &Rc<Node>, connection: &Rc<Connection>) -> Result<(), Comma
     connection.reply(&mut |reply| {
         reply.map(4);
         reply.bulk(b"cluster");
-        reply.bulk(node.cluster_number().as_bytes());
+        reply.bulk(node.cluster.consensus().identity().backup_cluster().as_bytes());
         reply.bulk(b"term");
         reply.int(backup.term() as i64);
         reply.bulk(b"index");

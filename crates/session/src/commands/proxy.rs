@@ -28,8 +28,8 @@ fn check_serving(node: &Node) -> CommandResult {
 /// `QUORATE VIA LOCAL|REMOTE` declares that the real client is on the proxy's host, or on another one. The connection loses the privileges
 /// of the proxy's address and certificate.
 ///
-/// The reply has the cluster ID, the node ID, its start number, whether the client is authenticated, and whether the node requires client
-/// certificates.
+/// The reply has the cluster ID, the node ID, its start number, whether the client is authenticated, whether the node requires client
+/// certificates, and its timeline.
 pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (node, c) = (&cx.node, &cx.connection);
     // Later in a connection, the client would keep its subscriptions under a user that it has not authenticated as.
@@ -49,12 +49,13 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Command
     c.log_out(node.is_passwordless());
     c.redirects.set(false);
     c.is_proxied.set(true);
-    reply.array(5);
+    reply.array(6);
     reply.simple(&node.cluster_number());
     reply.int(node.cluster.node_id() as i64);
     reply.int(node.replica.consensus().identity().start() as i64);
     reply.int(c.authenticated.get().into());
     reply.int(node.config.requires_client_certificates().into());
+    reply.int(node.replica.consensus().identity().timeline().term as i64);
     Ok(())
 }
 

@@ -66,7 +66,7 @@ fn late_entries(seed: u64) -> Vec<Violation> {
     regions.disaster(WEST, false, |r| {
         r.delay(&WEST.1, &WEST.1, 20 * MS);
         r.cut(&EAST.1, &WEST.1[..1]);
-        r.delay(&EAST.1, &WEST.1[1..], 1720 * MS + 40 * MS * seed as u32);
+        r.delay(&EAST.1, &WEST.1[1..], 2080 * MS + 40 * MS * seed as u32);
         r.run_for(1100 * MS);
         let _may_fail = r.call(4, &TAKEOVER);
         r.run_for(4 * SECOND);
@@ -143,9 +143,65 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::RegionWaitCountsOneNode, |seed| uneven_logs(seed, 1, &[1, 2, 3, 4]), 2),
     (Bug::TakeoverTakesAnyLog, |seed| uneven_logs(seed, 2, &EAST.1), 1),
     (Bug::RegionWaitSkipsFsync, standby_loses_power, 5),
-    (Bug::TakeoverLeavesLinkOpen, late_entries, 4),
+    (Bug::TakeoverLeavesLinkOpen, late_entries, 8),
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
     (Bug::BacklogPurged, standby_is_away, 1),
 ];
+
+/// East rewinds without getting the entry of the takeover. West is then lost for good.
+#[test]
+fn a_rewound_region_can_take_over() {
+    let mut regions = start(0, false);
+    regions.disaster(WEST, true, |r| {
+        crash(r, &EAST.1);
+        r.insist(4, &TAKEOVER);
+        crash(r, &WEST.1[1..]);
+        r.c.restart(4);
+        r.run_for(SECOND);
+        EAST.1.into_iter().for_each(|n| r.c.start(n));
+        r.run_for(3 * SECOND);
+        r.c.crash(4);
+        r.insist(1, &["QUORATE", "REGION", "TAKEOVER", "west"]);
+        r.insist(1, &["SET", "k", "v"]);
+    });
+    // The workload's checker does not expect two takeovers in one period.
+    assert_eq!(regions.finish().into_iter().find(|violation| violation.promise != Promise::HonestRpo), None);
+}
+
+/// A standby that was removed or has restarted cannot know for how long the primary region has served without it.
+#[test]
+fn a_standby_that_is_out_of_touch_does_not_take_over() {
+    for is_removed in [true, false] {
+        let mut regions = start(0, true);
+        regions.cut(&EAST.1, &WEST.1);
+        if is_removed {
+            regions.insist(1, &["QUORATE", "REGION", "REMOVE", "west"]);
+        } else {
+            crash(&mut regions, &EAST.1);
+            WEST.1.into_iter().for_each(|n| regions.c.restart(n));
+        }
+        regions.run_for(14 * SECOND);
+        assert!(regions.c.leader().is_none_or(|leader| leader <= 3), "{}", regions.c.describe());
+    }
+}
+
+#[test]
+fn a_fenced_node_with_a_damaged_snapshot_saves_its_lost_writes() {
+    let mut regions = start(0, false);
+    EAST.1.into_iter().for_each(|n| drop(regions.insist(n, &["SAVE"])));
+    regions.run_for(SECOND);
+    regions.disaster(WEST, true, |r| {
+        r.cut(&EAST.1, &WEST.1);
+        r.run_for(SECOND);
+        crash(r, &EAST.1);
+        for machine in EAST.1.map(|n| r.c.machine(n)) {
+            let disk = r.c.world().disk(machine);
+            let name = disk.list("data/snapshots").pop().expect("there is a snapshot");
+            disk.flip_bit(format!("data/snapshots/{name}"), 600, 1).unwrap();
+        }
+        r.insist(4, &TAKEOVER);
+    });
+    assert_eq!(regions.finish(), []);
+}

@@ -22,7 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::CommitBeforeAllPrepared, one_log_of_a_long_pipeline_is_cut_off, 1),
     (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
     (Bug::DiscardAsksOnlyLogZero, a_log_is_damaged_while_its_group_has_no_majority, 1),
-    (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 1),
+    (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 6),
     (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_an_abort, 1),
     (Bug::RecoverySkipsResync, the_surviving_copy_lacks_a_migration, 1),
     (Bug::RecoveredShardKeepsMovedKeys, the_surviving_copy_lacks_a_migration, 1),

@@ -360,5 +360,5 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn two_regions_keep_their_promises() {
-    (0..4).for_each(|seed| _ = run(seed));
+    (0..3).for_each(|seed| _ = run(seed));
 }

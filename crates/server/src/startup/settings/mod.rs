@@ -149,7 +149,7 @@ fn merge_options(command: &flags::Server, config: &Config) -> anyhow::Result<fla
     );
     let arbiters: Vec<String> = given("region-arbiter").map(words).unwrap_or_default();
     for addr in arbiters {
-        host_and_port(&addr).context("--region-arbiter")?;
+        host_and_port(addr.strip_prefix("rediss://").unwrap_or(&addr)).context("--region-arbiter")?;
     }
     Ok(flags::Server {
         http_listen: given("http-listen"),
