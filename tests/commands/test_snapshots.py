@@ -157,6 +157,9 @@ def test_reads_of_the_past_are_checked(node):
     refused(node, "future", "QUORATE", "AT", 2**50, "GET", "k")
     for line in ("SET k v", "BLPOP k 0", "EVAL return 0", "QUORATE AT -1s GET k", "CONFIG GET port"):
         refused(node, "only read-only", "QUORATE", "AT", "-0s", *line.split())
+    node.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
+    refused(node, "only read-only", "QUORATE", "AT", "-0s", "AUTH", "default", "hunter2")
+    assert "b'AT'" in str(node.call("SLOWLOG", "GET")) and "hunter2" not in str(node.call("SLOWLOG", "GET"))
     node.call("MSET", "a", 1, "b", 2)
     node.call("ACL", "SETUSER", "report", "on", "nopass", "~a", "+get", "+eval_ro", "+quorate|at", "+quorate|history")
     with node.connect() as c:

@@ -115,7 +115,7 @@ def test_the_page_works_as_printed(release, tmp_path):
 
 
 def test_the_values_for_backups_on_the_page_reach_the_pods(tmp_path):
-    (values,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
+    (values,) = re.findall(r"```yaml\n(config:.*?)```", PAGE, re.DOTALL)
     (tmp_path / "values.yaml").write_text(values)
     objects = render("--values", tmp_path / "values.yaml")
     pod = objects["StatefulSet", "shop"]["spec"]["template"]["spec"]

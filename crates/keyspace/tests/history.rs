@@ -137,8 +137,17 @@ fn the_changes_of_a_key_have_their_time_and_cause() {
         replica.time_ms += 1;
     }
     let text = changes(&replica, "k");
-    let newest_first =
-        ["FLUSHDB", "APPEND", "MSET", "4 more arguments", "expired", &START_MS.to_string(), "PX"];
+    let newest_first = [
+        "FLUSHDB",
+        "APPEND",
+        "MSET",
+        "4 more arguments",
+        &(START_MS + 1).to_string(),
+        &(START_MS + 1).to_string(),
+        "expired",
+        &START_MS.to_string(),
+        "PX",
+    ];
     let places = newest_first.map(|word| text.find(word));
     assert!(places[0].is_some() && places.is_sorted() && !text.contains("secret"), "{text}");
 }
@@ -153,4 +162,48 @@ fn a_large_string_that_changes_in_place_is_not_kept() {
     replica.run(0, "DEL k");
     assert!(at(&replica, early, "STRLEN k").contains("TOOOLD"));
     assert_eq!(at(&replica, late, "STRLEN k"), "2000002");
+}
+
+#[test]
+fn an_open_snapshot_keeps_a_large_string() {
+    let mut replica = with_history(UNLIMITED);
+    replica.run(0, "SETRANGE k 2000000 a");
+    let then = moment(&mut replica);
+    let view = replica.keyspace.open_view(Some(then)).unwrap();
+    replica.run(0, "APPEND k b");
+    trim(&mut replica, then + 1);
+    assert_eq!(read(&replica, &view, 0, "STRLEN k"), "2000001");
+}
+
+#[test]
+fn large_elements_that_are_replaced_or_removed_count_towards_the_limit() {
+    let large = "v".repeat(200_000);
+    for line in [format!("HSET h f {large}"), "LPOP l".to_owned()] {
+        let mut replica = with_history(UNLIMITED);
+        replica.run(0, &format!("HSET h f {large}"));
+        (0..30).for_each(|_| drop(replica.run(0, &format!("RPUSH l {large}"))));
+        let before = replica.keyspace.history_usage().1;
+        (0..20).for_each(|_| drop(replica.run(0, &line)));
+        let charged = replica.keyspace.history_usage().1 - before;
+        assert!((20 * large.len()..30 * large.len()).contains(&charged), "{charged} for {}", &line[..4]);
+    }
+}
+
+#[test]
+fn every_moment_of_a_hot_key_is_found_across_flushes_and_databases() {
+    let (mut replica, mut random, mut moments) = (with_history(UNLIMITED), Lines::new(1), Vec::new());
+    for _ in 0..3000 {
+        match random.below(300) {
+            0 => replica.run(0, "FLUSHDB"),
+            1..4 => replica.run(1, "INCR hot"),
+            _ => replica.run(0, "INCR hot"),
+        };
+        moments.push((replica.run(0, "GET hot"), moment(&mut replica)));
+    }
+    for (from, until_ms) in [(0, 0), (1234, moments[1234].1)] {
+        trim(&mut replica, until_ms);
+        moments[from..]
+            .iter()
+            .for_each(|(value, time_ms)| assert_eq!(at(&replica, *time_ms, "GET hot"), *value));
+    }
 }

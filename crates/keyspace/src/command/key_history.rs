@@ -63,7 +63,14 @@ impl Keyspace {
         let of_key = history.changes_of(hash, key).filter(|(_, change)| usize::from(change.db) == db);
         let of_key = of_key.take(count).map(|(number, change)| {
             let has_expired = is_past(change.before.expire_at_ms(), change.time_ms);
-            ((number, 1), change.time_ms, change.author.as_deref(), has_expired)
+            let is_expiry = has_expired
+                && change
+                    .author
+                    .as_deref()
+                    .and_then(Author::decode)
+                    .is_none_or(|author| author.words[0].0.first() == Some(&0));
+            let time_ms = if is_expiry { change.before.expire_at_ms() } else { change.time_ms };
+            ((number, 1), time_ms, change.author.as_deref(), has_expired)
         });
         let concerns_key = |change: &&DatabaseChange| match &change.kind {
             DatabaseChangeKind::Flush { db: flushed, table, .. } => {

@@ -27,7 +27,7 @@ const KEEP_MARGIN_MS: u64 = 1000;
 /// How much history is kept while it is held.
 const HOLD_MS: u64 = 3_600_000;
 /// The estimated bytes of a change beside its old record and its command: the queue entry and the index entry.
-const CHANGE_BYTES: usize = 128;
+const CHANGE_BYTES: usize = 144;
 
 /// One change of one key.
 #[derive(Debug)]
@@ -41,6 +41,10 @@ pub(crate) struct Change {
     pub(super) hash: u64,
     /// The sequence number of the key's previous change in any database, or 0.
     previous: u64,
+    /// The number of consecutive earlier changes of the key that have the same generation.
+    depth: u32,
+    /// Of those, the one whose depth is this one's without its lowest bit, or 0. A search by time takes logarithmic time with it.
+    skip: u64,
     pub(crate) db: u16,
     /// See [`History::generations`].
     pub(super) generation: u32,
@@ -133,6 +137,8 @@ pub(crate) struct History {
     /// The encoded running command, and the copy that its changes share.
     command: Vec<u8>,
     author: Option<Arc<[u8]>>,
+    /// The size of its arguments. It may replace elements of that size in a collection.
+    argument_bytes: usize,
 }
 
 fn placeholder(key: Key, expire_at_ms: u64, version: u64) -> Record {
@@ -157,6 +163,7 @@ impl History {
             entry_first: 1,
             command: Vec::new(),
             author: None,
+            argument_bytes: 0,
         }
     }
 
@@ -187,6 +194,7 @@ impl History {
     /// Names the author of the changes that follow.
     pub(crate) fn begin_command(&mut self, user: u64, args: &[&[u8]]) {
         self.end_command();
+        self.argument_bytes = args.iter().map(|word| word.len()).sum();
         put_varint(&mut self.command, user);
         put_varint(&mut self.command, args.len() as u64);
         for word in args.iter().take(WORDS_MAX) {
@@ -197,7 +205,7 @@ impl History {
 
     pub(crate) fn end_command(&mut self) {
         self.command.clear();
-        self.author = None;
+        (self.author, self.argument_bytes) = (None, 0);
     }
 
     fn author(&mut self) -> Option<Arc<[u8]>> {
@@ -208,7 +216,13 @@ impl History {
     /// Called before a record changes or, with `is_removed`, loses its value.
     pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
         if record.version() > self.segment.version {
-            return self.key_created(db, hash, record.key.as_bytes());
+            let is_collection = !matches!(record.value, Value::String(_));
+            return self.push_unseen(
+                db,
+                hash,
+                record.key.as_bytes(),
+                if is_collection { self.argument_bytes } else { 0 },
+            );
         }
         match (&record.value, record.memory_bytes()) {
             (Value::String(string), _) if !is_removed && string.len() > STRING_BYTES_MAX => {
@@ -217,21 +231,26 @@ impl History {
             }
             (Value::String(_), bytes) => self.push(db, hash, record.clone(), true, bytes),
             (_, bytes) => {
-                let copied = if is_removed { bytes } else { bytes.min(BYTES_PER_CHANGE) };
+                let copied =
+                    if is_removed { bytes } else { bytes.min(BYTES_PER_CHANGE + self.argument_bytes) };
                 self.push(db, hash, record.clone(), true, copied);
             }
         }
     }
 
-    /// Records a change before which no moment sees the key.
     pub(super) fn key_created(&mut self, db: usize, hash: u64, key: &[u8]) {
+        self.push_unseen(db, hash, key, 0);
+    }
+
+    /// Records a change before which no moment sees the key.
+    fn push_unseen(&mut self, db: usize, hash: u64, key: &[u8], bytes: usize) {
         // A command may change a key in several steps.
         let is_repeated = |change: &Change| {
             usize::from(change.db) == db
                 && change.author.as_ref().zip(self.author.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
         };
         if self.author.is_none() || !self.changes_of(hash, key).next().is_some_and(|(_, c)| is_repeated(c)) {
-            self.push(db, hash, placeholder(Key::new(key), 0, VERSION_MAX), true, 0);
+            self.push(db, hash, placeholder(Key::new(key), 0, VERSION_MAX), true, bytes);
         }
     }
 
@@ -249,7 +268,17 @@ impl History {
         self.bytes += bytes;
         let (Segment { time_ms, log_ms, version }, generation, author) =
             (self.segment, self.generations[db], self.author());
+        let depth = self
+            .get(previous)
+            .filter(|last| last.generation == generation)
+            .map_or(0, |last| last.depth.wrapping_add(1));
+        let mut skip = if depth == 0 { 0 } else { previous };
+        while let Some(earlier) = self.get(skip).filter(|earlier| earlier.depth > depth & (depth - 1)) {
+            skip = earlier.skip;
+        }
         self.changes.push_back(Change {
+            depth,
+            skip,
             time_ms,
             log_ms,
             version,
@@ -316,9 +345,27 @@ impl History {
 
     /// The changes of a key in all databases with their sequence numbers, newest first.
     pub(crate) fn changes_of(&self, hash: u64, key: &[u8]) -> impl Iterator<Item = (u64, &Change)> + use<'_> {
-        let at = |number: u64| Some((number, self.changes.get(number.checked_sub(self.first)? as usize)?));
+        let at = |number: u64| Some((number, self.get(number)?));
         let newest = self.newest.get(hash, key).and_then(|record| at(record.version()));
         std::iter::successors(newest, move |(_, change)| at(change.previous))
+    }
+
+    fn get(&self, number: u64) -> Option<&Change> {
+        self.changes.get(number.checked_sub(self.first)? as usize)
+    }
+
+    /// The change that has replaced the record that a key had in this generation at a cut.
+    pub(super) fn change_after(
+        &self,
+        cut: Cut<'_>,
+        generation: u32,
+        hash: u64,
+        key: &[u8],
+    ) -> Option<&Change> {
+        let later = |number: u64| self.get(number).filter(|change| change.time_ms > cut.time_ms);
+        let newest = later(self.newest.get(hash, key)?.version());
+        std::iter::successors(newest, |change| later(change.skip).or_else(|| later(change.previous)))
+            .find(|change| change.generation == generation && cut.includes(change.before.version()))
     }
 
     /// The changed keys from a hash on, in hash order.
@@ -422,10 +469,26 @@ impl Keyspace {
         self.scans.views.bytes_max.saturating_sub(taken)
     }
 
-    /// Trims the history after an entry, at least as fast as entries extend it.
+    /// Completes the sizes of an entry's changes, and trims the history at least as fast as entries extend it.
     #[cold]
     pub(crate) fn trim_history_after_entry(&mut self) {
-        let added = self.scans.history.as_ref().map_or(0, |history| history.next() - history.entry_first);
+        let Some(history) = self.scans.history.as_deref_mut() else { return };
+        let added = history.next().saturating_sub(history.entry_first);
+        // Only the history retains the elements that a collection has lost.
+        for change in history.changes.iter_mut().rev().take(added as usize) {
+            if !matches!(change.before.value, Value::String(_)) {
+                let live = self
+                    .databases
+                    .get(usize::from(change.db))
+                    .and_then(|db| db.table.get(change.hash, change.before.key.as_bytes()));
+                let whole = change.before.memory_bytes();
+                let lost = whole
+                    .saturating_sub(live.map_or(0, Record::memory_bytes))
+                    .min(whole.saturating_sub(change.bytes));
+                change.bytes += lost;
+                history.bytes += lost;
+            }
+        }
         self.trim_history(2 * added as usize);
     }
 

@@ -20,7 +20,7 @@ use super::table::{Record, Table};
 /// Every write visits every view, so their number is limited.
 const VIEWS_MAX: usize = 256;
 /// The estimated bytes that one change copies from a collection that a view shares.
-pub(super) const BYTES_PER_CHANGE: usize = 4 << 10;
+pub(super) const BYTES_PER_CHANGE: usize = 16 << 10;
 /// The size of a flushed table is estimated from this many records.
 const SAMPLES: usize = 1024;
 
@@ -198,8 +198,11 @@ impl ReadViews {
             let Some(section) = section.filter(|_| !is_injected(Bug::SnapshotLosesTrimmedHistory)) else {
                 continue;
             };
+            let saved = view.sections[section].saved.as_ref();
+            let is_saved =
+                saved.is_some_and(|saved| saved.get(change.hash, change.before.key.as_bytes()).is_some());
             view.save_old(section, change.hash, &change.before, false);
-            if !change.has_value && view.cut().includes(change.before.version()) {
+            if !is_saved && !change.has_value && view.cut().includes(change.before.version()) {
                 view.sections[section].without_value.insert(change.hash);
             }
         }
@@ -340,10 +343,7 @@ impl<'a> ViewDatabase<'a> {
     /// The change that has replaced the record of the moment.
     fn in_history(self, hash: u64, key: &[u8]) -> Option<&'a Change> {
         let (history, generation) = self.past?;
-        let later = history.changes_of(hash, key).map(|(_, change)| change);
-        later
-            .take_while(|change| change.time_ms > self.time_ms)
-            .find(|change| change.generation == generation && self.cut.includes(change.before.version()))
+        history.change_after(self.cut, generation, hash, key)
     }
 
     fn contains(self, record: &Record) -> bool {

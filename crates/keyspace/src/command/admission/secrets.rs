@@ -59,7 +59,7 @@ pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> 
 /// The index at which the nested command line starts, for a command that takes one.
 fn offset_of_inner_line(command: &Command) -> Option<usize> {
     match command.name {
-        "once" | "acl|dryrun" => Some(3),
+        "once" | "acl|dryrun" | "quorate|at" => Some(3),
         "command|getkeys" | "command|getkeysandflags" => Some(2),
         _ => None,
     }
