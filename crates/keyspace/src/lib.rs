@@ -85,6 +85,7 @@ pub use self::state::keyspace::{
 pub use self::state::reports::{Calls, Report, Reported};
 pub use self::state::settings::Settings;
 pub use self::state::slot::{SLOTS, shard, slot};
+pub use command::node_queries::slowlog_count;
 pub use command::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
 pub use command::participant::{Step, put_step, take_step};
 pub use command::routing::{ShardSet, keys_of};

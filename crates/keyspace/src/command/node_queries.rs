@@ -3,6 +3,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_data::error::CommandError;
+
 use super::Command;
 use super::context::ReadCtx;
 use super::reply::Reply;
@@ -26,7 +28,11 @@ pub(super) fn is_supported(command: &Command) -> bool {
 }
 
 /// Replies to such a command.
-pub(super) fn execute(command: &Command, ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) {
+pub(super) fn execute(
+    command: &Command,
+    ctx: &ReadCtx<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<(), CommandError> {
     match command.name {
         "info" => reply.verbatim(*b"txt", info(ctx).as_bytes()),
         // Every acknowledged write is durable, so the last save is now.
@@ -46,8 +52,28 @@ pub(super) fn execute(command: &Command, ctx: &ReadCtx<'_>, reply: &mut Reply<'_
             }
         }
         "pubsub|numpat" | "slowlog|len" => reply.int(0),
+        "slowlog|get" if ctx.keyspace.level().follows_redis_8_8 => {
+            slowlog_count(ctx.args)?;
+            reply.array(0);
+        }
         _ => reply.array(0),
     }
+    Ok(())
+}
+
+/// The number of entries that SLOWLOG GET asks for.
+///
+/// # Errors
+/// The arguments are invalid.
+pub fn slowlog_count(args: &[&[u8]]) -> Result<usize, CommandError> {
+    const BAD: CommandError = CommandError::fixed("ERR count should be greater than or equal to -1");
+    let count = match args {
+        [_, _] => 10,
+        [_, _, count] => quorate_resp::parse_integer(count).filter(|count| *count >= -1).ok_or(BAD)?,
+        _ => return Err(CommandError::wrong_arity("slowlog|get")),
+    };
+    // -1: all.
+    Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 
 /// The requested INFO sections, as far as they follow from the replicated state.

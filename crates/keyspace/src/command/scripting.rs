@@ -410,8 +410,7 @@ impl<'a> ScriptCalls<'a> {
                     command,
                     &ReadCtx::new(self.keyspace, self.db, args, now_ms, seed),
                     reply,
-                );
-                Ok(())
+                )
             }
         };
         let result = contain(run).unwrap_or_else(|| {
