@@ -260,6 +260,8 @@ ExpiryInvalidatedLate,
     RegionWaitCountsOneNode,
     /// A standby region confirms a write that it has not fsynced (R153).
     RegionWaitSkipsFsync,
+    /// A new leader assumes that a node in another region has its entries, without its confirmation (R153).
+    MatchIsAssumed,
     /// A takeover continues from the log of the node that got the command (R158).
     TakeoverTakesAnyLog,
     /// A standby node keeps accepting entries of the primary region during a takeover (R156).

@@ -437,6 +437,9 @@ impl Consensus {
             snapshots: snapshots.clone(),
             raft_clock: raft_clock.clone(),
             is_silent: is_silent.clone(),
+            membership: machine.membership.clone(),
+            log: log.clone(),
+            shard,
         };
         let storage =
             LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
@@ -965,9 +968,11 @@ impl Consensus {
             while Instant::now() < end {
                 self.pause(Duration::from_millis(10)).await;
                 let view = self.view();
-                // A shard other than shard 0 may already have been transferred again.
-                let is_handed_over =
-                    !self.identity.is_shard_zero() && !view.is_leader && view.leader.is_some();
+                // A shard other than shard 0 may already have been transferred again. In a switchover, any node of the region will do.
+                let is_handed_over = (!self.identity.is_shard_zero()
+                    || view.is_standby(self.identity.node_id()))
+                    && !view.is_leader
+                    && view.leader.is_some();
                 if view.leader == Some(to) || is_handed_over {
                     return Ok(());
                 }

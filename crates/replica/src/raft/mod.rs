@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `consensus` | the handle: startup, proposals, read index, membership changes |
 //! | `log_storage`, `network`, `state_machine` | openraft's three integration traits |
+//! | `match_search` | shortens a new leader's search for the end of a log in another region |
 //! | `rpc_server` | serves the requests of other nodes |
 //! | `forwarder` | sends a gateway node's batches to the leader |
 //! | `leader_lease` | the leader lease and the quorum check |
@@ -26,6 +27,7 @@ pub(crate) mod heartbeat;
 pub(crate) mod hot_keys;
 pub(crate) mod leader_lease;
 pub(crate) mod log_storage;
+mod match_search;
 pub(crate) mod network;
 pub(crate) mod peer_discovery;
 pub(crate) mod publish_inbox;

@@ -19,16 +19,18 @@ use openraft::raft::{
 };
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
+use quorate_log::{Log, ShardId};
 use tokio::sync::mpsc;
 
 use quorate_keyspace::level::behaviour;
 
+use super::match_search::{MatchSearch, Step};
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::messages::{Request, Response, SnapshotHeader};
 use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
-use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id};
 
 /// The maximum number of append requests in flight on one connection.
 const PIPELINE_MAX: usize = 64;
@@ -53,11 +55,18 @@ pub(crate) struct Network {
     pub(crate) raft_clock: Arc<RaftClock>,
     /// Mutes a leader without a quorum; see [`super::leader_lease`].
     pub(crate) is_silent: Arc<AtomicBool>,
+    pub(crate) membership: Arc<Mutex<StoredMembership>>,
+    pub(crate) log: Log,
+    pub(crate) shard: ShardId,
 }
 
 impl Network {
     fn client(&self, target: NodeId, node: &Member, purpose: Purpose) -> PeerClient {
         self.peers.set_addr(target, node);
+        let last = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
+        let membership = self.membership.lock().expect("not poisoned");
+        let own = membership.membership().get_node(&self.peers.identity().node_id());
+        let is_remote = own.is_some_and(|own| own.region != node.region);
         PeerClient {
             peers: self.peers.clone(),
             snapshots: self.snapshots.clone(),
@@ -67,6 +76,8 @@ impl Network {
             to_witness: node.role == Role::Witness,
             purpose,
             dial_from: None,
+            search: last.filter(|_| is_remote).map(MatchSearch::new),
+            idle: is_remote.then(Arc::default),
         }
     }
 }
@@ -100,6 +111,10 @@ pub(crate) struct PeerClient {
     purpose: Purpose,
     /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
     dial_from: Option<Instant>,
+    /// For a node in another region, until the first entries are sent.
+    search: Option<MatchSearch>,
+    /// For a node in another region: a connection for the next stream. openraft starts a stream for each step of its search.
+    idle: Option<Arc<Mutex<Option<Connection>>>>,
 }
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
@@ -147,6 +162,16 @@ impl PeerClient {
     async fn call(&self, request: Request) -> Rpc<Response> {
         let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
         self.peers.call(self.target, request, limit).await.map_err(|e| unreachable(&e))
+    }
+
+    /// Sends an empty append request, and returns whether the follower accepted it. Opens the connection for entries meanwhile.
+    async fn accepts(&self, request: AppendEntriesRequest<TypeConfig>) -> bool {
+        let (answer, connection) =
+            tokio::join!(self.call(Request::Heartbeat(request)), self.peers.dial(self.target, Class::Log));
+        if let Some(idle) = &self.idle {
+            *idle.lock().expect("not poisoned") = connection.ok();
+        }
+        matches!(answer, Ok(Response::Append(Ok(_))))
     }
 
     /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends the next heartbeat, so a distant
@@ -206,10 +231,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             if let Some(at) = self.dial_from.take() {
                 quorate_env::sleep_until(at).await;
             }
+            let mut first = None;
+            if let Some(mut search) = self.search.take().filter(|_| silence().is_ok()) {
+                match search.step(&mut input, |question| self.accepts(question)).await {
+                    Step::Matched(last) => {
+                        self.search = Some(search);
+                        return Ok(futures_util::stream::iter([Ok(Ok(Some(last)))]).boxed());
+                    }
+                    Step::Ended(request) => first = request,
+                }
+            }
+            let input = futures_util::stream::iter(first).chain(input);
+            let idle = self.idle.clone();
             let attempt = async {
+                let open = idle.as_ref().and_then(|idle| idle.lock().expect("not poisoned").take());
                 silence()?;
                 let ends = self.peers.replication_closed(self.target)?;
-                Ok((self.peers.dial(self.target, Class::Log).await?, ends))
+                match open {
+                    Some(connection) => Ok((connection, ends)),
+                    None => Ok((self.peers.dial(self.target, Class::Log).await?, ends)),
+                }
             };
             let (connection, mut ends) = match attempt.await {
                 Ok(connected) => connected,
@@ -234,8 +275,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     Ok(()) = ends.changed() => Err(io::Error::other("the follower is too far behind")),
                     pumped = pump(connection, input, &tx, &sent, eager, note) => pumped,
                 };
-                if let Err(error) = pumped {
-                    let _ = tx.send((Err(unreachable(&error)), true)).await;
+                match (pumped, idle) {
+                    (Err(error), _) => drop(tx.send((Err(unreachable(&error)), true)).await),
+                    (Ok(connection), Some(idle)) => *idle.lock().expect("not poisoned") = connection,
+                    (Ok(_), None) => {}
                 }
             };
             tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
@@ -339,7 +382,7 @@ fn response_stream(
 }
 
 /// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged index before openraft does; if it
-/// fails, the stream ends.
+/// fails, the stream ends. Returns the connection if the follower has accepted every request.
 async fn pump<S>(
     connection: Connection,
     mut input: S,
@@ -347,11 +390,11 @@ async fn pump<S>(
     unprocessed: &UnprocessedSends,
     eager: impl Fn() -> bool,
     note: impl Fn(u64, u64) -> io::Result<()>,
-) -> io::Result<()>
+) -> io::Result<Option<Connection>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let Connection { mut reader, mut writer, .. } = connection;
+    let Connection { mut reader, mut writer, run } = connection;
     // Commit-only requests are merged into the next message. The response to that message is valid for them too, because the follower sent
     // it after they were created.
     let mut outstanding: VecDeque<InFlight> = VecDeque::new();
@@ -375,7 +418,7 @@ where
                         note(to.term, last.index)?;
                     }
                     if !deliver_response(answers, to, result).await {
-                        return Ok(());
+                        return Ok(None);
                     }
                     next = reader.buffered()?;
                 }
@@ -397,7 +440,7 @@ where
             () = std::future::ready(()), if held.is_some() && outstanding.is_empty() && eager() => {
                 held.take().expect("checked by the guard")
             }
-            () = answers.closed() => return Ok(()),
+            () = answers.closed() => return Ok(None),
             () = wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
                 Some(request) => request,
                 None => return Err(io::ErrorKind::TimedOut.into()),
@@ -421,7 +464,7 @@ where
             .await;
         }
     }
-    Ok(())
+    Ok(Some(Connection { reader, writer, run }))
 }
 
 /// Delivers the response to a message and to the requests merged into it. Returns false to end the stream.

@@ -4,7 +4,7 @@
 //! is really applied. An apply that takes seconds therefore delays neither heartbeats nor votes (R20).
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -113,14 +113,15 @@ pub(crate) struct StateMachine {
     snapshots: SnapshotStore,
     /// The last entry handed to the replica; initially the last one in the startup snapshot.
     applied: Option<LogId>,
-    membership: StoredMembership,
+    /// The membership as of that entry.
+    pub(super) membership: Arc<Mutex<StoredMembership>>,
 }
 
 impl StateMachine {
     pub(crate) fn new(events: EventSender, snapshots: SnapshotStore, start: Option<SnapshotMeta>) -> Self {
         let (applied, membership) =
             start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
-        Self { events, snapshots, applied, membership }
+        Self { events, snapshots, applied, membership: Arc::new(Mutex::new(membership)) }
     }
 }
 
@@ -129,7 +130,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotRequester;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.membership.clone()))
+        Ok((self.applied, self.membership.lock().expect("not poisoned").clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -147,8 +148,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Blank => CommittedPayload::Blank,
                 EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
                 EntryPayload::Membership(m) => {
-                    self.membership = StoredMembership::new(Some(id), m);
-                    CommittedPayload::Membership(self.membership.clone())
+                    let membership = StoredMembership::new(Some(id), m);
+                    *self.membership.lock().expect("not poisoned") = membership.clone();
+                    CommittedPayload::Membership(membership)
                 }
             };
             bytes += ENTRY_BYTES + if let CommittedPayload::Batch(b) = &payload { b.len() } else { 0 };
@@ -177,7 +179,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let file = self.snapshots.publish(meta, file).await?;
         self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;
         self.applied = meta.last_log_id;
-        self.membership = meta.last_membership.clone();
+        *self.membership.lock().expect("not poisoned") = meta.last_membership.clone();
         self.snapshots.remove_old();
         Ok(())
     }

@@ -136,6 +136,49 @@ fn standby_is_away(seed: u64) -> Vec<Violation> {
     }
 }
 
+/// Appends so many entries that openraft's search for a follower's match index has several steps.
+fn lengthen_log(regions: &mut TwoRegions) {
+    let mut client = regions.c.connect(1);
+    while regions.c.view(1).is_some_and(|view| view.last < 9000) {
+        client.send(&[b"SET", b"k", b"v"]);
+        regions.c.run_for(MS);
+        while client.reply().is_some() {}
+    }
+}
+
+/// The primary region elects a new leader while the standby is far behind.
+fn new_leader_while_standby_lags(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, false);
+    regions.cut(&EAST.1, &WEST.1);
+    lengthen_log(&mut regions);
+    let old = regions.c.leader().expect("there is a leader");
+    regions.c.crash(old);
+    regions.run_for(5 * SECOND);
+    let view = |n| regions.c.view(n).expect("the node runs");
+    let matched = view(regions.c.leader().expect("there is a new leader")).matched;
+    match WEST.1.into_iter().find(|n| matched.get(&(*n as u64)).is_some_and(|index| *index > view(*n).last)) {
+        Some(n) => vec![Violation {
+            promise: Promise::HonestRpo,
+            what: format!("node {n} lacks entries: {matched:?}"),
+        }],
+        None => regions.finish(),
+    }
+}
+
+#[test]
+fn a_switchover_with_a_long_log_takes_few_round_trips() {
+    let mut regions = TwoRegions::new(0, false, 50 * MS, Settings::default());
+    regions.run_for(2 * SECOND);
+    lengthen_log(&mut regions);
+    regions.run_for(2 * SECOND);
+    let begin = regions.c.now();
+    regions.insist(1, &["QUORATE", "REGION", "SWITCH", "west"]);
+    regions.insist(1, &["SET", "k", "v"]);
+    let time = regions.c.now() - begin;
+    assert!(time < 1200 * MS, "{time:?}");
+    assert_eq!(regions.finish(), []);
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TakeoverReusesTokens, split_brain, 1),
@@ -147,6 +190,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
+    (Bug::MatchIsAssumed, new_leader_while_standby_lags, 1),
     (Bug::BacklogPurged, standby_is_away, 1),
 ];
 
