@@ -32,7 +32,7 @@ COVERAGE ?= target/coverage
 # The files that ruff checks. Add every new Python file.
 PYTHON_SOURCES := \
 	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
-	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/restart.py bench/servers.py bench/sharded.py \
+	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/regions.py bench/restart.py bench/servers.py bench/sharded.py \
 	bench/shards.py bench/stampede.py bench/tails.py bench/tls.py \
 	clients/python/*.py examples/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
 	tests/backup/test_backup_chain.py tests/backup/test_backup_store.py tests/backup/test_object_stores.py tests/clients/python/dramatiq_app.py \
@@ -43,7 +43,7 @@ PYTHON_SOURCES := \
 	tests/configuration/test_redis_files.py tests/deploy/*.py tests/golden/*.py tests/injected_bugs.py tests/layers.py tests/links.py \
 	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
-	tests/raft/test_repair.py tests/routing/*.py \
+	tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py
 
