@@ -59,7 +59,7 @@ struct Monitor {
 }
 
 impl Monitor {
-    /// Renews the lease for a request that was sent at `sent`. Whoever grants it may have a faster clock (R3).
+    /// Renews the lease for a request that was sent at `sent`. The node that grants it may have a faster clock (R3).
     fn renew(&mut self, sent: Instant) {
         let drift = self.cluster.consensus().timing().drift;
         self.lease_until = self.lease_until.max(sent + LEASE.mul_f64(1.0 - drift));
