@@ -11,12 +11,12 @@ CRATES = Path(__file__).resolve().parent.parent / "crates"
 LAYERS = {
     "admin": ["auth history status traces", "metrics", "dashboard", "http"],
     "cluster": ["config failure_detector placement", "health hot_keys membership regions shards upgrade", "disk_space start"],
-    "keyspace": ["state", "command", "entry", "psync restore"],
+    "keyspace": ["state", "command", "entry", "psync restore", "regions"],
     "replica": [
         "calendar client disk_space durable histogram integrity runtime trace",
         "types",
         "clock codec timing",
-        "snapshot",
+        "changesets snapshot",
         "identity",
         "transport",
         "raft",
@@ -28,7 +28,7 @@ LAYERS = {
         "fuzzing",
     ],
     "server": ["process", "startup", "node subcommands", "cli"],
-    "session": ["acl", "connection node origins psync pubsub settings stats", "commands dispatch", "offload", "session", "serve"],
+    "session": ["acl", "connection node origins psync pubsub regions settings stats", "commands dispatch", "offload", "session", "serve"],
 }
 
 

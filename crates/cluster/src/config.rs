@@ -215,7 +215,7 @@ pub fn is_several_logs(name: &str, value: &str) -> bool {
 
 impl Config {
     /// Whether the shards have separate logs, or will have once there are several.
-    pub(crate) fn wants_several_logs(&self) -> bool {
+    pub fn wants_several_logs(&self) -> bool {
         ["shard-logs", "shard-placement"]
             .iter()
             .any(|name| self.get(name).is_some_and(|value| is_several_logs(name, &value)))

@@ -81,7 +81,7 @@ pub struct Behaviour {
     pub shares_logs: bool,
     /// A slot migration locks only the slots that move, and a non-hosting node reads without log entries.
     pub scales_out: bool,
-    /// Members may name a region, and a takeover skips fencing tokens.
+    /// Members may name a region, a takeover skips fencing tokens, and the cluster may be one of several active-active regions.
     pub supports_regions: bool,
 }
 

@@ -6,8 +6,9 @@
 //! element, takes logarithmic time.
 //!
 //! The tree does not sort. The caller maintains the order, and finds positions with [`Tree::position`], which works like `partition_point`.
-//! `range` has the iterator, and `search` the descent by position or by key.
+//! `range` has the iterator, `search` the descent by position or by key, and `diff` the comparison of two clones.
 
+mod diff;
 mod range;
 
 use std::cmp::Ordering;

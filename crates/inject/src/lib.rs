@@ -53,6 +53,46 @@ bugs! {
     SnapshotRequestedOnce,
     /// A backup uses a snapshot that was already being fsynced when the backup was requested, as if it had started afterwards.
     SyncingSnapshotIsNew,
+    /// A due job with CALL runs in every active-active region that has a copy of its queue (R155).
+    JobsRunInEveryRegion,
+    /// A removed region keeps its keys when it joins again, including the writes that the removal has voided (R160).
+    VoidWritesStay,
+    /// A region runs the effects of other regions in the order of their arrival (R161).
+    EffectsInArrivalOrder,
+    /// A region applies a changeset although its own clock is still behind the closing time (R162).
+    ChangesetFromTheFuture,
+    /// A key that first changes after a region was detached is not saved in the checkpoint (R163).
+    CheckpointMissesKeys,
+    /// A pop in another region removes whatever element is at the end of the list (R164).
+    PopByPosition,
+    /// An unconditional write that changes nothing in its own region is not sent to the others (R165).
+    UnchangedWriteNotSent,
+    /// A region forgets an expired key although an earlier write of another region may still arrive (R166).
+    ExpiredKeyForgotten,
+    /// An effect that creates its key in another region does not set the key's TTL (R167).
+    EffectCreatesKeyWithoutTtl,
+    /// A write that another region's TTL cuts short is not listed as a conflict (R168).
+    ShortenedWriteUnlisted,
+    /// An effect that fails in timestamp order is not listed as a conflict (R169).
+    RefusedEffectUnlisted,
+    /// A folded write is forgotten before all regions have seen it (R170).
+    MarksDroppedEarly,
+    /// Keys that must be replayed change one exchange later than the other keys of their transaction (R171).
+    ReplayTearsTransaction,
+    /// The checkpoint of a partition counts towards `maxmemory`, so eviction frees nothing (R172).
+    CheckpointCountsAsData,
+    /// An active-active region may split its log, although the histories of keys do not move with their slots (R173).
+    RegionSplitsItsLog,
+    /// A new home region serves its keys before the former writers have confirmed the change (R174).
+    NewHomeDoesNotWait,
+    /// A region applies a changeset of a higher cluster version (R175).
+    NewerChangesetApplied,
+    /// QUORATE REGION REMOVE takes the homed keys of a region that may still serve them (R176).
+    RemovalTakesHomedKeys,
+    /// A rebuild for one region drops the checkpoint that another detached region needs (R190).
+    CheckpointDroppedEarly,
+    /// A snapshot is written without the changesets that its log entries had produced (R192).
+    ChangesetsNotFlushed,
     /// A restarted voter votes immediately, although it may have promised not to during a leader lease (R3).
     VoteAfterRestart,
     /// The leader's clock sets the log's time however far it is from the other nodes' clocks (R66).

@@ -24,7 +24,7 @@
 //! | `raft` | openraft's storage, network and state machine; leader lease; membership; the RPC server |
 //! | `transport` | the cluster bus: framing, handshake, connections, Pub/Sub between nodes |
 //! | `identity` | node identity, detection of copied data directories, the cluster secret |
-//! | `snapshot` | snapshot files |
+//! | `changesets`, `snapshot` | the changesets of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
 //! | `types` | openraft's type configuration, members |
 //! | [`calendar`], `client`, `disk_space`, `durable`, `histogram`, `runtime`, `trace` | [`Client`], openraft's runtime, utilities |
@@ -50,6 +50,7 @@
 
 pub mod backup;
 pub mod calendar;
+mod changesets;
 pub(crate) mod client;
 mod clock;
 pub(crate) mod codec;
@@ -72,6 +73,7 @@ pub(crate) mod transport;
 mod types;
 pub(crate) mod write;
 
+pub use changesets::Changesets;
 pub use client::{Client, OrderedCallback};
 pub use clock::Clock;
 pub use disk_space::DiskSpace;

@@ -54,6 +54,7 @@ use quorate_keyspace::{BlockedId, DATABASES_DEFAULT, DueCall, Keyspace, Reply, U
 use quorate_resp::Protocol;
 use tokio::sync::{Notify, mpsc, oneshot};
 
+use crate::changesets::Changesets;
 use crate::client::{Client, OrderedCallback};
 use crate::histogram::Histogram;
 use crate::identity::Identity;
@@ -202,6 +203,7 @@ pub struct Replica {
 
 struct Shared {
     consensus: Consensus,
+    changesets: Changesets,
     wakeup: Notify,
     /// Delivers read index responses to the event loop.
     read_indexes: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
@@ -254,6 +256,7 @@ pub(crate) struct Inner {
     /// The number of snapshots that are written but not durable yet.
     syncing: u64,
     snapshots: SnapshotStore,
+    changesets: Changesets,
     growth: LogGrowth,
     /// The follower that holds back log compaction on this leader, and the bytes kept for it.
     log_kept: Option<(NodeId, u64)>,
@@ -352,6 +355,7 @@ impl Replica {
         let inner = Inner {
             applied_term: keyspace.term(),
             identity: consensus.identity.clone(),
+            changesets: Changesets::open(consensus.env.disk.clone(), consensus.identity.dir(), &keyspace),
             keyspace: SharedKeyspace::new(keyspace),
             digests: Digests::default(),
             digest_history: consensus.digests.clone(),
@@ -405,6 +409,7 @@ impl Replica {
                 u64::MAX
             }),
             consensus,
+            changesets: inner.changesets.clone(),
             wakeup: Notify::new(),
             read_indexes: answers,
             inner: RefCell::new(inner),
@@ -431,6 +436,12 @@ impl Replica {
     #[must_use]
     pub fn consensus(&self) -> &Consensus {
         &self.shared.consensus
+    }
+
+    /// The changesets that this node retains as part of an active-active region.
+    #[must_use]
+    pub fn changesets(&self) -> Changesets {
+        self.shared.changesets.clone()
     }
 
     /// The memory budget that all queues of this node share.

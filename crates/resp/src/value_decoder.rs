@@ -165,6 +165,12 @@ impl ValueDecoder {
         self.inbox.append(bytes);
     }
 
+    /// The number of received bytes that are not decoded yet.
+    #[must_use]
+    pub fn undecoded_bytes(&self) -> usize {
+        self.inbox.len()
+    }
+
     /// Whether no part of another reply has been received.
     #[must_use]
     pub fn is_idle(&self) -> bool {

@@ -8,6 +8,7 @@
 //! | `cross_shard` | starts commands that touch several shards |
 //! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
 //! | `redirect` | MOVED redirects |
+//! | `regions` | commands on keys of other active-active regions |
 //! | `snapshot` | the commands of a connection that has an open snapshot |
 
 pub(crate) mod admission;
@@ -17,6 +18,7 @@ mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
 mod redirect;
+mod regions;
 mod snapshot;
 
 use std::cell::RefCell;
@@ -37,6 +39,7 @@ use crate::commands::{self, Action};
 use crate::connection::snapshot::is_read as is_snapshot_read;
 use crate::connection::{Connection, LARGE_BYTES, Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::Node;
+use crate::regions::forward::Forwarding;
 use crate::stats::Monitors;
 use admission::admit;
 
@@ -86,6 +89,12 @@ pub(crate) struct State {
     /// A large transaction that waits to be submitted.
     large: Option<Transaction>,
     watches: Rc<RefCell<Watches>>,
+    /// The commands that are forwarded to another region.
+    forwarding: Rc<Forwarding>,
+    /// The other region in which the client watches keys.
+    watches_in: Option<quorate_keyspace::regions::RegionId>,
+    /// Since when the current command waits for a change of writers.
+    waits_for_region: Option<quorate_env::Instant>,
     /// A transaction in flight may change connection state, such as the selected database.
     selects: bool,
     was_authenticated: bool,
@@ -111,6 +120,9 @@ impl State {
             queue: None,
             large: None,
             watches,
+            forwarding: Rc::default(),
+            watches_in: None,
+            waits_for_region: None,
             selects: false,
             was_authenticated,
             has_seen_other: false,
@@ -135,7 +147,7 @@ impl State {
         if let Some(queue) = &mut self.queue {
             queue.broken = true;
             queue.bytes = 0;
-            queue.transaction = Transaction::default();
+            (queue.transaction, queue.lines) = Default::default();
         }
     }
 
@@ -148,6 +160,9 @@ impl State {
 
     /// Executes a command, or submits it to a replica.
     pub(crate) fn dispatch(&mut self, args: &[&[u8]]) -> Dispatch {
+        if let Some(region) = self.forwarding.region.get() {
+            return self.continue_forwarding(region, args);
+        }
         if self.would_overtake() {
             return Dispatch::WhenIdle;
         }
@@ -321,6 +336,11 @@ impl State {
         {
             return self.read_snapshot(open.clone(), command, args);
         }
+        if let Some(placement) = self.node.placement().filter(|_| self.connection.snapshot.borrow().is_none())
+            && let Some(dispatched) = self.route_in_regions(&placement, command, args)
+        {
+            return dispatched;
+        }
         if let Some(origins) = &self.node.origins
             && let Some(future) = origins.intercept(
                 command,
@@ -359,14 +379,16 @@ impl State {
     }
 
     /// Whether other clients have submitted writes since this connection's last write, which is still in flight. The next command must then
-    /// wait: if that write hit a lock, a command that is not adjacent to it would overtake it (R40).
+    /// wait: if that write hit a lock, a command that is not adjacent to it would overtake it (R40). A local reply would also
+    /// overtake the commands that are forwarded to another region.
     pub(crate) fn would_overtake(&self) -> bool {
         let c = &self.connection;
-        self.node.shards.is_multi_shard()
-            && self.gathered() == 0
-            && c.pending.get() > 0
-            && c.lane.get() == Lane::Writes
-            && !self.replica().continues_pipeline(c.id)
+        self.forwarding.region.get().is_some()
+            || self.node.shards.is_multi_shard()
+                && self.gathered() == 0
+                && c.pending.get() > 0
+                && c.lane.get() == Lane::Writes
+                && !self.replica().continues_pipeline(c.id)
     }
 
     /// CLIENT CACHING applies only to the next command or transaction.
@@ -560,7 +582,7 @@ impl State {
         let read = move |k: &Keyspace, args: &[&[u8]]| {
             let read = || {
                 c.reply(&mut |reply| {
-                    k.read_as_user(c.user.get(), c.db.get(), args, k.time_ms(), seed, reply);
+                    k.read_local_copy(c.user.get(), c.db.get(), args, seed, reply);
                 });
             };
             match c.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {

@@ -31,6 +31,7 @@ use crate::pubsub::channels::Channels;
 use crate::pubsub::events::event_sink;
 use crate::pubsub::quota::Quota;
 use crate::pubsub::tracking::{Connections, Tracking};
+use crate::regions::{self, RegionService};
 use crate::session::Session;
 use crate::settings::initial::{bootstrap_cluster, reconcile_settings};
 use crate::stats::Stats;
@@ -170,6 +171,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         origins,
         shards.clone(),
         txn_state,
+        RegionService::new(env.random.clone()),
     );
     let weak = Rc::downgrade(&node);
     let _first = node_cell.set(weak.clone());
@@ -317,6 +319,7 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
         crate::dispatch::admission::publish(&node).await;
         publish_tls_address(&node).await;
         send_writes(&node).await;
+        spawn_local(regions::run(node.clone()));
     }
     node.is_configured.set(true);
     revalidate_logins(&node);

@@ -1,11 +1,12 @@
 //! `/metrics`: the statistics of a node for Prometheus, in the OpenMetrics text format.
 //!
-//! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, and `label` encodes label values. The HELP texts
-//! also generate `docs/reference/metrics.md`.
+//! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, `regions` those of an active-active region, and
+//! `label` encodes label values. The HELP texts also generate `docs/reference/metrics.md`.
 
 pub(crate) mod label;
 pub mod origins;
 pub mod proxy;
+mod regions;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,6 +75,7 @@ struct NodeStats {
     read_views: (usize, usize),
     /// The oldest moment of the history, and its bytes.
     history: (Option<u64>, usize),
+    regions: quorate_session::ActiveRegions,
 }
 
 impl NodeStats {
@@ -138,6 +140,7 @@ impl SharedStats {
                 origins: origins.stats(),
                 read_views: node.snapshot_usage(),
                 history: node.history_usage(),
+                regions: node.active_regions(),
                 queues: node.replica().with_keyspace(|k| k.queues(QUEUES_MAX, wall_ms())),
                 claims: node.replica().with_keyspace(|k| k.claim_counts()),
             };
@@ -417,6 +420,7 @@ impl Collector for NodeMetrics {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
+        regions::encode(&figures.regions, &mut encoder)?;
         let help = "Size of the log that this leader retains for a follower that cannot keep up";
         let mut family = encoder.encode_descriptor("log_kept_bytes", help, None, MetricType::Gauge)?;
         if let Some((node, bytes)) = figures.log_kept {

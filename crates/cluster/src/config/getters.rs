@@ -289,7 +289,17 @@ getters! {
     history_keep: Duration = "history-keep" seconds;
     /// The region of this node; empty if it was not given.
     region: Arc<str> = "region" |slot| slot.text();
-    /// The most log that is retained for the standby region.
+    /// The secret of active-active regions.
+    region_secret: Arc<str> = "region-secret" |slot| slot.text();
+    /// The addresses at which other active-active regions reach this one, if they are configured.
+    region_addresses: Arc<str> = "region-addresses" |slot| slot.text();
+    /// The time between two exchanges with other active-active regions.
+    region_interval: Duration = "region-interval" milliseconds;
+    /// The most memory for writes that wait for a lagging active-active region.
+    region_history_max: u64 = "region-history-max" bytes;
+    /// The most conflicts that are retained.
+    region_conflicts_max: u64 = "region-conflicts-max" bytes;
+    /// The most data that is retained for other regions.
     region_backlog_max: u64 = "region-backlog-max" bytes;
     /// The addresses of the arbiter; empty means none.
     region_arbiter: Arc<str> = "region-arbiter" |slot| slot.text();

@@ -319,7 +319,7 @@ const GENERAL: &[Parameter] = &[
         default: "",
         mutability: Mutability::AtStart,
         doc: "Names the region of this node; `--region` also sets it. The nodes of one region are the voters, and a second region is \
-         the standby. A member keeps its region.",
+         the standby. An active-active region joins its group under this name. A member keeps its region.",
     },
     Parameter {
         name: "region-backlog-max",
@@ -327,8 +327,51 @@ const GENERAL: &[Parameter] = &[
         kind: bytes(MB, i64::MAX),
         default: "32gb",
         mutability: Mutability::Live,
-        doc: "Sets the maximum amount of log that this node retains for the standby region. A standby that falls further behind is \
-         sent a snapshot.",
+        doc: "Sets the maximum amount of data that this node retains for other regions. A standby that falls further behind is sent a \
+         snapshot. An active-active region refuses writes beyond it.",
+    },
+    Parameter {
+        name: "region-secret",
+        scope: Scope::Node,
+        kind: Kind::Secret,
+        default: "",
+        mutability: Mutability::Live,
+        doc: "Sets the secret that active-active regions prove to each other: 16 bytes or more, the same on all their nodes. Whoever knows \
+         it can read and write all data.",
+    },
+    Parameter {
+        name: "region-addresses",
+        scope: Scope::Node,
+        kind: Kind::Text,
+        default: "",
+        mutability: Mutability::Live,
+        doc: "Lists the addresses at which other active-active regions reach this one, separated by spaces or commas. An address that \
+         starts with `rediss://` uses TLS. If empty, these are the client addresses of the nodes, or their TLS addresses if they have any.",
+    },
+    Parameter {
+        name: "region-interval",
+        scope: Scope::Node,
+        kind: milliseconds(1, 1000),
+        default: "100",
+        mutability: Mutability::Live,
+        doc: "Sets how often an active-active region sends its writes and applies those of the others, in milliseconds.",
+    },
+    Parameter {
+        name: "region-history-max",
+        scope: Scope::Node,
+        kind: bytes(1, i64::MAX),
+        default: "8mb",
+        mutability: Mutability::Live,
+        doc: "Sets how much memory the writes may take that wait for an active-active region which lags by more than 2 seconds. Beyond \
+         it they wait on disk, and a rebuild merges them later.",
+    },
+    Parameter {
+        name: "region-conflicts-max",
+        scope: Scope::Node,
+        kind: count(1, INT_MAX),
+        default: "100000",
+        mutability: Mutability::Live,
+        doc: "Sets how many conflicts `QUORATE REGION CONFLICTS` retains. They also take at most 64 MB.",
     },
     Parameter {
         name: "region-arbiter",

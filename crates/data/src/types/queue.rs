@@ -14,8 +14,9 @@
 //! | `schedule` | recurring jobs: intervals and cron |
 //! | `reserved` | names that are blocked because a worker may still be running |
 //! | `owners` | the users that own jobs with CALL |
-//! | `snapshot`, `dump` | serialization for snapshots and for `DUMP` |
+//! | `snapshot`, `dump`, `delta` | serialization for snapshots, for `DUMP` and for other regions |
 
+mod delta;
 pub(crate) mod dump;
 mod groups;
 mod job;

@@ -17,6 +17,10 @@ const DEFAULT_NOT_REMOVABLE: CommandError = CommandError::fixed("ERR The 'defaul
 pub(super) fn setuser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (name, rules) = (ctx.arg(2), &ctx.args[3..]);
     check_level(rules, ctx.keyspace.level().level).map_err(|error| error.error().clone())?;
+    if !ctx.keyspace.owns_users() {
+        reply.ok();
+        return Ok(());
+    }
     let all_channels = ctx.keyspace.all_channels();
     let changed = ctx.keyspace.change_users(|users| users.set(name, rules, all_channels));
     changed.map_err(|error: RuleError| error.error().clone())?;

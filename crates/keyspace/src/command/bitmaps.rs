@@ -1,6 +1,6 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
-mod field;
+pub(crate) mod field;
 mod range;
 
 use quorate_data::error::CommandError;

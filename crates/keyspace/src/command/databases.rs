@@ -168,6 +168,7 @@ fn live_from<'a>(ctx: &ReadCtx<'a>, hash: u64) -> impl Iterator<Item = (u64, &'a
 pub(super) fn flushdb(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_flush(ctx.args)?;
     let db = ctx.db();
+    ctx.keyspace.check_flush_in_region(db..db + 1)?;
     ctx.keyspace.flush(db);
     reply.ok();
     Ok(())
@@ -176,9 +177,8 @@ pub(super) fn flushdb(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
 /// `FLUSHALL [ASYNC | SYNC]`: both modes free memory lazily.
 pub(super) fn flushall(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_flush(ctx.args)?;
-    for db in 0..ctx.keyspace.databases() {
-        ctx.keyspace.flush(db);
-    }
+    ctx.keyspace.check_flush_in_region(0..ctx.keyspace.databases())?;
+    ctx.keyspace.flush_all();
     reply.ok();
     Ok(())
 }

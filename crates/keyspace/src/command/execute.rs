@@ -102,6 +102,22 @@ impl Keyspace {
         }
     }
 
+    /// Like [`Self::read_as_user`] at the log time, for a READONLY connection. It also reads this region's copy of keys that are homed in
+    /// another one.
+    pub fn read_local_copy(&self, user: u64, db: usize, args: &[&[u8]], seed: u64, reply: &mut Reply<'_>) {
+        let is_admitted =
+            |command: &&'static Command| self.admit_anywhere(user, Route::Direct, command, args).is_ok();
+        match self
+            .regions()
+            .filter(|_| !self.is_joining())
+            .and_then(|_| command::resolve_read(args, self.level()).ok())
+            .filter(is_admitted)
+        {
+            Some(command) => self.read_command(command, (user, db), args, self.time_ms(), seed, reply),
+            None => self.read_as_user(user, db, args, self.time_ms(), seed, reply),
+        };
+    }
+
     /// Whether a user may read all keys with a command line.
     pub(crate) fn may_read_all_keys(&self, user: u64, args: &[&[u8]]) -> bool {
         let users = &self.meta.users;

@@ -177,6 +177,7 @@ impl Keyspace {
         if self.level().owns_sessions {
             self.check_owner(user, number.session)?;
         }
+        self.open_foreign_session(number.session);
         let known = self.meta.sessions.lookup(number.session, number.n, now_ms).map_err(|Forgotten| {
             // Count only for clients of this node. Other nodes discard the reply.
             if reply.has_client() {

@@ -173,6 +173,12 @@ pub(super) fn reclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     Ok(())
 }
 
+/// `\0region request [bytes ...]`: changes the state of an active-active region.
+pub(super) fn region(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.int(ctx.region_request()? as i64);
+    Ok(())
+}
+
 /// Checks that a value for the default user's password is a hash or empty.
 fn check_password([name, value]: &[&[u8]; 2]) -> Result<(), CommandError> {
     let is_hash = || value.strip_prefix(b"#").is_some_and(is_hash);

@@ -131,7 +131,7 @@ impl Keyspace {
         if is_injected(Bug::FencingTokensReset) {
             return (1 << 40) + self.databases[0].table.len() as u64;
         }
-        let token = (self.meta.last_token + 1).max(self.meta.time_ms * 1000);
+        let token = self.own_token((self.meta.last_token + 1).max(self.meta.time_ms * 1000));
         self.meta.last_token = token;
         token
     }

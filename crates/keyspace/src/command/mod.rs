@@ -28,7 +28,7 @@ pub(crate) mod meter;
 pub(crate) mod reply;
 
 mod acl;
-mod bitmaps;
+pub(crate) mod bitmaps;
 pub(crate) mod blocking;
 pub(crate) mod cache_leases;
 pub(crate) mod client_pause;

@@ -10,9 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use super::rewrite::take_value;
 use super::routing::keys_of;
-use crate::state::contents::put_whole;
+use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
 use crate::state::reports::Report;
 
@@ -72,13 +71,14 @@ impl Keyspace {
     #[cold]
     pub(crate) fn repair_after_panic(&mut self, db: usize, args: &[&[u8]]) {
         self.abort_speculation();
+        self.scans.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
         for key in keys_of(args) {
             let hash = self.hash(key);
             let is_sound = |keyspace: &Self| {
                 let Some(record) = keyspace.live(db, hash, key) else { return true };
                 let mut bytes = Vec::new();
                 put_whole(&mut bytes, &record.value);
-                take_value(&bytes, &keyspace.settings.rules).is_some_and(|value| !value.is_empty())
+                take_whole(&bytes, &keyspace.settings.rules).is_some_and(|value| !value.is_empty())
             };
             if contain(|| is_sound(self)) != Some(true) {
                 contain(|| self.remove(db, hash, key));
@@ -94,6 +94,7 @@ impl Keyspace {
         if contain(|| work(self)).is_none() {
             self.rollback();
             self.end_command();
+            self.scans.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
             self.scripts.running = false;
         }
     }

@@ -11,11 +11,10 @@ use super::idempotent_retries::put_result_step;
 use super::participant::put_step;
 use super::permissions::stored::take_users;
 use super::reply::Reply;
-use super::rewrite::take_value;
 use super::two_phase_commit::number;
 use crate::state::cache_leases::CacheLease;
 use crate::state::change_capture::Capture;
-use crate::state::contents::put_whole;
+use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions::SessionUpdate;
 use crate::state::settings::{ARRIVED, SHARD, is_common};
@@ -309,7 +308,7 @@ pub(super) fn resync(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// `\0arrive key deadline value`: stores a key from another shard, without notifications.
 pub(super) fn import_key(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let deadline = u64::from_le_bytes(ctx.arg(2).try_into().map_err(|_| CommandError::SYNTAX)?);
-    let value = take_value(ctx.arg(3), &ctx.rules()).ok_or(CommandError::SYNTAX)?;
+    let value = take_whole(ctx.arg(3), &ctx.rules()).ok_or(CommandError::SYNTAX)?;
     let (db, key) = (ctx.db(), ctx.arg(1));
     ctx.keyspace.migrate_in(db, key, value, deadline);
     reply.ok();

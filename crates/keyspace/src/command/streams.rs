@@ -255,7 +255,10 @@ pub(super) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         reply_id(reply, id);
         return Ok(());
     }
-    let id = new_id(old, args.id, now_ms, pairs)?;
+    let is_next =
+        |first: &StreamId| args.id == RequestedId::Next && old.is_none_or(|stream| stream.last_id() < *first);
+    let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
+    let id = new_id(old, wanted, now_ms, pairs)?;
     let add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
         if let Some(message) = &message {

@@ -30,7 +30,7 @@ const LONGEST_GRACE_MS: u64 = 10_000;
 /// A takeover by a standby region raises the Raft term to the next multiple of this.
 pub const TAKEOVER_TERMS: u64 = 1 << 26;
 /// A takeover skips the fencing tokens of 30 days, which the former primary region may still issue while it is cut off (R157).
-const TAKEOVER_TOKENS: u64 = 30 * 86_400 * 1_000_000;
+pub(crate) const TAKEOVER_TOKENS: u64 = 30 * 86_400 * 1_000_000;
 
 /// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its commands.
 const EXEC_NO_CLAIM: CommandError = CommandError::fixed(
@@ -195,6 +195,8 @@ impl Keyspace {
             Err(error) => return self.reject_entry(index, entry_term, payload, error),
         };
         self.events.begin(None);
+        // A caller that stores changesets has taken those of the last entry.
+        self.scans.regions.iter_mut().for_each(|regions| regions.outbox.clear());
         // A skipped batch raises the cluster version too, because the batch that raises it is not resent.
         self.meta.level = self.meta.level.max(header.semantics);
         self.memory_short = header.memory_short;
@@ -253,6 +255,9 @@ impl Keyspace {
         (applied.commands, replies) = (run.commands, run.replies);
         if !applied.skipped() || applied.outcome == Outcome::Damaged {
             host.before(applied.commands, self);
+        }
+        if self.scans.regions.is_some() {
+            self.finish_entry_in_region();
         }
         self.update_timers();
         applied.changed = self.version() != version;
@@ -595,6 +600,13 @@ impl Keyspace {
             return replies.write(host, |reply| {
                 reply.reject(Some(exec), CallContext::Client, &EXEC_ORIGIN_BACKLOG_FULL)
             });
+        }
+        let lines = steps.iter().filter_map(|step| match step {
+            Step::Command { args, .. } => Some(&args[..]),
+            Step::Local(_) => None,
+        });
+        if let Some(error) = self.refuses_transaction(lines, watches.iter().map(|watch| watch.key)) {
+            return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
         }
         // Fencing tokens are checked before the first step, so that no effect happens without a valid claim (R63).
         let lacks_claim = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, self.effective_line(args)));

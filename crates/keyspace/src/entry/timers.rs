@@ -100,6 +100,7 @@ impl Keyspace {
             self.count_jobs(&place);
             let (db, key) = (place.0, &*place.1);
             let at_ms = match self.live(db, self.hash(key), key).map(|record| &record.value) {
+                Some(Value::Queue(_)) if !self.is_home_of(key) => Some(None),
                 Some(Value::Queue(queue)) if self.lags_behind_users(queue) => Some(Some(AT_ONCE)),
                 Some(Value::Queue(queue)) => {
                     Some(self.next_wake_up(db, key, now).into_iter().chain(queue.next_timer(now)).min())

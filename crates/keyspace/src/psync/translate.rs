@@ -99,13 +99,16 @@ struct Cause<'a> {
 }
 
 impl WriteCtx<'_> {
-    /// Calls the handler of the command, and records its effect for Redis replicas and its author for the history.
+    /// Calls the handler of the command, and records its effect for Redis replicas and other regions, and its author for the history.
     #[inline(always)]
     pub(crate) fn call(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
         if self.keyspace.capture_count() > 0 {
             self.check_origins()?;
         }
-        if self.keyspace.scans.journal.is_none() && self.keyspace.scans.history.is_none() {
+        if self.keyspace.scans.journal.is_none()
+            && self.keyspace.scans.history.is_none()
+            && self.keyspace.scans.regions.is_none()
+        {
             handler(self, reply)
         } else {
             self.call_recorded(handler, reply)
@@ -117,10 +120,12 @@ impl WriteCtx<'_> {
         if let Some(history) = &mut self.keyspace.scans.history {
             history.begin_command(self.keyspace.caller, self.args);
         }
-        let result = match self.keyspace.scans.journal {
-            None => handler(self, reply),
-            Some(_) => self.call_journaled(handler, reply),
+        let mut call = |ctx: &mut Self| match ctx.keyspace.scans.journal {
+            None => handler(ctx, reply),
+            Some(_) => ctx.call_journaled(handler, reply),
         };
+        let result =
+            if self.keyspace.scans.regions.is_some() { self.call_in_region(call) } else { call(self) };
         if let Some(history) = &mut self.keyspace.scans.history {
             history.end_command();
         }
@@ -274,10 +279,16 @@ impl KeyWriter<'_> {
             _ if before.is_replaced => return false,
             (Translation::Expiry, ..) => {}
             (Translation::Pop, Some(Value::List(old)), Value::List(new)) => {
-                self.pop(if takes_first(cause) { "LPOP" } else { "RPOP" }, old.len() - new.len());
+                self.pop(
+                    if takes_first(cause.name, cause.args) { "LPOP" } else { "RPOP" },
+                    old.len() - new.len(),
+                );
             }
             (Translation::Pop, Some(Value::SortedSet(old)), Value::SortedSet(new)) => {
-                self.pop(if takes_first(cause) { "ZPOPMIN" } else { "ZPOPMAX" }, old.len() - new.len());
+                self.pop(
+                    if takes_first(cause.name, cause.args) { "ZPOPMIN" } else { "ZPOPMAX" },
+                    old.len() - new.len(),
+                );
             }
             (Translation::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new))
                 if new.len() == old.len() => {}
@@ -330,7 +341,7 @@ impl KeyWriter<'_> {
 }
 
 /// The adjacent members that were removed from a sorted set.
-fn removed_range<'a>(old: Option<&'a Value>, new: Option<&Value>) -> Vec<&'a [u8]> {
+pub(crate) fn removed_range<'a>(old: Option<&'a Value>, new: Option<&Value>) -> Vec<&'a [u8]> {
     let Some(Value::SortedSet(old)) = old else { return Vec::new() };
     let (first, left) = match new {
         Some(Value::SortedSet(new)) => (first_difference(old, new), new.len()),
@@ -366,12 +377,12 @@ fn first_difference(old: &SortedSet, new: &SortedSet) -> usize {
 }
 
 /// Whether a command of [`Translation::Pop`] takes from the front.
-fn takes_first(cause: &Cause<'_>) -> bool {
-    if !cause.name.ends_with("mpop") {
-        return matches!(cause.name, "blpop" | "bzpopmin");
+pub(crate) fn takes_first(name: &str, args: &[&[u8]]) -> bool {
+    if !name.ends_with("mpop") {
+        return matches!(name, "blpop" | "bzpopmin");
     }
     // Only `COUNT n` can follow the keyword that names the end.
     let ends = [("left", true), ("min", true), ("right", false), ("max", false)];
     let end = |arg: &&[u8]| ends.into_iter().find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
-    cause.args.iter().rev().find_map(end).is_some_and(|(_, is_first)| is_first)
+    args.iter().rev().find_map(end).is_some_and(|(_, is_first)| is_first)
 }

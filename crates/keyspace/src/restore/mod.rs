@@ -30,6 +30,7 @@ use crate::state::cache_leases::CacheLease;
 use crate::state::key::Key;
 use crate::state::keyspace::{GatewayCursor, Keyspace, Meta};
 use crate::state::once_sessions::OnceResult;
+use crate::state::regions;
 use crate::state::snapshot::{SNAPSHOT_FORMAT, frame};
 use crate::state::table::{Record, VERSION_MAX};
 
@@ -74,6 +75,7 @@ pub struct Restore {
     keyspace: Option<Keyspace>,
     /// The record whose value is arriving.
     large: Option<LargeValue>,
+    regions: Option<Box<regions::snapshot::Reader>>,
     checksum: Xxh3,
     records: u64,
     ended: bool,
@@ -126,6 +128,7 @@ impl Restore {
             pending: Vec::new(),
             keyspace: None,
             large: None,
+            regions: None,
             checksum: Xxh3::new(),
             records: 0,
             ended: false,
@@ -179,6 +182,11 @@ impl Restore {
             head = rest;
         }
         Ok(None)
+    }
+
+    /// The keyspace with the keys that have arrived.
+    pub(crate) fn keyspace_so_far(&mut self) -> Option<&mut Keyspace> {
+        self.keyspace.as_mut()
     }
 
     fn has_whole_frame(&self) -> Result<bool> {
@@ -241,7 +249,17 @@ impl Restore {
             (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
             (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
-            (frame::LIBRARY, None) => take_library(keyspace, body)?,
+            (frame::LIBRARY, None) => {
+                let (name, library) = take_library(body)?;
+                if keyspace.scripts.libraries.insert(name, library).is_some() {
+                    return Err(RestoreError::Damaged);
+                }
+            }
+            (frame::REGIONS, None) => self.regions.get_or_insert_default().push(
+                body,
+                &keyspace.settings.rules,
+                keyspace.databases(),
+            )?,
             (frame::BLOCKED, None) => take_blocked_clients(keyspace, body)?,
             (frame::RECORDS, None) => {
                 while !body.is_empty() {
@@ -260,6 +278,7 @@ impl Restore {
                 if records != self.records || checksum != self.checksum.digest() || !body.is_empty() {
                     return Err(RestoreError::Damaged);
                 }
+                keyspace.scans.regions = self.regions.take().map(|reader| reader.finish()).transpose()?;
                 keyspace.suspend_locked_expiries();
                 keyspace.update_timers();
                 self.ended = true;
@@ -357,7 +376,7 @@ fn take_script(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
     Ok(())
 }
 
-fn take_library(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
+pub(crate) fn take_library(mut body: &[u8]) -> Result<(String, Library)> {
     let name = take_text(&mut body)?;
     let code: Arc<[u8]> = take_bytes(&mut body)?.into();
     let mut functions = BTreeMap::new();
@@ -373,10 +392,7 @@ fn take_library(keyspace: &mut Keyspace, mut body: &[u8]) -> Result<()> {
     }
     let is_empty = functions.is_empty();
     let library = Library { sha: Sha::of(&code), code, functions };
-    if is_empty || keyspace.scripts.libraries.insert(name, library).is_some() {
-        return Err(RestoreError::Damaged);
-    }
-    Ok(())
+    if is_empty { Err(RestoreError::Damaged) } else { Ok((name, library)) }
 }
 
 fn take_text(body: &mut &[u8]) -> Result<String> {

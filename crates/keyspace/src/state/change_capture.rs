@@ -191,7 +191,7 @@ impl CaptureBuffer {
     }
 
     /// Called when a user was changed or deleted.
-    pub(super) fn users_changed(&mut self) {
+    pub(crate) fn users_changed(&mut self) {
         self.may_be_gone |= self.captures.iter().any(|capture| capture.owner.is_some());
     }
 
@@ -357,9 +357,15 @@ impl Keyspace {
         self.live(capture.db, self.hash(&capture.key), &capture.key)?.value.as_stream().ok()
     }
 
+    /// Tells the subscribers of all captures that keys have changed without notifications.
+    pub(crate) fn mark_capture_gaps(&mut self) {
+        self.events.cdc.captures.clone().iter().for_each(|capture| self.mark_capture_gap(capture));
+    }
+
     /// Marks a gap at the end of a capture's stream, for its subscribers.
     fn mark_capture_gap(&mut self, capture: &Capture) {
         if self.stream_of_capture(capture).is_some_and(Stream::would_note_gap)
+            && self.is_home_of(&capture.key)
             && let Some(stream) = self.modify_groups(capture.db, self.hash(&capture.key), &capture.key, true)
         {
             stream.note_gap();
@@ -386,7 +392,10 @@ impl Keyspace {
                 return;
             }
             let mut replaced = self.events.cdc.replaced.iter();
-            if self.level().bounds_captures && replaced.any(|(db, key)| capture.is_at(*db, key)) {
+            if self.level().bounds_captures
+                && replaced.any(|(db, key)| capture.is_at(*db, key))
+                && self.is_home_of(key)
+            {
                 self.adopt_stream(capture);
             }
         }
@@ -467,6 +476,9 @@ impl Keyspace {
     pub(crate) fn append_change(&mut self, capture: &Capture, words: &[&[u8]]) {
         let (db, key, hash) = (capture.db, &*capture.key, self.hash(&capture.key));
         let (now_ms, rules) = (self.time_ms(), self.settings.rules);
+        if !self.is_home_of(key) {
+            return;
+        }
         if capture.into != CaptureTarget::Queue && !self.can_record(capture, words) {
             return self.mark_capture_gap(capture);
         }

@@ -11,6 +11,7 @@ use quorate_inject::{Bug, is_injected};
 use super::events::NotifyFlags;
 use super::hll_cache::HllCache;
 use super::lazy_free::Garbage;
+use super::regions::history::KeyId;
 use super::write_set::Change;
 use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
@@ -311,7 +312,7 @@ impl Keyspace {
         }
         let version = self.record_change(Effect::Flush, db, 0);
         self.events.cdc.database("flushdb", db);
-        if self.can_undo() {
+        if self.can_undo() || self.scans.regions.as_ref().is_some_and(|regions| !regions.recorder.is_muted) {
             self.remove_all_undoably(db, version);
             self.timers.flushed(db);
             return self.signal_all(db, true);
@@ -331,6 +332,11 @@ impl Keyspace {
         self.timers.flushed(db);
         self.signal_all(db, true);
         self.free_table_lazily(table);
+    }
+
+    /// Removes all keys.
+    pub(crate) fn flush_all(&mut self) {
+        (0..self.databases()).for_each(|db| self.flush(db));
     }
 
     /// Swaps the contents of two databases.
@@ -399,8 +405,12 @@ impl Keyspace {
         let keys: smallvec::SmallVec<[Key; 1]> = same.map(|record| record.key.clone()).collect();
         assert!(!keys.is_empty(), "every entry of the expiry index belongs to a key");
         for key in keys {
-            let record = self.databases[db].remove(hash, key.as_bytes()).expect("the key was just found");
-            self.scans.save_old(db, hash, &record, true);
+            let record = self.expiring(KeyId { hash, db, key: key.as_bytes() }, |keyspace| {
+                let record =
+                    keyspace.databases[db].remove(hash, key.as_bytes()).expect("the key was just found");
+                keyspace.scans.save_old(db, hash, &record, true);
+                record
+            });
             // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.
             let version = self.databases[db].version_of(&record);
             self.databases[db].watch_versions.record(hash, version);

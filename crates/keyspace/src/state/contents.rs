@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 
-use quorate_data::collection::Collection;
+use quorate_data::collection::{self, Collection, kind};
+use quorate_data::encodings::EncodingRules;
+use quorate_data::types::lock::Lock;
 use quorate_data::types::string::Str;
 use quorate_data::value::{Parts, Value};
-use quorate_data::varint::{put_bytes, put_varint};
+use quorate_data::varint::{put_bytes, put_varint, take_array, take_bytes, take_varint};
 
 use super::snapshot_scan::SnapshotScan;
 use crate::state::database::Database;
@@ -192,6 +194,27 @@ fn put_type(out: &mut Vec<u8>, value: &Value) {
 pub(crate) fn put_whole(out: &mut Vec<u8>, value: &Value) {
     put_type(out, value);
     put_value(out, value);
+}
+
+/// Decodes a value that [`put_whole`] wrote.
+pub(crate) fn take_whole(mut bytes: &[u8], rules: &EncodingRules) -> Option<Value> {
+    let [kind, layout] = take_array(&mut bytes).ok()?;
+    let len = take_varint(&mut bytes).ok()?;
+    if [kind::STRING, kind::LOCK].contains(&kind) {
+        let string = Str::restore(layout, bytes.to_vec())?;
+        return if kind == kind::LOCK {
+            Lock::from_string(string).map(Value::Lock)
+        } else {
+            Some(string.into())
+        };
+    }
+    let mut builder = collection::builder(kind, rules)?;
+    for _ in 0..len {
+        if !builder.push(take_bytes(&mut bytes).ok()?) {
+            return None;
+        }
+    }
+    builder.finish(layout).filter(|_| bytes.is_empty())
 }
 
 fn is_whole(value: &Value) -> bool {

@@ -2,6 +2,8 @@
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
+use super::database::Database;
+use super::regions::snapshot::Writer;
 use super::snapshot_scan::SnapshotScan;
 use crate::state::contents::{Contents, Sink};
 use crate::state::keyspace::{Keyspace, Meta};
@@ -12,6 +14,8 @@ use crate::state::snapshot;
 pub(crate) struct ContentDigest {
     pub(crate) contents: Contents,
     sum: Sum,
+    /// The region state that is not hashed yet. It goes first, as one large record.
+    regions: Option<Writer>,
 }
 
 /// The sum of the hashes of all records, which is independent of their order.
@@ -74,7 +78,24 @@ impl ContentDigest {
         }
         let scan = SnapshotScan::new(keyspace.databases(), keyspace.version());
         let sum = Sum { total: rest.digest128(), large: Xxh3::new() };
-        Self { contents: Contents::new(scan), sum }
+        Self {
+            contents: Contents::new(scan),
+            sum,
+            regions: keyspace.scans.regions.as_deref().map(Writer::new),
+        }
+    }
+
+    /// Hashes about `budget_bytes` more. Returns true at the end.
+    fn slice(&mut self, databases: &[Database], budget_bytes: usize) -> bool {
+        let Some(bytes) = self.regions.as_mut().map(Writer::slice) else {
+            return self.contents.slice(databases, budget_bytes, &mut self.sum);
+        };
+        self.sum.chunk(&bytes);
+        if bytes.is_empty() {
+            self.sum.end_large();
+            self.regions = None;
+        }
+        false
     }
 }
 
@@ -89,7 +110,7 @@ impl Keyspace {
     /// replicas get the same digest at the same index.
     pub fn content_digest_slice(&mut self, budget_bytes: usize) -> Option<u128> {
         let digest = self.scans.digest.as_mut()?;
-        let done = digest.contents.slice(&self.databases, budget_bytes, &mut digest.sum);
+        let done = digest.slice(&self.databases, budget_bytes);
         let total = digest.sum.total;
         let tables = digest.contents.scan.take_finished();
         self.free_tables_lazily(tables);
@@ -110,7 +131,7 @@ impl Keyspace {
     #[must_use]
     pub fn content_digest(&self) -> u128 {
         let mut digest = ContentDigest::new(self);
-        while !digest.contents.slice(&self.databases, usize::MAX, &mut digest.sum) {}
+        while !digest.slice(&self.databases, usize::MAX) {}
         digest.sum.total
     }
 }

@@ -173,7 +173,11 @@ impl VictimSelector {
             let first = |db: usize| keyspace.databases[db].expiry_after(self.last_expiry);
             let (expiry, db) = (0..keyspace.databases()).filter_map(|db| Some((first(db)?, db))).min()?;
             let database = &keyspace.databases[db];
-            let has_it = |record: &&Record| record.expire_at_ms() == expiry.0 && is_evictable(record);
+            let has_it = |record: &&Record| {
+                record.expire_at_ms() == expiry.0
+                    && is_evictable(record)
+                    && keyspace.writes_key(record.key.as_bytes())
+            };
             let of_it = database.same_hash(expiry.1).filter(has_it);
             let record = of_it.into_iter().find(|record| !self.is_chosen(db, record.key.as_bytes()));
             let victim = record.map(|record| victim(db, record));
@@ -257,8 +261,11 @@ fn sample<'a>(
     most: usize,
     random: &mut Random,
 ) -> Vec<&'a Record> {
-    let is_evictable =
-        |record: &&Record| is_evictable(record) && !keyspace.txn_locks.is_locked(record.key.as_bytes());
+    let is_evictable = |record: &&Record| {
+        is_evictable(record)
+            && !keyspace.txn_locks.is_locked(record.key.as_bytes())
+            && keyspace.writes_key(record.key.as_bytes())
+    };
     let database = &keyspace.databases[db];
     let place = random.next_u64();
     let behind = database.table.iter_from(place).chain(database.table.iter_from(0));
@@ -337,7 +344,7 @@ impl Keyspace {
         {
             return false;
         }
-        if self.txn_locks.is_locked(key) {
+        if self.txn_locks.is_locked(key) || !self.writes_key(key) {
             return false;
         }
         // The key may have become a lock since it was chosen. Cluster versions without locks also evict streams with groups.

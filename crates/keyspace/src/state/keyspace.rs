@@ -20,6 +20,7 @@ use super::migration_inventory::Inventory;
 use super::once_sessions::OnceSessions;
 use super::psync_journal::Journal;
 use super::read_views::ReadViews;
+use super::regions::Regions;
 use super::rollback::UndoLog;
 use super::slot_map::SlotMap;
 use super::snapshot_scan::SnapshotScan;
@@ -200,8 +201,8 @@ pub struct DatabaseStats {
     pub expires: usize,
 }
 
-/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal, the read views
-/// and the history.
+/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal, the read views,
+/// the history, and the state of an active-active region.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     pub(crate) snapshot: Option<Box<Snapshot>>,
@@ -210,6 +211,8 @@ pub(crate) struct Scans {
     pub(crate) journal: Option<Box<Journal>>,
     pub(crate) views: ReadViews,
     pub(crate) history: Option<Box<History>>,
+    /// Unlike the others, this is replicated state.
+    pub(crate) regions: Option<Box<Regions>>,
 }
 
 impl Scans {
@@ -227,7 +230,8 @@ impl Scans {
         let copies =
             self.journal.iter().flat_map(|journal| journal.scans.values().map(SnapshotScan::retained_bytes));
         let history = self.history.as_ref().map_or(0, |history| history.retained_bytes());
-        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes() + history
+        let regions = self.regions.as_ref().map_or(0, |regions| regions.retained_bytes());
+        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes() + history + regions
     }
 
     /// Whether nothing needs old values.
@@ -237,6 +241,7 @@ impl Scans {
             && self.undo.is_none()
             && self.journal.is_none()
             && self.history.is_none()
+            && self.regions.is_none()
             && self.views.is_empty()
     }
 
@@ -259,6 +264,9 @@ impl Scans {
         }
         if let Some(history) = &mut self.history {
             history.save_old(db, hash, record, goes);
+        }
+        if let Some(regions) = &mut self.regions {
+            regions.save_old(db, hash, record, goes);
         }
         self.views.save_old(db, hash, record, goes);
     }
@@ -625,12 +633,13 @@ impl Keyspace {
             self.users_changes += 1;
             self.record_change(Effect::Users, 0, self.meta.users.len() as u64);
             self.events.cdc.users_changed();
+            self.note_config_change();
         }
         Ok(())
     }
 
-    /// Replaces the users, for rollback.
-    pub(super) fn replace_users(&mut self, users: Arc<Acl>) {
+    /// Replaces the users, for rollback or with those of the primary region.
+    pub(crate) fn replace_users(&mut self, users: Arc<Acl>) {
         self.meta.users = users;
         self.users_changes += 1;
     }
@@ -727,6 +736,7 @@ impl Keyspace {
     pub(crate) fn set_library(&mut self, name: &str, library: Option<Library>) {
         let what = if library.is_some() { 3 } else { 4 };
         self.save_library(name);
+        self.note_config_change();
         // All shards have the same libraries, so only shard 0 writes them to the PSYNC journal.
         let is_told = self.shard() == 0 && (library.is_some() || self.scripts.libraries.contains_key(name));
         match (self.journal().filter(|_| is_told), &library) {

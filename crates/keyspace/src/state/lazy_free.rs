@@ -6,6 +6,8 @@ use std::sync::Arc;
 use quorate_data::value::Value;
 
 use super::keyspace::Keyspace;
+use super::regions::MergeState;
+use super::regions::history::Bucket;
 use super::table::Table;
 
 /// A value with more allocations than this is freed in slices.
@@ -17,6 +19,12 @@ pub(super) enum Garbage {
     Table(Table),
     ExpiryIndex(BTreeSet<(u64, u64)>),
     Value(Value),
+    Histories(Vec<Option<Arc<Bucket>>>),
+}
+
+/// Whether a value is freed in slices.
+pub(crate) fn is_large(value: &Value) -> bool {
+    value.free_effort() > PIECES_AT_ONCE_MAX
 }
 
 impl Keyspace {
@@ -33,7 +41,7 @@ impl Keyspace {
                     let freed = records.len();
                     self.counters.freed(freed);
                     for record in records {
-                        if record.value.free_effort() > PIECES_AT_ONCE_MAX {
+                        if is_large(&record.value) {
                             self.garbage.insert(0, Garbage::Value(record.value));
                         }
                     }
@@ -41,6 +49,9 @@ impl Keyspace {
                 }
                 Garbage::ExpiryIndex(expiries) => {
                     (0..left).take_while(|_| expiries.pop_first().is_some()).count()
+                }
+                Garbage::Histories(buckets) => {
+                    buckets.pop().map_or(0, |bucket| bucket.map_or(1, |bucket| 1 + bucket.len()))
                 }
                 Garbage::Value(value) => {
                     let freed = value.release(left);
@@ -72,7 +83,7 @@ impl Keyspace {
     pub fn garbage_len(&self) -> usize {
         let len = |garbage: &Garbage| match garbage {
             Garbage::Table(table) => table.len(),
-            Garbage::ExpiryIndex(_) => 0,
+            Garbage::ExpiryIndex(_) | Garbage::Histories(_) => 0,
             Garbage::Value(_) => 1,
         };
         self.garbage.iter().map(len).sum()
@@ -89,8 +100,12 @@ impl Keyspace {
         }
     }
 
-    pub(super) fn free_lazily(&mut self, value: Value) {
-        if value.free_effort() > PIECES_AT_ONCE_MAX {
+    pub(crate) fn discard_state(&mut self, state: MergeState) {
+        self.garbage.push(Garbage::Histories(state.keys.buckets));
+    }
+
+    pub(crate) fn free_lazily(&mut self, value: Value) {
+        if is_large(&value) {
             self.garbage.push(Garbage::Value(value));
         }
     }

@@ -211,11 +211,13 @@ impl Keyspace {
         }
     }
 
-    /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a capture is locked.
+    /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a capture is locked, or
+    /// because the cluster loads its first copy as a region.
     pub(crate) fn timers_suspended(&self) -> bool {
-        !self.txn_locks.is_empty()
-            && !is_injected(Bug::LockedKeyExpires)
-            && (self.txn_locks.has_wide_lock() || self.is_capture_locked())
+        self.is_joining()
+            || !self.txn_locks.is_empty()
+                && !is_injected(Bug::LockedKeyExpires)
+                && (self.txn_locks.has_wide_lock() || self.is_capture_locked())
     }
 
     /// Whether the target key of a capture is locked.

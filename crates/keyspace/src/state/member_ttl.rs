@@ -14,6 +14,7 @@ use super::events::NotifyFlags;
 use super::key::Key;
 use super::keyspace::Keyspace;
 use super::lazy_free::Garbage;
+use super::regions::history::KeyId;
 use super::table::Record;
 use super::txn_locks::TxnId;
 
@@ -112,7 +113,7 @@ impl Keyspace {
     /// Removes the expired members.
     #[inline]
     pub(crate) fn expire_members(&mut self) {
-        if self.has_expiring_members() {
+        if self.has_expiring_members() && !self.is_joining() {
             self.expire_members_of(|keyspace, key| {
                 let txn_locks = &keyspace.txn_locks;
                 let is_locked = txn_locks.is_shard_locked()
@@ -177,13 +178,16 @@ impl Keyspace {
             key,
             deadlines.iter_from(0).take(count).map(|(_, member)| member),
         );
-        if count == value.member_count() {
-            self.remove(db, hash, key);
-            self.events.event(NotifyFlags::GENERIC, "del", db, key);
-        } else if let Some(value) = self.modify(db, hash, key) {
-            value.expire_members(&rules, time_ms);
-            self.record_effect(Effect::Reclaim, db, count as u64);
-        }
+        let is_emptied = count == value.member_count();
+        self.expiring(KeyId { hash, db, key }, |keyspace| {
+            if is_emptied {
+                keyspace.remove(db, hash, key);
+                keyspace.events.event(NotifyFlags::GENERIC, "del", db, key);
+            } else if let Some(value) = keyspace.modify(db, hash, key) {
+                value.expire_members(&rules, time_ms);
+                keyspace.record_effect(Effect::Reclaim, db, count as u64);
+            }
+        });
         self.end_command();
         self.flush_captures();
     }

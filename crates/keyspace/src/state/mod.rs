@@ -20,6 +20,7 @@
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
 //! | `psync_journal` | the changes recorded for Redis replicas |
+//! | `regions` | the state of an active-active region |
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
 //! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
@@ -54,6 +55,7 @@ pub(crate) mod migration_inventory;
 pub(crate) mod once_sessions;
 pub(crate) mod psync_journal;
 pub(crate) mod read_views;
+pub(crate) mod regions;
 pub mod renames;
 pub(crate) mod reports;
 pub(crate) mod rollback;

@@ -80,6 +80,8 @@ pub(crate) struct OnceSessions {
     bytes_by_owner: BTreeMap<Option<u64>, usize>,
     /// The undo log, while rollback is possible: the previous state of each changed session.
     undo_log: Option<Vec<(u64, Option<Session>)>>,
+    /// The highest token that was dropped since [`Self::take_last_dropped`]; not replicated.
+    last_dropped: u64,
 }
 
 impl OnceSessions {
@@ -241,7 +243,19 @@ impl OnceSessions {
 
     pub(crate) fn end(&mut self, token: u64) {
         self.save_old(token);
+        if self.contains(token) {
+            self.last_dropped = self.last_dropped.max(token);
+        }
         self.remove(token);
+    }
+
+    pub(crate) fn contains(&self, token: u64) -> bool {
+        self.by_token.contains_key(&token)
+    }
+
+    /// The highest token that was dropped since the last call, or 0.
+    pub(crate) fn take_last_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.last_dropped)
     }
 
     /// Ends all sessions of deleted users.

@@ -90,6 +90,7 @@ impl Keyspace {
         assert!(self.scans.undo.is_none(), "only one undo log is active at a time");
         // Pending CDC changes belong to earlier elements.
         self.flush_captures();
+        self.record_changes();
         if let Some(journal) = self.journal() {
             journal.begin_undo();
         }
@@ -183,6 +184,9 @@ impl Keyspace {
         if let Some(journal) = &mut self.scans.journal {
             journal.undo();
         }
+        if let Some(regions) = &mut self.scans.regions {
+            regions.recorder = Default::default();
+        }
         self.blocked.rollback_to(undo.work);
         self.timers.take_changed();
         undo.timers.iter().for_each(|(db, key)| self.timers.changed(*db, key));
@@ -248,13 +252,16 @@ impl Keyspace {
         if let (Some(history), Some(key)) = (&mut self.scans.history, came) {
             history.key_created(db, hash, key);
         }
+        if let (Some(regions), Some(key)) = (&mut self.scans.regions, came) {
+            regions.key_created(db, hash, key);
+        }
         // A workspace and a scratch keyspace do not check WATCH.
         if self.access_set.is_none() && self.write_set.is_none() {
             self.databases[db].watch_versions.record(hash, version);
         }
     }
 
-    /// Empties a database key by key, so that the undo log gets every record.
+    /// Empties a database key by key, so that the undo log and the other regions get every record.
     pub(super) fn remove_all_undoably(&mut self, db: usize, version: u64) {
         let keys: Vec<_> =
             self.databases[db].table.iter_from(0).map(|(hash, record)| (hash, record.key.clone())).collect();

@@ -17,6 +17,7 @@
 //! | [`frame::ONCE`] | a ONCE session, or one of its stored results |
 //! | [`frame::LEASE`] | database, token, expiry time, key and optional owner of a cache lease |
 //! | [`frame::TXN_LOCKS`] | a lock, commit record, abort record or reservation of a cross-shard transaction; see `txn_locks` |
+//! | [`frame::REGIONS`] | the next bytes of the state of an active-active region; see `regions::snapshot` |
 //! | [`frame::RECORDS`] | records with their whole values; see `contents` |
 //! | [`frame::LARGE`], [`frame::CHUNK`], [`frame::LARGE_END`] | a record header; a chunk of its value; the end of the value |
 //! | [`frame::END`] | number of records, XXH3 of all preceding frames |
@@ -34,6 +35,7 @@ use quorate_script::Library;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::blocked_clients::BlockedClient;
+use super::regions;
 use super::snapshot_scan::SnapshotScan;
 use crate::state::contents::{Contents, Sink};
 use crate::state::database::{Database, WATCH_BUCKETS, WatchVersions};
@@ -48,6 +50,9 @@ const BUCKETS_IN_FRAME: usize = 4096;
 
 /// The approximate size of a frame of blocked clients.
 const BLOCKED_FRAME_BYTES: usize = 64 << 10;
+
+/// The largest frame of the region state.
+const REGIONS_FRAME_BYTES: usize = 1 << 20;
 
 /// Kinds of frames.
 pub(crate) mod frame {
@@ -85,8 +90,10 @@ pub(crate) mod frame {
     pub(crate) const LEASE: u8 = 16;
     /// Locks and outcomes of cross-shard transactions.
     pub(crate) const TXN_LOCKS: u8 = 17;
+    /// A part of the state of an active-active region. Only from cluster version 7 on.
+    pub(crate) const REGIONS: u8 = 18;
     /// The highest kind.
-    pub(crate) const LAST: u8 = TXN_LOCKS;
+    pub(crate) const LAST: u8 = REGIONS;
 }
 
 /// A snapshot being written.
@@ -99,6 +106,7 @@ pub(crate) struct Snapshot {
     /// The clients that were blocked at the start and are not written yet.
     blocked: VecDeque<(u64, Arc<BlockedClient>)>,
     next_blocked: u64,
+    regions: Option<regions::snapshot::Writer>,
     checksum: Xxh3,
     records: u64,
 }
@@ -132,6 +140,7 @@ impl Snapshot {
             watch_versions,
             blocked,
             next_blocked: next_waiter,
+            regions: keyspace.scans.regions.as_deref().map(regions::snapshot::Writer::new),
             checksum: Xxh3::new(),
             records: 0,
         }
@@ -169,6 +178,11 @@ impl Snapshot {
         }
         if !self.blocked.is_empty() {
             put_blocked_clients(self.next_blocked, &mut self.blocked, out);
+            return true;
+        }
+        if let Some(bytes) = self.regions.as_mut().map(regions::snapshot::Writer::slice) {
+            bytes.chunks(REGIONS_FRAME_BYTES).for_each(|body| put_frame(out, frame::REGIONS, body));
+            self.regions.take_if(|_| bytes.is_empty());
             return true;
         }
         let Some((db, watch_versions, frames)) = self.watch_versions.front_mut() else { return false };
@@ -223,7 +237,7 @@ impl Keyspace {
     }
 }
 
-/// Emits the frames for all state except records, WATCH versions and blocked clients.
+/// Emits the frames for all state except records, WATCH versions, blocked clients and regions.
 pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&[u8])) {
     let mut body = Vec::new();
     let mut frame = Vec::new();
@@ -337,7 +351,7 @@ fn put_blocked_client(body: &mut Vec<u8>, number: u64, client: &BlockedClient) {
     client.args.iter().for_each(|arg| put_bytes(body, arg));
 }
 
-fn put_library(body: &mut Vec<u8>, name: &str, library: &Library) {
+pub(crate) fn put_library(body: &mut Vec<u8>, name: &str, library: &Library) {
     put_bytes(body, name.as_bytes());
     put_bytes(body, &library.code);
     for (name, function) in &library.functions {

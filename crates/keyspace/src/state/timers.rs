@@ -34,6 +34,11 @@ impl Timers {
         self.changed.insert((db, key.into()));
     }
 
+    /// Called when the home regions of keys have changed.
+    pub(crate) fn all_keys_changed(&mut self) {
+        self.changed.extend(self.times.keys().cloned());
+    }
+
     /// Called when a database was flushed.
     pub(crate) fn flushed(&mut self, db: usize) {
         self.swapped(db, db, false);

@@ -135,6 +135,24 @@ impl Secret {
         Self(hash.finalize().into_bytes().as_slice().into())
     }
 
+    /// A proof that the sender of these words knows the secret.
+    #[must_use]
+    pub fn prove(&self, words: &[&[u8]]) -> Vec<u8> {
+        self.hmac_of(words).finalize().into_bytes().to_vec()
+    }
+
+    /// Checks the result of [`Self::prove`], in constant time.
+    #[must_use]
+    pub fn verifies(&self, words: &[&[u8]], proof: &[u8]) -> bool {
+        self.hmac_of(words).verify_slice(proof).is_ok()
+    }
+
+    fn hmac_of(&self, words: &[&[u8]]) -> Hmac<Sha256> {
+        words.iter().fold(self.hmac(), |hash, word| {
+            hash.chain_update((word.len() as u64).to_le_bytes()).chain_update(word)
+        })
+    }
+
     /// Starts an HMAC with the secret as its key.
     pub(crate) fn hmac(&self) -> Hmac<Sha256> {
         Hmac::new_from_slice(&self.0).expect("HMAC accepts keys of any length")

@@ -57,6 +57,8 @@ pub async fn restore(env: &Env, mut state: Keyspace, dir: &Path) -> io::Result<N
     state.remove_setting("config.backup-to");
     // The time since the backup is not an outage of the new cluster.
     state.remove_settings("outage");
+    // The other regions would take its changesets for repeats (R154).
+    state.forget_regions();
     env.disk.create_dir(dir)?;
     env.disk.lock(dir)?;
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };

@@ -105,6 +105,21 @@ impl PinnedSnapshot {
         self.last.1
     }
 
+    /// Returns a function that reads the next chunk of the state, or `None` at the end. Each call may read a megabyte from disk.
+    ///
+    /// # Errors
+    /// If the snapshot is on another node, or cannot be read.
+    pub fn into_chunks(self) -> io::Result<impl FnMut() -> io::Result<Option<Bytes>> + use<>> {
+        let Source::Local { snapshots, file, _pin: pin, .. } = self.source else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        let mut reader = snapshots.reader(&file)?;
+        Ok(move || {
+            let _pinned = &pin;
+            reader.next_chunk()
+        })
+    }
+
     /// Reads the next bytes from `offset`.
     pub(crate) async fn read(&self, offset: u64) -> io::Result<Bytes> {
         match &self.source {

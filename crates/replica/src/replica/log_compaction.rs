@@ -151,7 +151,10 @@ impl Replica {
 
     async fn finish_snapshot(self, building: SnapshotInProgress) {
         let SnapshotInProgress { meta, version, writer, ack, other_acks: also, .. } = building;
-        let result = writer.finish_chunks().await;
+        let result = match self.shared.changesets.flushed().await {
+            Ok(()) => writer.finish_chunks().await,
+            Err(error) => Err(error),
+        };
         self.shared.inner.borrow_mut().syncing -= u64::from(!is_injected(Bug::SyncingSnapshotIsNew));
         if let Ok(file) = &result {
             let mut inner = self.shared.inner.borrow_mut();
@@ -396,6 +399,8 @@ impl Replica {
         if inner.is_witness {
             keyspace.install_metadata(inner.keyspace.shard_metadata());
         }
+        inner.changesets.follow(&mut keyspace);
+        inner.changesets.flush();
         *inner.keyspace.exclusive() = keyspace;
         self.note_clock(inner);
         let index = inner.keyspace.index();
@@ -442,6 +447,7 @@ impl Inner {
         let index = self.keyspace.index();
         let last_log_id = (index > 0 || self.applied_term > 0).then(|| log_id(self.applied_term, index));
         let meta = SnapshotMeta { last_log_id, last_membership: self.membership.clone() };
+        self.changesets.flush();
         let writer = self.snapshots.create(&meta);
         self.keyspace.exclusive().snapshot_begin();
         let version = self.keyspace.version();

@@ -141,16 +141,20 @@ pub(super) async fn wait(node: Rc<Node>, connection: Rc<Connection>, args: Vec<V
     connection.reply(&mut |reply| reply.int(have));
 }
 
-/// `WAIT numregions timeout` of QUORATE REGION: replies with 1 once the standby region has the connection's last write, and otherwise with 0.
+/// `WAIT numregions timeout` of QUORATE REGION: replies with the number of other regions that have the connection's last write.
 pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: &[Vec<u8>]) {
     let (wanted, limit) = match parse_wait(args) {
         Ok(parsed) => parsed,
         Err(error) => return finish(connection, Err(error)),
     };
     let (guard, written, mut have) = (WaitGuard::begin(connection), connection.written.get(), 0);
+    let confirmations = super::active_regions::confirmations(node);
     let waiting = async {
         loop {
-            have = i64::from(node.cluster.is_stored_by_standby(written).await);
+            have = match &confirmations {
+                Some(count) => count(),
+                None => i64::from(node.cluster.is_stored_by_standby(written).await),
+            };
             if have >= wanted || is_cancelled(connection) {
                 return;
             }

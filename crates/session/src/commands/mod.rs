@@ -13,6 +13,7 @@
 //! | `proxy` | QUORATE VIA and POSITION |
 
 mod acl;
+mod active_regions;
 mod admin;
 pub(crate) mod all_shards;
 mod auth;
@@ -27,6 +28,7 @@ mod info;
 mod info_stats;
 mod latency;
 mod latency_report;
+mod link;
 mod lolwut;
 pub(crate) mod maintenance;
 mod memory;
@@ -37,7 +39,7 @@ mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
 mod recover;
-mod region;
+pub(crate) mod region;
 mod save;
 mod sentinel;
 mod slots;
@@ -157,7 +159,7 @@ pub(crate) fn with_stats(
     Box::pin(async move {
         let mut begun = node.stats.restart_timer();
         work.await;
-        if matches!(command.name, "wait" | "waitaof" | "quorate|region") {
+        if matches!(command.name, "wait" | "waitaof" | "quorate|region" | "quorate|link") {
             begun = node.stats.restart_timer();
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();

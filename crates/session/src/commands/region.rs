@@ -1,28 +1,49 @@
-//! `QUORATE REGION [SWITCH region | TAKEOVER region | REMOVE region | WAIT numregions timeout]`
+//! `QUORATE REGION`, and its forms for a standby region. `active_regions` has those for active-active regions.
 
 use quorate_cluster::RegionStatus;
 use quorate_keyspace::command::resolve;
+use quorate_keyspace::regions::{Change, Placement};
 use quorate_keyspace::{CommandError, Reply};
 
-use super::admin;
 use super::table::Task;
+use super::{active_regions, admin};
 use crate::connection::Connection;
 use crate::connection::describe::text;
 use crate::dispatch::LOADING;
 use crate::node::{Node, maintenance};
 
 const USAGE: CommandError = CommandError::fixed(
-    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region | REMOVE region | WAIT numregions timeout]",
+    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region | REMOVE region | WAIT numregions timeout | STATUS | JOIN address | \
+     LEAVE | WRITERS [prefix region ...] | CONFLICTS [FROM id] [MATCH pattern] [COUNT count]]",
 );
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     let words: Vec<String> = args[2..].iter().map(|arg| text(arg).into()).collect();
     let action = words.first().map(|word| word.to_ascii_lowercase());
+    let is_active = node.placement().is_some();
     let outcome = match (action.as_deref(), words.len()) {
-        (None, _) => return connection.reply(&mut |reply| list(&node.cluster.regions(), reply)),
+        (None, _) if !is_active => {
+            return connection.reply(&mut |reply| list(&node.cluster.regions(), reply));
+        }
+        (None, _) | (Some("status"), 1) => {
+            return connection.reply(&mut |reply| active_regions::status(&node, reply));
+        }
         (Some("wait"), 3) => return admin::wait_for_region(&node, &connection, &args[2..]).await,
-        (Some(action @ ("switch" | "takeover" | "remove")), 2) => {
-            change(&node, &connection, action, &words[1]).await
+        (Some("writers" | "conflicts" | "join" | "leave"), _) if !node.is_ready() => Err(LOADING),
+        (Some("writers"), 1) => {
+            return connection.reply(&mut |reply| active_regions::list_writers(&node, reply));
+        }
+        (Some("conflicts"), _) => match active_regions::conflicts(&node, &connection, &args[3..]).await {
+            Ok(conflicts) => {
+                return connection.reply(&mut |reply| active_regions::reply_conflicts(&conflicts, reply));
+            }
+            Err(error) => Err(error),
+        },
+        (Some(action @ ("switch" | "takeover" | "remove")), 2)
+        | (Some(action @ ("writers" | "join")), 2..)
+        | (Some(action @ "leave"), 1) => change(&node, &connection, action, &args, &words[1..]).await,
+        (Some(action @ "takeover"), 3..) if is_active => {
+            change(&node, &connection, action, &args, &words[1..]).await
         }
         _ => Err(USAGE),
     };
@@ -32,11 +53,40 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     });
 }
 
-/// Applications may use WAIT, so changing a region also takes the permission for QUORATE FAILOVER.
-async fn change(node: &Node, c: &Connection, action: &str, region: &str) -> Result<String, CommandError> {
+/// Whether a form changes the region table, and must therefore run in the primary region. A takeover from the primary runs where it is sent.
+pub(crate) fn runs_in_primary(placement: &Placement, args: &[&[u8]]) -> bool {
+    let [_, _, action, rest @ ..] = args else { return false };
+    match &action.to_ascii_lowercase()[..] {
+        b"writers" | b"switch" | b"remove" => !rest.is_empty(),
+        b"takeover" => !rest.contains(&placement.primary().as_bytes()),
+        _ => false,
+    }
+}
+
+/// Applications may use WAIT, so changing a region also takes the permission for QUORATE FAILOVER. `names` are the words after the action.
+async fn change(
+    node: &Node,
+    c: &Connection,
+    action: &str,
+    args: &[Vec<u8>],
+    names: &[String],
+) -> Result<String, CommandError> {
     let line: [&[u8]; 2] = [b"QUORATE", b"FAILOVER"];
     let (command, users) = (resolve(&line)?, node.known_users().ok_or(LOADING)?);
     users.check(c.user.get(), command, &line).map_err(|denied| denied.error(command))?;
+    let change = match action {
+        "join" => return active_regions::join(node, names).await,
+        "leave" => return active_regions::leave(node).await,
+        "writers" => Change::Writers(args[3].clone(), names[1..].to_vec()),
+        _ if node.placement().is_none() => return change_standby(node, action, &names[0]).await,
+        "switch" => Change::Switch(names[0].clone()),
+        "remove" => Change::Remove(names[0].clone()),
+        _ => Change::Takeover(names.to_vec()),
+    };
+    active_regions::change(node, change).await
+}
+
+async fn change_standby(node: &Node, action: &str, region: &str) -> Result<String, CommandError> {
     let outcome = match action {
         "switch" if node.is_ready() => maintenance::announced(node, node.cluster.switch_region(region)).await,
         "switch" => return Err(LOADING),
@@ -75,6 +125,7 @@ fn list(regions: &[RegionStatus], reply: &mut Reply<'_>) {
 
 /// The lines of INFO replication. Empty without regions.
 pub(super) fn info(node: &Node, out: &mut String) {
+    active_regions::info(node, out);
     for (number, region) in node.cluster.regions().iter().enumerate() {
         let known = figures(region)
             .into_iter()

@@ -235,6 +235,7 @@ static RECORDS: &[Record] = &[
     deferred("quorate|snapshot", |t| Box::pin(super::snapshot::snapshot(t))),
     deferred("quorate|at", |t| Box::pin(super::snapshot::at(t))),
     deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
+    deferred("quorate|link", |t| Box::pin(super::link::execute(t))),
     deferred("quorate|region", |t| Box::pin(super::region::execute(t))),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),

@@ -7,6 +7,7 @@
 
 pub(crate) mod describe;
 pub(crate) mod input;
+pub(crate) mod link;
 pub(crate) mod output;
 pub(crate) mod snapshot;
 
@@ -195,6 +196,8 @@ pub struct Connection {
     finished: Cell<u64>,
     /// The sequence numbers of the commands in flight whose reads are tracked for client-side caching.
     tracked_commands: RefCell<VecDeque<u64>>,
+    /// QUORATE LINK.
+    pub(crate) link: RefCell<link::LinkState>,
     /// The backup that the client is fetching.
     pub(crate) backup: RefCell<Option<Rc<Backup>>>,
     /// Its channels and patterns.
@@ -291,6 +294,7 @@ impl Connection {
             begun: Cell::new(0),
             finished: Cell::new(0),
             tracked_commands: RefCell::default(),
+            link: RefCell::default(),
             backup: RefCell::default(),
             subscriptions: RefCell::default(),
             deferred: RefCell::default(),

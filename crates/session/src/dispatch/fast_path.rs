@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quorate_keyspace::acl::Acl;
 use quorate_keyspace::command::admission::{Renames, is_plain};
 use quorate_keyspace::command::{self, Categories, Command, Handler};
+use quorate_keyspace::regions::Placement;
 use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
 
@@ -53,12 +54,14 @@ pub(crate) struct Rules {
     users: Option<Arc<Acl>>,
     renames: Option<Arc<Renames>>,
     routes: Option<Arc<Routes>>,
+    placement: Option<Arc<Placement>>,
 }
 
 impl Rules {
     /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a network hop.
     pub(crate) fn is_valid_under(&self, newer: &Self) -> bool {
         self.users.as_ref().map(Arc::as_ptr) == newer.users.as_ref().map(Arc::as_ptr)
+            && self.placement.as_ref().map(Arc::as_ptr) == newer.placement.as_ref().map(Arc::as_ptr)
     }
 
     #[inline]
@@ -67,6 +70,7 @@ impl Rules {
             && self.users.as_ref().is_none_or(|users| users.check(self.user, command, args).is_ok())
             && self.renames.as_ref().is_none_or(|renames| !renames.affects(args[0]))
             && self.routes.as_ref().is_none_or(|routes| routes.redirect(command, args).is_none())
+            && self.placement.as_ref().is_none_or(|placement| placement.runs_here(command, args))
     }
 }
 
@@ -178,6 +182,7 @@ impl State {
             users: node.access.restrictions(c.user.get()),
             renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
             routes: c.redirects.get().then(|| node.current_routes()),
+            placement: node.placement(),
         })
     }
 
@@ -247,8 +252,14 @@ mod tests {
             encode_command(&mut input, &line.split(' ').collect::<Vec<_>>());
         }
         let renames = Renames::new(vec![("append".to_owned(), "strlen".to_owned())]);
-        let rules =
-            Rules { user: DEFAULT_USER, db: 0, users: None, renames: Some(renames.into()), routes: None };
+        let rules = Rules {
+            user: DEFAULT_USER,
+            db: 0,
+            users: None,
+            renames: Some(renames.into()),
+            routes: None,
+            placement: None,
+        };
         let mut run = Run::default();
         run.parse(&input, &rules, Window { pending, size: 100 }, |_| true);
         assert_eq!(requests(&input[..run.bytes]).count(), run.count);

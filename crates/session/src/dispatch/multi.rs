@@ -56,6 +56,9 @@ impl State {
 
     /// Starts a new set of watches. A WATCH still in flight adds its keys to the old set, which preserves program order.
     pub(super) fn unwatch_in_order(&mut self) {
+        if self.watches_in.take().is_some() {
+            self.forwarding.unwatch();
+        }
         if self.connection.watched.replace(0) > 0 {
             self.watches = Watches::new(&self.node, &self.connection);
         }
@@ -144,6 +147,9 @@ impl State {
             queue.monitor_lines.push(line);
         }
         queue.bytes += bytes;
+        if is_replicated(command) && self.node.placement().is_some() {
+            quorate_resp::encode_command(&mut queue.lines, args);
+        }
         queue.writes |= writes;
         queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));
         if publishes {

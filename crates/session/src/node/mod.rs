@@ -34,7 +34,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::acl::Acl;
 use quorate_keyspace::state::renames::Renames;
-use quorate_replica::{Histogram, Member, NodeId, RaftView, Replica, Tracer};
+use quorate_replica::{Changesets, Histogram, Member, NodeId, RaftView, Replica, Tracer};
 use quorate_resp::{BULK_BYTES_MAX, Limits};
 use quorate_txn::{Gateway, TxnState};
 use tokio::sync::{Notify, Semaphore};
@@ -45,6 +45,7 @@ use crate::origins::{OriginTransport, Origins};
 use crate::psync::RedisReplicas;
 use crate::pubsub::channels::Channels;
 use crate::pubsub::tracking::{Connections, Tracking};
+use crate::regions::RegionService;
 use crate::settings::changes::Configured;
 use crate::stats::Stats;
 use crate::stats::key_sampler::Sampler;
@@ -108,6 +109,9 @@ pub struct Node {
     pub(crate) redis_replicas: RedisReplicas,
     /// The HTTP origins for read-through and write-through caching, if any are configured.
     pub(crate) origins: Option<Rc<Origins>>,
+    /// The node's part in an active-active region, and the changesets that it retains.
+    pub(crate) regions: RegionService,
+    pub(crate) changesets: Changesets,
 }
 
 /// Process-level measurements and services. The server binary provides them, and a simulation uses the defaults.
@@ -240,6 +244,7 @@ impl Node {
         origins: Option<Rc<Origins>>,
         shards: Rc<Shards>,
         txn_state: Rc<TxnState>,
+        regions: RegionService,
     ) -> Rc<Self> {
         let client_memory = ClientMemory::new(&config);
         let identity = replica.consensus().identity();
@@ -259,6 +264,8 @@ impl Node {
                 txn_state,
                 node.clone(),
             )),
+            regions,
+            changesets: replica.changesets(),
             is_configured: Cell::new(false),
             is_witness: cluster.is_witness(),
             renamed: Renames::new(config.renamed_commands()).into(),
@@ -580,6 +587,9 @@ impl Node {
         if self.lacks_replicas() {
             return Some(CommandError::NOREPLICAS);
         }
+        if let Some(error) = self.backlog_error() {
+            return Some(error);
+        }
         // MISCONF is Redis's error for a full disk.
         let is_full = self.cluster.is_out_of_space() && !is_injected(Bug::WritesFillDisks);
         is_full.then(|| {
@@ -627,7 +637,8 @@ impl Node {
                 continue;
             }
             let number = connection.user.get();
-            let user = now.by_number(number);
+            // A cluster that becomes a region takes over the users of the primary region, whose numbers stand for other names.
+            let user = now.by_number(number).filter(|user| *user.name() == *connection.user_name.borrow());
             let is_same = |user| before.by_number(number).is_some_and(|old: &Arc<_>| Arc::ptr_eq(old, user));
             if user.is_some_and(|user| user.is_unrestricted() || is_same(user)) {
                 continue;

@@ -7,6 +7,7 @@ pub(crate) mod changes;
 pub(crate) mod initial;
 
 use quorate_cluster::config::{Change, Scope, is_several_logs};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 
 use crate::node::Node;
@@ -50,6 +51,13 @@ pub(crate) fn replicated_command(
             return Err(CommandError::fixed(
                 "ERR a cluster with a standby region has one log: QUORATE REGION REMOVE it first",
             ));
+        }
+        if is_several_logs(change.name, &change.value)
+            && node.placement().is_some()
+            && !is_injected(Bug::RegionSplitsItsLog)
+        {
+            // The history of a key would have to move with its slot (R173).
+            return Err(CommandError::fixed("ERR an active-active region has one log"));
         }
         // Tools write back what CONFIG GET returned, so the placeholder keeps the password.
         let is_shown = change.name == PASSWORD && change.value == PASSWORD_SHOWN;

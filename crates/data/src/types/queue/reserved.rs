@@ -19,7 +19,7 @@ pub(super) struct Reservation {
 /// The name reservations of a queue, indexed by token, expiry time and name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reserved {
-    by_token: Tree<Reservation>,
+    pub(super) by_token: Tree<Reservation>,
     /// Pairs of a time and a token.
     by_time: JobIndex,
     /// Pairs of a name and a token.

@@ -38,7 +38,7 @@ impl Collection for Queue {
 }
 
 impl Queue {
-    fn put_head(&self) -> Vec<u8> {
+    pub(super) fn put_head(&self) -> Vec<u8> {
         let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused } = self.settings;
         let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, u64::from(is_paused)];
         let mut out = Vec::new();
@@ -84,7 +84,7 @@ pub(super) fn put_job(job: &Job) -> Vec<u8> {
     out
 }
 
-fn put_reservation(reservation: &Reservation) -> Vec<u8> {
+pub(super) fn put_reservation(reservation: &Reservation) -> Vec<u8> {
     let mut out = vec![RESERVATION];
     put_varint(&mut out, reservation.token);
     put_varint(&mut out, reservation.until_ms);
@@ -92,7 +92,7 @@ fn put_reservation(reservation: &Reservation) -> Vec<u8> {
     out
 }
 
-fn take_reservation(mut bytes: &[u8]) -> Result<Reservation, DecodeError> {
+pub(super) fn take_reservation(mut bytes: &[u8]) -> Result<Reservation, DecodeError> {
     let (token, until_ms) = (take_varint(&mut bytes)?, take_varint(&mut bytes)?);
     let name = take_text(&mut bytes)?;
     if bytes.is_empty() { Ok(Reservation { token, until_ms, name }) } else { Err(DecodeError) }
@@ -156,6 +156,12 @@ pub(super) fn take_job(mut bytes: &[u8]) -> Result<Job, DecodeError> {
         reason,
         saga,
     })
+}
+
+/// A queue with this header and no jobs.
+pub(super) fn take_head(field: &[u8]) -> Result<Queue, DecodeError> {
+    let mut builder = QueueBuilder::default();
+    builder.take(field).map(|()| builder.queue)
 }
 
 /// Rebuilds a queue from its snapshot fields.

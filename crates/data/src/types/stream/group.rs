@@ -1,5 +1,7 @@
 //! Consumer groups and their pending entries lists (PEL).
 
+mod delta;
+
 use std::sync::Arc;
 
 use super::{gaps::Gaps, id::StreamId};

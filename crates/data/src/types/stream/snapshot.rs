@@ -121,11 +121,11 @@ impl Consumer {
     }
 }
 
-fn put_id(out: &mut Vec<u8>, id: StreamId) {
+pub(super) fn put_id(out: &mut Vec<u8>, id: StreamId) {
     out.extend_from_slice(&id.to_bytes());
 }
 
-fn put_gaps(out: &mut Vec<u8>, gaps: &Gaps) {
+pub(super) fn put_gaps(out: &mut Vec<u8>, gaps: &Gaps) {
     put_id(out, gaps.trimmed_before);
     out.push(u8::from(gaps.capture_ended));
     if let Some((first, last)) = gaps.after {
@@ -134,19 +134,19 @@ fn put_gaps(out: &mut Vec<u8>, gaps: &Gaps) {
     }
 }
 
-fn take_gaps(bytes: &mut &[u8]) -> Option<Gaps> {
+pub(super) fn take_gaps(bytes: &mut &[u8]) -> Option<Gaps> {
     let trimmed_before = take_id(bytes)?;
     let [capture_ended @ 0..=1] = take_array(bytes).ok()? else { return None };
     let after = if bytes.is_empty() { None } else { Some((take_id(bytes)?, take_id(bytes)?)) };
     Some(Gaps { trimmed_before, after, capture_ended: capture_ended == 1 })
 }
 
-fn put_optional(out: &mut Vec<u8>, n: Option<u64>) {
+pub(super) fn put_optional(out: &mut Vec<u8>, n: Option<u64>) {
     out.push(u8::from(n.is_some()));
     put_varint(out, n.unwrap_or(0));
 }
 
-fn take_id(bytes: &mut &[u8]) -> Option<StreamId> {
+pub(super) fn take_id(bytes: &mut &[u8]) -> Option<StreamId> {
     take_array(bytes).ok().map(StreamId::from_bytes)
 }
 
@@ -154,7 +154,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     take_varint(bytes).ok()
 }
 
-fn take_optional(bytes: &mut &[u8]) -> Option<Option<u64>> {
+pub(super) fn take_optional(bytes: &mut &[u8]) -> Option<Option<u64>> {
     let [is_some] = take_array(bytes).ok()?;
     let n = take_number(bytes)?;
     match is_some {

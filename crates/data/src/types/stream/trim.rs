@@ -44,6 +44,14 @@ impl Stream {
         gone
     }
 
+    /// Removes the entries that a trim has removed in another region. They need not be the first ones here.
+    pub fn trim_entries_of(&mut self, ids: &[StreamId]) {
+        let deleted = self.max_deleted_id;
+        self.delete(ids);
+        self.max_deleted_id = deleted;
+        self.trimmed_id = ids.iter().copied().fold(self.trimmed_id, StreamId::max);
+    }
+
     fn trim_up_to(&mut self, trim: &Trim) -> (u64, StreamId) {
         let (mut gone, mut last) = (0, StreamId::MIN);
         loop {

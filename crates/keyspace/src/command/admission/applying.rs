@@ -55,6 +55,19 @@ impl Keyspace {
         command: &'static Command,
         args: &[&[u8]],
     ) -> Result<(), Refusal> {
+        self.admit_anywhere(user, route, command, args)?;
+        Ok(self.check_region(user, route, command, args)?)
+    }
+
+    /// Like [`Self::admit_command`], whichever region writes the keys.
+    #[inline]
+    pub(crate) fn admit_anywhere(
+        &self,
+        user: u64,
+        route: Route,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Result<(), Refusal> {
         admit(&ApplyCaller { keyspace: self, user }, route, command, args)
     }
 

@@ -6,11 +6,18 @@ use crate::command::{Command, named};
 const REDACTED: &[u8] = b"(redacted)";
 
 /// Parameters of CONFIG SET that are secrets.
-const SECRET_PARAMETERS: &[&str] =
-    &["requirepass", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
+const SECRET_PARAMETERS: &[&str] = &[
+    "requirepass",
+    "masterauth",
+    "masteruser",
+    "tls-key-file-pass",
+    "tls-client-key-file-pass",
+    "region-secret",
+    "region-arbiter-password",
+];
 
 /// The commands that change users, settings or cluster members, or delete data in bulk.
-const AUDITED: [&str; 20] = [
+const AUDITED: [&str; 21] = [
     "acl|deluser",
     "acl|load",
     "acl|setuser",
@@ -27,6 +34,7 @@ const AUDITED: [&str; 20] = [
     "quorate|node",
     "quorate|rebalance",
     "quorate|recover",
+    "quorate|region",
     "quorate|slots",
     "quorate|upgrade",
     "shutdown",

@@ -166,6 +166,12 @@ fn parse(mut args: &[&[u8]]) -> Result<Vec<(Field, Action)>, CommandError> {
     }
 }
 
+/// The first bit and the number of bits of each field that a valid BITFIELD writes.
+pub(crate) fn written_bits(args: &[&[u8]]) -> Vec<(u64, u64)> {
+    let writes = parse(&args[2..]).into_iter().flatten().filter(|(_, action)| !matches!(action, Action::Get));
+    writes.map(|(field, _)| (field.offset, field.bits.into())).collect()
+}
+
 /// Returns the new value of the field, if the operation writes one, and the reply to the operation.
 fn evaluate(field: Field, action: Action, bytes: &[u8]) -> (Option<i128>, Option<i128>) {
     let old = field.read(bytes);

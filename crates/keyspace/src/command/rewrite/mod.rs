@@ -27,7 +27,7 @@ use crate::state::events::{KeyspaceEvent, NotifyFlags};
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions;
 
-pub(super) use values::{put, remove, script, take_value};
+pub(super) use values::{put, remove, script};
 
 /// The shard that has every script that EVAL has cached.
 const SCRIPT_SHARD: usize = 0;

@@ -2,21 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use quorate_data::collection::{self, kind};
-use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
-use quorate_data::types::lock::Lock;
-use quorate_data::types::string::Str;
-use quorate_data::value::Value;
-use quorate_data::varint::{take_array, take_bytes, take_varint};
 use quorate_script::Sha;
 
 use super::ExecutedCommand;
 use crate::command::context::WriteCtx;
 use crate::command::keys::notify_replaced;
 use crate::command::reply::Reply;
-use crate::state::contents::put_whole;
+use crate::state::contents::{put_whole, take_whole};
 use crate::state::events::{KeyspaceEvent, NotifyFlags};
 use crate::state::keyspace::{Expiry, Keyspace};
 
@@ -113,7 +107,7 @@ pub(in crate::command) fn put(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
     let (key, notifications) = (ctx.arg(1), &ctx.args[4..]);
     let deadline = parse_i64(ctx.arg(2)).and_then(|ms| u64::try_from(ms).ok());
     let deadline = deadline.ok_or(CommandError::NOT_AN_INTEGER)?;
-    let value = take_value(ctx.arg(3), &ctx.rules()).ok_or(NO_VALUE)?;
+    let value = take_whole(ctx.arg(3), &ctx.rules()).ok_or(NO_VALUE)?;
     if notifications.contains(&&b"new"[..]) {
         notify_replaced(ctx, ctx.db(), key);
     }
@@ -149,25 +143,4 @@ fn notify_all(ctx: &mut WriteCtx<'_>, key: &[u8], notifications: &[&[u8]]) {
             ctx.notify(*class, event, key);
         }
     }
-}
-
-/// Decodes a value that [`put_whole`] wrote.
-pub(in crate::command) fn take_value(mut bytes: &[u8], rules: &EncodingRules) -> Option<Value> {
-    let [kind, layout] = take_array(&mut bytes).ok()?;
-    let len = take_varint(&mut bytes).ok()?;
-    if [kind::STRING, kind::LOCK].contains(&kind) {
-        let string = Str::restore(layout, bytes.to_vec())?;
-        return if kind == kind::LOCK {
-            Lock::from_string(string).map(Value::Lock)
-        } else {
-            Some(string.into())
-        };
-    }
-    let mut builder = collection::builder(kind, rules)?;
-    for _ in 0..len {
-        if !builder.push(take_bytes(&mut bytes).ok()?) {
-            return None;
-        }
-    }
-    builder.finish(layout).filter(|_| bytes.is_empty())
 }

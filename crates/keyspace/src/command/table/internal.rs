@@ -7,7 +7,7 @@ use crate::command::{
     slot_migration, two_phase_commit,
 };
 
-/// An internal command that only clusters with several shards use.
+/// An internal command that only clusters with several shards or regions use.
 const fn sharding_command(
     name: &'static str,
     arity: i32,
@@ -313,6 +313,10 @@ pub(super) static INTERNAL: &[Command] = &[
     Command {
         keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
         ..sharding_command("\0called", -3, internal::called, "Says what has become of the command of a job.")
+    },
+    Command {
+        level: 7,
+        ..sharding_command("\0region", -2, internal::region, "Changes the state of an active-active region.")
     },
     Command {
         name: "\0extract",

@@ -421,6 +421,19 @@ pub(super) static SERVER: &[Command] = &[
                 ..BASE
             },
             Command {
+                name: "quorate|link",
+                level: 7,
+                arity: -3,
+                arguments: &[arg("request", "string").multiple()],
+                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR SKIP_SLOWLOG),
+                since: "7.2.0",
+                summary: "Carries the requests of another active-active region, which must prove region-secret first.",
+                group: Group::Cluster,
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
                 name: "quorate|position",
                 level: 6,
                 arity: -2,
@@ -489,7 +502,30 @@ pub(super) static SERVER: &[Command] = &[
                     "action",
                     &[
                         block("switch", &[token("switch", "SWITCH"), arg("region", "string")]),
-                        block("takeover", &[token("takeover", "TAKEOVER"), arg("region", "string")]),
+                        token("status", "STATUS"),
+                        block("join", &[token("join", "JOIN"), arg("address", "string").multiple()]),
+                        token("leave", "LEAVE"),
+                        block(
+                            "writers",
+                            &[
+                                token("writers", "WRITERS"),
+                                arg("prefix", "string").optional(),
+                                arg("region", "string").optional().multiple(),
+                            ],
+                        ),
+                        block(
+                            "conflicts",
+                            &[
+                                token("conflicts", "CONFLICTS"),
+                                arg("id", "integer").after("FROM").optional(),
+                                arg("pattern", "pattern").after("MATCH").optional(),
+                                arg("count", "integer").after("COUNT").optional(),
+                            ],
+                        ),
+                        block(
+                            "takeover",
+                            &[token("takeover", "TAKEOVER"), arg("region", "string").multiple()],
+                        ),
                         block("remove", &[token("remove", "REMOVE"), arg("region", "string")]),
                         block(
                             "wait",
@@ -500,7 +536,7 @@ pub(super) static SERVER: &[Command] = &[
                 .optional()],
                 flags: flags!(NOSCRIPT LOADING STALE),
                 since: "7.2.0",
-                summary: "Lists the regions and their lag, changes the primary region, or waits until the standby has stored a write.",
+                summary: "Lists the regions, their lag and their conflicts; changes the regions or their writers; or waits until other regions have a write.",
                 group: Group::Cluster,
                 script: ScriptPolicy::Refused,
                 ..BASE

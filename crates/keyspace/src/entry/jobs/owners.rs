@@ -69,7 +69,8 @@ impl Keyspace {
         }
         let mut room = CHANGES_MAX;
         for (db, key) in self.timers.keys_with_owners() {
-            if self.txn_locks.is_shard_locked() || !self.txn_locks.is_locked(&key) {
+            if (self.txn_locks.is_shard_locked() || !self.txn_locks.is_locked(&key)) && self.is_home_of(&key)
+            {
                 self.apply_user_changes(db, &key, &mut room);
             }
         }

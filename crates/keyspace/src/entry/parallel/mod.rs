@@ -65,6 +65,7 @@ impl Keyspace {
         self.level().hashes_elements_apart
             && self.scans.journal.is_none()
             && self.scans.history.is_none()
+            && self.scans.regions.is_none()
             && self.capture_count() == 0
             && self.meta.leases.is_empty()
             && self.txn_locks.weight() == 0

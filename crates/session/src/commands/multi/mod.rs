@@ -39,6 +39,8 @@ pub(crate) struct Queue {
     pub(crate) publishes: Option<Vec<Vec<u8>>>,
     /// The subscriptions that the transaction makes.
     pub(crate) subscriptions: subscriptions::QueuedSubscriptions,
+    /// In an active-active region: the commands on data in RESP, in case the transaction is forwarded.
+    pub(crate) lines: Vec<u8>,
     /// Bytes of arguments.
     pub(crate) bytes: usize,
     /// The MONITOR lines of the commands, which are sent at EXEC.

@@ -1,0 +1,99 @@
+//! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs and reservations that differ.
+
+use std::sync::Arc;
+
+use super::Queue;
+use super::snapshot::{put_job, put_reservation, take_head, take_job, take_reservation};
+use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
+
+const JOB: u64 = 0;
+const JOB_REMOVED: u64 = 1;
+const RESERVATION: u64 = 2;
+const RESERVATION_REMOVED: u64 = 3;
+
+impl Queue {
+    /// What [`Self::apply_delta`] needs to turn `old` into this queue. The cost follows the size of the change if one is a clone of the
+    /// other.
+    #[must_use]
+    pub fn delta_from(&self, old: &Self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_bytes(&mut out, &self.put_head());
+        let mut put = |kind, number, bytes: &[u8]| {
+            put_varint(&mut out, kind);
+            put_varint(&mut out, number);
+            put_bytes(&mut out, bytes);
+        };
+        old.jobs.diff(
+            &self.jobs,
+            |a, b| a.number.cmp(&b.number),
+            |old, new| match (old, new) {
+                (Some(old), Some(new)) if Arc::ptr_eq(old, new) || put_job(old) == put_job(new) => {}
+                (_, Some(job)) => put(JOB, job.number, &put_job(job)),
+                (old, None) => old.into_iter().for_each(|job| put(JOB_REMOVED, job.number, &[])),
+            },
+        );
+        old.reserved.by_token.diff(
+            &self.reserved.by_token,
+            |a, b| a.token.cmp(&b.token),
+            |old, new| match new {
+                _ if old == new => {}
+                Some(reservation) => put(RESERVATION, reservation.token, &put_reservation(reservation)[1..]),
+                None => {
+                    old.into_iter().for_each(|reservation| put(RESERVATION_REMOVED, reservation.token, &[]))
+                }
+            },
+        );
+        out
+    }
+
+    /// Applies the result of [`Self::delta_from`].
+    ///
+    /// # Errors
+    /// If the bytes are not such a result.
+    pub fn apply_delta(&mut self, mut delta: &[u8]) -> Result<(), DecodeError> {
+        self.adopt_head(&take_head(take_bytes(&mut delta)?)?);
+        while !delta.is_empty() {
+            let (kind, number, bytes) =
+                (take_varint(&mut delta)?, take_varint(&mut delta)?, take_bytes(&mut delta)?);
+            if matches!(kind, JOB | JOB_REMOVED) {
+                let at = self.jobs.position(|job| job.number < number);
+                if self.job(number).is_some()
+                    && let Some(old) = self.jobs.remove(at)
+                {
+                    self.unlink(&old);
+                }
+                if kind == JOB {
+                    let job = take_job(bytes)?;
+                    self.link(&job);
+                    self.jobs.insert(at, Arc::new(job));
+                }
+            } else {
+                self.reserved.remove(number);
+                if kind == RESERVATION {
+                    self.reserved.insert(take_reservation(bytes)?);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over the header of a queue, and updates the indexes that depend on it.
+    fn adopt_head(&mut self, head: &Self) {
+        let [old, new] = [self.ready_to, head.ready_to].map(|to| self.waiting.position(|order| *order <= to));
+        let crossing = self.waiting.range(old.min(new)..old.max(new));
+        let crossing = crossing.filter_map(|(_, number)| self.job(*number));
+        for (group, order) in Vec::from_iter(crossing.map(|job| (job.task.group.clone(), job.claim_order())))
+        {
+            if old < new {
+                self.groups.add_ready(&group, order)
+            } else {
+                self.groups.remove_ready(&group, order)
+            }
+        }
+        if self.settings.group_limit != head.settings.group_limit {
+            self.groups.set_limit(head.settings.group_limit as usize);
+        }
+        (self.settings, self.last_number) = (head.settings, head.last_number);
+        (self.ready_to, self.checked_until_ms) = (head.ready_to, head.checked_until_ms);
+    }
+}

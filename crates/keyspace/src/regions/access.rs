@@ -1,0 +1,262 @@
+//! In which region a command may run. The session routes by this, and apply checks it again, because the table may have changed meanwhile.
+
+use std::sync::Arc;
+
+use quorate_data::error::CommandError;
+use quorate_data::types::stream::StreamId;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use quorate_script::Sha;
+
+use crate::command::admission::Route;
+use crate::command::routing::{resolve_any, unwrap_once};
+use crate::command::{Categories, Command, Flags, Handler};
+use crate::state::keyspace::Keyspace;
+use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
+use crate::state::users::NODE_USER;
+
+/// The sequence numbers of stream IDs that a region uses within one millisecond.
+const STREAM_SEQUENCES: u64 = 1_000_000;
+/// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.
+const TOKEN_LEAD_MAX: u64 = 60_000_000;
+
+const JOINING: CommandError =
+    CommandError::fixed("LOADING this region is loading its first copy of the data. Nothing was applied");
+const REMOVED: CommandError = CommandError::fixed(
+    "CLUSTERDOWN REGION the command was not applied: this region was removed from its group. See QUORATE REGION JOIN and LEAVE",
+);
+const MOVING: CommandError = CommandError::fixed(
+    "CLUSTERDOWN REGION the command was not applied: the writers of its keys are changing",
+);
+const NO_COMMON_WRITER: CommandError = CommandError::fixed("CROSSREGION no region writes all of these keys");
+const NO_HOME: CommandError = CommandError::fixed(
+    "NOHOME locks, job queues, sagas and consumer groups need a key with one writer: see QUORATE REGION WRITERS",
+);
+const NO_SWAP: CommandError =
+    CommandError::fixed("CROSSREGION SWAPDB is not available with active-active regions");
+const FOREIGN_KEYS: CommandError = CommandError::fixed(
+    "CROSSREGION the command would change keys that this region does not write: see QUORATE REGION WRITERS",
+);
+
+/// Whether only the primary region runs a command.
+fn is_for_primary(command: &Command) -> bool {
+    command.is_write() && (command.name.starts_with("acl|") || command.name.starts_with("function|"))
+}
+
+/// Whether a command keeps state that two regions could not merge.
+fn needs_home(command: &Command) -> bool {
+    let is_group = ["xreadgroup", "xack", "xackdel", "xclaim", "xautoclaim", "xnack", "xsub", "xcfgset"]
+        .contains(&command.name);
+    let is_queue = command.name.starts_with('q') && command.categories.contains(Categories::QUEUE);
+    is_group || is_queue || command.name == "lock" || command.name.starts_with("xgroup|")
+}
+
+/// The command that does the work, and its keys.
+fn subject<'a>(
+    command: &'static Command,
+    args: &'a [&'a [u8]],
+) -> (&'static Command, impl Iterator<Item = &'a [u8]> + Clone) {
+    let (command, args) = match command.name {
+        "once" => resolve_any(unwrap_once(args)).map_or((command, args), |inner| (inner, unwrap_once(args))),
+        _ => (command, args),
+    };
+    let is_data =
+        matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::ReadOrBlock { .. });
+    let positions = (is_data || command.name == "watch").then(|| command.key_positions(args).ok()).flatten();
+    (command, positions.unwrap_or_default().into_iter().map(move |at| args[at]))
+}
+
+impl Placement {
+    /// The regions in which a command may run.
+    #[must_use]
+    pub fn scope(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
+        let (command, keys) = subject(command, args);
+        if is_for_primary(command) {
+            return self.scope_of_primary();
+        }
+        let writes = !command.flags.contains(Flags::READONLY) && command.name != "watch";
+        keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)))
+    }
+
+    /// Whether a command runs in this region now.
+    #[must_use]
+    pub fn runs_here(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+        self.is_active() && self.destination(self.scope(command, args)) == Destination::Here
+    }
+
+    /// The scope of a change of the table, the users or the functions.
+    #[must_use]
+    pub fn scope_of_primary(&self) -> Scope {
+        Scope::only(self.table.primary)
+    }
+
+    /// The name of the primary region.
+    #[must_use]
+    pub fn primary(&self) -> &str {
+        self.name_of(self.table.primary)
+    }
+
+    /// The name of a member.
+    #[must_use]
+    pub fn name_of(&self, region: super::RegionId) -> &str {
+        self.table.member(region).map_or("", |member| &member.name)
+    }
+
+    /// The error for a command with this scope, unless it may run here.
+    pub(crate) fn refusal(&self, scope: Scope, route: Route) -> Option<CommandError> {
+        match (self.service, self.destination(scope)) {
+            _ if scope == Scope::ANYWHERE && self.is_active() => None,
+            (Service::Joining, _) => Some(JOINING),
+            (Service::Removed, _) => Some(REMOVED),
+            (_, Destination::Here) => None,
+            (_, Destination::Nowhere) => Some(NO_COMMON_WRITER),
+            (_, Destination::Region(home)) if route == Route::Script => Some(CommandError::new(format!(
+                "CROSSREGION the script uses a key of region {}: declare it in KEYS",
+                self.name_of(home)
+            ))),
+            (_, Destination::Wait | Destination::Region(_)) => Some(MOVING),
+        }
+    }
+}
+
+impl Keyspace {
+    /// The placement of keys, if this cluster is an active-active region.
+    #[inline]
+    #[must_use]
+    pub fn placement(&self) -> Option<&Arc<Placement>> {
+        self.scans.regions.as_ref().map(|regions| &regions.placement)
+    }
+
+    /// Checks that a command may run in this region now.
+    #[inline]
+    pub(crate) fn check_region(
+        &self,
+        user: u64,
+        route: Route,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Result<(), CommandError> {
+        match self.placement() {
+            Some(placement) if !command.flags.contains(Flags::INTERNAL) => {
+                self.check_placement(placement, user, route, command, args)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    #[inline(never)]
+    fn check_placement(
+        &self,
+        placement: &Placement,
+        user: u64,
+        route: Route,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Result<(), CommandError> {
+        let (inner, mut keys) = subject(command, args);
+        let writes_all = || {
+            placement.is_active()
+                && placement.table.rules.0.iter().all(|(prefix, _)| placement.may_write(prefix))
+        };
+        match inner.name {
+            "swapdb" => return Err(NO_SWAP),
+            "debug|populate" if !writes_all() => return Err(FOREIGN_KEYS),
+            // A node applies the users of its configuration file at its start. Outside of the primary region the handler skips them.
+            "acl|setuser" if user == NODE_USER => return Ok(()),
+            _ if !is_for_primary(inner) && keys.clone().next().is_none() => return Ok(()),
+            _ => {}
+        }
+        if let Some(refusal) = placement.refusal(placement.scope(command, args), route) {
+            return Err(refusal);
+        }
+        let holds_claims = |key: &[u8]| {
+            let mut records = (0..self.databases()).filter_map(|db| self.live(db, self.hash(key), key));
+            records.any(|record| matches!(record.value, Value::Lock(_) | Value::Queue(_)))
+        };
+        // EXTEND and RELEASE also take the token of a cache lease, which is local.
+        let is_claim = matches!(inner.name, "extend" | "release");
+        let lacks_home = inner.is_write()
+            && (is_claim || needs_home(inner))
+            && keys.any(|key| placement.is_shared(key) && (!is_claim || holds_claims(key)));
+        if lacks_home { Err(NO_HOME) } else { Ok(()) }
+    }
+
+    /// The error for a transaction with these command lines and watched keys, unless all of it may run in this region now.
+    pub(crate) fn refuses_transaction<'a>(
+        &self,
+        lines: impl Iterator<Item = &'a [&'a [u8]]>,
+        watched: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<CommandError> {
+        let placement = self.placement()?;
+        let commands = lines.filter_map(|args| Some(placement.scope(resolve_any(args)?, args)));
+        let scope = commands
+            .chain(watched.map(|key| placement.scope_of_key(key, false)))
+            .fold(Scope::ANYWHERE, Scope::and);
+        let refusal = placement.refusal(scope, Route::Transaction).filter(|_| scope != Scope::ANYWHERE)?;
+        Some(CommandError::new(format!("EXECABORT Transaction discarded because of: {}", refusal.text())))
+    }
+
+    /// Checks that this region writes all keys of these databases.
+    pub(crate) fn check_flush_in_region(
+        &self,
+        databases: std::ops::Range<usize>,
+    ) -> Result<(), CommandError> {
+        let Some(placement) = self.placement() else { return Ok(()) };
+        let mut records = self.databases[databases].iter().flat_map(|database| database.table.iter_from(0));
+        let is_own =
+            records.all(|(_, record)| placement.may_write(record.key.as_bytes()) || self.is_expired(record));
+        if is_own && placement.is_active() { Ok(()) } else { Err(FOREIGN_KEYS) }
+    }
+
+    /// Whether this cluster may change the users now.
+    pub(crate) fn owns_users(&self) -> bool {
+        self.placement()
+            .is_none_or(|placement| placement.is_active() && placement.table.primary == placement.me)
+    }
+
+    /// Whether this cluster may write a key now, for instance to evict it.
+    pub(crate) fn writes_key(&self, key: &[u8]) -> bool {
+        self.placement().is_none_or(|placement| placement.may_write(key))
+    }
+
+    /// Whether this cluster fires the timers of a key, and appends captured changes to it (R155).
+    pub(crate) fn is_home_of(&self, key: &[u8]) -> bool {
+        self.placement().is_none_or(|placement| placement.is_home(key))
+            || is_injected(Bug::JobsRunInEveryRegion)
+    }
+
+    /// The lowest ID that this region gives a new entry of a shared stream now. IDs then sort as their effects do.
+    pub(crate) fn first_stream_id(&self, key: &[u8]) -> Option<StreamId> {
+        let placement = self.placement().filter(|placement| placement.is_shared(key))?;
+        Some(StreamId::new(self.time_ms(), u64::from(placement.me) * STREAM_SEQUENCES))
+    }
+
+    /// The first fencing token from `least` on that no other region issues.
+    pub(crate) fn own_token(&self, least: u64) -> u64 {
+        let slots = u64::from(SLOTS);
+        self.placement().map_or(least, |placement| {
+            least + (u64::from(slot_of(placement.me)) + slots - least % slots) % slots
+        })
+    }
+
+    /// Opens a ONCE session of another region at its first forwarded command, unless this region may have had it before.
+    pub(crate) fn open_foreign_session(&mut self, token: u64) {
+        let Some(regions) = &mut self.scans.regions else { return };
+        let core = &mut regions.core;
+        core.forgotten_session = core.forgotten_session.max(self.meta.sessions.take_last_dropped());
+        let newest = self.meta.last_token.max(self.meta.time_ms * 1000) + TOKEN_LEAD_MAX;
+        let is_new =
+            (core.forgotten_session + 1..newest).contains(&token) && !self.meta.sessions.contains(token);
+        if is_new && self.own_token(token) != token {
+            self.meta.sessions.begin(token, self.new_owner(), self.meta.time_ms);
+        }
+    }
+
+    /// The source of the script that an EVALSHA names, if this region has it. Regions do not share their script caches.
+    #[must_use]
+    pub fn script_source(&self, args: &[&[u8]]) -> Option<Arc<[u8]>> {
+        let args = unwrap_once(args);
+        resolve_any(args).filter(|command| command.name.starts_with("evalsha"))?;
+        self.scripts.source(&Sha::parse(args[1])?)
+    }
+}

@@ -1,0 +1,68 @@
+//! What the primary region decides for all regions: the region table, the users and the functions. A changeset carries all three whenever
+//! one of them has changed.
+
+use std::sync::Arc;
+
+use quorate_data::varint::DecodeError;
+use serde::{Deserialize, Serialize};
+
+use crate::command::permissions::stored::take_users;
+use crate::restore::take_library;
+use crate::state::keyspace::Keyspace;
+use crate::state::regions::changeset::{from_bytes, to_bytes};
+use crate::state::regions::table::Table;
+use crate::state::snapshot::put_library;
+use crate::state::users::{Acl, put_users};
+
+/// The users and the libraries are in their snapshot encoding.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Config {
+    pub(super) table: Table,
+    users: Vec<Vec<u8>>,
+    libraries: Vec<Vec<u8>>,
+}
+
+impl Keyspace {
+    pub(super) fn encode_config(&self, table: &Table) -> Vec<u8> {
+        let mut config = Config { table: table.clone(), users: Vec::new(), libraries: Vec::new() };
+        put_users(&self.meta.users, &mut |body| config.users.push(body.clone()));
+        for (name, library) in &self.scripts.libraries {
+            put_library(config.libraries.push_mut(Vec::new()), name, library);
+        }
+        to_bytes(&config)
+    }
+
+    /// Replaces the users and the functions.
+    pub(super) fn install_config(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
+        let (config, mut users): (Config, _) = (from_bytes(bytes)?, Acl::default());
+        config.users.iter().try_for_each(|body| take_users(&mut users, body))?;
+        let libraries: Vec<_> = config
+            .libraries
+            .iter()
+            .map(|body| take_library(body).map_err(|_| DecodeError))
+            .collect::<Result<_, _>>()?;
+        if users != *self.meta.users {
+            self.meta.sessions.end_all_of(|owner| users.by_number(owner).is_none());
+            self.replace_users(Arc::new(users));
+            self.events.cdc.users_changed();
+            self.end_forbidden_leases();
+        }
+        let is_gone = |name: &&String| libraries.iter().all(|(other, _)| other != *name);
+        for name in Vec::from_iter(self.scripts.libraries.keys().filter(is_gone).cloned()) {
+            self.set_library(&name, None);
+        }
+        for (name, library) in libraries {
+            if self.scripts.libraries.get(&name).is_none_or(|old| old.sha != library.sha) {
+                self.set_library(&name, Some(library));
+            }
+        }
+        Ok(())
+    }
+
+    /// Called when the users or the functions change.
+    pub(crate) fn note_config_change(&mut self) {
+        if let Some(regions) = self.scans.regions.as_mut().filter(|regions| !regions.recorder.is_muted) {
+            regions.core.has_config_changed |= regions.live.progress.table.primary == regions.core.me;
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Active-active regions: separate clusters that exchange the effects of their writes. A key holds what one server would hold after running
+//! the effects of all regions in timestamp order.
+//!
+//! The state is in `state::regions`. The node changes it only with a [`Request`] in a log entry.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `access` | in which region a command may run |
+//! | `record`, `translate` | deriving the effects of a command |
+//! | `exchange` | closing changesets, applying those of other regions, detaching and rebuilding |
+//! | `plan` | what the leader puts into the next exchange |
+//! | `membership` | changes of the region table; the end of a removed region |
+//! | `config` | the table, the users and the functions in a changeset |
+//! | `copy` | the first copy of a new region |
+//! | `status` | what operators see |
+
+mod access;
+mod config;
+mod copy;
+mod exchange;
+mod membership;
+mod plan;
+mod record;
+mod status;
+mod translate;
+
+use quorate_data::error::CommandError;
+use serde::{Deserialize, Serialize};
+
+use crate::command::context::WriteCtx;
+use crate::state::keyspace::Keyspace;
+use crate::state::regions::changeset::{from_bytes, to_bytes};
+
+pub use crate::state::regions::changeset::{Changeset, ChangesetError, Vector};
+pub use crate::state::regions::conflicts::{LostValue, Reason};
+pub use crate::state::regions::table::{Destination, Placement, REGIONS_MAX, RegionId, Scope, TableId};
+pub use crate::state::regions::{Link, LinkState, Regions, Target};
+pub use copy::RegionCopy;
+pub use exchange::Exchange;
+pub use membership::{Change, NewRegion};
+pub use plan::{Inbox, Inboxes, Plan};
+pub use status::{ConflictReport, RegionReport, Write};
+
+/// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the request describes.
+pub const COMMAND: &[u8] = b"\0region";
+
+const NO_GROUP: CommandError = CommandError::fixed(
+    "ERR this cluster is not one of several active-active regions: see QUORATE REGION JOIN",
+);
+
+/// A change of the region state.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Closes this region's changeset, and applies the changesets that follow.
+    Exchange(Exchange),
+    /// Changes the region table. Replies with the ID of a new region, and otherwise with 0.
+    Change(Change),
+    /// The next chunk of the first copy follows. Chunk 0 starts a copy.
+    Load {
+        /// Tells this copy from an interrupted one.
+        attempt: u64,
+        /// The number of the chunk.
+        chunk: u64,
+    },
+    /// The other regions have removed this one. This is its last changeset that they have.
+    Removed(u64),
+    /// Lists the effects of the void changesets that follow.
+    Void,
+    /// Makes this cluster a plain one, which keeps its keys.
+    Leave,
+}
+
+impl Request {
+    /// The first argument of [`COMMAND`].
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        to_bytes(self)
+    }
+}
+
+impl Keyspace {
+    /// The region state, if this cluster is an active-active region.
+    #[must_use]
+    pub fn regions(&self) -> Option<&Regions> {
+        self.scans.regions.as_deref()
+    }
+
+    /// Takes the changesets that the last entry has closed or received. The node must store them (R192).
+    pub fn take_changesets(&mut self) -> Vec<Changeset> {
+        self.scans.regions.as_mut().map(|regions| std::mem::take(&mut regions.outbox)).unwrap_or_default()
+    }
+
+    /// Ends the membership in a group of regions. Outside of apply, call it only on a state that will seed a new cluster (R154).
+    pub fn forget_regions(&mut self) {
+        if let Some(regions) = self.scans.regions.take() {
+            [regions.live]
+                .into_iter()
+                .chain(regions.checkpoint)
+                .chain(regions.rebuild)
+                .for_each(|state| self.discard_state(state));
+            self.timers.all_keys_changed();
+        }
+    }
+}
+
+impl WriteCtx<'_> {
+    /// Executes [`COMMAND`], and returns its reply.
+    pub(crate) fn region_request(&mut self) -> Result<u64, CommandError> {
+        let request = from_bytes(self.arg(1)).map_err(|_| CommandError::SYNTAX)?;
+        let (keyspace, rest) = (&mut *self.keyspace, &self.args[2..]);
+        let level = keyspace.level().level;
+        let changesets = rest.iter().filter_map(|bytes| Changeset::decode(bytes, level).ok());
+        match request {
+            Request::Exchange(exchange) => keyspace.exchange(&exchange, changesets)?,
+            Request::Change(change) => return keyspace.change_table(change).map(u64::from),
+            Request::Load { attempt, chunk } => {
+                keyspace.load_copy(attempt, chunk, rest.first().ok_or(CommandError::SYNTAX)?)?
+            }
+            Request::Removed(last) => keyspace.accept_removal(last)?,
+            Request::Void => keyspace.list_void_writes(changesets)?,
+            Request::Leave => keyspace.leave_group()?,
+        }
+        Ok(0)
+    }
+}

@@ -1,0 +1,249 @@
+//! What operators and the node see of the region state.
+
+use quorate_data::error::CommandError;
+
+use crate::state::keyspace::Keyspace;
+use crate::state::regions::changeset::number_in;
+use crate::state::regions::conflicts::{LostValue, Reason};
+use crate::state::regions::effect::Effect;
+use crate::state::regions::progress::Presence;
+use crate::state::regions::table::{RegionId, RegionSet};
+use crate::state::regions::{Link, Phase, Regions};
+
+/// A member, or a removed region whose last changesets are not agreed on yet.
+#[derive(Clone, Debug)]
+pub struct RegionReport {
+    /// Its ID.
+    pub id: RegionId,
+    /// Its name.
+    pub name: String,
+    /// `primary`, `writer` or `removed`.
+    pub role: &'static str,
+    /// Its client addresses.
+    pub addresses: Vec<String>,
+    /// Whether a changeset of it has arrived.
+    pub has_started: bool,
+    /// Whether its next changesets need a rebuild.
+    pub is_detached: bool,
+    /// All its writes before this time of its clock are applied here.
+    pub closed_ms: u64,
+    /// The last changeset of this region that it is known to have applied.
+    pub confirmed: u64,
+    /// How its changesets arrive.
+    pub link: Link,
+    /// How many of its writes have lost.
+    pub conflicts: u64,
+}
+
+/// One side of a conflict.
+#[derive(Clone, Debug)]
+pub struct Write {
+    /// The name of its region.
+    pub region: String,
+    /// Its time, in Unix milliseconds.
+    pub time_ms: u64,
+    /// Its effect, as a command line.
+    pub command: Vec<Vec<u8>>,
+}
+
+/// An entry of `QUORATE REGION CONFLICTS`.
+#[derive(Clone, Debug)]
+pub struct ConflictReport {
+    /// Its number in this region, from 1.
+    pub id: u64,
+    /// The database of the key.
+    pub db: usize,
+    /// The key.
+    pub key: Vec<u8>,
+    /// Why the write has lost.
+    pub reason: Reason,
+    /// The last write that has lost.
+    pub loser: Write,
+    /// The number of writes of its region that have lost with it, including itself.
+    pub writes: u64,
+    /// What was overwritten.
+    pub value: LostValue,
+    /// The write that has won, if a single one has.
+    pub winner: Option<Write>,
+}
+
+impl Regions {
+    /// This region.
+    #[must_use]
+    pub fn me(&self) -> RegionId {
+        self.core.me
+    }
+
+    /// Tells this group of regions from others.
+    #[must_use]
+    pub fn group(&self) -> u64 {
+        self.core.group
+    }
+
+    /// The regions, in the order in which they have joined.
+    #[must_use]
+    pub fn reports(&self) -> Vec<RegionReport> {
+        let (progress, me) = (&self.live.progress, self.core.me);
+        let unknown_to_clients = self
+            .rebuild
+            .iter()
+            .flat_map(|rebuild| &rebuild.progress.peers)
+            .filter(|(id, _)| !progress.peers.contains_key(id));
+        let peers = progress
+            .peers
+            .iter()
+            .chain(unknown_to_clients)
+            .filter(|(_, peer)| peer.presence != Presence::Gone);
+        let reports = peers.map(|(&id, peer)| RegionReport {
+            id,
+            name: peer.name.clone(),
+            role: match progress.table.member(id) {
+                _ if id == me && !self.placement.is_active() => "removed",
+                None => "removed",
+                Some(_) if id == progress.table.primary => "primary",
+                Some(_) => "writer",
+            },
+            addresses: peer.last.addresses.clone(),
+            has_started: peer.last.number > 0,
+            is_detached: peer.presence == Presence::Detached,
+            closed_ms: peer.last.closed_ms,
+            confirmed: if id == me { peer.last.number } else { number_in(&peer.last.seen, me) },
+            link: self.core.links.get(&id).copied().unwrap_or_default(),
+            conflicts: Reason::ALL
+                .iter()
+                .filter_map(|reason| self.conflicts.totals.by_cause.get(&(id, *reason)))
+                .sum(),
+        });
+        reports.collect()
+    }
+
+    /// The prefixes with the names of their writers, sorted by prefix.
+    #[must_use]
+    pub fn writers(&self) -> Vec<(Vec<u8>, Vec<String>)> {
+        let table = &self.live.progress.table;
+        let names = |writers: RegionSet| {
+            table
+                .members
+                .iter()
+                .filter(|member| writers.contains(member.id))
+                .map(|member| member.name.clone())
+                .collect()
+        };
+        let mut all =
+            Vec::from_iter(table.rules.0.iter().map(|(prefix, regions)| (prefix.clone(), names(*regions))));
+        all.sort();
+        all
+    }
+
+    /// A member that has not confirmed the table yet, if there is one.
+    #[must_use]
+    pub fn unconfirmed(&self) -> Option<&str> {
+        let progress = &self.live.progress;
+        progress.unconfirmed(self.core.me).next().map(|region| &*progress.peers[&region].name)
+    }
+
+    /// The number of the changeset that will contain all writes so far.
+    #[must_use]
+    pub fn changeset_of_writes(&self) -> u64 {
+        self.live.progress.number_of(self.core.me) + u64::from(!self.core.open.is_empty())
+    }
+
+    /// The last valid changeset of a removed region, once all members agree on it.
+    #[must_use]
+    pub fn last_of_removed(&self, region: RegionId) -> Option<u64> {
+        let progress = &self.live.progress;
+        progress.is(region, Presence::Gone).then(|| progress.number_of(region))
+    }
+
+    /// In a removed region: the next changeset whose writes must be listed as void.
+    #[must_use]
+    pub fn next_void(&self) -> Option<u64> {
+        let Phase::Removed { next_void } = self.core.phase else { return None };
+        (next_void <= self.live.progress.number_of(self.core.me)).then_some(next_void)
+    }
+
+    /// Whether this region takes part in exchanges: it has its first copy, and has not learned that it was removed.
+    #[must_use]
+    pub fn exchanges(&self) -> bool {
+        matches!(self.core.phase, Phase::Active)
+    }
+
+    /// Whether a rebuild is in progress.
+    #[must_use]
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuild.is_some()
+    }
+
+    /// The number of keys that are not at rest, including those in a checkpoint.
+    #[must_use]
+    pub fn unsettled_keys(&self) -> usize {
+        self.checkpoint
+            .iter()
+            .chain(&self.rebuild)
+            .chain([&self.live])
+            .map(|state| state.keys.len())
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// The number of conflicts so far with this reason.
+    #[must_use]
+    pub fn conflict_count(&self, reason: Reason) -> u64 {
+        self.conflicts
+            .totals
+            .by_cause
+            .iter()
+            .filter(|((_, other), _)| *other == reason)
+            .map(|(_, count)| count)
+            .sum()
+    }
+}
+
+impl Keyspace {
+    /// Up to `count` conflicts whose key `is_wanted` accepts, from an ID on or else from the oldest that is retained.
+    ///
+    /// # Errors
+    /// If this cluster is no region, or the conflict with that ID is no longer retained.
+    pub fn conflicts(
+        &self,
+        from: Option<u64>,
+        count: usize,
+        mut is_wanted: impl FnMut(&[u8]) -> bool,
+    ) -> Result<Vec<ConflictReport>, CommandError> {
+        let regions = self.regions().ok_or(super::NO_GROUP)?;
+        let list = &regions.conflicts.list;
+        let oldest = regions.conflicts.totals.count + 1 - list.len() as u64;
+        let skipped = from.map_or(Some(0), |from| from.max(1).checked_sub(oldest));
+        let skipped = skipped.ok_or_else(|| {
+            CommandError::new(format!("LOST the oldest conflict that is retained has the ID {oldest}"))
+        })?;
+        let all = (oldest + skipped..).zip(list.range(list.len().min(skipped as usize)..list.len()));
+        let reports = all.filter(|(_, conflict)| is_wanted(conflict.key.as_bytes())).take(count).map(
+            |(id, conflict)| {
+                let key = conflict.key.as_bytes();
+                let write = |effect: &Effect| Write {
+                    region: regions
+                        .live
+                        .progress
+                        .peers
+                        .get(&effect.region())
+                        .map(|peer| peer.name.clone())
+                        .unwrap_or_default(),
+                    time_ms: effect.time_ms,
+                    command: effect.command_line(key, &self.settings.rules),
+                };
+                ConflictReport {
+                    id,
+                    db: conflict.db,
+                    key: key.to_vec(),
+                    reason: conflict.reason,
+                    loser: write(&conflict.loser),
+                    writes: conflict.writes,
+                    value: conflict.value.clone(),
+                    winner: conflict.winner.as_ref().map(write),
+                }
+            },
+        );
+        Ok(reports.collect())
+    }
+}

@@ -1,0 +1,483 @@
+//! Derives the effects of a command on one key, from its arguments and from the old and the new value.
+//!
+//! A command without a specific translation has its result as its effect: the whole value. A new command therefore converges without any
+//! change here.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use quorate_data::encodings::EncodingRules;
+use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64, increment_by_float, parse_i64};
+use quorate_data::random::Random;
+use quorate_data::small_bytes::SmallBytes;
+use quorate_data::types::list::{End, List};
+use quorate_data::types::sample::sample;
+use quorate_data::types::stream::{Stream, StreamId};
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use smallvec::SmallVec;
+
+use crate::command::bitmaps::field::written_bits;
+use crate::psync::translate::{removed_range, takes_first};
+use crate::state::contents::put_whole;
+use crate::state::keyspace::is_past;
+use crate::state::regions::effect::{Op, encode};
+use crate::state::regions::recorder::Touched;
+use crate::state::table::Record;
+
+/// How the effects of a command are found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Translation {
+    /// The operation takes the command's arguments.
+    Verbatim(Op),
+    /// INCR, DECR or DECRBY.
+    Step,
+    Bits,
+    /// It writes or removes each member that it names, from this argument on and with this distance.
+    Writes(usize, usize),
+    /// It adds to a member. The numbers are the positions of the member and of the increment.
+    Increments(Op, usize, usize),
+    /// It changes only members that it names, perhaps under a condition.
+    Members,
+    /// It removes adjacent members of a sorted set, and may add them to another.
+    Ranks,
+    /// SPOP.
+    Pick,
+    List,
+    /// INCREX.
+    Counter,
+    Expiry,
+    Delete,
+    /// A stream or a queue that is changed in place is compared with its old state. Any other value is sent whole.
+    Other,
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+impl Translation {
+    pub(super) fn of(name: &str, args: &[&[u8]]) -> Self {
+        match name {
+            "set" => Self::Other,
+            "incrby" => Self::Verbatim(Op::IncrBy),
+            "incrbyfloat" => Self::Verbatim(Op::IncrByFloat),
+            "append" => Self::Verbatim(Op::Append),
+            "setrange" => Self::Verbatim(Op::SetRange),
+            "pfadd" => Self::Verbatim(Op::PfAdd),
+            "lpush" | "lpushx" => Self::Verbatim(Op::LPush),
+            "rpush" | "rpushx" => Self::Verbatim(Op::RPush),
+            "linsert" => Self::Verbatim(Op::LInsert),
+            "incr" | "decr" | "decrby" => Self::Step,
+            "setbit" | "bitfield" => Self::Bits,
+            "hset" | "hmset" => Self::Writes(2, 2),
+            "sadd" | "srem" | "hdel" | "zrem" => Self::Writes(2, 1),
+            "hincrby" => Self::Increments(Op::HIncrBy, 2, 3),
+            "hincrbyfloat" => Self::Increments(Op::HIncrByFloat, 2, 3),
+            "zincrby" => Self::Increments(Op::ZIncrBy, 3, 2),
+            "zadd" => {
+                let is_option = |word: &&&[u8]| {
+                    ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| is(word, option))
+                };
+                let options = &args[2..2 + args[2..].iter().take_while(is_option).count()];
+                match options.iter().find(|option| !is(option, "ch")) {
+                    None => Self::Writes(options.len() + 3, 2),
+                    _ if options.iter().any(|option| is(option, "incr")) => {
+                        Self::Increments(Op::ZIncrBy, args.len() - 1, args.len() - 2)
+                    }
+                    _ => Self::Members,
+                }
+            }
+            "hsetnx" | "hsetex" | "hgetex" | "hgetdel" | "saddex" | "smove" | "geoadd" | "zmovemember" => {
+                Self::Members
+            }
+            "zpopmin" | "zpopmax" | "bzpopmin" | "bzpopmax" | "zmpop" | "bzmpop" | "zmove" | "bzmove"
+            | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => Self::Ranks,
+            "spop" => Self::Pick,
+            "lpop" | "rpop" | "blpop" | "brpop" | "lmpop" | "blmpop" | "lmove" | "blmove" | "rpoplpush"
+            | "brpoplpush" | "ltrim" | "lrem" | "lset" => Self::List,
+            "increx" => Self::Counter,
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => Self::Expiry,
+            "del" | "unlink" => Self::Delete,
+            // The HEXPIRE family.
+            _ if !name.contains('|') && (name.contains("expire") || name.ends_with("persist")) => {
+                Self::Members
+            }
+            _ => Self::Other,
+        }
+    }
+
+    /// Whether the effects need no old value.
+    pub(super) fn follows_from_arguments(self) -> bool {
+        matches!(
+            self,
+            Self::Verbatim(_)
+                | Self::Step
+                | Self::Bits
+                | Self::Writes(..)
+                | Self::Increments(..)
+                | Self::Expiry
+        )
+    }
+}
+
+/// The command that has changed keys.
+pub(super) struct Cause<'a> {
+    pub(super) name: &'static str,
+    pub(super) translation: Translation,
+    pub(super) db: usize,
+    pub(super) args: &'a [&'a [u8]],
+    pub(super) random: Random,
+}
+
+/// The effects on one key.
+struct Effects<'a> {
+    list: &'a mut SmallVec<[SmallBytes; 1]>,
+    scratch: &'a mut Vec<u8>,
+    rules: &'a EncodingRules,
+    /// The key's expiry time after the command.
+    expiry_ms: u64,
+}
+
+impl<'a> Cause<'a> {
+    /// The cause of changes outside of commands.
+    pub(super) fn none() -> Self {
+        Self { name: "", translation: Translation::Other, db: 0, args: &[], random: Random::new(0) }
+    }
+
+    /// The keys that the command writes whatever they hold.
+    pub(super) fn unconditional_keys(&self) -> &'a [&'a [u8]] {
+        match self.translation {
+            _ if is_injected(Bug::UnchangedWriteNotSent) => &[],
+            Translation::Writes(..) | Translation::Bits | Translation::Verbatim(Op::PfAdd) => {
+                &self.args[1..2]
+            }
+            Translation::Delete => &self.args[1..],
+            _ => &[],
+        }
+    }
+
+    /// The members that a command of [`Translation::Ranks`] has taken from any of its keys.
+    pub(super) fn moved_members<'k>(
+        &self,
+        keys: impl Iterator<Item = (&'k Touched, Option<&'k Record>)>,
+    ) -> Vec<Vec<u8>> {
+        if self.translation != Translation::Ranks {
+            return Vec::new();
+        }
+        let size = |value: Option<&Value>| value.map_or(0, Value::member_count);
+        let shrunk =
+            keys.filter(|(key, new)| size(key.value.as_ref()) > size(new.map(|record| &record.value)));
+        let ranges =
+            shrunk.flat_map(|(key, new)| removed_range(key.value.as_ref(), new.map(|record| &record.value)));
+        ranges.map(<[u8]>::to_vec).collect()
+    }
+
+    /// Appends the effects of the command on a key, which now has the record `new`.
+    pub(super) fn translate(
+        &mut self,
+        key: &Touched,
+        new: Option<&Record>,
+        (time_ms, is_shared): (u64, bool),
+        moved: &[Vec<u8>],
+        rules: &EncodingRules,
+        scratch: &mut Vec<u8>,
+        list: &mut SmallVec<[SmallBytes; 1]>,
+    ) {
+        let old_expiry_ms = key.expiry_ms.filter(|ms| !is_past(*ms, time_ms));
+        let new = new.filter(|record| !is_past(record.expire_at_ms(), time_ms));
+        let out = &mut Effects { list, scratch, rules, expiry_ms: new.map_or(0, Record::expire_at_ms) };
+        let (old, new, args) = (
+            key.value.as_ref().filter(|_| old_expiry_ms.is_some()),
+            new.map(|record| &record.value),
+            self.args,
+        );
+        let is_described = match (self.translation, old, new) {
+            (Translation::Verbatim(op), _, Some(_)) => out.put(op, &args[2..]),
+            (Translation::Step, ..) => {
+                let by = args.get(2).and_then(|by| parse_i64(by)).unwrap_or(1);
+                out.put(
+                    Op::IncrBy,
+                    &[text(if self.name == "incr" { by } else { by.wrapping_neg() }).as_bytes()],
+                )
+            }
+            (Translation::Bits, _, new) => out.bits(self.name, args, new),
+            (Translation::Writes(first, step), _, new) => {
+                let removal = [("hdel", Op::HDel), ("srem", Op::SRem), ("zrem", Op::ZRem)]
+                    .into_iter()
+                    .find(|(name, _)| *name == self.name);
+                args[first..].iter().step_by(step).all(|member| match removal {
+                    Some((_, op)) => out.put(op, &[member]),
+                    None => new.is_some_and(|new| out.member(new, member)),
+                })
+            }
+            (Translation::Increments(op, member, by), _, Some(new)) => out.put(
+                op,
+                &[args[member], args[by], text(new.expiry_of(args[member]).unwrap_or(0)).as_bytes()],
+            ),
+            (Translation::Members, old, new) => out.members(args.iter().copied(), old, new),
+            (Translation::Ranks, old, new) => out.members(moved.iter().map(Vec::as_slice), old, new),
+            (Translation::Pick, Some(Value::Set(set)), Some(new)) => {
+                let positions =
+                    sample(&mut self.random, set.len(), set.len().saturating_sub(new.member_count()));
+                let picked = Vec::from_iter(
+                    set.at(&positions).map(|member| member.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),
+                );
+                out.members(picked.iter().map(Vec::as_slice), old, Some(new))
+            }
+            (Translation::Pick, old, None) => out.members([], old, None),
+            (Translation::List, old, new) => {
+                let (empty, [old, new]) =
+                    (List::new(), [old, new].map(|value| value.and_then(|value| value.as_list().ok())));
+                self.list(out, key.key.as_bytes(), old.unwrap_or(&empty), new.unwrap_or(&empty), is_shared)
+            }
+            (Translation::Counter, old, Some(new)) => out.counter(args, old, new),
+            (Translation::Expiry, _, Some(_)) => {
+                out.put(Op::Ttl, &[]);
+                return;
+            }
+            (Translation::Other, Some(Value::Queue(old)), Some(Value::Queue(new))) if !key.is_replaced => {
+                out.put(Op::Queue, &[&new.delta_from(old)])
+            }
+            (Translation::Other, Some(Value::Stream(old)), Some(Value::Stream(new))) if !key.is_replaced => {
+                out.stream(self, old, new)
+            }
+            (Translation::Other, None, Some(Value::Stream(new))) if self.name == "xadd" => {
+                out.stream(self, &Stream::new(), new)
+            }
+            _ => false,
+        };
+        if !is_described {
+            out.list.clear();
+            let mut whole = Vec::new();
+            match new {
+                Some(value) => put_whole(&mut whole, value),
+                None => {
+                    out.put(Op::Del, &[]);
+                    return;
+                }
+            }
+            out.put(Op::Put, &[&whole]);
+        } else if new.is_some() && old_expiry_ms.is_some_and(|old| old != out.expiry_ms) {
+            out.put(Op::Ttl, &[]);
+        }
+    }
+
+    /// The effects of a command of [`Translation::List`].
+    fn list(&self, out: &mut Effects<'_>, key: &[u8], old: &List, new: &List, is_shared: bool) -> bool {
+        let (args, gone) = (self.args, old.len().saturating_sub(new.len()));
+        let end = |is_front| if is_front { End::Front } else { End::Back };
+        let mut remove = |[at_front, at_back]: [Op; 2], end, count: usize| {
+            let elements = match end {
+                End::Front => Vec::from_iter(old.range(0, count)),
+                End::Back => old.range(old.len() - count, count).rev().collect(),
+            };
+            elements.is_empty() || out.put(if end == End::Front { at_front } else { at_back }, &elements)
+        };
+        let (pops, trims) = ([Op::LPop, Op::RPop], [Op::LTrim, Op::RTrim]);
+        match self.name {
+            "lset" if is_shared => false,
+            "lset" => {
+                let index = parse_i64(args[2]).unwrap_or(0).rem_euclid(new.len().max(1) as i64);
+                out.put(Op::LSet, &[text(index).as_bytes(), args[3]])
+            }
+            "lrem" => out.put(trims[usize::from(args[2].starts_with(b"-"))], &vec![args[3]; gone]),
+            "ltrim" => {
+                let start = parse_i64(args[2]).unwrap_or(0);
+                let front = (if start < 0 { start.saturating_add(old.len() as i64) } else { start })
+                    .clamp(0, gone as i64) as usize;
+                remove(trims, End::Front, front) && remove(trims, End::Back, gone - front)
+            }
+            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
+                let [from, to] = match self.name.ends_with("move") {
+                    true => [3, 4].map(|at| end(is(args[at], "left"))),
+                    false => [End::Back, End::Front],
+                };
+                let push = if to == End::Front { Op::LPush } else { Op::RPush };
+                (key != args[1] || remove(pops, from, 1))
+                    && (key != args[2] || new.peek(to).is_some_and(|element| out.put(push, &[element])))
+            }
+            name => remove(pops, end(name == "lpop" || takes_first(name, args)), gone),
+        }
+    }
+}
+
+fn text(number: impl itoa::Integer) -> SmallBytes {
+    SmallBytes::new(itoa::Buffer::new().format(number).as_bytes())
+}
+
+/// The value of a field or the score of a member, and its expiry time.
+fn state_of<'v>(
+    value: Option<&'v Value>,
+    member: &[u8],
+    rules: &EncodingRules,
+) -> Option<(Cow<'v, [u8]>, u64)> {
+    let content = match value? {
+        Value::Hash(hash) => hash.get(rules, member)?.into(),
+        Value::SortedSet(set) => format_f64(set.score(rules, member)?).into_bytes().into(),
+        value => value.has_member(rules, member).then(Cow::default)?,
+    };
+    Some((content, value?.expiry_of(member).unwrap_or(0)))
+}
+
+fn members_of(value: &Value) -> Vec<Vec<u8>> {
+    match value {
+        Value::Hash(hash) => hash.iter().map(|(field, _)| field.to_vec()).collect(),
+        Value::Set(set) => {
+            set.iter().map(|member| member.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()).collect()
+        }
+        Value::SortedSet(set) => set.iter().map(|(member, _)| member.to_vec()).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The operations that write and remove a member of a value.
+fn member_ops(value: &Value) -> Option<[Op; 2]> {
+    match value {
+        Value::Hash(_) => Some([Op::HSet, Op::HDel]),
+        Value::Set(_) => Some([Op::SAdd, Op::SRem]),
+        Value::SortedSet(_) => Some([Op::ZAdd, Op::ZRem]),
+        _ => None,
+    }
+}
+
+/// Each method returns false if it cannot describe the change.
+impl Effects<'_> {
+    fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
+        self.list.push(encode(self.scratch, op, self.expiry_ms, args));
+        true
+    }
+
+    /// Writes a member as it is now.
+    fn member(&mut self, value: &Value, member: &[u8]) -> bool {
+        let state = state_of(Some(value), member, self.rules).zip(member_ops(value));
+        state.is_some_and(|((content, expiry_ms), [op, _])| {
+            self.put(op, &[member, &content, text(expiry_ms).as_bytes()])
+        })
+    }
+
+    /// Writes the members that differ. If `names` do not account for the new size, it compares all members.
+    fn members<'n>(
+        &mut self,
+        names: impl IntoIterator<Item = &'n [u8]>,
+        old: Option<&Value>,
+        new: Option<&Value>,
+    ) -> bool {
+        let Some([_, remove]) = new.or(old).and_then(member_ops) else { return false };
+        let (mut count, mut gone, mut done) =
+            (old.map_or(0, Value::member_count), Vec::new(), BTreeSet::new());
+        let mut compare = |out: &mut Self, name: &[u8]| {
+            if !done.insert(name.to_vec()) {
+                return count;
+            }
+            let [before, after] = [old, new].map(|value| state_of(value, name, out.rules));
+            count = count + usize::from(after.is_some()) - usize::from(before.is_some());
+            match (before, after, new) {
+                (before, after, _) if before == after => {}
+                (Some((before, _)), Some((after, ms)), _) if before == after => {
+                    _ = out.put(Op::MemberTtl, &[name, b"", text(ms).as_bytes()])
+                }
+                (_, Some(_), Some(new)) => _ = out.member(new, name),
+                _ => gone.push(name.to_vec()),
+            }
+            count
+        };
+        let counted = names.into_iter().map(|name| compare(self, name)).last();
+        if counted != Some(new.map_or(0, Value::member_count)) {
+            old.into_iter().chain(new).flat_map(members_of).for_each(|name| _ = compare(self, &name));
+        }
+        // Removals come last, because removing the last member deletes the key.
+        gone.iter().all(|name| self.put(remove, &[name]))
+    }
+
+    /// Writes the bits that SETBIT or BITFIELD has written, as they are now.
+    fn bits(&mut self, name: &str, args: &[&[u8]], new: Option<&Value>) -> bool {
+        let Some(Value::String(string)) = new else { return true };
+        let mut scratch = [0; I64_TEXT_BYTES_MAX];
+        let bytes = string.bytes(&mut scratch);
+        let ranges = match name {
+            "setbit" => Vec::from_iter(parse_i64(args[2]).map(|offset| (offset as u64, 1))),
+            _ => written_bits(args),
+        };
+        ranges.into_iter().all(|(offset, bits)| {
+            let bit = |at: u64| Some(i64::from(bytes.get((at / 8) as usize)? >> (7 - at % 8) & 1));
+            let value = (offset..offset + bits).try_fold(0, |value, at| Some(value << 1 | bit(at)?));
+            value.is_some_and(|value| {
+                self.put(
+                    Op::SetBits,
+                    &[text(offset).as_bytes(), text(bits).as_bytes(), text(value).as_bytes()],
+                )
+            })
+        })
+    }
+
+    /// Writes what INCREX has added, which its bounds may have reduced.
+    fn counter(&mut self, args: &[&[u8]], old: Option<&Value>, new: &Value) -> bool {
+        let [before, after] = [old, Some(new)].map(|value| match value {
+            Some(Value::String(string)) => string.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec(),
+            _ => b"0".to_vec(),
+        });
+        match args[2..].windows(2).find(|pair| is(pair[0], "byfloat")) {
+            Some(&[_, by]) => {
+                increment_by_float(&before, by).is_ok_and(|sum| sum.as_bytes() == after)
+                    && self.put(Op::IncrByFloat, &[by])
+            }
+            _ => {
+                let by = parse_i64(&after)
+                    .zip(parse_i64(&before))
+                    .and_then(|(after, before)| after.checked_sub(before));
+                by.is_some_and(|by| self.put(Op::IncrBy, &[text(by).as_bytes()]))
+            }
+        }
+    }
+
+    fn stream(&mut self, cause: &Cause<'_>, old: &Stream, new: &Stream) -> bool {
+        if old.extra().map(|extra| extra.config).unwrap_or_default()
+            != new.extra().map(|extra| extra.config).unwrap_or_default()
+        {
+            return false;
+        }
+        let (mut last_id, mut added) = (old.last_id(), 0);
+        for entry in old.last_id().next().into_iter().flat_map(|first| new.entries(first, StreamId::MAX)) {
+            let (id, texts) = (entry.id.to_bytes(), Vec::from_iter(entry.pairs().flat_map(<[_; 2]>::from)));
+            self.put(
+                Op::XAdd,
+                &Vec::from_iter([&id[..]].into_iter().chain(texts.iter().map(|text| &**text))),
+            );
+            (last_id, added) = (entry.id, added + 1);
+        }
+        let producers = new.extra().map(|extra| &extra.idempotency);
+        let newest = producers.and_then(|index| index.iter_from(index.len().saturating_sub(1)).next());
+        if let Some(record) = newest.filter(|record| added > 0 && record.id == last_id) {
+            self.put(Op::XProducer, &[&last_id.to_bytes(), &record.producer, &record.idempotency_id]);
+        }
+        let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
+        let is_delete = cause.name.contains("del");
+        let named = cause.args.iter().filter_map(|arg| StreamId::parse(arg, 0).filter(|_| is_delete));
+        let mut ids = BTreeSet::from_iter(named.filter(|id| old.contains(*id) && !new.contains(*id)));
+        if ids.len() != gone {
+            let [all, kept] =
+                [old, new].map(|stream| stream.entries(StreamId::MIN, StreamId::MAX).map(|entry| entry.id));
+            let mut kept = kept.peekable();
+            ids = all.filter(|id| kept.next_if_eq(id).is_none()).take(gone).collect();
+        }
+        let mut max_deleted_id = old.max_deleted_id();
+        if let Some(last) = ids.last() {
+            max_deleted_id = if is_delete { max_deleted_id.max(*last) } else { max_deleted_id };
+            let ids = Vec::from_iter(ids.iter().map(|id| id.to_bytes()));
+            self.put(
+                if is_delete { Op::XDel } else { Op::XTrim },
+                &Vec::from_iter(ids.iter().map(|id| &id[..])),
+            );
+        }
+        let counters = (new.last_id(), new.entries_added(), new.max_deleted_id());
+        if counters != (last_id, old.entries_added().wrapping_add(added as u64), max_deleted_id) {
+            self.put(
+                Op::XSetId,
+                &[&counters.0.to_bytes(), text(counters.1 as i64).as_bytes(), &counters.2.to_bytes()],
+            );
+        }
+        let groups = new.group_delta_from(old);
+        groups.is_empty() || self.put(Op::XGroups, &[&groups])
+    }
+}

@@ -1,0 +1,113 @@
+//! The writes that have lost against concurrent writes of other regions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_data::tree::Tree;
+use serde::{Deserialize, Serialize};
+
+use super::effect::Effect;
+use super::table::RegionId;
+use crate::state::key::Key;
+
+/// The most bytes that the list retains. The newest conflict stays in any case.
+const BYTES_MAX: usize = 64 << 20;
+/// The size of a conflict without its byte strings.
+const CONFLICT_BYTES: usize = 200;
+
+/// Why a write has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Reason {
+    /// A later write that had not seen it has replaced it (R170).
+    Overwritten,
+    /// It fails in its place in the timestamp order (R169).
+    Refused,
+    /// A TTL that it had not seen, or that had not seen it, ends it early (R168).
+    Expires,
+    /// Its region was removed before any other region had it (R160).
+    Void,
+}
+
+impl Reason {
+    /// All reasons.
+    pub const ALL: [Self; 4] = [Self::Overwritten, Self::Refused, Self::Expires, Self::Void];
+
+    /// The word in replies and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["overwritten", "refused", "expires", "void"][self as usize]
+    }
+}
+
+/// What a key or member held when it was overwritten.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub enum LostValue {
+    /// Nothing was overwritten, or the collection is too large to keep.
+    #[default]
+    None,
+    /// A string, the value of a field, or a score.
+    Text(Vec<u8>),
+    /// The DUMP payload of a collection.
+    Dump(Vec<u8>),
+}
+
+/// A write that has lost.
+#[derive(Clone, Debug)]
+pub(crate) struct Conflict {
+    pub(crate) db: usize,
+    pub(crate) key: Key,
+    pub(crate) reason: Reason,
+    pub(crate) loser: Effect,
+    /// The number of writes of the same region that have lost with it, including itself.
+    pub(crate) writes: u64,
+    pub(crate) value: LostValue,
+    pub(crate) winner: Option<Effect>,
+}
+
+impl Conflict {
+    fn bytes(&self) -> usize {
+        let value = match &self.value {
+            LostValue::None => 0,
+            LostValue::Text(bytes) | LostValue::Dump(bytes) => bytes.len(),
+        };
+        let effects = self.winner.iter().chain([&self.loser]).map(|effect| effect.bytes.as_bytes().len());
+        CONFLICT_BYTES + self.key.as_bytes().len() + value + effects.sum::<usize>()
+    }
+}
+
+/// The counters and the limit of the list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Totals {
+    /// All conflicts so far, which is also the ID of the newest.
+    pub(crate) count: u64,
+    /// The same, by the loser's region and the reason.
+    pub(crate) by_cause: BTreeMap<(RegionId, Reason), u64>,
+    /// `region-conflicts-max`.
+    pub(crate) len_max: u64,
+}
+
+/// The newest conflicts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Conflicts {
+    pub(crate) totals: Totals,
+    pub(crate) list: Tree<Arc<Conflict>>,
+    bytes: usize,
+}
+
+impl Conflicts {
+    pub(crate) fn add(&mut self, conflict: Conflict) {
+        self.totals.count += 1;
+        *self.totals.by_cause.entry((conflict.loser.region(), conflict.reason)).or_default() += 1;
+        self.restore(conflict);
+        while self.list.len() > 1 && (self.list.len() as u64 > self.totals.len_max || self.bytes > BYTES_MAX)
+        {
+            self.bytes -= self.list.remove(0).map_or(0, |oldest| oldest.bytes());
+        }
+    }
+
+    /// Appends a conflict that is already counted.
+    pub(crate) fn restore(&mut self, conflict: Conflict) {
+        self.bytes += conflict.bytes();
+        self.list.insert(self.list.len(), Arc::new(conflict));
+    }
+}

@@ -1,0 +1,260 @@
+//! The replicated state of an active-active region. `docs/internals/active-active.md` describes the protocol, and [`crate::regions`] changes
+//! this state.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `table` | the member regions, and which of them write each prefix |
+//! | `effect`, `run` | the change of one key; its result on a value |
+//! | `changeset` | the effects that a region has closed together |
+//! | `progress` | which changesets are applied, and what follows from that |
+//! | `history`, `marks` | base values with their unfolded effects; folded writes that may still lose |
+//! | `conflicts` | the writes that have lost |
+//! | `recorder` | the old values of the keys that a command changes |
+//! | `snapshot` | serialization |
+//!
+//! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new cluster version.
+
+pub(crate) mod changeset;
+pub(crate) mod conflicts;
+pub(crate) mod effect;
+pub(crate) mod history;
+pub(crate) mod marks;
+pub(crate) mod progress;
+pub(crate) mod recorder;
+pub(crate) mod run;
+pub(crate) mod snapshot;
+pub(crate) mod table;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_data::encodings::EncodingRules;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use serde::{Deserialize, Serialize};
+
+use changeset::{Changeset, Vector};
+use conflicts::Conflicts;
+use effect::{Effect, Origin};
+use history::{Fold, Histories, KeyHistory, KeyId};
+use progress::Progress;
+use recorder::Recorder;
+use run::Stored;
+use table::{Placement, RegionId, Service, TableId};
+
+/// The state of one active-active region.
+#[derive(Clone, Debug, Default)]
+pub struct Regions {
+    pub(crate) core: Core,
+    /// The keys as clients see them.
+    pub(crate) live: MergeState,
+    /// `live` as it was before the first of the currently detached regions was detached (R163, R190).
+    pub(crate) checkpoint: Option<MergeState>,
+    /// A copy of the checkpoint that catches up with the changesets of all regions, and then replaces `live`.
+    pub(crate) rebuild: Option<MergeState>,
+    pub(crate) conflicts: Conflicts,
+    /// Derived from `core` and `live`.
+    pub(crate) placement: Arc<Placement>,
+    /// The origin of this region's next effects; derived from `live`.
+    pub(crate) origin: Arc<Origin>,
+    /// Empty between entries.
+    pub(crate) recorder: Recorder,
+    /// The changesets that the current entry has closed or received, for the node's files; not replicated.
+    pub(crate) outbox: Vec<Changeset>,
+    /// Large values that the current entry has dropped; not replicated.
+    pub(crate) garbage: Vec<Value>,
+    /// The same for merge states.
+    pub(crate) discarded: Vec<MergeState>,
+    /// Only for [`Bug::ReplayTearsTransaction`].
+    pub(crate) postponed: Vec<(u64, usize, super::key::Key)>,
+}
+
+/// The part of the state that does not grow with the keys.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Core {
+    pub(crate) me: RegionId,
+    /// Tells this group of regions from others.
+    pub(crate) group: u64,
+    pub(crate) phase: Phase,
+    /// This region's effects since its last changeset.
+    pub(crate) open: Vec<u8>,
+    /// This region's client addresses.
+    pub(crate) addresses: Vec<String>,
+    /// The next changeset must carry the table, the users and the functions.
+    pub(crate) has_config_changed: bool,
+    /// The table and the closing time of the changeset that the users and functions came with.
+    pub(crate) config_stamp: (TableId, u64),
+    /// The last changeset of each region that has passed through the log.
+    pub(crate) stored: Vector,
+    /// The last changesets that this region's first copy contained. It never had their bytes.
+    pub(crate) copied: Vector,
+    /// The changesets that members have seen, since the table last changed. No others of a removed region are valid (R158).
+    pub(crate) required: Vector,
+    /// `region-history-max` of the last exchange.
+    pub(crate) history_bytes_max: u64,
+    /// The leader's last report on its links.
+    pub(crate) links: BTreeMap<RegionId, Link>,
+    /// The highest token of a ONCE session that was dropped here.
+    pub(crate) forgotten_session: u64,
+}
+
+/// Where a region is in its life cycle.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) enum Phase {
+    /// It loads its first copy.
+    Joining {
+        /// Tells the chunks of one copy from those of an interrupted one.
+        attempt: u64,
+        next_chunk: u64,
+        /// The bytes of an incomplete item.
+        pending: Vec<u8>,
+    },
+    #[default]
+    Active,
+    /// The other regions have removed it. Its changesets from `next_void` on are void, and not listed yet.
+    Removed { next_void: u64 },
+}
+
+/// How the changesets of another region arrive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The state of the link.
+    pub state: LinkState,
+    /// How far that region's clock is ahead of this one's, in milliseconds.
+    pub clock_offset_ms: i64,
+}
+
+/// The state of a [`Link`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkState {
+    /// Nothing arrives.
+    #[default]
+    Down,
+    /// From the region itself.
+    Direct,
+    /// Through a third region.
+    Relayed,
+    /// Its changesets do not continue those that this region has: it has lost committed log entries (R154).
+    Diverged,
+    /// Its changesets need a higher cluster version (R175).
+    NewerVersion,
+}
+
+/// One of the two states that take changesets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    /// The keys that clients see.
+    Live,
+    /// The rebuild after a long partition.
+    Rebuild,
+}
+
+/// A set of applied changesets, with the histories that later changesets may need.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MergeState {
+    pub(crate) progress: Progress,
+    pub(crate) keys: Histories,
+    pub(crate) buffers: Buffers,
+}
+
+/// The bytes of changesets that a [`MergeState`] has received and not used yet.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Buffers {
+    /// The first parts of a large changeset, by region.
+    pub(crate) parts: BTreeMap<RegionId, Vec<u8>>,
+    /// The newest users and functions, with their stamp.
+    pub(crate) config: Option<((TableId, u64), Vec<u8>)>,
+}
+
+impl Buffers {
+    /// The whole body that ends with this changeset. `None` if more parts follow.
+    pub(crate) fn complete<'a>(&mut self, changeset: &'a Changeset) -> Option<Cow<'a, [u8]>> {
+        let (region, is_partial) = (changeset.region(), changeset.header.is_partial);
+        if !is_partial && !self.parts.contains_key(&region) {
+            return Some(changeset.body().into());
+        }
+        self.parts.entry(region).or_default().extend_from_slice(changeset.body());
+        if is_partial { None } else { self.parts.remove(&region).map(Cow::Owned) }
+    }
+}
+
+impl Regions {
+    /// Recomputes what is derived from the progress. Returns whether the placement has changed.
+    pub(crate) fn refresh(&mut self) -> bool {
+        let (me, progress) = (self.core.me, &self.live.progress);
+        let number = progress.peers.get(&me).map_or(0, |peer| peer.last.number) + 1;
+        self.origin = Arc::new(Origin { region: me, number, seen: progress.applied() });
+        let service = match self.core.phase {
+            Phase::Joining { .. } => Service::Joining,
+            Phase::Active if progress.table.member(me).is_none() => Service::Removed,
+            Phase::Active => Service::Active { is_settled: progress.is_settled(me) },
+            Phase::Removed { .. } => Service::Removed,
+        };
+        let has_changed = (self.placement.table.id, self.placement.service) != (progress.table.id, service);
+        if has_changed {
+            self.placement = Arc::new(Placement { me, table: progress.table.clone(), service });
+        }
+        has_changed
+    }
+
+    /// Changes the history of a key. A key without one is at rest, and `at_rest` returns its value. That value also goes into the checkpoint
+    /// and the rebuild, which lack exactly the keys that have been at rest since the checkpoint.
+    pub(crate) fn change_history<R>(
+        &mut self,
+        target: Target,
+        id: KeyId<'_>,
+        rules: &EncodingRules,
+        at_rest: impl FnOnce() -> (Option<Stored>, bool),
+        change: impl FnOnce(&mut KeyHistory, &mut Fold<'_>) -> R,
+    ) -> R {
+        let (state, other) = match (target, &mut self.rebuild) {
+            (Target::Rebuild, Some(rebuild)) => (rebuild, None),
+            (_, rebuild) => (&mut self.live, rebuild.as_mut()),
+        };
+        let checkpoint = self.checkpoint.as_mut().filter(|_| !is_injected(Bug::CheckpointMissesKeys));
+        let create = || {
+            let (base, is_only_copy) = at_rest();
+            let history = Arc::new(KeyHistory::new(id).with_base(base, is_only_copy));
+            checkpoint
+                .into_iter()
+                .chain(other)
+                .for_each(|state| state.keys.insert_if_absent(id.hash, &history));
+            history
+        };
+        let mut fold = Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.garbage);
+        state.keys.change(id, create, &mut fold, change)
+    }
+
+    /// Appends an effect of this region to the key's history and to the open changeset.
+    pub(crate) fn add_own(
+        &mut self,
+        id: KeyId<'_>,
+        rules: &EncodingRules,
+        at_rest: impl FnOnce() -> (Option<Stored>, bool),
+        effects: impl IntoIterator<Item = Effect>,
+    ) {
+        let mut open = std::mem::take(&mut self.core.open);
+        self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
+            for effect in effects {
+                changeset::put_effect(&mut open, id.db, id.key, &effect);
+                history.push(effect, fold);
+            }
+        });
+        self.core.open = open;
+    }
+
+    /// Whether this region loads its first copy. Nothing expires meanwhile.
+    #[must_use]
+    pub fn is_joining(&self) -> bool {
+        matches!(self.core.phase, Phase::Joining { .. })
+    }
+
+    /// The approximate memory of the histories, which eviction cannot free (R172).
+    #[must_use]
+    pub fn retained_bytes(&self) -> usize {
+        let others =
+            self.checkpoint.iter().chain(&self.rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
+        others.chain([&self.live]).map(|state| state.keys.bytes()).sum()
+    }
+}

@@ -1,0 +1,131 @@
+//! Collects the keys that a command changes, with their old values, until the command's effects are derived from them.
+
+use quorate_data::small_bytes::SmallBytes;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use smallvec::SmallVec;
+
+use super::history::KeyId;
+use super::run::Stored;
+use super::{Phase, Regions, Target};
+use crate::state::key::Key;
+use crate::state::keyspace::Keyspace;
+use crate::state::table::Record;
+
+/// A key that has changed.
+#[derive(Clone, Debug)]
+pub(crate) struct Touched {
+    pub(crate) hash: u64,
+    pub(crate) db: usize,
+    pub(crate) key: Key,
+    /// Its old expiry time, or 0. `None` if the key did not exist.
+    pub(crate) expiry_ms: Option<u64>,
+    /// Its old value, if the key's history or the translation needs it. Keeping a value makes the change copy a part of it.
+    pub(crate) value: Option<Value>,
+    /// The old value was deleted or replaced, not changed in place.
+    pub(crate) is_replaced: bool,
+}
+
+impl Touched {
+    pub(crate) fn id(&self) -> KeyId<'_> {
+        KeyId { hash: self.hash, db: self.db, key: self.key.as_bytes() }
+    }
+}
+
+/// The changes of the current entry that are not in the histories yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Recorder {
+    /// A key may occur more than once. The first occurrence has its old state.
+    pub(crate) touched: Vec<Touched>,
+    /// Effects that may still be rolled back.
+    pub(crate) staged: Vec<(Touched, SmallVec<[SmallBytes; 1]>)>,
+    /// The effects of the running command follow from its arguments.
+    pub(crate) ignores_old_values: bool,
+    /// The running change is no write of this region: it is an expiry, or it comes from another region.
+    pub(crate) is_muted: bool,
+    pub(crate) scratch: Vec<u8>,
+}
+
+impl Regions {
+    /// Called before a record changes or, with `goes`, loses its value.
+    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+        let (recorder, key) = (&mut self.recorder, record.key.as_bytes());
+        if recorder.is_muted {
+            return;
+        }
+        if let Some(last) =
+            recorder.touched.last_mut().filter(|last| last.db == db && last.key.as_bytes() == key)
+        {
+            last.is_replaced |= goes;
+            return;
+        }
+        let is_needed =
+            goes || !recorder.ignores_old_values || !self.live.keys.contains(KeyId { hash, db, key });
+        let (expiry_ms, value) = (Some(record.expire_at_ms()), is_needed.then(|| record.value.clone()));
+        recorder.touched.push(Touched {
+            hash,
+            db,
+            key: record.key.clone(),
+            expiry_ms,
+            value,
+            is_replaced: goes,
+        });
+    }
+
+    /// Called when a key is created.
+    pub(crate) fn key_created(&mut self, db: usize, hash: u64, key: &[u8]) {
+        if !self.recorder.is_muted {
+            self.recorder.touched.push(Touched {
+                hash,
+                db,
+                key: Key::new(key),
+                expiry_ms: None,
+                value: None,
+                is_replaced: true,
+            });
+        }
+    }
+}
+
+impl Keyspace {
+    /// See [`Regions::is_joining`].
+    #[inline]
+    pub(crate) fn is_joining(&self) -> bool {
+        self.scans.regions.as_ref().is_some_and(|regions| regions.is_joining())
+    }
+
+    /// Runs a change that is no write of this region.
+    pub(crate) fn unrecorded<R>(&mut self, change: impl FnOnce(&mut Self) -> R) -> R {
+        let mute = |keyspace: &mut Self, is_muted| {
+            keyspace
+                .scans
+                .regions
+                .as_mut()
+                .is_some_and(|regions| std::mem::replace(&mut regions.recorder.is_muted, is_muted))
+        };
+        let was_muted = mute(self, true);
+        let result = change(self);
+        mute(self, was_muted);
+        result
+    }
+
+    /// Runs the expiry of a key or of some of its members. Each region expires keys by itself, and keeps the old value until no earlier write
+    /// can arrive any more (R166).
+    #[inline]
+    pub(crate) fn expiring<R>(&mut self, id: KeyId<'_>, expire: impl FnOnce(&mut Self) -> R) -> R {
+        if self.scans.regions.is_none() {
+            return expire(self);
+        }
+        self.record_changes();
+        let (table, now_ms) = (&self.databases[id.db].table, self.meta.time_ms);
+        if let Some(regions) = self.scans.regions.as_mut().filter(|regions| {
+            matches!(regions.core.phase, Phase::Active) && !is_injected(Bug::ExpiredKeyForgotten)
+        }) {
+            let at_rest = || (table.get(id.hash, id.key).map(Stored::from), true);
+            regions.change_history(Target::Live, id, &self.settings.rules, at_rest, |history, _| {
+                history.expired_ms = now_ms
+            });
+        }
+        self.unrecorded(expire)
+    }
+}

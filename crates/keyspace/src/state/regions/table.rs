@@ -1,0 +1,225 @@
+//! The region table: the member regions, and which of them write each key prefix.
+
+use quorate_inject::{Bug, is_injected};
+use serde::{Deserialize, Serialize};
+
+/// Identifies a region within its group. An ID is never reused, and the IDs of members differ in their [slot](slot_of).
+pub type RegionId = u32;
+
+/// The most regions in a group.
+pub const REGIONS_MAX: usize = 5;
+/// The number of slots.
+pub(crate) const SLOTS: u32 = u8::BITS;
+
+/// The bit of a region in a [`RegionSet`]. It is also the remainder of the fencing tokens that the region issues.
+pub(crate) fn slot_of(region: RegionId) -> u32 {
+    region % SLOTS
+}
+
+/// A set of members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RegionSet(pub(crate) u8);
+
+impl RegionSet {
+    pub(crate) const ALL: Self = Self(u8::MAX);
+
+    pub(crate) fn of(regions: impl IntoIterator<Item = RegionId>) -> Self {
+        Self(regions.into_iter().fold(0, |set, region| set | 1 << slot_of(region)))
+    }
+
+    pub(crate) fn contains(self, region: RegionId) -> bool {
+        self.0 >> slot_of(region) & 1 == 1
+    }
+
+    /// Whether it has several regions.
+    pub(crate) fn is_shared(self) -> bool {
+        self.0.count_ones() > 1
+    }
+}
+
+/// Orders the versions of the table. A takeover from the primary region starts a new epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TableId {
+    /// The epoch.
+    pub epoch: u64,
+    /// The number of changes.
+    pub version: u64,
+}
+
+/// A member region.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: RegionId,
+    pub(crate) name: String,
+    /// The ID of its cluster.
+    pub(crate) cluster: u64,
+    /// Its client addresses when it joined. Its changesets carry the current ones.
+    pub(crate) addresses: Vec<String>,
+}
+
+/// Prefixes with their writers, longest first. The last prefix is empty.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Rules(pub(crate) Vec<(Vec<u8>, RegionSet)>);
+
+impl Rules {
+    pub(crate) fn writers(&self, key: &[u8]) -> RegionSet {
+        self.0
+            .iter()
+            .find(|(prefix, _)| key.starts_with(prefix))
+            .map_or(RegionSet(0), |(_, writers)| *writers)
+    }
+
+    /// Sets the writers of a prefix. The empty set removes the prefix.
+    pub(crate) fn set(&mut self, prefix: &[u8], writers: RegionSet) {
+        self.0.retain(|(other, _)| other != prefix);
+        if writers.0 != 0 {
+            let at = self.0.partition_point(|(other, _)| (prefix.len(), &**other) < (other.len(), prefix));
+            self.0.insert(at, (prefix.to_vec(), writers));
+        }
+    }
+
+    pub(crate) fn names(&self, region: RegionId) -> bool {
+        self.0.iter().any(|(_, writers)| writers.contains(region))
+    }
+}
+
+/// The region table. Only the primary region changes it, or the region that takes over from the primary.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Table {
+    pub(crate) id: TableId,
+    pub(crate) primary: RegionId,
+    /// No earlier member has an ID from this one on.
+    pub(crate) next_id: RegionId,
+    pub(crate) members: Vec<Member>,
+    pub(crate) rules: Rules,
+    /// The earlier rules that a member may still follow until it has confirmed this table.
+    pub(crate) previous: Vec<Rules>,
+}
+
+impl Table {
+    pub(crate) fn member(&self, id: RegionId) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+}
+
+/// Whether a region serves its keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Service {
+    #[default]
+    Joining,
+    /// The table is settled once all members have confirmed it.
+    Active {
+        is_settled: bool,
+    },
+    Removed,
+}
+
+/// Decides in which region a command runs.
+#[derive(Debug, Default)]
+pub struct Placement {
+    pub(crate) me: RegionId,
+    pub(crate) table: Table,
+    pub(crate) service: Service,
+}
+
+/// The regions in which a command or a transaction may run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope {
+    pub(crate) regions: RegionSet,
+    /// This region is among them only once the table is settled.
+    pub(crate) waits: bool,
+}
+
+impl Scope {
+    /// The scope of a command without keys.
+    pub const ANYWHERE: Self = Self { regions: RegionSet::ALL, waits: false };
+
+    /// The scope of a command that must run in this region.
+    #[must_use]
+    pub fn only(region: RegionId) -> Self {
+        Self { regions: RegionSet::of([region]), waits: false }
+    }
+
+    /// The intersection of two scopes.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self { regions: RegionSet(self.regions.0 & other.regions.0), waits: self.waits || other.waits }
+    }
+}
+
+/// Where a command runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    /// In this region.
+    Here,
+    /// In this region, once the former writers of its keys have confirmed that they have stopped (R174).
+    Wait,
+    /// In another region.
+    Region(RegionId),
+    /// Its keys have no writer in common.
+    Nowhere,
+}
+
+impl Placement {
+    /// This region.
+    #[must_use]
+    pub fn me(&self) -> RegionId {
+        self.me
+    }
+
+    /// The version of the table.
+    #[must_use]
+    pub fn table_id(&self) -> TableId {
+        self.table.id
+    }
+
+    /// The scope of a read or a write of one key. Any region reads a shared key from its own copy.
+    #[must_use]
+    pub fn scope_of_key(&self, key: &[u8], writes: bool) -> Scope {
+        let (regions, me) = (self.table.rules.writers(key), self.me);
+        if !writes && regions.is_shared() {
+            return Scope::ANYWHERE;
+        }
+        let may_go_on = |before: RegionSet| {
+            before == regions || before.contains(me) && (regions.is_shared() || !before.is_shared())
+        };
+        let waits = self.service == Service::Active { is_settled: false }
+            && !self.table.previous.iter().all(|rules| may_go_on(rules.writers(key)))
+            && !is_injected(Bug::NewHomeDoesNotWait);
+        Scope { regions, waits }
+    }
+
+    /// Where a command with this scope runs. A region that does not serve refuses the command itself.
+    #[must_use]
+    pub fn destination(&self, scope: Scope) -> Destination {
+        if !self.is_active() {
+            return Destination::Here;
+        }
+        if scope.regions.contains(self.me) {
+            return if scope.waits { Destination::Wait } else { Destination::Here };
+        }
+        let first = self.table.members.iter().find(|member| scope.regions.contains(member.id));
+        first.map_or(Destination::Nowhere, |member| Destination::Region(member.id))
+    }
+
+    /// Whether this region is a member that has its data.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        matches!(self.service, Service::Active { .. })
+    }
+
+    /// Whether this region may write a key now.
+    pub(crate) fn may_write(&self, key: &[u8]) -> bool {
+        self.is_active() && self.destination(self.scope_of_key(key, true)) == Destination::Here
+    }
+
+    /// Whether a key has several writers.
+    pub(crate) fn is_shared(&self, key: &[u8]) -> bool {
+        self.table.rules.writers(key).is_shared()
+    }
+
+    /// Whether this region is the only writer of a key now.
+    pub(crate) fn is_home(&self, key: &[u8]) -> bool {
+        self.may_write(key) && !self.is_shared(key)
+    }
+}

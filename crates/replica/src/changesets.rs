@@ -1,0 +1,353 @@
+//! The changesets that an active-active region retains for other regions and for a rebuild (R192).
+//!
+//! They are a result of apply, equal on all replicas, but no part of a snapshot. The newest stay in memory, and are usually dropped there
+//! once all regions have them. A segment is written as one file when it is full, and before a snapshot lets the log be purged. After a
+//! restart, the replay of the log produces the later ones again. A node that lacks some fetches them from another node.
+//!
+//! A file is named `GROUP-REGION-FIRST-LAST`, in hexadecimal. It has the length (4 bytes) and the bytes of each changeset, which end with
+//! their own checksum.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+
+use bytes::{BufMut, BytesMut};
+use quorate_env::{Disk, Op, Queue};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::Keyspace;
+use quorate_keyspace::level::NEWEST;
+use quorate_keyspace::regions::{Changeset, RegionId};
+use tokio::sync::Notify;
+
+use crate::durable::durable;
+
+/// The directory within the data directory.
+const DIRECTORY: &str = "changesets";
+/// A segment is written at this size.
+const SEGMENT_BYTES: u64 = 4 << 20;
+
+/// A region, and the number of the first changeset of a segment.
+type Start = (RegionId, u64);
+
+/// Consecutive changesets of one region.
+struct Segment {
+    last: u64,
+    bytes: u64,
+    /// Empty once the file is durable.
+    in_memory: VecDeque<Changeset>,
+    /// The result of writing the file, once that has finished. `None` while the segment may grow.
+    written: Option<Arc<Mutex<Option<io::Result<()>>>>>,
+}
+
+impl Segment {
+    /// Frees the memory if the file is durable. Returns the error if writing it has failed.
+    fn check_written(&mut self) -> Option<io::Error> {
+        let result = self.written.as_ref()?.lock().expect("not poisoned").take()?;
+        match result {
+            Ok(()) => self.in_memory = VecDeque::new(),
+            Err(_) => self.written = None,
+        }
+        result.err()
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// The group that the segments belong to. `None` while the cluster is no region.
+    group: Option<u64>,
+    segments: BTreeMap<Start, Segment>,
+    bytes: u64,
+    has_directory: bool,
+    /// The last file that was read for each region.
+    cache: BTreeMap<RegionId, VecDeque<Changeset>>,
+}
+
+/// The retained changesets of one node. Clones share them.
+#[derive(Clone)]
+pub struct Changesets {
+    disk: Arc<dyn Disk>,
+    dir: Rc<Path>,
+    state: Rc<RefCell<State>>,
+    added: Rc<Notify>,
+}
+
+impl Changesets {
+    /// Creates the store of a replica that starts from this state.
+    pub(crate) fn open(disk: Arc<dyn Disk>, data_dir: &Path, keyspace: &Keyspace) -> Self {
+        let store =
+            Self { disk, dir: data_dir.join(DIRECTORY).into(), state: Rc::default(), added: Rc::default() };
+        store.follow_group(keyspace);
+        store
+    }
+
+    fn path(&self, group: u64, (region, first): Start, last: u64) -> PathBuf {
+        self.dir.join(format!("{group:016x}-{region:x}-{first:x}-{last:x}"))
+    }
+
+    fn remove_files(&self, paths: impl IntoIterator<Item = PathBuf>) {
+        let ops = Vec::from_iter(paths.into_iter().map(|path| Op::Remove { path }));
+        if !ops.is_empty() {
+            self.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+        }
+    }
+
+    /// If the keyspace is in another group than the segments, keeps only the files that its state accounts for. Later ones may come from
+    /// entries that a power failure has taken out of the log.
+    fn follow_group(&self, keyspace: &Keyspace) {
+        let regions = keyspace.regions().filter(|regions| !regions.is_joining());
+        let (group, mut state) = (regions.map(|regions| regions.group()), self.state.borrow_mut());
+        if state.group == group {
+            return;
+        }
+        let (retained, mut stale) =
+            (regions.map(|regions| regions.retained()).unwrap_or_default(), Vec::new());
+        stale.extend(state.group.iter().flat_map(|old| {
+            state.segments.iter().map(|(start, segment)| self.path(*old, *start, segment.last))
+        }));
+        *state = State { group, ..State::default() };
+        for name in self.disk.list(&self.dir).unwrap_or_default() {
+            let (numbers, path) = (
+                Vec::from_iter(name.split('-').map(|hex| u64::from_str_radix(hex, 16).ok())),
+                self.dir.join(&name),
+            );
+            match (&numbers[..], self.disk.len(&path)) {
+                (&[of, Some(region), Some(first), Some(last)], Ok(Some(bytes)))
+                    if of == group
+                        && retained.get(&(region as RegionId)).is_some_and(|(_, stored)| last <= *stored) =>
+                {
+                    let written = Some(Arc::default());
+                    state.segments.insert(
+                        (region as RegionId, first),
+                        Segment { last, bytes, in_memory: VecDeque::new(), written },
+                    );
+                    state.bytes += bytes;
+                }
+                _ => stale.push(path),
+            }
+        }
+        self.remove_files(stale);
+        self.added.notify_waiters();
+    }
+
+    /// Called after each entry, and after a snapshot was installed.
+    #[inline]
+    pub(crate) fn follow(&self, keyspace: &mut Keyspace) {
+        if keyspace.regions().is_some() || self.state.borrow().group.is_some() {
+            self.take_from(keyspace);
+        }
+    }
+
+    fn take_from(&self, keyspace: &mut Keyspace) {
+        self.follow_group(keyspace);
+        let changesets = keyspace.take_changesets();
+        let Some(regions) = keyspace.regions().filter(|_| !changesets.is_empty()) else { return };
+        self.insert(changesets);
+        for (region, (floor, _)) in regions.retained() {
+            self.drop_up_to(region, floor);
+        }
+    }
+
+    /// Adds the changesets that the store lacks.
+    pub fn insert(&self, changesets: Vec<Changeset>) {
+        let mut state = self.state.borrow_mut();
+        let Some(group) = state.group else { return };
+        for changeset in changesets {
+            let (region, number, bytes) =
+                (changeset.region(), changeset.number(), changeset.bytes().len() as u64);
+            let start = match state.segments.range((region, 0)..=(region, number)).next_back() {
+                Some((_, segment)) if segment.last >= number => continue,
+                Some((start, segment)) if segment.last + 1 == number && segment.written.is_none() => *start,
+                _ => (region, number),
+            };
+            state.bytes += bytes;
+            let segment = state.segments.entry(start).or_insert(Segment {
+                last: 0,
+                bytes: 0,
+                in_memory: VecDeque::new(),
+                written: None,
+            });
+            (segment.last, segment.bytes) = (number, segment.bytes + bytes);
+            segment.in_memory.push_back(changeset);
+            // After a failed write, the next attempt comes with the next multiple of the size.
+            if segment.bytes / SEGMENT_BYTES > (segment.bytes - bytes) / SEGMENT_BYTES {
+                self.check_writes(&mut state);
+                self.write(&mut state, group, start);
+            }
+        }
+        self.added.notify_waiters();
+    }
+
+    fn drop_up_to(&self, region: RegionId, floor: u64) {
+        let mut state = self.state.borrow_mut();
+        while let Some(start) =
+            state.segments.range((region, 0)..=(region, floor)).next().map(|(start, _)| *start)
+        {
+            let mut segment = state.segments.remove(&start).expect("it was just found");
+            state.bytes -= segment.bytes;
+            if segment.last <= floor {
+                self.remove_files(
+                    segment.written.and(state.group).map(|group| self.path(group, start, segment.last)),
+                );
+                state.cache.remove(&region);
+                continue;
+            }
+            let count = if segment.written.is_some() { 0 } else { floor + 1 - start.1 };
+            segment.bytes -=
+                segment.in_memory.drain(..count as usize).map(|gone| gone.bytes().len() as u64).sum::<u64>();
+            state.bytes += segment.bytes;
+            state.segments.insert((region, start.1 + count), segment);
+            return;
+        }
+    }
+
+    fn write(&self, state: &mut State, group: u64, start: Start) {
+        // A failure shows when the file is created.
+        state.has_directory = state.has_directory || self.disk.create_dir(&self.dir).is_ok();
+        let Some(segment) = state.segments.get_mut(&start).filter(|segment| segment.written.is_none()) else {
+            return;
+        };
+        let mut bytes = BytesMut::with_capacity(segment.bytes as usize + 4 * segment.in_memory.len());
+        for changeset in &segment.in_memory {
+            bytes.put_u32_le(changeset.bytes().len() as u32);
+            bytes.put_slice(changeset.bytes());
+        }
+        let name = self.path(group, start, segment.last);
+        let path: Arc<Path> = name.with_extension("tmp").into();
+        let ops = vec![
+            Op::Create { path: path.to_path_buf(), len: 0 },
+            Op::Write { path: path.clone(), offset: 0, bufs: vec![bytes.freeze()] },
+            Op::Sync { path: path.clone() },
+            Op::Close { path: path.clone() },
+            Op::Rename { from: path.to_path_buf(), to: name },
+            Op::SyncDir { path: self.dir.to_path_buf() },
+        ];
+        let written = segment.written.insert(Arc::default()).clone();
+        self.disk.submit(
+            Queue::Snapshot,
+            ops,
+            Box::new(move |result| *written.lock().expect("not poisoned") = Some(result)),
+        );
+    }
+
+    /// Frees the memory of the segments that are written. Returns the last error.
+    fn check_writes(&self, state: &mut State) -> Option<io::Error> {
+        let errors = state
+            .segments
+            .values_mut()
+            .filter(|segment| !segment.in_memory.is_empty())
+            .filter_map(Segment::check_written);
+        errors.inspect(|error| tracing::warn!(%error, "changesets could not be written")).last()
+    }
+
+    /// Starts to write all changesets. Call it when a snapshot begins.
+    pub(crate) fn flush(&self) {
+        let mut state = self.state.borrow_mut();
+        let Some(group) = state.group.filter(|_| !is_injected(Bug::ChangesetsNotFlushed)) else { return };
+        self.check_writes(&mut state);
+        for start in Vec::from_iter(
+            state.segments.iter().filter(|(_, segment)| segment.written.is_none()).map(|(start, _)| *start),
+        ) {
+            self.write(&mut state, group, start);
+        }
+    }
+
+    /// Waits until the changesets of the last [`Self::flush`] are durable.
+    pub(crate) async fn flushed(&self) -> io::Result<()> {
+        if self.state.borrow().has_directory {
+            durable(|done| {
+                self.disk.submit(Queue::Snapshot, vec![Op::SyncDir { path: self.dir.to_path_buf() }], done)
+            })
+            .await?;
+        }
+        self.check_writes(&mut self.state.borrow_mut()).map_or(Ok(()), Err)
+    }
+
+    /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that number. May read a file of a few
+    /// megabytes. A damaged file is removed, so that it is fetched again.
+    #[must_use]
+    pub fn read(&self, region: RegionId, from: u64, bytes_max: usize) -> Vec<Changeset> {
+        let state = &mut *self.state.borrow_mut();
+        let found = state
+            .segments
+            .range((region, 0)..=(region, from))
+            .next_back()
+            .filter(|(_, segment)| segment.last >= from);
+        let Some(((&start, segment), group)) = found.zip(state.group) else { return Vec::new() };
+        let is_cached =
+            state.cache.get(&region).and_then(VecDeque::front).is_some_and(|first| first.number() == start.1);
+        if segment.in_memory.is_empty() && !is_cached {
+            let path = self.path(group, start, segment.last);
+            match self.read_file(&path, start, segment.last) {
+                Ok(changesets) => state.cache.insert(region, changesets),
+                Err(error) => {
+                    tracing::warn!(%error, "{} cannot be read: fetching its changesets from another node", path.display());
+                    state.bytes -= segment.bytes;
+                    state.segments.remove(&start);
+                    self.remove_files([path]);
+                    return Vec::new();
+                }
+            };
+        }
+        let (all, mut bytes) =
+            (if segment.in_memory.is_empty() { &state.cache[&region] } else { &segment.in_memory }, 0);
+        let fits = |changeset: &&Changeset| {
+            let had_room = bytes < bytes_max;
+            bytes += changeset.bytes().len();
+            had_room
+        };
+        all.range((from - start.1) as usize..).take_while(fits).cloned().collect()
+    }
+
+    fn read_file(&self, path: &Path, (region, first): Start, last: u64) -> io::Result<VecDeque<Changeset>> {
+        let bytes = self.disk.read(path, 0, self.disk.len(path)?.unwrap_or(0) as usize)?;
+        let mut rest = &bytes[..];
+        let mut next = |number| {
+            let (len, after) = rest.split_first_chunk()?;
+            let record;
+            (record, rest) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+            Changeset::decode(record, NEWEST)
+                .ok()
+                .filter(|changeset| (changeset.region(), changeset.number()) == (region, number))
+        };
+        (first..=last)
+            .map(|number| {
+                next(number).ok_or_else(|| io::Error::other(format!("changeset {number} is damaged")))
+            })
+            .collect()
+    }
+
+    /// The first number after `floor` that the store lacks.
+    #[must_use]
+    pub fn first_missing(&self, region: RegionId, floor: u64) -> u64 {
+        let state = self.state.borrow();
+        let segments = state.segments.range((region, 0)..=(region, u64::MAX));
+        segments.fold(
+            floor + 1,
+            |next, (start, segment)| if start.1 <= next { next.max(segment.last + 1) } else { next },
+        )
+    }
+
+    /// Resolves when changesets are next added, or the cluster enters or leaves a group.
+    pub async fn added(&self) {
+        self.added.notified().await;
+    }
+
+    /// The size of all retained changesets.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.state.borrow().bytes
+    }
+
+    /// The approximate size of a region's changesets after a number.
+    #[must_use]
+    pub fn bytes_after(&self, region: RegionId, number: u64) -> u64 {
+        let share = |(start, segment): (&Start, &Segment)| {
+            segment.bytes * segment.last.saturating_sub(number.max(start.1 - 1))
+                / (segment.last + 1 - start.1)
+        };
+        self.state.borrow().segments.range((region, 0)..=(region, u64::MAX)).map(share).sum()
+    }
+}

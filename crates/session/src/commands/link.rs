@@ -1,0 +1,235 @@
+//! `QUORATE LINK`: the requests of a node in another active-active region, or of a node in this one that lacks changesets.
+//!
+//! | request | reply |
+//! |---|---|
+//! | `HELLO region nonce` | this node's nonce |
+//! | `PROOF proof` | this node's proof. The other requests need this one first |
+//! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
+//! | `AS user db protocol epoch version` | OK. The commands that follow run as those of a client |
+//! | `SCRIPT source` | OK, once the script is cached |
+//! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
+//! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
+
+use std::rc::Rc;
+use std::str::FromStr;
+use std::time::Duration;
+
+use quorate_cluster::config::Appendfsync;
+use quorate_env::{Instant, timeout};
+use quorate_keyspace::regions::{Change, NewRegion, RegionCopy, RegionId, Request, TableId};
+use quorate_keyspace::{CommandError, Keyspace};
+use quorate_resp::Protocol;
+
+use super::table::Task;
+use super::{active_regions, save};
+use crate::connection::Connection;
+use crate::connection::link::Copying;
+use crate::dispatch::{LOADING, WITNESS};
+use crate::node::Node;
+use crate::node::call::Call;
+use crate::regions::link::{ACCEPTOR, CALLER, LINK_TIMEOUT, nonce, secret};
+
+/// How long PULL waits for a changeset. An idle region closes one every second.
+const PULL_WAIT: Duration = Duration::from_millis(1500);
+/// The approximate size of a reply to PULL or COPY.
+const REPLY_BYTES: usize = 2 << 20;
+const NONCE_BYTES_MAX: usize = 64;
+
+const WRONG_SECRET: CommandError =
+    CommandError::fixed("WRONGPASS region-secret differs between the two nodes");
+const UNPROVED: CommandError =
+    CommandError::fixed("NOAUTH QUORATE LINK is for the nodes of active-active regions");
+const OTHER_GROUP: CommandError =
+    CommandError::fixed("ERR this node is not in the caller's group of regions");
+
+type Outcome = Result<(), CommandError>;
+
+fn number<T: FromStr>(text: &[u8]) -> Result<T, CommandError> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(CommandError::NOT_AN_INTEGER)
+}
+
+fn failure(error: impl std::fmt::Display) -> CommandError {
+    CommandError::new(format!("ERR {error}"))
+}
+
+pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
+    let args = Vec::from_iter(args[2..].iter().map(Vec::as_slice));
+    let is_trusted = connection.link.borrow().is_trusted;
+    let outcome = match args[..] {
+        _ if !node.is_ready() => Err(LOADING),
+        _ if node.is_witness => Err(WITNESS),
+        [b"HELLO", _, theirs] if theirs.len() <= NONCE_BYTES_MAX => hello(&node, &connection, theirs),
+        [b"PROOF", proof] => check_proof(&node, &connection, proof),
+        _ if !is_trusted => Err(UNPROVED),
+        [b"PULL", group, caller, region, from] => {
+            pull(&node, &connection, [group, caller, region, from]).await
+        }
+        [b"AS", user, db, protocol, epoch, version] => {
+            act_as(&node, &connection, user, [db, protocol, epoch, version])
+        }
+        [b"SCRIPT", source] => {
+            // If this fails, the command that needs the script reports NOSCRIPT.
+            let _ = Call::write(&node.replica, 0, &[b"\0script", source]).answer().await;
+            return connection.reply(&mut |reply| reply.ok());
+        }
+        [b"ADD", name, cluster, databases, ref addresses @ ..] => {
+            add(&node, &connection, [name, cluster, databases], addresses).await
+        }
+        [b"COPY"] => copy(&connection).await,
+        _ => Err(CommandError::SYNTAX),
+    };
+    if let Err(error) = outcome {
+        connection.reply(&mut |reply| reply.error(&error));
+        // Commands that follow a failed AS must not run as another user.
+        connection.quit.set(true);
+    }
+}
+
+fn hello(node: &Node, connection: &Connection, theirs: &[u8]) -> Outcome {
+    secret(node).map_err(failure)?;
+    let own = nonce(node);
+    connection.reply(&mut |reply| reply.bulk(&own));
+    connection.link.borrow_mut().nonces = Some([theirs.to_vec(), own]);
+    Ok(())
+}
+
+fn check_proof(node: &Node, connection: &Connection, proof: &[u8]) -> Outcome {
+    let (secret, [theirs, own]) =
+        (secret(node).map_err(failure)?, connection.link.borrow_mut().nonces.take().ok_or(UNPROVED)?);
+    if !secret.verifies(&[CALLER, &theirs, &own], proof) {
+        return Err(WRONG_SECRET);
+    }
+    connection.link.borrow_mut().is_trusted = true;
+    connection.is_remote.set(true);
+    connection.redirects.set(false);
+    connection.reply(&mut |reply| reply.bulk(&secret.prove(&[ACCEPTOR, &theirs, &own])));
+    Ok(())
+}
+
+async fn pull(node: &Node, connection: &Connection, [group, caller, region, from]: [&[u8]; 4]) -> Outcome {
+    let (group, caller, region, from): (u64, RegionId, RegionId, u64) =
+        (number(group)?, number(caller)?, number(region)?, number(from)?);
+    let (is_same, removed_after) = node
+        .with_regions(|regions| (regions.group() == group, regions.last_of_removed(caller)))
+        .unwrap_or_default();
+    if !is_same {
+        return Err(OTHER_GROUP);
+    }
+    let begun = Instant::now();
+    let waiting = async {
+        loop {
+            let changesets = node.changesets.read(region, from, REPLY_BYTES);
+            if !changesets.is_empty() || removed_after.is_some() {
+                return changesets;
+            }
+            node.changesets.added().await;
+        }
+    };
+    let changesets = timeout(PULL_WAIT, waiting).await.unwrap_or_default();
+    if !is_durable(node).await {
+        return Err(CommandError::fixed("TRYAGAIN this region cannot make its log durable"));
+    }
+    connection.reply(&mut |reply| {
+        if let Some(last) = removed_after {
+            reply.array(1);
+            return reply.int(last as i64);
+        }
+        reply.array(2 + changesets.len());
+        reply.int(node.now_ms() as i64);
+        reply.int(begun.elapsed().as_millis() as i64);
+        changesets.iter().for_each(|changeset| reply.bulk(changeset.bytes()));
+    });
+    Ok(())
+}
+
+/// Makes sure that no power failure can take the applied entries from this region. Another region must not learn of any others (R153).
+async fn is_durable(node: &Node) -> bool {
+    if node.config.appendfsync() == Appendfsync::Always {
+        return true;
+    }
+    let (index, others) =
+        (node.replica.with_keyspace(Keyspace::index), node.cluster.view().voters.len() as i64 / 2);
+    node.replica.sync_log().await
+        && node.replica.replicas_synced(index, others, LINK_TIMEOUT / 3).await >= others
+}
+
+fn act_as(
+    node: &Node,
+    connection: &Connection,
+    user: &[u8],
+    [db, protocol, epoch, version]: [&[u8]; 4],
+) -> Outcome {
+    let users = node.access.users();
+    let user =
+        users.get(user).ok_or(CommandError::fixed("TRYAGAIN the user does not exist in the home region"))?;
+    connection
+        .db
+        .set(Some(number(db)?).filter(|db| *db < node.databases()).ok_or(CommandError::DB_OUT_OF_RANGE)?);
+    connection.protocol.set(if protocol == b"3" { Protocol::Resp3 } else { Protocol::Resp2 });
+    connection.link.borrow_mut().table = Some(TableId { epoch: number(epoch)?, version: number(version)? });
+    connection.log_in(user.number(), user.name());
+    connection.reply(&mut |reply| reply.ok());
+    Ok(())
+}
+
+async fn add(
+    node: &Rc<Node>,
+    connection: &Connection,
+    [name, cluster, databases]: [&[u8]; 3],
+    addresses: &[&[u8]],
+) -> Outcome {
+    let primary = active_regions::describe_cluster(node)?;
+    if number::<usize>(databases)? != node.databases() {
+        return Err(failure(format_args!(
+            "all regions need the same number of databases, and region {} has {}",
+            primary.name,
+            node.databases()
+        )));
+    }
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let region = NewRegion {
+        name: text(name),
+        cluster: number(cluster)?,
+        addresses: addresses.iter().map(|addr| text(addr)).collect(),
+    };
+    if region.cluster == primary.cluster {
+        return Err(failure("that address belongs to this cluster: name a node of the primary region"));
+    }
+    let id = node.request_in_region(&Request::Change(Change::Add { region, primary }), &[]).await?;
+    save::write_one(&node.replica).await?;
+    let chunks = node.replica.backup().await.and_then(|snapshot| snapshot.into_chunks()).map_err(failure)?;
+    let source = Some((Box::new(chunks) as _, RegionCopy::new(id as RegionId)));
+    connection.link.borrow_mut().copy =
+        Some(Box::new(Copying { source, ready: (Vec::new(), 0), time_ms: 0 }));
+    connection.reply(&mut |reply| reply.int(id));
+    Ok(())
+}
+
+async fn copy(connection: &Connection) -> Outcome {
+    let mut copying = connection.link.borrow_mut().copy.take().ok_or(CommandError::SYNTAX)?;
+    let (ready, sent) = &mut copying.ready;
+    if ready.len() - *sent < REPLY_BYTES {
+        ready.drain(..std::mem::take(sent));
+    }
+    while ready.len() < REPLY_BYTES
+        && let Some((mut chunks, mut copy)) = copying.source.take()
+    {
+        match chunks().map_err(failure)? {
+            Some(chunk) => {
+                copy.push(&chunk, ready).map_err(failure)?;
+                copying.source = Some((chunks, copy));
+            }
+            None => copying.time_ms = copy.finish(ready)?,
+        }
+        tokio::task::yield_now().await;
+    }
+    let bytes = &ready[*sent..ready.len().min(*sent + REPLY_BYTES)];
+    connection.reply(&mut |reply| {
+        reply.array(2);
+        reply.bulk(bytes);
+        reply.int(copying.time_ms as i64);
+    });
+    *sent += bytes.len();
+    connection.link.borrow_mut().copy = Some(copying);
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! The state of a connection from a node of another active-active region.
+
+use std::io;
+
+use bytes::Bytes;
+use quorate_keyspace::regions::{RegionCopy, TableId};
+
+/// Reads the next chunk of a snapshot.
+pub(crate) type Chunks = Box<dyn FnMut() -> io::Result<Option<Bytes>>>;
+
+/// What `QUORATE LINK` has established on a connection.
+#[derive(Default)]
+pub(crate) struct LinkState {
+    /// The caller's nonce and this node's, until the caller sends its proof.
+    pub(crate) nonces: Option<[Vec<u8>; 2]>,
+    /// The caller has proved `region-secret`.
+    pub(crate) is_trusted: bool,
+    /// For forwarded commands: the region table by which the caller has sent them here.
+    pub(crate) table: Option<TableId>,
+    /// The copy that a new region is fetching.
+    pub(crate) copy: Option<Box<Copying>>,
+}
+
+/// A first copy in progress.
+pub(crate) struct Copying {
+    /// The snapshot and its translation, until the snapshot ends.
+    pub(crate) source: Option<(Chunks, RegionCopy)>,
+    /// The bytes that are translated, and how many of them are sent.
+    pub(crate) ready: (Vec<u8>, usize),
+    /// The time of the snapshot, once it has ended.
+    pub(crate) time_ms: u64,
+}

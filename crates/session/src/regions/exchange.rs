@@ -1,0 +1,86 @@
+//! The leader's loop: proposes an exchange every `region-interval`, every second while nothing happens, and at once while it is behind.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock, timeout};
+use quorate_keyspace::regions::{Changeset, Plan, Regions, Request};
+
+use super::CHECK_INTERVAL;
+use super::feeds::{Feeds, Tasks};
+use crate::node::Node;
+
+/// The time between two exchanges of an idle region. The others need its closing time to fold.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The void changesets in one entry.
+const VOID_BYTES_MAX: usize = 256 << 10;
+
+/// Runs while this node leads an active-active region.
+pub(super) async fn lead(node: &Rc<Node>) {
+    let (feeds, mut tasks, mut last) = (Rc::new(Feeds::default()), Tasks::default(), Instant::now());
+    let identity = |regions: &Regions| (regions.group(), regions.me());
+    let leads_for = node.with_regions(identity);
+    while node.replica.leads() && node.with_regions(identity) == leads_for {
+        let wanted = node.with_regions(Regions::wanted).unwrap_or_default();
+        feeds.follow(node, &wanted, &mut tasks);
+        let Some(plan) = plan(node, &feeds) else {
+            end_removed_region(node, &feeds).await;
+            clock::sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        let interval = node.config.region_interval();
+        let due = if plan.is_behind {
+            Duration::ZERO
+        } else if plan.has_work {
+            interval
+        } else {
+            IDLE_INTERVAL
+        };
+        if let Some(left) = due.checked_sub(last.elapsed()).filter(|left| !left.is_zero()) {
+            // A write of a client does not wake this loop, so it looks again after one interval.
+            let _ = timeout(left.min(interval), feeds.grown.notified()).await;
+            continue;
+        }
+        last = Instant::now();
+        let changesets = Vec::from_iter(plan.changesets.iter().map(Changeset::bytes));
+        let is_applied = node.request_in_region(&Request::Exchange(plan.exchange), &changesets).await.is_ok();
+        if !is_applied || plan.is_behind && node.with_regions(Regions::wanted) == Some(wanted) {
+            clock::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// The next exchange. `None` if this region takes part in none now.
+fn plan(node: &Node, feeds: &Feeds) -> Option<Plan> {
+    if feeds.removed_after.get().is_some() || node.cluster.is_out_of_space() {
+        return None;
+    }
+    let (addresses, now_ms) = (node.region_addresses(), node.now_ms());
+    node.replica.with_keyspace(|k| {
+        let regions = k.regions().filter(|regions| regions.exchanges())?;
+        let mut plan = regions.plan(&feeds.inboxes.borrow(), now_ms.max(k.time_ms()));
+        let exchange = &mut plan.exchange;
+        (exchange.addresses, exchange.links) = (addresses, feeds.links(regions));
+        (exchange.history_bytes_max, exchange.conflicts_max) =
+            (node.config.region_history_max(), node.config.region_conflicts_max());
+        Some(plan)
+    })
+}
+
+/// Records that the other regions have removed this one, and lists the writes that they never got.
+async fn end_removed_region(node: &Node, feeds: &Feeds) {
+    // After a failure, the next turn of the loop tries again.
+    if let Some(last) = feeds.removed_after.take() {
+        tracing::warn!(
+            "the other regions have removed this one: QUORATE REGION CONFLICTS lists its void writes"
+        );
+        let _ = node.request_in_region(&Request::Removed(last), &[]).await;
+    }
+    while let Some((me, Some(next))) = node.with_regions(|regions| (regions.me(), regions.next_void())) {
+        let changesets = node.changesets.read(me, next, VOID_BYTES_MAX);
+        let changesets = Vec::from_iter(changesets.iter().map(Changeset::bytes));
+        if changesets.is_empty() || node.request_in_region(&Request::Void, &changesets).await.is_err() {
+            return;
+        }
+    }
+}

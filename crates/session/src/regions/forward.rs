@@ -1,0 +1,220 @@
+//! Sends a client's commands to the home region of their keys, and relays the replies.
+//!
+//! The commands that a client has pipelined go as one batch. Each batch starts with `QUORATE LINK AS`, which gives the link the client's
+//! user, database and protocol. A link then returns to the node's pool, unless it holds the client's WATCH.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_keyspace::CommandError;
+use quorate_keyspace::regions::{RegionId, TableId};
+use quorate_replica::Client;
+use quorate_resp::Protocol;
+
+use super::link::{LINK_TIMEOUT, Link, put_request};
+use crate::connection::{Connection, Lane};
+use crate::node::Node;
+
+/// The most idle links to one region.
+const IDLE_LINKS_MAX: usize = 64;
+/// Stands for no time limit.
+const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+
+/// A command, or a transaction from MULTI to EXEC.
+#[derive(Default)]
+pub(crate) struct Forwarded {
+    pub(crate) bytes: Vec<u8>,
+    /// The number of replies that precede the one for the client.
+    pub(crate) skipped: usize,
+    /// The sources of the scripts that it names by their hash.
+    pub(crate) scripts: Vec<Arc<[u8]>>,
+    pub(crate) may_write: bool,
+    pub(crate) may_block: bool,
+}
+
+/// What a batch has to do with the client's watched keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Watching {
+    /// Nothing.
+    No,
+    /// It starts with the client's first WATCH.
+    Begins,
+    /// It starts with a further WATCH.
+    Continues,
+    /// It starts with their EXEC.
+    Ends,
+}
+
+/// The forwarded commands of one connection.
+#[derive(Default)]
+pub(crate) struct Forwarding {
+    /// The region of the commands in flight, if there are any.
+    pub(crate) region: Cell<Option<RegionId>>,
+    waiting: RefCell<VecDeque<Forwarded>>,
+    /// The link on which the client watches keys.
+    watch_link: RefCell<Option<Link>>,
+}
+
+impl Forwarding {
+    /// Ends the client's WATCH in another region.
+    pub(crate) fn unwatch(&self) {
+        self.watch_link.take();
+    }
+
+    /// Forwards a command. The connection's commands in flight, if any, must be for the same region, and `watching` must then be `No`.
+    pub(crate) fn submit(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        client: &Rc<Connection>,
+        to: (RegionId, TableId),
+        command: Forwarded,
+        watching: Watching,
+    ) {
+        client.lane.set(Lane::Reads);
+        client.begin_command();
+        client.pending.set(client.pending.get() + 1);
+        self.waiting.borrow_mut().push_back(command);
+        if self.region.replace(Some(to.0)).is_none() {
+            tokio::task::spawn_local(self.clone().run(node.clone(), client.clone(), to, watching));
+        }
+    }
+
+    async fn run(
+        self: Rc<Self>,
+        node: Rc<Node>,
+        client: Rc<Connection>,
+        (region, table): (RegionId, TableId),
+        watching: Watching,
+    ) {
+        let mut batch = VecDeque::new();
+        let link = match watching {
+            Watching::Continues | Watching::Ends => {
+                self.watch_link.take().ok_or_else(|| io::Error::other("the link of its WATCH has broken"))
+            }
+            Watching::No | Watching::Begins => take_link(&node, region).await,
+        };
+        let relaying = async {
+            let mut link = link?;
+            while !self.waiting.borrow().is_empty() {
+                batch = self.waiting.take();
+                relay(&node, &client, &mut link, table, &mut batch).await?;
+            }
+            io::Result::Ok(link)
+        };
+        match relaying.await {
+            Ok(link) if matches!(watching, Watching::Begins | Watching::Continues) => {
+                *self.watch_link.borrow_mut() = Some(link)
+            }
+            Ok(link) => {
+                let mut idle = node.regions.idle.borrow_mut();
+                let idle = idle.entry(region).or_default();
+                idle.extend((idle.len() < IDLE_LINKS_MAX).then_some(link));
+            }
+            Err(error) => {
+                // The other idle links have probably broken too.
+                node.regions.idle.borrow_mut().remove(&region);
+                let name = node
+                    .placement()
+                    .map(|placement| placement.name_of(region).to_owned())
+                    .unwrap_or_default();
+                let was_sent = batch.iter().map(|command| command.may_write);
+                for is_unknown in was_sent.chain(self.waiting.take().iter().map(|_| false)) {
+                    let outcome = if is_unknown {
+                        "UNKNOWN the command may have been applied"
+                    } else {
+                        "REGION the command was not applied"
+                    };
+                    let error = CommandError::new(format!(
+                        "CLUSTERDOWN {outcome}: region {name} does not answer ({error})"
+                    ));
+                    client.write_reply(client.seen.get(), &mut |reply| reply.error(&error));
+                }
+            }
+        }
+        self.region.set(None);
+    }
+}
+
+async fn take_link(node: &Node, region: RegionId) -> io::Result<Link> {
+    let take_idle = || node.regions.idle.borrow_mut().get_mut(&region)?.pop();
+    match std::iter::from_fn(take_idle).find_map(|mut link| link.is_open().then_some(link)) {
+        Some(link) => Ok(link),
+        None => Link::connect(node, &node.addresses_of(|other| other == region)).await,
+    }
+}
+
+/// Sends a batch and relays its replies. The commands that remain in `batch` after an error have no reply.
+async fn relay(
+    node: &Node,
+    client: &Connection,
+    link: &mut Link,
+    table: TableId,
+    batch: &mut VecDeque<Forwarded>,
+) -> io::Result<()> {
+    let protocol = if client.protocol.get() == Protocol::Resp3 { 3 } else { 2 };
+    let [db, protocol, epoch, version] =
+        [client.db.get() as u64, protocol, table.epoch, table.version].map(|number| number.to_string());
+    let (mut request, user) = (Vec::new(), client.user_name.borrow().clone());
+    put_request(
+        &mut request,
+        &[b"AS", &user, db.as_bytes(), protocol.as_bytes(), epoch.as_bytes(), version.as_bytes()],
+    );
+    for command in batch.iter_mut() {
+        for source in command.scripts.drain(..).filter(|source| link.scripts.insert(source.clone())) {
+            put_request(&mut request, &[b"SCRIPT", &source]);
+            command.skipped += 1;
+        }
+        request.extend(std::mem::take(&mut command.bytes));
+    }
+    // An invalidation must not overtake the value that it is for.
+    client.write_deferred(&mut Vec::new(), &mut |_| ());
+    link.send(&request).await?;
+    // The home may wait for a change of writers, and then for its own quorum.
+    let pause_max = LINK_TIMEOUT + 2 * node.config.write_timeout();
+    if let Some(error) = link.receive(LINK_TIMEOUT).await?.0.as_error() {
+        // The home closes the connection without running the rest.
+        batch.iter_mut().for_each(|command| command.may_write = false);
+        return Err(io::Error::other(error.to_owned()));
+    }
+    while let Some(command) = batch.front() {
+        for _ in 0..command.skipped {
+            link.receive(pause_max).await?;
+        }
+        let bytes = if command.may_block {
+            receive_blocked(client, link, pause_max).await?
+        } else {
+            link.receive(pause_max).await?.1
+        };
+        if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
+            link.scripts.clear();
+        }
+        client.write_reply(client.seen.get(), &mut |reply| reply.raw(&bytes));
+        batch.pop_front();
+    }
+    Ok(())
+}
+
+/// The reply to a command that may block. If the client leaves or is unblocked, the home is told so, and may still have served it.
+async fn receive_blocked(client: &Connection, link: &mut Link, pause_max: Duration) -> io::Result<Vec<u8>> {
+    client.postpone();
+    client.set_blocked_across_shards(true);
+    let served = tokio::select! {
+        biased;
+        received = link.receive(FOREVER) => Some(received),
+        _ = client.unblock_requested() => None,
+    };
+    client.set_blocked_across_shards(false);
+    if let Some(received) = served {
+        return Ok(received?.1);
+    }
+    link.shut_down().await?;
+    let null: &[u8] = if client.protocol.get() == Protocol::Resp3 { b"_\r\n" } else { b"*-1\r\n" };
+    match link.receive(pause_max).await {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(null.to_vec()),
+        received => Ok(received?.1),
+    }
+}

@@ -1,0 +1,164 @@
+//! A connection to the client port of a node in another region. `commands::link` serves the other end.
+//!
+//! Both ends prove `region-secret` with an HMAC over two nonces, the caller first. The secret is never sent.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::select_ok;
+use quorate_env::{Keepalive, Stream, timeout};
+use quorate_replica::Secret;
+use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::node::Node;
+
+/// The limit for connecting, and for each pause within a reply that is due.
+pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Detects a vanished peer while a forwarded command blocks.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const READ_BYTES: usize = 64 << 10;
+
+/// The words that each end proves.
+pub(crate) const CALLER: &[u8] = b"quorate region caller";
+pub(crate) const ACCEPTOR: &[u8] = b"quorate region acceptor";
+
+/// The secret of this node.
+pub(crate) fn secret(node: &Node) -> io::Result<Secret> {
+    let unset = |_| {
+        io::Error::other(format!(
+            "region-secret of node {} is not set, or shorter than 16 bytes",
+            node.cluster.node_id()
+        ))
+    };
+    Secret::parse(node.config.region_secret().as_bytes()).map_err(unset)
+}
+
+pub(crate) fn nonce(node: &Node) -> Vec<u8> {
+    (0..4).flat_map(|_| node.regions.random.next_u64().to_le_bytes()).collect()
+}
+
+/// Appends a request of `QUORATE LINK`.
+pub(crate) fn put_request(out: &mut Vec<u8>, words: &[&[u8]]) {
+    encode_command(out, &[&[&b"QUORATE"[..], b"LINK"], words].concat());
+}
+
+/// An authenticated connection. After an error it must be dropped.
+pub(crate) struct Link {
+    stream: Stream,
+    decoder: ValueDecoder,
+    /// The bytes that the decoder has got since the last reply.
+    raw: Vec<u8>,
+    /// The scripts that were sent over it.
+    pub(super) scripts: BTreeSet<Arc<[u8]>>,
+    is_shut_down: bool,
+}
+
+impl Link {
+    /// Connects to the first of these addresses that answers.
+    pub(crate) async fn connect(node: &Node, addresses: &[String]) -> io::Result<Self> {
+        let attempts = Vec::from_iter(addresses.iter().map(|addr| {
+            Box::pin(async move {
+                let connected = timeout(LINK_TIMEOUT, Self::connect_to(node, addr)).await;
+                let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+                connected.map_err(|error| io::Error::new(error.kind(), format!("{addr}: {error}")))
+            })
+        }));
+        if attempts.is_empty() {
+            return Err(io::Error::other("no address is known"));
+        }
+        Ok(select_ok(attempts).await?.0)
+    }
+
+    async fn connect_to(node: &Node, addr: &str) -> io::Result<Self> {
+        let (secret, own) = (secret(node)?, nonce(node));
+        let stream = match addr.strip_prefix("rediss://") {
+            Some(addr) => node.network.connect_tls(addr).await?,
+            None => {
+                node.network
+                    .connect_with(addr.trim_start_matches("redis://"), Keepalive::after(KEEPALIVE))
+                    .await?
+            }
+        };
+        // Until the other end has proved the secret, it may send little.
+        let decoder = ValueDecoder::new(ValueLimits {
+            bulk_bytes: READ_BYTES,
+            reply_bytes: READ_BYTES,
+            ..ValueLimits::default()
+        });
+        let mut link =
+            Self { stream, decoder, raw: Vec::new(), scripts: BTreeSet::new(), is_shut_down: false };
+        let theirs = link.call(&[b"HELLO", node.config.region().as_bytes(), &own]).await?;
+        let theirs = theirs.as_bytes().unwrap_or_default();
+        let proof = link.call(&[b"PROOF", &secret.prove(&[CALLER, &own, theirs])]).await?;
+        if !secret.verifies(&[ACCEPTOR, &own, theirs], proof.as_bytes().unwrap_or_default()) {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "the other node does not know region-secret",
+            ));
+        }
+        let limits = ValueLimits { elements: usize::MAX, depth: 1024, ..ValueLimits::default() };
+        Ok(Self { decoder: ValueDecoder::new(limits), raw: Vec::new(), ..link })
+    }
+
+    /// Whether an idle link is still open, as far as this end knows.
+    pub(super) fn is_open(&mut self) -> bool {
+        !self.is_shut_down && self.stream.read(&mut [0]).now_or_never().is_none()
+    }
+
+    pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for piece in bytes.chunks(READ_BYTES) {
+            timeout(LINK_TIMEOUT, self.stream.write_all(piece))
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)??;
+        }
+        timeout(LINK_TIMEOUT, self.stream.flush()).await.map_err(|_| io::ErrorKind::TimedOut)?
+    }
+
+    /// Closes the sending side, which ends a blocked command.
+    pub(super) async fn shut_down(&mut self) -> io::Result<()> {
+        self.is_shut_down = true;
+        self.stream.shutdown().await
+    }
+
+    /// The next reply, and its bytes. Fails if nothing arrives for `pause_max`. Cancelling it loses nothing.
+    pub(super) async fn receive(&mut self, pause_max: Duration) -> io::Result<(Value, Vec<u8>)> {
+        loop {
+            if let Some(reply) = self.decoder.next().map_err(io::Error::other)? {
+                let len = self.raw.len() - self.decoder.undecoded_bytes();
+                let bytes = if len == self.raw.len() {
+                    std::mem::take(&mut self.raw)
+                } else {
+                    self.raw.drain(..len).collect()
+                };
+                return Ok((reply, bytes));
+            }
+            self.raw.reserve(READ_BYTES / 8);
+            let known = self.raw.len();
+            if timeout(pause_max, self.stream.read_buf(&mut self.raw))
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)??
+                == 0
+            {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.decoder.feed(&self.raw[known..]);
+        }
+    }
+
+    /// Sends a request of `QUORATE LINK`. An error reply is an error.
+    pub(crate) async fn call(&mut self, words: &[&[u8]]) -> io::Result<Value> {
+        self.call_within(words, LINK_TIMEOUT).await
+    }
+
+    pub(crate) async fn call_within(&mut self, words: &[&[u8]], pause_max: Duration) -> io::Result<Value> {
+        let mut request = Vec::new();
+        put_request(&mut request, words);
+        self.send(&request).await?;
+        let (reply, _) = self.receive(pause_max).await?;
+        reply.as_error().map(str::to_owned).map_or(Ok(reply), |error| Err(io::Error::other(error)))
+    }
+}

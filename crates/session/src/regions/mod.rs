@@ -1,0 +1,131 @@
+//! A node's part in an active-active region. `quorate_keyspace::regions` has the replicated side.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `link` | an authenticated connection to the client port of another region |
+//! | `feeds` | fetching changesets from their region, through a third one, or from the nodes of this region |
+//! | `exchange` | the leader's loop that proposes exchanges |
+//! | `forward` | sending a client's commands to the home region of their keys |
+//! | `status` | lag, backlog and warnings |
+
+mod exchange;
+mod feeds;
+pub(crate) mod forward;
+pub(crate) mod link;
+pub(crate) mod status;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_env::{Random, clock};
+use quorate_keyspace::CommandError;
+use quorate_keyspace::regions::{COMMAND, Placement, RegionId, Regions, Request};
+
+use crate::node::Node;
+use crate::node::call::Call;
+use crate::node::tls_address::tls_address_of;
+use link::Link;
+
+/// How often a node checks whether it has become the leader of a region, and whether it lacks changesets.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of a node that is not replicated.
+pub(crate) struct RegionService {
+    pub(crate) random: Arc<dyn Random>,
+    /// Idle links for forwarded commands.
+    idle: RefCell<BTreeMap<RegionId, Vec<Link>>>,
+}
+
+impl RegionService {
+    pub(crate) fn new(random: Arc<dyn Random>) -> Self {
+        Self { random, idle: RefCell::default() }
+    }
+}
+
+impl Node {
+    /// Calls `f` with the region state, if this cluster is an active-active region.
+    pub(crate) fn with_regions<R>(&self, f: impl FnOnce(&Regions) -> R) -> Option<R> {
+        self.replica.with_keyspace(|k| k.regions().map(f))
+    }
+
+    /// The placement of keys, if this cluster is an active-active region.
+    pub(crate) fn placement(&self) -> Option<Arc<Placement>> {
+        self.replica.with_keyspace(|k| k.placement().cloned())
+    }
+
+    /// The client addresses of the data nodes of this cluster, with or without this node.
+    fn member_addresses(&self, with_own: bool) -> Vec<String> {
+        let view = self.cluster.view();
+        let members = view
+            .members
+            .iter()
+            .filter(|(id, _)| !view.is_witness(**id) && (with_own || **id != self.cluster.node_id()));
+        members
+            .map(|(id, member)| {
+                tls_address_of(self, *id)
+                    .map_or_else(|| member.addr.clone(), |addr| format!("rediss://{addr}"))
+            })
+            .collect()
+    }
+
+    /// The addresses at which other regions reach this one.
+    pub(crate) fn region_addresses(&self) -> Vec<String> {
+        let configured = self.config.region_addresses();
+        let configured =
+            Vec::from_iter(configured.split([' ', ',']).filter(|addr| !addr.is_empty()).map(str::to_owned));
+        if configured.is_empty() { self.member_addresses(true) } else { configured }
+    }
+
+    /// The addresses of the regions for which `is_wanted` holds.
+    fn addresses_of(&self, is_wanted: impl Fn(RegionId) -> bool) -> Vec<String> {
+        let regions = self.with_regions(Regions::reports).unwrap_or_default();
+        regions
+            .into_iter()
+            .filter(|region| is_wanted(region.id))
+            .flat_map(|region| region.addresses)
+            .collect()
+    }
+
+    /// Puts a request into the log, and returns its reply.
+    pub(crate) async fn request_in_region(
+        &self,
+        request: &Request,
+        bytes: &[&[u8]],
+    ) -> Result<i64, CommandError> {
+        let reply =
+            Call::write(&self.replica, 0, &[&[COMMAND, &request.encode()], bytes].concat()).answer().await?;
+        Ok(reply
+            .bytes
+            .get(1..)
+            .and_then(|text| quorate_resp::parse_integer(text.trim_ascii_end()))
+            .unwrap_or(0))
+    }
+
+    /// The error for writes while the retained changesets exceed `region-backlog-max`. Dropping them would lose writes (R176).
+    pub(crate) fn backlog_error(&self) -> Option<CommandError> {
+        const FULL: CommandError = CommandError::fixed(
+            "CLUSTERDOWN OVERLOADED the command was not applied: the writes that other regions lack have reached region-backlog-max",
+        );
+        (self.changesets.bytes() > self.config.region_backlog_max()).then_some(FULL)
+    }
+}
+
+/// Background task: does a node's work while its cluster is an active-active region.
+pub(crate) async fn run(node: Rc<Node>) {
+    // A cluster that is no region has no timers for this. The store reports when it founds or joins a group.
+    while node.with_regions(|regions| !regions.is_joining()) != Some(true) {
+        node.changesets.added().await;
+    }
+    let leading = async {
+        loop {
+            if node.replica.leads() && node.with_regions(|regions| !regions.is_joining()) == Some(true) {
+                exchange::lead(&node).await;
+            }
+            clock::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::join!(leading, feeds::fill_gaps(&node));
+}

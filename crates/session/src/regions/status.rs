@@ -1,0 +1,136 @@
+//! The state of the regions for `QUORATE REGION STATUS`, INFO, the metrics and the node's warnings.
+
+use std::time::Duration;
+
+use quorate_keyspace::regions::{LinkState, Reason, RegionReport, Regions};
+
+use crate::node::Node;
+
+/// A region is unreachable after this long without a changeset.
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+/// A greater difference between two regions' clocks is a warning.
+const CLOCK_OFFSET_MAX_MS: u64 = 1000;
+
+/// One active-active region, as this node sees it.
+#[derive(Clone, Debug)]
+pub struct ActiveRegion {
+    /// Its name.
+    pub name: String,
+    /// `primary`, `writer` or `removed`.
+    pub role: &'static str,
+    /// `self`, `connected`, `relayed`, `joining`, `merging`, `unreachable`, `diverged` or `newer`.
+    pub state: &'static str,
+    /// All its writes older than this are applied here.
+    pub lag_ms: u64,
+    /// This region's writes that it has not confirmed.
+    pub backlog_bytes: u64,
+    /// How far its clock is ahead of this region's.
+    pub clock_offset_ms: i64,
+    /// How many of its writes have lost.
+    pub conflicts: u64,
+}
+
+/// The state of an active-active region.
+#[derive(Clone, Debug, Default)]
+pub struct ActiveRegions {
+    /// All regions of the group. Empty if the cluster is in none.
+    pub regions: Vec<ActiveRegion>,
+    /// The number of conflicts so far, by reason.
+    pub conflicts: Vec<(&'static str, u64)>,
+    /// The keys that have a history, and the memory of the histories.
+    pub unsettled: (usize, usize),
+    /// The size of the changesets that this node retains.
+    pub retained_bytes: u64,
+}
+
+impl Node {
+    /// The state of this cluster as an active-active region.
+    #[must_use]
+    pub fn active_regions(&self) -> ActiveRegions {
+        let now_ms = self.now_ms();
+        let describe = |regions: &Regions| ActiveRegions {
+            regions: regions
+                .reports()
+                .into_iter()
+                .map(|report| self.describe_region(regions.me(), report, now_ms))
+                .collect(),
+            conflicts: Reason::ALL.map(|reason| (reason.name(), regions.conflict_count(reason))).into(),
+            unsettled: (regions.unsettled_keys(), regions.retained_bytes()),
+            retained_bytes: self.changesets.bytes(),
+        };
+        self.with_regions(describe).unwrap_or_default()
+    }
+
+    fn describe_region(&self, me: u32, report: RegionReport, now_ms: u64) -> ActiveRegion {
+        let (is_me, clock_offset_ms) = (report.id == me, report.link.clock_offset_ms);
+        let state = match report.link.state {
+            _ if is_me => "self",
+            LinkState::Diverged => "diverged",
+            LinkState::NewerVersion => "newer",
+            _ if !report.has_started && !report.is_detached => "joining",
+            LinkState::Down => "unreachable",
+            _ if report.is_detached => "merging",
+            LinkState::Relayed => "relayed",
+            LinkState::Direct => "connected",
+        };
+        ActiveRegion {
+            name: report.name,
+            role: report.role,
+            state,
+            lag_ms: if is_me {
+                0
+            } else {
+                now_ms.saturating_add_signed(clock_offset_ms).saturating_sub(report.closed_ms)
+            },
+            backlog_bytes: self.changesets.bytes_after(me, report.confirmed),
+            clock_offset_ms,
+            conflicts: report.conflicts,
+        }
+    }
+}
+
+/// What an operator must know about the regions, if anything. `has_gap`: this node lacks changesets that it should retain.
+pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
+    let ActiveRegions { regions, retained_bytes, .. } = node.active_regions();
+    if regions.iter().any(|region| (region.state, region.role) == ("self", "removed")) {
+        return Some(
+            "this region was removed from its group: see QUORATE REGION CONFLICTS, then JOIN or LEAVE"
+                .to_owned(),
+        );
+    }
+    let of_region = |region: &ActiveRegion| {
+        let (name, seconds) =
+            (&region.name, region.clock_offset_ms.unsigned_abs().div_ceil(100) as f64 / 10.0);
+        Some(match region.state {
+            "unreachable" => format!(
+                "region {name} is unreachable: its writes of the last {} s are missing here",
+                region.lag_ms / 1000
+            ),
+            "diverged" => format!(
+                "region {name} has lost writes that it had sent: remove it with QUORATE REGION TAKEOVER, and join it again"
+            ),
+            "newer" => format!("region {name} runs a higher cluster version: upgrade this region"),
+            _ if region.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS => {
+                let side = if region.clock_offset_ms > 0 { "ahead of" } else { "behind" };
+                format!(
+                    "the clock of region {name} is {seconds} s {side} this region's: writes of the region that is ahead arrive that much later"
+                )
+            }
+            _ => return None,
+        })
+    };
+    let mut warnings = Vec::from_iter(regions.iter().filter_map(of_region));
+    if regions.len() > 1
+        && let Err(error) = super::link::secret(node)
+    {
+        warnings.push(error.to_string());
+    }
+    let percent = retained_bytes.saturating_mul(100) / node.config.region_backlog_max();
+    warnings.extend(
+        (percent >= 80)
+            .then(|| format!("the changesets for other regions take {percent} % of region-backlog-max")),
+    );
+    warnings
+        .extend(has_gap.then(|| "this node lacks changesets, and fetches them from other nodes".to_owned()));
+    (!warnings.is_empty()).then(|| warnings.join("; "))
+}
