@@ -31,10 +31,10 @@ COVERAGE ?= target/coverage
 
 # The files that ruff checks. Add every new Python file.
 PYTHON_SOURCES := \
-	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
+	bench/active_regions.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
 	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/regions.py bench/restart.py bench/servers.py bench/sharded.py \
 	bench/shards.py bench/stampede.py bench/tails.py bench/tls.py \
-	clients/python/*.py examples/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
+	clients/python/*.py examples/*.py examples/shop/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
 	tests/backup/test_backup_chain.py tests/backup/test_backup_store.py tests/backup/test_object_stores.py tests/clients/python/dramatiq_app.py \
 	tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/commands/test_admission.py \
 	tests/commands/test_generic_paths.py tests/commands/test_members.py tests/commands/test_pipeline_order.py tests/commands/test_reference.py tests/compat/newer_commands.py \

@@ -162,6 +162,19 @@ tests:
               summary: "A command panicked on a (internal error)"
               runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/internal-error.md
       - {eval_time: 90m, alertname: QuorateCommandPanicked}
+  - name: an active-active region that is cut off
+    interval: 1m
+    input_series:
+      - {series: 'quorate_region_connected{instance="a",job="shop",region="west"}', values: "1x10 0x20"}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: QuorateRegionUnreachable}
+      - eval_time: 15m
+        alertname: QuorateRegionUnreachable
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, region: west}
+            exp_annotations:
+              summary: "The writes of active-active region west do not arrive"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/active-active.md#partitions
   - name: a standby region that falls behind
     interval: 1m
     input_series:

@@ -122,6 +122,13 @@ groups:
         annotations:
           summary: "The standby region is more than 30 seconds behind: a takeover would lose those writes"
           runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/runbooks/region-failure.md
+      - alert: QuorateRegionUnreachable
+        expr: "max by (job, namespace, region) (quorate_region_connected) == 0"
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "The writes of active-active region {{ $labels.region }} do not arrive"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/active-active.md#partitions
       - alert: QuorateSagaStuck
         expr: 'max by (db, queue) (quorate_jobs{state="stuck"}) > 0'
         for: 5m

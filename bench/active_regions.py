@@ -1,0 +1,134 @@
+#!/usr/bin/env python3
+"""The cost of active-active regions, and how fast they converge. Prints Markdown.
+
+Each region is one node, and a relay adds a round trip of 100 ms. Both regions and the relay share this machine, so the figure that carries
+over to separate machines is the CPU time of the writing node per command. Needs a release build.
+"""
+
+import argparse
+import socket
+import statistics
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from generator import KEY_COUNT, Load, fill, numbered, request
+from load import against, in_turn, row, table
+from regions import SET, until
+from servers import QUORATE_PORT, Servers, call, command, cpu_time, info, start_quorate
+from sharded import run_parts
+
+sys.path.append(str(Path(__file__).parent.parent / "examples/shop"))
+from link import Link  # noqa: E402
+
+PARTITION_WRITES = 2_000_000
+PORTS = count(QUORATE_PORT + 10, 10)
+
+
+def start(args: argparse.Namespace, name: str) -> tuple[int, Servers]:
+    port, options = next(PORTS), ["--region", name, "--set", "region-secret=the secret of this benchmark"]
+    folder = Path(args.folder) / str(port)
+    folder.mkdir()
+    return port, start_quorate(args.binary, str(folder), 1, lambda _: options, port=port)
+
+
+class Group:
+    """Two regions that write all keys."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        (self.east, self.servers), (self.west, _) = start(args, "east"), start(args, "west")
+        self.ports = [self.east, self.west]
+        self.links = [Link(port) for port in self.ports]
+        for port, link in zip(self.ports, self.links, strict=True):
+            call(port, "CONFIG", "SET", "region-addresses", link.address)
+        fill(self.east)
+        call(self.west, "QUORATE", "REGION", "JOIN", self.links[0].address)
+        call(self.east, "QUORATE", "REGION", "WRITERS", "", "east", "west")
+        self.rest()
+
+    def rest(self) -> None:
+        self.seconds_to_converge()
+        until(lambda: all(info(port, "replication")["quorate_unsettled_keys"] == "0" for port in self.ports))
+
+    def seconds_to_converge(self) -> float:
+        """The time until each region has applied all writes of the other. Changesets are applied in order, so one last write shows that."""
+        begun, mark = time.monotonic(), str(time.time_ns())
+        for port in self.ports:
+            call(port, "SET", f"last:{port}", mark)
+        until(lambda: all(mark in str(call(port, "GET", f"last:{other}")) for port in self.ports for other in self.ports))
+        return time.monotonic() - begun
+
+
+def measure(port: int, servers: Servers, seconds: float, group: Group | None) -> list[float]:
+    """The p50 latency of single writes; commands per second at pipeline 16, and the node's CPU microseconds per command."""
+    single = Load(request("SET"), clients=1).run(seconds / 2, port)
+    before, result = cpu_time(servers), SET.run(seconds, port)
+    cpu_us = cpu_time(servers).since(before).total / result.requests
+    if group:
+        group.rest()
+    return [single.p50 * 1000, result.rps, cpu_us]
+
+
+def cost(args: argparse.Namespace) -> None:
+    (port, servers), group = start(args, "alone"), Group(args)
+    fill(port)
+    cells = {"one region": partial(measure, port, servers, args.seconds, None), "two writers": partial(measure, group.east, group.servers, args.seconds, group)}
+    found = in_turn(args.rounds, cells)
+    table("`SET` in one region:", ["with"], ["p50 of one client, µs", "commands/s at pipeline 16", "CPU µs per command"])
+    for name, figures in found.items():
+        row(name, *against(figures, found["one region"]))
+    times = []
+    with ThreadPoolExecutor() as pool:
+        for _ in range(args.rounds):
+            list(pool.map(partial(Load(request("SET"), rate=10_000).run, args.seconds), group.ports))
+            times.append(group.seconds_to_converge())
+    table("After 10,000 writes a second in each region:", [], ["ms until converged, median", "maximum"])
+    row(f"{statistics.median(times) * 1000:.0f}", f"{max(times) * 1000:.0f}")
+
+
+def partition(args: argparse.Namespace) -> None:
+    group, is_merging = Group(args), True
+    for link in group.links:
+        link.cut()
+
+    def write(port: int) -> int:
+        written, load = 0, Load(["SET", request("SET")[1], f"{port:064}"], pipeline=16)
+        while written < PARTITION_WRITES:
+            written += load.run(1, port).requests
+        return written
+
+    def longest_pause(port: int) -> float:
+        pause = 0.0
+        with socket.create_connection(("127.0.0.1", port)) as connection:
+            while is_merging:
+                begun = time.monotonic()
+                command(connection, "INCR", "probe")
+                pause = max(pause, time.monotonic() - begun)
+                time.sleep(0.005)
+        return pause
+
+    with ThreadPoolExecutor() as pool:
+        written = min(pool.map(write, group.ports))
+        memory = max(int(info(port, "replication")["quorate_unsettled_bytes"]) for port in group.ports)
+        pauses = pool.map(longest_pause, group.ports)
+        for link in group.links:
+            link.heal()
+        try:
+            seconds = group.seconds_to_converge()
+        finally:
+            is_merging = False
+        pause = max(pauses)
+    group.rest()
+    for first in range(0, KEY_COUNT, 1000):
+        keys = [numbered(request("SET")[1], n) for n in range(first, first + 1000)]
+        if call(group.east, "MGET", "probe", *keys) != call(group.west, "MGET", "probe", *keys):
+            raise SystemExit("the regions differ")
+    table(f"A partition, with {KEY_COUNT:,} keys:", [], ["writes on each side", "MB of histories", "seconds until converged", "longest pause, ms"])
+    row(f"{written:,}", memory >> 20, f"{seconds:.1f}", f"{pause * 1000:.0f}")
+
+
+if __name__ == "__main__":
+    run_parts(argparse.ArgumentParser(description=__doc__), {"cost": cost, "partition": partition}, "cost,partition", 4)
