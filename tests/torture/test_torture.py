@@ -143,3 +143,9 @@ def test_two_regions_keep_their_promises(tmp_path):
     assert (code, broken(report)) == (0, set()), report["verdicts"]
     assert {"as-of", "prefix", "one-writer", "honest-rpo"} <= set(verdicts(report)) and report["acknowledged"] > 50
     assert any("takeover" in event for event in report["events"]), report["events"]
+
+
+def test_three_active_regions_keep_their_promises(tmp_path):
+    code, report = result(torture(tmp_path / "run", "--regions", "3", "--nodes", "1", "--seconds", "10", "--clients", "9", "--seed", "1"))
+    assert (code, broken(report)) == (0, set()), report["verdicts"]
+    assert {"converged", "accounted", "linearizable"} <= set(verdicts(report)) and report["acknowledged"] > 50

@@ -23,6 +23,7 @@
 //! | `permissions` | [`check_journal`], [`check_journal_read`], [`check_authentication`], [`check_channel_access`] | ACL changes (`users`) |
 //! | `session` | [`check_session`] | follower reads on one connection (`session-reads`) |
 //! | `regions` | [`RegionHistory`] | snapshot reads and regions (`as-of`, `prefix`, `one-writer`, `honest-rpo`) |
+//! | `merges` | [`MergeHistory`] | active-active regions (`converged`, `accounted`, `linearizable`) |
 //! | `leaders` | [`Leaders`] | at most one leader per term (`one-leader`) |
 //! | `availability` | [`Availability`] | write pauses (`fast-failover`) |
 //!
@@ -38,6 +39,7 @@ mod group;
 mod leaders;
 pub(crate) mod linearization;
 mod list;
+mod merges;
 mod messages;
 pub(crate) mod notifications;
 pub(crate) mod permissions;
@@ -59,6 +61,7 @@ pub use expiry::{ExpiringRead, ExpiringWrite, check_expiry};
 pub use group::{GroupAction, GroupFinalState, GroupOp, check_group};
 pub use leaders::Leaders;
 pub use list::{Append, ListRead, check_list};
+pub use merges::{MergeHistory, MergeRequest, RegionEnd};
 pub use messages::{Message, check_complete, check_no_gaps, check_order};
 pub use notifications::{KeyEffect, Notice, check_notifications};
 pub use permissions::{

@@ -37,6 +37,10 @@ pub enum Promise {
     OneWriter,
     /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
     HonestRpo,
+    /// Active-active regions end with the same keys and without histories, and never show a part of a transaction.
+    Converged,
+    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it, or is listed as a conflict.
+    Accounted,
 }
 
 impl Promise {
@@ -60,6 +64,8 @@ impl Promise {
             Self::Prefix => "prefix",
             Self::OneWriter => "one-writer",
             Self::HonestRpo => "honest-rpo",
+            Self::Converged => "converged",
+            Self::Accounted => "accounted",
         }
     }
 }

@@ -114,7 +114,7 @@ pub struct RegionHistory {
 }
 
 /// A number in a reply. A missing key is 0.
-fn number(value: &Value) -> Option<u64> {
+pub(crate) fn number(value: &Value) -> Option<u64> {
     match value {
         Value::Int(number) => u64::try_from(*number).ok(),
         Value::Null => Some(0),
@@ -126,7 +126,7 @@ fn numbers<const N: usize>(values: &[Value]) -> Option<[u64; N]> {
     values.iter().map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
-fn field<'a>(row: &'a Value, name: &str) -> Option<&'a Value> {
+pub(crate) fn field<'a>(row: &'a Value, name: &str) -> Option<&'a Value> {
     row.as_array()?.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
 }
 

@@ -44,6 +44,7 @@ mod queues;
 mod read_views;
 mod redis_8_8;
 mod redis_replica;
+mod regions;
 mod replica;
 mod rollback;
 mod scripting;

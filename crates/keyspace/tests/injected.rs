@@ -8,7 +8,7 @@ use quorate_inject::{Bug, inject};
 
 use crate::{
     admission, change_capture, generic_paths, jobs, member_expiry, parallel, read_views, redis_replica,
-    shards::world::World, transaction_locks,
+    regions, shards::world::World, transaction_locks,
 };
 
 /// A test, and for how many seeds it is run until it sees the bug.
@@ -19,6 +19,26 @@ enum Test {
 }
 
 const BUGS: &[(Bug, Test)] = &[
+    (Bug::JobsRunInEveryRegion, Test::Rule(regions::a_job_runs_only_in_the_home_of_its_queue)),
+    (Bug::VoidWritesStay, Test::Rule(regions::void_writes_are_listed_and_undone_when_a_region_joins_again)),
+    (
+        Bug::UnchangedWriteNotSent,
+        Test::Rule(regions::random::keys_hold_what_one_server_holds_after_all_writes_in_timestamp_order),
+    ),
+    (Bug::ChangesetFromTheFuture, Test::Rule(regions::a_write_is_later_than_the_writes_that_it_has_seen)),
+    (Bug::CheckpointMissesKeys, Test::Rule(regions::a_deleted_key_does_not_return_with_an_absent_region)),
+    (Bug::ExpiredKeyForgotten, Test::Rule(regions::an_expired_key_returns_if_an_earlier_persist_arrives)),
+    (Bug::EffectCreatesKeyWithoutTtl, Test::Rule(regions::a_recreated_key_has_the_ttl_that_its_writer_saw)),
+    (Bug::MarksDroppedEarly, Test::Rule(regions::a_folded_write_is_listed_when_a_later_one_has_not_seen_it)),
+    (Bug::ReplayTearsTransaction, Test::Rule(regions::a_late_transaction_appears_whole)),
+    (
+        Bug::CheckpointCountsAsData,
+        Test::Rule(regions::memory_in_a_partition_follows_the_keys_and_is_not_evictable),
+    ),
+    (Bug::NewHomeDoesNotWait, Test::Rule(regions::a_new_home_waits_for_the_former_writers)),
+    (Bug::NewerChangesetApplied, Test::Rule(regions::a_changeset_of_a_higher_cluster_version_is_not_applied)),
+    (Bug::RemovalTakesHomedKeys, Test::Rule(regions::only_a_takeover_takes_homed_keys)),
+    (Bug::CheckpointDroppedEarly, Test::Rule(regions::two_absent_regions_return_one_after_the_other)),
     (
         Bug::RecountCountsTwice,
         Test::Rule(crate::shard_counts::counts_are_exact_although_keys_change_during_the_recount),

@@ -47,6 +47,8 @@ pub enum CallerId {
     Handshake,
     /// By its source address: node i connects from 127.0.1.i.
     Address,
+    /// By the name in the first request of an active-active region: `region1` is caller 1.
+    RegionName,
 }
 
 /// The active network faults.
@@ -150,8 +152,8 @@ async fn forward(
     let mut handshake = Vec::new();
     let caller = match callers {
         CallerId::Address => by_address(address),
-        CallerId::Handshake => {
-            match timeout(HANDSHAKE_TIMEOUT, read_handshake(&mut stream, &mut handshake)).await {
+        CallerId::Handshake | CallerId::RegionName => {
+            match timeout(HANDSHAKE_TIMEOUT, read_handshake(&mut stream, &mut handshake, callers)).await {
                 Ok(caller) => caller?,
                 Err(_) => return Err(io::ErrorKind::TimedOut.into()),
             }
@@ -212,12 +214,23 @@ pub fn machine_id(number: u64) -> u64 {
     number % NODE_ID_STEP
 }
 
-async fn read_handshake(stream: &mut TcpStream, handshake: &mut Vec<u8>) -> io::Result<u64> {
+async fn read_handshake(
+    stream: &mut TcpStream,
+    handshake: &mut Vec<u8>,
+    callers: CallerId,
+) -> io::Result<u64> {
     while handshake.len() < HANDSHAKE_BYTES {
         if stream.read_buf(handshake).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if let Some((from, _)) = quorate_replica::caller(handshake)? {
+        if callers == CallerId::RegionName {
+            let digit = handshake
+                .windows(7)
+                .find_map(|word| char::from(*word.strip_prefix(b"region")?.first()?).to_digit(10));
+            if let Some(region) = digit {
+                return Ok(region.into());
+            }
+        } else if let Some((from, _)) = quorate_replica::caller(handshake)? {
             return Ok(machine_id(from));
         }
     }

@@ -12,7 +12,7 @@ pub const NAMES: [&str; 2] = ["east", "west"];
 /// The default round-trip time between them, in milliseconds.
 pub const ROUND_TRIP_MS: u64 = 100;
 /// The offset of the proxy's port for a node from that node's client port.
-pub(crate) const PROXY_OFFSET: u16 = 13_000;
+pub const PROXY_OFFSET: u16 = 13_000;
 
 /// The region of a node, in a cluster of `nodes`.
 pub fn name_of(id: u64, nodes: u64) -> &'static str {

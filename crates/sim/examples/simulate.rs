@@ -4,7 +4,8 @@
 //! With N cores, each core's child process takes every Nth seed, and is replaced after 20 seeds. A run that violates a guarantee prints its
 //! history to standard error, and the summary gives the command that replays it. The exit code is 1 if any run failed. QUORATE_SIM_HISTORY
 //! prints the client history of every run. QUORATE_SIM_SPREAD gives every run nodes that host only some shards. QUORATE_SIM_SHARED
-//! starts every run with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of two regions instead.
+//! starts every run with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of a standby region instead, or
+//! with the value `active` that of active-active regions.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints a report")]
 #![allow(
@@ -64,8 +65,10 @@ fn plan(seed: u64) -> Plan {
 /// Runs every `step`-th seed in `first..end`, and prints one line for each.
 fn run_seeds(first: u64, end: u64, step: u64) {
     for seed in (first..end).step_by(usize::try_from(step).expect("few cores")) {
-        if std::env::var_os("QUORATE_SIM_REGIONS").is_some() {
-            match catch_unwind(|| simulation::regions::run(seed)) {
+        if let Some(kind) = std::env::var_os("QUORATE_SIM_REGIONS") {
+            let run =
+                if kind == "active" { simulation::active_regions::run } else { simulation::regions::run };
+            match catch_unwind(|| run(seed)) {
                 Ok((time, requests)) => {
                     println!("ok {seed} {} {requests} {requests} 0 0 0", time.as_millis())
                 }

@@ -64,6 +64,8 @@ pub struct Settings {
     pub witnesses: usize,
     /// Whether the learners are the region `west`, and the other nodes the region `east`.
     pub has_standby: bool,
+    /// If not 0, the nodes form separate clusters of this size, for active-active regions. Their regions are `r0`, `r1` and so on.
+    pub region_size: usize,
 }
 
 impl Settings {
@@ -170,10 +172,14 @@ impl SimCluster {
     /// If it is not ready within 30 simulated seconds.
     pub fn with(seed: u64, nodes: usize, settings: Settings) -> Self {
         let mut cluster = Self::down(seed, nodes, settings);
-        cluster.start(1);
-        cluster.run_until(|c| c.leader() == Some(1), BOOTSTRAP_TIMEOUT);
-        (2..=nodes).for_each(|n| cluster.start(n));
-        if nodes.is_multiple_of(2) && cluster.settings.learners == 0 {
+        let (founders, others): (Vec<_>, Vec<_>) = cluster.numbers().partition(|n| cluster.is_founder(*n));
+        founders.iter().for_each(|n| cluster.start(*n));
+        cluster.run_until(
+            |c| founders.iter().all(|n| c.view(*n).is_some_and(|v| v.is_leader)),
+            BOOTSTRAP_TIMEOUT,
+        );
+        others.into_iter().for_each(|n| cluster.start(n));
+        if cluster.size().is_multiple_of(2) && cluster.settings.learners == 0 {
             // With an even number of nodes, the last one must be promoted explicitly (R19).
             cluster.run_until(
                 |c| c.view(1).is_some_and(|v| v.voters.len() + 1 == nodes && !v.joint),
@@ -191,8 +197,10 @@ impl SimCluster {
         memory::begin(settings.memory);
         let mut world = World::new(seed, settings.world.clone());
         let newest = settings.newest.unwrap_or(level::NEWEST);
-        let machines: Vec<_> =
-            (1..=nodes).map(|n| Machine { newest, ..Machine::new(&mut world, n) }).collect();
+        let member = |n: usize| Some(1 + (n - 1).checked_rem(settings.region_size).unwrap_or(n - 1) as u64);
+        let machines: Vec<_> = (1..=nodes)
+            .map(|n| Machine { newest, member: member(n), ..Machine::new(&mut world, n) })
+            .collect();
         let clients = world.add_client("clients");
         let (digests, leaders, of_shards, violations) = Default::default();
         Self {
@@ -259,6 +267,25 @@ impl SimCluster {
         1..=self.machines.len() - self.settings.witnesses
     }
 
+    /// The number of nodes in each cluster.
+    fn size(&self) -> usize {
+        if self.settings.region_size == 0 { self.machines.len() } else { self.settings.region_size }
+    }
+
+    /// The cluster of a node, from 0. There are several only with [`Settings::region_size`].
+    pub fn cluster_of(&self, n: usize) -> usize {
+        (n - 1) / self.size()
+    }
+
+    fn is_founder(&self, n: usize) -> bool {
+        (n - 1).is_multiple_of(self.size())
+    }
+
+    /// Maps an index or a term of a node's cluster into a range of its own.
+    fn in_cluster(&self, n: usize, number: u64) -> u64 {
+        number + ((self.cluster_of(n) as u64) << 56)
+    }
+
     fn is_witness(&self, n: usize) -> bool {
         n + self.settings.witnesses > self.machines.len()
     }
@@ -280,7 +307,7 @@ impl SimCluster {
 
     /// Like `start`, with additional `(name, value)` parameters for this node only.
     pub fn start_with(&mut self, n: usize, own: &[(&str, &str)]) {
-        let join = if n == 1 && !self.is_bootstrapped { Vec::new() } else { self.others(n) };
+        let join = if self.is_founder(n) && !self.is_bootstrapped { Vec::new() } else { self.others(n) };
         let config = self.config_of(n, own);
         self.machines[n - 1].start(&mut self.world, n, join, config);
     }
@@ -322,7 +349,10 @@ impl SimCluster {
 
     fn others(&self, n: usize) -> Vec<String> {
         let bus = |other: usize| format!("{}:{}", ip(other), self.machines[other - 1].bus_port);
-        self.numbers().filter(|other| *other != n).map(bus).collect()
+        self.numbers()
+            .filter(|other| *other != n && self.cluster_of(*other) == self.cluster_of(n))
+            .map(bus)
+            .collect()
     }
 
     /// Raises a node's bus port by `by` from its next start on. Nodes that start later get the new address.
@@ -512,7 +542,7 @@ impl SimCluster {
 
     /// How many voters each shard should have.
     pub fn voters(&self) -> usize {
-        self.machines.len() - self.settings.learners
+        self.size() - self.settings.learners
     }
 
     /// The number of slots still to migrate: the highest count that any node reports.
@@ -669,20 +699,19 @@ impl SimCluster {
         for n in self.data_nodes() {
             let look = |node: &Node| node.replica().with_keyspace(|k| (place_in_log(k), k.digest()));
             let Some((index, digest)) = self.with_node(n, look) else { continue };
-            let verdict = self.digests.observe(n, index, digest);
+            let verdict = self.digests.observe(n, self.in_cluster(n, index), digest);
             self.report(Promise::EqualDigests, verdict);
         }
         self.check_shards();
-        let clocks = self.clocks();
         for n in self.numbers() {
             let time_ms = self.with_node(n, |node| node.replica().with_keyspace(|k| k.time_ms()));
-            self.report(Promise::RightTime, clocks.check_log_time(n, time_ms.unwrap_or(0)));
+            self.report(Promise::RightTime, self.clocks(n).check_log_time(n, time_ms.unwrap_or(0)));
         }
         for n in self.numbers() {
             let id = self.with_node(n, |node| node.replica().consensus().identity().node_id());
             self.machines[n - 1].member = id.or(self.machines[n - 1].member);
             let Some(view) = self.view(n).filter(|v| v.is_leader) else { continue };
-            let verdict = self.leaders.observe(n, view.term);
+            let verdict = self.leaders.observe(n, self.in_cluster(n, view.term));
             self.report(Promise::OneLeader, verdict);
         }
     }
@@ -712,15 +741,17 @@ impl SimCluster {
         }
     }
 
-    fn clocks(&self) -> Clocks {
-        Clocks::new(self.machines.iter().map(|machine| self.world.clocks(machine.id).wall_ms))
+    /// The clocks of a node's cluster.
+    fn clocks(&self, n: usize) -> Clocks {
+        let machines = &self.machines[self.cluster_of(n) * self.size()..][..self.size()];
+        Clocks::new(machines.iter().map(|machine| self.world.clocks(machine.id).wall_ms))
     }
 
     /// Checks that the leader's time is correct. Call it after all nodes have been up for a while.
     pub fn check_leader_time(&mut self) {
         let Some(leader) = self.leader() else { return };
         let now_ms = self.with_node(leader, |node| node.replica().consensus().clock().now_ms());
-        self.report(Promise::RightTime, self.clocks().check_leader_time(leader, now_ms.unwrap_or(0)));
+        self.report(Promise::RightTime, self.clocks(leader).check_leader_time(leader, now_ms.unwrap_or(0)));
     }
 
     /// Checks that nodes at the same applied index have the same contents.
@@ -738,7 +769,7 @@ impl SimCluster {
                 if self.is_non_hosting(n, shard) {
                     continue;
                 }
-                let (other, expected) = *at.entry((shard, index)).or_insert((n, digest));
+                let (other, expected) = *at.entry((shard, self.in_cluster(n, index))).or_insert((n, digest));
                 let differ = || {
                     format!(
                         "nodes {other} and {n} differ in their contents at index {index} of shard {shard}"
@@ -770,6 +801,8 @@ impl SimCluster {
         let role = self.is_witness(n).then_some(("role", "witness"));
         let region =
             self.settings.has_standby.then_some(("region", if n > self.voters() { "west" } else { "east" }));
+        let name = format!("r{}", self.cluster_of(n));
+        let region = region.or((self.settings.region_size > 0).then_some(("region", &name)));
         self.config(&[own, zone.as_slice(), role.as_slice(), region.as_slice()].concat())
     }
 

@@ -3,6 +3,7 @@
 //! Each scenario is a minimal trigger for one bug. It runs with the bug until a checker catches it, for a few seeds at most. The same seeds
 //! must pass without the bug.
 
+mod active_regions;
 mod backups;
 mod batches;
 mod blocking;
@@ -292,5 +293,15 @@ fn bugs_of_users_and_eviction_are_caught() {
     prove(subscribers::OTHERS, |bug| match bug {
         Bug::EvictionDecidedLocally => Promise::EqualDigests,
         _ => Promise::Users,
+    });
+}
+
+#[test]
+fn bugs_of_active_active_regions_are_caught() {
+    prove(active_regions::SCENARIOS, |bug| match bug {
+        Bug::EffectsInArrivalOrder => Promise::Converged,
+        Bug::RegionSplitsItsLog => Promise::Assertions,
+        Bug::ChangesetsNotFlushed => Promise::Heals,
+        _ => Promise::Accounted,
     });
 }

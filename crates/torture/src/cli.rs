@@ -44,6 +44,13 @@ What it does:
   one-writer      only one region serves, and fencing tokens keep growing
   honest-rpo      a takeover loses nothing that was confirmed or reported as stored, and saves the rest in a file
 
+  With --regions 3, 4 or 5, the regions are active-active. The run cuts links between them, kills nodes and whole regions,
+  moves the home of keys, and removes a region and lets it join again. It checks equal-digests, heals, and:
+
+  converged       all regions end with the same keys, and none shows half a transaction
+  accounted       every acknowledged write is there, was replaced by a write that had seen it, or is listed as a conflict
+  linearizable    keys with one writer are linearizable through all regions
+
   Clock jumps are not injected. The project's simulator covers them.
 
 Examples:
@@ -51,6 +58,7 @@ Examples:
   quorate torture --seconds 900 --nodes 5 --clients 32
   quorate torture --faults kill,partition --seed 7 --keep /tmp/torture
   quorate torture --regions 2
+  quorate torture --regions 3
   sudo quorate torture --faults power-loss
   sudo quorate torture --faults power-loss --ignore-fsync
       Test the tool itself, with disks that ignore fsync. The run must report lost writes.
@@ -67,8 +75,8 @@ pub struct Torture {
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
 
-    /// Number of regions. Two are joined by a proxy with a round trip of 100 ms
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=2))]
+    /// Number of regions, joined by a proxy with a round trip of 100 ms. Two are a primary and a standby; more are active-active
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5))]
     pub regions: u16,
 
     /// Number of nodes in each region

@@ -15,7 +15,7 @@
 //! | `watcher` | polls the nodes for leaders, digests and memory use |
 //! | `final_state`, `verdict` | reads all keys at the end; checks the history |
 //! | `restored` | checks point-in-time recovery from the backups of the run |
-//! | `regions` | a run with two regions, which has its own workload |
+//! | `regions`, `active_regions` | runs with a standby region and with active-active regions, which have their own workloads |
 //! | `report` | the report, as text or JSON |
 #![allow(
     clippy::disallowed_types,
@@ -23,6 +23,7 @@
     reason = "the tool works with real files, processes and time"
 )]
 
+mod active_regions;
 pub mod cli;
 mod clients;
 mod disks;

@@ -39,30 +39,33 @@ const NODE_FAULTS: [FaultKind; 7] = [
 /// How long the faults of nodes go on between two events, and how long the clients run within an event.
 const NODE_FAULTS_TIME: Duration = Duration::from_secs(4);
 const EVENT_TIME: Duration = Duration::from_secs(2);
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What happens to a whole region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Event {
+pub(crate) enum Event {
     Switchover,
     CutLink,
     KillAndTakeover,
     PartitionAndTakeover,
+    Partition,
+    KillRegion,
+    MoveHome,
 }
 
 /// The result of a run, as `--json` prints it.
 #[derive(Serialize)]
-struct Report {
-    seed: u64,
-    verdicts: Vec<Verdict>,
-    violations: usize,
-    events: BTreeMap<Event, u64>,
-    node_faults: usize,
-    acknowledged: usize,
-    lost_by_takeovers: usize,
+pub(crate) struct Report {
+    pub(crate) seed: u64,
+    pub(crate) verdicts: Vec<Verdict>,
+    pub(crate) violations: usize,
+    pub(crate) events: BTreeMap<Event, u64>,
+    pub(crate) node_faults: usize,
+    pub(crate) acknowledged: usize,
+    pub(crate) lost_by_takeovers: usize,
     /// The directory with the logs, if it is kept.
-    folder: Option<String>,
+    pub(crate) folder: Option<String>,
 }
 
 /// The state that the clients share with the thread that injects the faults.
@@ -107,23 +110,12 @@ struct Regions<'a> {
 }
 
 impl Regions<'_> {
-    /// Waits until `problem` returns `None`.
-    fn wait(&self, problem: impl Fn() -> Option<String>) -> anyhow::Result<()> {
-        let begin = Instant::now();
-        while let Some(problem) = problem() {
-            ensure!(!self.run.stop.is_set(), Interrupted);
-            ensure!(begin.elapsed() < READ_TIMEOUT, "the cluster did not recover: {problem}");
-            thread::sleep(TICK);
-        }
-        Ok(())
-    }
-
     /// Waits until all nodes are in one term and accept writes.
     fn heal(&self) -> anyhow::Result<()> {
         let term = |addr: &str| {
             Some(admin::node_view(&mut Client::connect(addr, None, REPLY_TIMEOUT).ok()?).ok()?.term)
         };
-        self.wait(|| {
+        self.run.wait_until_solved(|| {
             let terms = Vec::from_iter(self.addrs.iter().map(|(_, addr)| term(addr)));
             let differ = terms
                 .iter()
@@ -175,7 +167,7 @@ impl Regions<'_> {
         let send = |line: [&str; 4]| {
             self.cluster.connect(self.cluster.nodes_in(standby)[0], READ_TIMEOUT)?.expect(&line)
         };
-        self.wait(|| Some(send(order?).err()?.to_string()))?;
+        self.run.wait_until_solved(|| Some(send(order?).err()?.to_string()))?;
         thread::sleep(EVENT_TIME);
         self.network.heal(&links, false);
         killed.iter().try_for_each(|id| self.cluster.restart(*id))?;
@@ -218,23 +210,48 @@ impl Regions<'_> {
 }
 
 impl TortureRun<'_> {
-    /// Runs the test with two regions and prints its report.
+    /// Waits until `problem` returns `None`.
+    pub(crate) fn wait_until_solved(&self, problem: impl Fn() -> Option<String>) -> anyhow::Result<()> {
+        let begin = Instant::now();
+        while let Some(problem) = problem() {
+            ensure!(!self.stop.is_set(), Interrupted);
+            ensure!(begin.elapsed() < READ_TIMEOUT, "the cluster did not recover: {problem}");
+            thread::sleep(TICK);
+        }
+        Ok(())
+    }
+
+    /// The parameters of all nodes: the tool's, then `own`, then the user's.
+    pub(crate) fn region_parameters(&self, own: &[String]) -> Vec<String> {
+        let (command, tool) = (self.command, NODE_PARAMETERS.map(str::to_owned));
+        let shards = Vec::from_iter(command.shards.map(|shards| format!("shards={shards}")));
+        [&tool[..], &[format!("replication-factor={}", command.nodes)], own, &shards, &command.set].concat()
+    }
+
+    /// Runs the test with regions and prints its report.
     pub(crate) fn run_regions(&self, dir: Directory) -> anyhow::Result<ExitCode> {
         let command = self.command;
         ensure!(
             command.target == Target::Quorate
                 && command.network != NetworkKind::Namespaces
                 && !command.ignore_fsync,
-            "--regions 2 cannot be combined with --target, --network namespaces or --ignore-fsync"
+            "--regions cannot be combined with --target, --network namespaces or --ignore-fsync"
+        );
+        ensure!(
+            command.regions == 2 || command.faults.is_empty(),
+            "--faults is not available with more than 2 regions"
         );
         if let Some(kind) = command.faults.iter().find(|kind| !NODE_FAULTS.contains(kind)) {
             anyhow::bail!("--faults {}: not available with --regions 2", kind.name());
         }
-        let mut report = match self.test_regions() {
-            Ok(report) => report,
-            Err(error) if error.is::<Interrupted>() => return Err(error),
-            Err(error) => return Err(error.context(format!("the logs are kept in {}", dir.keep().display()))),
-        };
+        let mut report =
+            match if command.regions == 2 { self.test_regions() } else { self.test_active_regions() } {
+                Ok(report) => report,
+                Err(error) if error.is::<Interrupted>() => return Err(error),
+                Err(error) => {
+                    return Err(error.context(format!("the logs are kept in {}", dir.keep().display())));
+                }
+            };
         report.folder =
             (report.violations > 0 || command.keep.is_some()).then(|| dir.keep().display().to_string());
         let mut out = io::stdout().lock();
@@ -250,15 +267,7 @@ impl TortureRun<'_> {
 
     fn test_regions(&self) -> anyhow::Result<Report> {
         let (command, mut rng) = (self.command, fastrand::Rng::with_seed(self.seed));
-        let mut sets = Vec::from(NODE_PARAMETERS.map(str::to_owned));
-        sets.extend([format!("replication-factor={}", command.nodes), "history-keep=30".to_owned()]);
-        sets.extend(
-            command
-                .shards
-                .map(|shards| format!("shards={shards}"))
-                .into_iter()
-                .chain(command.set.iter().cloned()),
-        );
+        let sets = self.region_parameters(&["history-keep=30".to_owned()]);
         let (dir, nodes) = (self.dir.clone(), 2 * command.nodes);
         let plan = ClusterSpec {
             dir,

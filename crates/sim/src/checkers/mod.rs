@@ -70,6 +70,10 @@ pub enum Promise {
     OneWriter,
     /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
     HonestRpo,
+    /// Active-active regions end with the same keys and without histories, and never show a part of a transaction.
+    Converged,
+    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it, or is listed as a conflict.
+    Accounted,
     /// The cluster serves writes and reads again after the faults end.
     Heals,
     /// No assertion in the production code fails.
@@ -99,6 +103,8 @@ impl fmt::Display for Promise {
             Self::Prefix => "prefix",
             Self::OneWriter => "one-writer",
             Self::HonestRpo => "honest-rpo",
+            Self::Converged => "converged",
+            Self::Accounted => "accounted",
             Self::Heals => "heals",
             Self::Assertions => "assertions",
         })

@@ -3,8 +3,9 @@
 //! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `subscribers`, `users`.
 //! - Faults and operator actions: `faults`, `damage`, `majority_loss`, `operator`, `growth`.
 //! - Final checks: `verdict`, `types`.
-//! - `regions` is a separate simulation of two regions.
+//! - `regions` and `active_regions` are separate simulations: of a standby region, and of active-active regions.
 
+pub(crate) mod active_regions;
 mod bank;
 mod choose;
 mod commands;

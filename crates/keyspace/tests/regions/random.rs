@@ -1,0 +1,153 @@
+//! Seeded histories of three to five regions with partitions, skewed clocks and restarts.
+
+use quorate_keyspace::Random;
+use quorate_keyspace::batch::BatchBuilder;
+
+use super::group::{Group, assert_same, contents};
+use crate::families::lines::Lines;
+use crate::replica::Replica;
+
+/// `QUORATE_REGION_SEEDS` raises the number of seeds.
+fn seeds(default: u64) -> std::ops::Range<u64> {
+    0..std::env::var("QUORATE_REGION_SEEDS").map_or(default, |count| count.parse().unwrap())
+}
+
+/// Names the seed of a history that fails.
+struct Seed(u64);
+
+impl Drop for Seed {
+    #[allow(clippy::print_stderr, reason = "part of a test failure")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("seed {}", self.0);
+        }
+    }
+}
+
+/// Calls `write` between exchanges and faults, and then lets the regions converge.
+fn disturb(seed: u64, steps: usize, mut write: impl FnMut(&mut Group, usize, &mut Random)) -> Group {
+    let (mut random, count) = (Random::new(seed), 3 + seed as usize % 3);
+    let mut group = Group::new(count);
+    group.history_bytes_max = [1, 3000, 1 << 30][random.below(3) as usize];
+    for region in &mut group.regions {
+        region.skew_ms = [0, 0, 37, 450, 2600][random.below(5) as usize];
+    }
+    for _ in 0..steps {
+        let [r, other] = [(); 2].map(|()| random.below(count as u64) as usize);
+        match random.below(200) {
+            0 => group.isolate(r),
+            1..3 if r != other => group.cut(r, other),
+            3 => group.heal(),
+            4..6 => group.restart(r),
+            6..8 => group.pass(2500, 500),
+            8..20 => group.now_ms += random.below(200),
+            20..80 => group.exchange(r),
+            _ => write(&mut group, r, &mut random),
+        }
+    }
+    group.heal();
+    group.settle();
+    group.check_converged();
+    group
+}
+
+/// A command whose effect is the command itself, whatever its key holds.
+fn blind_write(random: &mut Random) -> String {
+    let (key, n, member) = (random.below(4), random.below(1000), random.below(4));
+    match random.below(16) {
+        0 => format!("SET n{key} {n}"),
+        1..4 => format!("INCRBY n{key} {n}"),
+        4 => format!("DEL {}{key}", ["n", "h", "s", "z", "l", "t"][random.below(6) as usize]),
+        5 => format!("MSET n{key} {n} n{member} {n}"),
+        6 => format!("HSET h{key} {member} {n}"),
+        7 => format!("HINCRBY h{key} {member} {n}"),
+        8 => format!("HDEL h{key} {member}"),
+        9 => format!("SADD s{key} {member}"),
+        10 => format!("SREM s{key} {member}"),
+        11 => format!("ZINCRBY z{key} {n} {member}; INCR n{key}"),
+        12 => format!("ZADD z{key} {n} {member}"),
+        13 => format!("{}PUSH l{key} {n}", ["L", "R"][member as usize % 2]),
+        14 => format!("SETBIT t{key} {n} {}", member % 2),
+        _ => format!("APPEND t{key} {n}"),
+    }
+}
+
+#[test]
+pub(crate) fn keys_hold_what_one_server_holds_after_all_writes_in_timestamp_order() {
+    for seed in seeds(6) {
+        let (_seed, mut writes) = (Seed(seed), Vec::new());
+        let group = disturb(seed, 900, |group, r, random| {
+            let lines = blind_write(random);
+            let reply = group.run(r, &lines);
+            assert!(!reply.starts_with("-"), "{lines}: {reply}");
+            writes.push((group.regions[r].leader.time_ms, group.regions[r].state().me(), lines));
+        });
+        writes.sort();
+        let mut server = Replica::new(0);
+        writes.iter().flat_map(|(.., lines)| lines.split("; ")).for_each(|line| _ = server.run(0, line));
+        assert_same(&contents(&server), &contents(&group.regions[0].leader), "one server and east");
+    }
+}
+
+/// An entry with a command of any family, alone or in a transaction.
+fn any_command(lines: &mut Lines) -> (BatchBuilder, String) {
+    let is_data = |line: &Vec<Vec<u8>>| {
+        let name = line[0].to_ascii_lowercase();
+        !name.starts_with(b"\0") && !["acl", "config", "quorate"].iter().any(|other| name == other.as_bytes())
+    };
+    let (mut batch, count, db) =
+        (BatchBuilder::new(), 1 + usize::from(lines.below(8) == 0), usize::from(lines.below(8) == 0));
+    let drawn = Vec::from_iter(std::iter::repeat_with(|| lines.next()).filter(is_data).take(count));
+    if count > 1 {
+        batch.begin_transaction(&[], count);
+    }
+    for line in &drawn {
+        let args = Vec::from_iter(line.iter().map(Vec::as_slice));
+        if count > 1 {
+            batch.step_command(db, &args);
+        } else {
+            batch.command(db, &args);
+        }
+    }
+    (batch, drawn.iter().map(|line| format!("{}\n", line.join(&b' ').escape_ascii())).collect())
+}
+
+#[test]
+fn commands_of_every_family_converge() {
+    for seed in seeds(3) {
+        let (_seed, mut lines) = (Seed(seed), Lines::new(seed));
+        disturb(seed, 1500, |group, r, _| _ = group.apply(r, any_command(&mut lines).0));
+    }
+}
+
+/// With one writer at a time, the effects of a command must give exactly its result, and no conflict.
+#[test]
+fn effects_reproduce_commands_of_every_family() {
+    for seed in seeds(2) {
+        let (_seed, mut lines, mut group) = (Seed(seed), Lines::new(seed), Group::new(2));
+        if seed % 2 == 0 {
+            group.writers("", &[0]);
+            group.settle();
+        }
+        for _ in 0..60 {
+            let (mut recent, r) = (String::new(), if seed % 2 == 0 { 0 } else { lines.below(2) });
+            for _ in 0..25 {
+                let (batch, text) = any_command(&mut lines);
+                recent += &text;
+                group.apply(r, batch);
+                group.now_ms += lines.below(40) as u64;
+            }
+            // The writes may serve blocked clients in the other region, whose commands come back.
+            for _ in 0..3 {
+                group.exchange(r);
+                group.exchange(1 - r);
+            }
+            group.now_ms -= 1;
+            group.run(r, "PING");
+            let [a, b] = [0, 1].map(|r| contents(&group.regions[r].leader));
+            assert_same(&a, &b, &format!("after\n{recent}the regions"));
+        }
+        group.merged("DBSIZE");
+        assert_eq!(group.conflicts(0), [""; 0]);
+    }
+}
