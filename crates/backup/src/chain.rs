@@ -13,7 +13,7 @@ const BASE_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
 /// a log would take longer than restoring from a new base backup.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// The newest base backup.
+/// A base backup, usually the newest one.
 #[derive(Debug, Clone)]
 pub(crate) struct BaseBackup {
     /// The name of the backup, followed by the mark file of each other shard. A mark records the log position of that shard in the backup.
@@ -25,15 +25,20 @@ pub(crate) struct BaseBackup {
 
 impl BaseBackup {
     pub(crate) fn newest(listing: &Listing) -> Option<Self> {
-        let (name, bytes) = listing.files.iter().rfind(|(name, _)| name.is_backup())?;
+        Some(Self::named(listing.files.keys().rfind(|name| name.is_backup())?, listing))
+    }
+
+    /// A base backup of the listing.
+    pub(crate) fn named(name: &Name, listing: &Listing) -> Self {
+        let bytes = listing.files[name];
         let marks = || listing.files.keys().filter(|name| name.first.is_none());
         let shards = marks().next_back().map_or(1, |mark| mark.shard + 1);
         let position = |shard| {
             position_in(name, shard, marks()).cloned().unwrap_or_else(|| start_of(shard, &name.cluster))
         };
-        let mut base = Self { positions: (0..shards).map(position).collect(), bytes: *bytes, log_bytes: 0 };
+        let mut base = Self { positions: (0..shards).map(position).collect(), bytes, log_bytes: 0 };
         base.log_bytes = base.sizes(&listing.files).log_bytes;
-        Some(base)
+        base
     }
 
     pub(crate) fn name(&self) -> &Name {

@@ -12,6 +12,7 @@
 //! | `retention` | the log that every node retains for the shipper |
 //! | `shipper` | log shipping, scheduling of base backups, periodic checks of the location |
 //! | `chain` | the files that a restore needs, and those that have expired |
+//! | `window` | how far back a restore can go |
 //! | `source` | the node that snapshots and log entries are read from |
 //! | `saver`, `compression` | writing one file; zstd and age |
 //! | `listing`, `store`, `bucket`, `s3` | the contents of a location; access to a directory or to S3 |
@@ -41,6 +42,7 @@ mod shipper;
 mod source;
 mod store;
 pub(crate) mod time;
+mod window;
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -62,6 +64,7 @@ use store::Store;
 pub use progress::{BackupStats, Progress};
 pub use s3::Credentials;
 pub use schedule::{Schedule, run_schedule};
+pub use window::RestorableWindow;
 
 /// Runs `quorate backup`: takes one base backup or, with `--follow`, ships the log continuously.
 pub fn run(command: &cli::Backup) -> anyhow::Result<()> {

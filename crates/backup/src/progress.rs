@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use crate::window::RestorableWindow;
+
 /// The kind of a warning. At most one warning of each kind is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WarningKind {
@@ -19,6 +21,8 @@ pub struct BackupStats {
     /// Every write acknowledged before this Unix time in milliseconds can be restored. `None` if the current state cannot be restored, or
     /// if another node ships the backups.
     pub complete_ms: Option<u64>,
+    /// How far back a restore can go. `None` until a check has found the chain complete.
+    pub window: Option<RestorableWindow>,
     /// Bytes written, before compression.
     pub bytes: u64,
     /// The number of completed base backups.
@@ -66,6 +70,8 @@ impl Progress {
 
     /// Called when this node stops shipping backups, or when the backup settings change.
     pub(crate) fn reset(&self) {
-        self.update(|stats| (stats.complete_ms, stats.shipped, stats.warnings) = Default::default());
+        self.update(|stats| {
+            (stats.complete_ms, stats.window, stats.shipped, stats.warnings) = Default::default()
+        });
     }
 }

@@ -18,6 +18,7 @@ use crate::listing::{Listing, write_head};
 use crate::progress::WarningKind;
 use crate::saver::{Saver, Upload};
 use crate::source::Source;
+use crate::window::RestorableWindow;
 
 /// Buffered entries are written to a log file at this interval.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
@@ -218,11 +219,13 @@ impl Shipper<'_, '_> {
                 }
             }
         }
+        let window = RestorableWindow::of(&listing, self.saver.keep).filter(|_| !self.needs_base);
+        self.saver.progress.update(|stats| stats.window = window);
     }
 
     fn require_base(&mut self) {
         self.needs_base = true;
-        self.saver.progress.update(|stats| stats.complete_ms = None);
+        self.saver.progress.update(|stats| (stats.complete_ms, stats.window) = (None, None));
     }
 
     fn break_chain(&mut self, why: &str) {
