@@ -10,6 +10,7 @@
 //! - `regions`: a standby region, with switchover and takeover.
 //! - `upgrade`: raises the cluster version.
 //! - `hot_keys`: hot-key sampling.
+//! - `monitoring`: answers the console of another node.
 //! - [`config`]: parameters, configuration files and CONFIG.
 
 pub mod config;
@@ -18,6 +19,7 @@ pub(crate) mod failure_detector;
 mod health;
 pub(crate) mod hot_keys;
 mod membership;
+mod monitoring;
 pub(crate) mod placement;
 mod regions;
 pub mod shards;
@@ -29,6 +31,7 @@ pub use failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness, role};
 pub use health::{BackupState, Removed};
 pub use hot_keys::HOT_KEY_WINDOW_SECONDS;
 pub use membership::Cluster;
+pub use monitoring::LogVoters;
 pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
 pub use placement::voters::{DRAINED_PREFIX, PlacementPrefs};
 pub use regions::follow::Fenced;

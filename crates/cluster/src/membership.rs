@@ -66,6 +66,7 @@ pub(crate) struct Inner {
     pub(crate) shards: RaftGroups,
     pub(crate) regions: Regions,
     pub(crate) key_samples: KeySamples,
+    pub(crate) monitor: crate::monitoring::Monitor,
     pub(crate) sizes: Mutex<crate::placement::replicas::ShardSizes>,
     prefs: Mutex<Arc<PlacementPrefs>>,
     /// The member whose removal this node started most recently, and when.
@@ -85,6 +86,7 @@ impl Cluster {
             shards: RaftGroups::default(),
             regions,
             key_samples: KeySamples::default(),
+            monitor: Default::default(),
             sizes: Mutex::default(),
             prefs: Mutex::default(),
             leaving: Mutex::default(),
@@ -789,6 +791,10 @@ impl ClusterHandler for Inner {
 
     fn hot_key_samples(&self) -> Vec<HotKeySample> {
         self.key_samples.samples()
+    }
+
+    fn monitor(&self, query: &str) -> Option<String> {
+        self.monitor.answer(query)
     }
 
     fn would_lead(&self) -> bool {

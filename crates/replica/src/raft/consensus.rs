@@ -120,6 +120,8 @@ pub trait ClusterHandler: Send + Sync {
     fn would_lead(&self) -> bool;
     /// Samples of the keys that this node's clients used recently.
     fn hot_key_samples(&self) -> Vec<crate::transport::messages::HotKeySample>;
+    /// Answers a query from the console of another node.
+    fn monitor(&self, query: &str) -> Option<String>;
 }
 
 /// Proposes batches on the leader.

@@ -17,6 +17,7 @@
 //! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
+//! | `monitoring` | the console's queries to other nodes |
 //! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
 
 pub(crate) mod consensus;
@@ -28,6 +29,7 @@ pub(crate) mod hot_keys;
 pub(crate) mod leader_lease;
 pub(crate) mod log_storage;
 mod match_search;
+mod monitoring;
 pub(crate) mod network;
 pub(crate) mod peer_discovery;
 pub(crate) mod publish_inbox;

@@ -427,6 +427,7 @@ impl RpcServer {
                 .map_or_else(Response::Failed, |()| Response::Done(String::new())),
             Request::Region(r) => Response::Region(self.handler.region(r).await),
             Request::HotKeys => Response::HotKeys(self.handler.hot_key_samples()),
+            Request::Monitor(query) => Response::Monitor(self.handler.monitor(&query)),
             Request::WouldLead => {
                 let is_willing = self.trust.is_trusted() && self.handler.would_lead();
                 let round_trip = self.leadership.round_trip().filter(|_| is_willing);

@@ -112,6 +112,8 @@ pub(crate) enum Request {
     Force(ForcedVoters),
     /// Since cluster version 7.
     Region(RegionRequest),
+    /// A query of the console. Since cluster version 7.
+    Monitor(String),
 }
 
 /// A membership that a node must append without a leader.
@@ -215,6 +217,7 @@ pub(crate) enum Response {
     /// A running digest, unless the node does not have it.
     Digest(Option<u64>),
     Region(RegionResponse),
+    Monitor(Option<String>),
 }
 
 /// The leader's response to a read index request.
