@@ -43,6 +43,7 @@ pub use origins::{LARGE_BYTES, OriginRequest, OriginResponse, OriginTransport};
 pub use serve::{OnReady, ServeArgs, refusal, serve};
 pub use session::Session;
 pub use settings::changes::{Configured, Sources};
+pub use stats::audit;
 pub use stats::availability::{Downtime, record_outages};
 
 pub use stats::totals::NodeTotals;

@@ -54,16 +54,18 @@ pub(crate) use slow_log::SlowLog;
 const NS_PER_MS: u64 = 1_000_000;
 
 /// Writes a line to the audit log, whose target in `log-levels` is `quorate_audit`.
-pub(crate) fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &str) {
+pub fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &str) {
     let user = String::from_utf8_lossy(user);
     tracing::info!(target: "quorate_audit", %user, %client, %outcome, "{line}");
 }
 
 fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
-    // QUORATE NODE LIST changes nothing.
-    if metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"))
-        && metered.command.name == "quorate|node"
-    {
+    // These forms change nothing, and monitoring tools repeat them.
+    let is = |name: &str, form: &[u8]| {
+        metered.command.name == name
+            && metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(form))
+    };
+    if is("quorate|node", b"list") || is("quorate|rebalance", b"status") {
         return;
     }
     let (line, outcome) = audit_line(metered.command, metered.args, metered.error);
