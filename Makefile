@@ -49,6 +49,7 @@ PYTHON_SOURCES := \
 
 # The files that mypy checks. Test cases need no type annotations.
 PYTHON_TYPED := \
+	tests/monitoring/browser.py \
 	tests/injected_bugs.py tests/layers.py tests/links.py tests/log_arguments.py clients/python/quorate.py tests/clients/python/dramatiq_app.py \
 	tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
 

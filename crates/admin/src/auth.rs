@@ -164,11 +164,13 @@ impl Authenticator {
 
     /// Whether the user could find the queue with SCAN and count its jobs with QINFO.
     pub(crate) fn may_see_queue(&self, user: &User, key: &[u8]) -> bool {
-        let lines: [[&[u8]; 2]; 2] = [[b"scan", b"0"], [b"qinfo", key]];
-        lines.iter().all(|line| {
-            !self.renamed.iter().any(|name| name.as_bytes() == line[0])
-                && resolve(line).is_ok_and(|command| user.check(command, line).is_ok())
-        })
+        self.may_execute(user, &[b"scan", b"0"]) && self.may_execute(user, &[b"qinfo", key])
+    }
+
+    /// Whether the ACL and `rename-command` let the user execute a command line. The command's name must be in lower case.
+    pub(crate) fn may_execute(&self, user: &User, line: &[&[u8]]) -> bool {
+        !self.renamed.iter().any(|name| name.as_bytes() == line[0])
+            && resolve(line).is_ok_and(|command| user.check(command, line).is_ok())
     }
 }
 

@@ -62,22 +62,34 @@ impl History {
         });
     }
 
-    /// The samples after `since_ms`, as JSON rows with a list of field names.
+    /// The samples after `since_ms`.
     pub(crate) fn to_json(&self, since_ms: u64) -> Value {
-        let rows: Vec<Value> = self
-            .samples
-            .iter()
-            .filter(|s| s.at_ms > since_ms)
-            .map(|s| {
-                let ((w50, w99), (r50, r99)) = (s.writes_us, s.reads_us);
-                json!([s.at_ms, s.commands, s.errors, w50, w99, r50, r99, s.memory, s.clients, s.leader])
-            })
-            .collect();
-        json!({
-            "fields": ["at", "commands", "errors", "write50", "write99", "read50", "read99", "memory", "clients", "leader"],
-            "rows": rows,
-        })
+        self.page(since_ms, SECONDS)
     }
+
+    /// The first `most` samples after `since_ms`.
+    pub(crate) fn page(&self, since_ms: u64, most: usize) -> Value {
+        table(self.samples.iter().filter(|s| s.at_ms > since_ms).take(most))
+    }
+
+    /// The last `count` samples.
+    pub(crate) fn latest(&self, count: usize) -> Value {
+        table(self.samples.range(self.samples.len().saturating_sub(count)..))
+    }
+}
+
+/// Samples as JSON rows with a list of field names.
+fn table<'a>(samples: impl Iterator<Item = &'a Sample>) -> Value {
+    let rows: Vec<Value> = samples
+        .map(|s| {
+            let ((w50, w99), (r50, r99)) = (s.writes_us, s.reads_us);
+            json!([s.at_ms, s.commands, s.errors, w50, w99, r50, r99, s.memory, s.clients, s.leader])
+        })
+        .collect();
+    json!({
+        "fields": ["at", "commands", "errors", "write50", "write99", "read50", "read99", "memory", "clients", "leader"],
+        "rows": rows,
+    })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! - `/health/ready`: 200 while the node can serve linearizable reads and is not shutting down; otherwise 503 with the reason.
 //! - `/health/leader`: 200 while the node is ready and leads shard 0; otherwise 503.
 //! - `/metrics`: Prometheus metrics in the OpenMetrics text format ([`crate::metrics`]).
-//! - `/dashboard`: the web UI ([`crate::dashboard`]).
+//! - `/dashboard`: the console ([`crate::dashboard`]).
 //! - `/status`: the node's view of itself and its cluster, as JSON ([`NodeStatus`]).
 //!
 //! Keys and their names are shown only to callers that pass [`crate::auth`].
@@ -33,7 +33,7 @@ use tokio::task::AbortHandle;
 use crate::auth::Caller;
 use crate::dashboard::{self, Dashboard};
 use crate::metrics::as_prometheus_text;
-use crate::status::NodeStatus;
+use crate::status::{NodeStatus, StatusFn};
 
 /// The maximum number of open connections. A new one evicts the longest idle one, so idle connections cannot block a health check.
 const CONNECTIONS_MAX: usize = 64;
@@ -65,9 +65,6 @@ pub fn metrics_response<B>(request: &Request<B>, page: String) -> HttpResponse {
         false => build_response(StatusCode::OK, OPEN_METRICS, page.into()),
     }
 }
-
-/// Produces the status for `/status` and the health checks.
-pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
 /// Produces the body of `/metrics`. Its argument decides whether the caller may see the name of a queue.
 pub type MetricsFn = Arc<dyn Fn(&dyn Fn(&[u8]) -> bool) -> String + Send + Sync>;
@@ -161,13 +158,17 @@ async fn serve_connection(
 }
 
 async fn respond(request: Request<()>, endpoints: &impl Endpoints, caller: Caller) -> HttpResponse {
-    let method = request.method();
-    if method != Method::GET && method != Method::HEAD {
-        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n".into());
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return response;
+    match *request.method() {
+        Method::GET | Method::HEAD => endpoints.get(request, caller).await,
+        Method::POST => endpoints.post(request, caller).await,
+        _ => only_get(),
     }
-    endpoints.get(request, caller).await
+}
+
+fn only_get() -> HttpResponse {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n".into());
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+    response
 }
 
 /// An HTTP response.
@@ -177,9 +178,22 @@ pub type HttpResponse = Response<Full<Bytes>>;
 pub trait Endpoints: Clone + Send + Sync + 'static {
     /// Handles a GET or HEAD request.
     fn get(&self, request: Request<()>, caller: Caller) -> impl Future<Output = HttpResponse> + Send;
+
+    /// Handles a POST request. Its body is ignored.
+    fn post(&self, _request: Request<()>, _caller: Caller) -> impl Future<Output = HttpResponse> + Send {
+        std::future::ready(only_get())
+    }
 }
 
 impl Endpoints for NodeEndpoints {
+    async fn post(&self, request: Request<()>, caller: Caller) -> HttpResponse {
+        let (head, ()) = request.into_parts();
+        if head.uri.path() != dashboard::ACTION_PATH {
+            return only_get();
+        }
+        self.dashboard.act(dashboard::Request { uri: head.uri, headers: head.headers, caller }).await
+    }
+
     async fn get(&self, request: Request<()>, caller: Caller) -> HttpResponse {
         let Self { status, metrics, dashboard } = self;
         match request.uri().path() {
@@ -339,6 +353,7 @@ mod tests {
         assert!(ask("GET /nothing", NodeStatus::default()).await.starts_with("HTTP/1.1 404"));
         assert!(ask("GET /dashboard/nothing", NodeStatus::default()).await.starts_with("HTTP/1.1 404"));
         assert!(ask("DELETE /status", NodeStatus::default()).await.starts_with("HTTP/1.1 405"));
+        assert!(ask("POST /status", NodeStatus::default()).await.starts_with("HTTP/1.1 405"));
         assert!(ask("nonsense", NodeStatus::default()).await.starts_with("HTTP/1.1 400"));
     }
 }

@@ -6,7 +6,7 @@
 //! | [`auth`] | authentication of requests that may see keys |
 //! | [`status`] | the JSON document of `/status` |
 //! | [`metrics`] | Prometheus metrics |
-//! | [`dashboard`] | the web UI |
+//! | [`dashboard`] | the console: a web UI for the whole cluster |
 //! | `history` | the last hour of samples, for the dashboard's charts |
 //! | [`traces`] | OpenTelemetry traces of writes |
 //!

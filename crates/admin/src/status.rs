@@ -1,7 +1,12 @@
 //! The JSON document of `/status`.
 
+use std::sync::Arc;
+
 use quorate_cluster::shards::local::ShardInfo;
 use serde::Serialize;
+
+/// Produces the current status.
+pub type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
 /// A node's view of itself and its cluster: the body of `/status`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]

@@ -1,11 +1,14 @@
-//! Formats the value of a key for the dashboard, by type.
+//! The console's endpoints that list keys and show the value of one.
 
 use anyhow::bail;
 use quorate_resp::Value;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
-use super::private::{InProcessClient, bytes_of, show, to_json};
+use super::client::InProcessClient;
+use super::replies::{bytes_of, show, to_json, to_object, url_encoded};
 
+/// The COUNT of each SCAN call.
+const SCAN_COUNT: &str = "100";
 /// How many elements are shown, and the index of the last one.
 const ELEMENTS: &[u8] = b"100";
 const LAST_ELEMENT: &[u8] = b"99";
@@ -14,6 +17,32 @@ const LAST_BYTE: &[u8] = b"4095";
 /// How many jobs are shown of each state.
 const JOBS: &[u8] = b"20";
 const JOB_STATES: [&str; 7] = ["waiting", "delayed", "taken", "dead", "stuck", "done", "undone"];
+
+/// The body of `/dashboard/keys`.
+pub(super) async fn list(client: &mut InProcessClient, cursor: &str, pattern: &str) -> anyhow::Result<Json> {
+    let line: [&[u8]; 6] =
+        [b"SCAN", cursor.as_bytes(), b"MATCH", pattern.as_bytes(), b"COUNT", SCAN_COUNT.as_bytes()];
+    let reply = client.call(&line).await?;
+    let Some([next, Value::Array(found)]) = reply.as_array() else {
+        bail!("unexpected reply to SCAN: {reply:?}")
+    };
+    let names: Vec<&[u8]> = found.iter().filter_map(bytes_of).collect();
+    let commands: Vec<Vec<&[u8]>> = names
+        .iter()
+        .flat_map(|name| [vec![&b"TYPE"[..], name], vec![b"PTTL", name], vec![b"MEMORY", b"USAGE", name]])
+        .collect();
+    let answers = client.pipeline(&commands).await?;
+    let keys: Vec<Json> = names
+        .iter()
+        .zip(answers.chunks(3))
+        .map(|(name, about)| {
+            let [kind, ttl, bytes] = [0, 1, 2].map(|at| to_json(&about[at]));
+            let id = url_encoded(name);
+            json!({ "name": show(name), "id": id, "type": kind, "ttl_ms": ttl, "bytes": bytes })
+        })
+        .collect();
+    Ok(json!({ "cursor": to_json(next), "keys": keys }))
+}
 
 /// The body of `/dashboard/key`.
 pub(super) async fn describe(client: &mut InProcessClient, name: &[u8]) -> anyhow::Result<Json> {
@@ -77,10 +106,4 @@ async fn queue(client: &mut InProcessClient, name: &[u8]) -> anyhow::Result<Json
         }
     }
     Ok(json!({ "counts": counts, "value": jobs }))
-}
-
-/// A RESP2 map as a JSON object.
-fn to_object(map: &Value) -> Map<String, Json> {
-    let (pairs, _) = map.as_array().unwrap_or_default().as_chunks();
-    pairs.iter().filter_map(|[name, value]| Some((show(bytes_of(name)?), to_json(value)))).collect()
 }

@@ -1,11 +1,12 @@
 //! `/metrics`: the statistics of a node for Prometheus, in the OpenMetrics text format.
 //!
 //! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, and `label` encodes label values. The HELP texts
-//! also generate `docs/reference/metrics.md`.
+//! also generate `docs/reference/metrics.md`. `report` selects the statistics for the console.
 
 pub(crate) mod label;
 pub mod origins;
 pub mod proxy;
+pub(crate) mod report;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -64,6 +65,7 @@ struct NodeStats {
     snapshot_ms: u64,
     downtime: [Downtime; 3],
     shards: Vec<ShardInfo>,
+    slots_to_move: usize,
     /// The latency of writes and of reads.
     latency: (Histogram, Histogram),
     family_times: BTreeMap<&'static str, Histogram>,
@@ -133,6 +135,7 @@ impl SharedStats {
                 snapshot_ms: node.replica().last_snapshot_ms(),
                 downtime: node.downtime(),
                 shards: node.shard_statuses(),
+                slots_to_move: node.slots_to_move(),
                 latency: node.replica().latencies(),
                 family_times: node.family_times(),
                 origins: origins.stats(),

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use quorate_admin::auth::Authenticator;
-use quorate_admin::dashboard::{self, Dashboard};
+use quorate_admin::dashboard::{self, ClusterView, Dashboard};
 use quorate_admin::http::{self, MetricsFn, NodeEndpoints};
 use quorate_admin::status::{MemberStatus, NodeStatus};
 use quorate_admin::traces;
@@ -132,7 +132,7 @@ async fn serve_node(
     let strangers =
         move || cluster_for_metrics.get().map_or_else(Vec::new, |c| c.consensus().rejected_connections());
     let metrics: MetricsFn = Arc::new(move |may_see| pages.render(now(), strangers(), may_see));
-    let sources = NodeEndpoints { status, metrics, dashboard: dashboard.clone() };
+    let sources = NodeEndpoints { status: status.clone(), metrics, dashboard: dashboard.clone() };
     for listener in listeners {
         tokio::spawn(http::serve(listener, sources.clone(), Some(tls.clone())));
     }
@@ -143,6 +143,7 @@ async fn serve_node(
         result = quorate_cluster::start(env.clone(), start) => result?,
     };
     let _first = cluster_cell.set(cluster.clone());
+    let _first = dashboard.cluster.set(ClusterView::start(cluster.clone(), status, board.clone()));
     tokio::spawn(security::monitor(cluster.clone(), tls));
     args.lifecycle.spawn_tasks(&cluster);
     let configured = Configured::open(env.clone(), &args.data_dir, &args.config, args.sources.clone());

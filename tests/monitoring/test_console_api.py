@@ -1,0 +1,168 @@
+"""The endpoints behind the console: permissions, the audit log, cross-site requests, bad input, and the restorable window."""
+
+import base64
+import http.client
+import json
+import subprocess
+from datetime import UTC, datetime
+
+import pytest
+from cluster import HTTP_OFFSET, binary, eventually
+from resp_client import ErrorReply, as_map
+
+pytestmark = pytest.mark.slow_elections
+
+CONSOLE = {"X-Quorate-Console": "1"}
+
+
+def ask(node, path, login=None, method="GET", headers=CONSOLE):
+    """The status, and the body as JSON if it is that."""
+    headers = headers | ({"Authorization": "Basic " + base64.b64encode(login.encode()).decode()} if login else {})
+    connection = http.client.HTTPConnection("127.0.0.1", node.port + HTTP_OFFSET, timeout=60)
+    try:
+        connection.request(method, f"/dashboard/{path}", headers=headers)
+        response = connection.getresponse()
+        body = response.read()
+        assert (response.getheader("WWW-Authenticate") is not None) == (response.status == 401 and "X-Quorate-Console" not in headers)
+        return response.status, json.loads(body) if response.getheader("Content-Type") == "application/json" else body
+    finally:
+        connection.close()
+
+
+def audited(node):
+    return [line for line in node.log().splitlines() if "quorate_audit" in line and "QJOB" in line]
+
+
+def test_the_console_permits_what_the_client_port_permits(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    users = {
+        "operator": ["~*", "+@all"],
+        "reader": ["~*", "+@read"],
+        "read-only-keys": ["%R~*", "+@all"],
+        "write-only-keys": ["%W~*", "+@all"],
+        "stranger": ["~other:*", "+@all"],
+        "no-qjob": ["~*", "+@all", "-qjob"],
+        "no-qinfo": ["~*", "+@all", "-qinfo"],
+    }
+    commands = {
+        "queue?name=secret-queue": ["QINFO", "secret-queue"],
+        "jobs?name=secret-queue&state=waiting": ["QINFO", "secret-queue", "LIST", "waiting", 0],
+        "jobs?name=secret-queue&id=job": ["QINFO", "secret-queue", "ID", "job"],
+        "hotkeys": ["QUORATE", "HOTKEYS"],
+        "moves": ["QUORATE", "REBALANCE", "STATUS"],
+        "qjob?name=secret-queue&action=resume": ["QJOB", "RESUME", "secret-queue", "*"],
+        "qjob?name=secret-queue&action=retry&all=1": ["QJOB", "RETRY", "secret-queue", "*"],
+        "qjob?name=secret-queue&action=cancel&id=none": ["QJOB", "CANCEL", "secret-queue", "none"],
+    }
+    node.call("QADD", "secret-queue", "secret-payload", "ID", "job")
+    for name, rules in users.items():
+        node.call("ACL", "SETUSER", name, "on", ">word", *rules)
+    eventually(lambda: ask(node, "queues")[1]["queues"], "the queue is listed")
+    node.call("CONFIG", "SET", "requirepass", "word")
+
+    def permits(name, command):
+        with node.connect() as client:
+            client.call("AUTH", name, "word")
+            try:
+                client.call(*command)
+            except ErrorReply as error:
+                assert "NOPERM" in str(error)
+                return False
+        return True
+
+    for name in users:
+        login = f"{name}:word"
+        for path, command in commands.items():
+            method, before, is_permitted = "POST" if command[0] == "QJOB" else "GET", len(audited(node)), permits(name, command)
+            assert ask(node, path, login, method)[0] == (200 if is_permitted else 403), (name, path)
+            if method == "POST":
+                line = eventually(lambda before=before: audited(node)[before:], "it is audited")[0]
+                assert " ".join(command) in line and f"user={name} " in line and ("outcome=done" if is_permitted else "NOPERM") in line
+        may_read = permits(name, ["QINFO", "secret-queue"])
+        assert ("secret-queue" in str(ask(node, "queues", login)[1])) == may_read, name
+        if may_read:
+            assert ("resume" in ask(node, "queue?name=secret-queue", login)[1]["allowed"]) == permits(name, ["QJOB", "RESUME", "secret-queue", "*"])
+    for path in [*commands, "queues", "regions", "user"]:
+        for login in (None, "operator:wrong"):
+            assert ask(node, path, login, "POST" if path.startswith("qjob") else "GET")[0] == 401, path
+    assert ask(node, "queues", headers={})[0] == 401
+    status, public = ask(node, "cluster")
+    assert status == 200 and "secret" not in str(public) and b"secret".hex() not in str(public)
+
+
+def test_forged_and_malformed_actions_change_nothing(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    node.call("QADD", "mail", "payload")
+    node.call("RPUSH", b"\xff\x00&=", b"\xfe", "a")
+    cancel, own = "qjob?name=mail&action=cancel&all=1", f"http://127.0.0.1:{node.port + HTTP_OFFSET}"
+    forged = [
+        {},
+        {"Origin": own},
+        CONSOLE | {"Origin": "http://other.example"},
+        CONSOLE | {"Origin": "null"},
+        CONSOLE | {"Origin": own, "Sec-Fetch-Site": "same-site"},
+        CONSOLE | {"Host": "other.example", "Origin": "http://other.example", "Sec-Fetch-Site": "same-origin"},
+    ]
+    for headers in forged:
+        assert ask(node, cancel, method="POST", headers=headers)[0] == 403, headers
+    assert [ask(node, cancel, method=method)[0] for method in ("GET", "OPTIONS", "PUT")] == [404, 405, 405]
+    for query in ("name=mail", "name=mail&action=cancel", "name=mail&action=cancel&id=1&all=1", "action=pause", "name=mail&action=flushall"):
+        assert ask(node, f"qjob?{query}", method="POST")[0] == 400, query
+    assert [ask(node, path)[0] for path in ("jobs?name=mail", "samples?node=x", "samples?node=99")] == [400, 400, 503]
+    for path in ("jobs?name=mail&state=x", "jobs?name=mail&state=dead&cursor=x", "queue?name=mail&db=x", "queue?name=%ff%00%26%3d"):
+        assert ask(node, path)[1]["error"].startswith(("ERR", "WRONGTYPE")), path
+    assert as_map(node.call("QINFO", "mail"))["waiting"] == 1 and audited(node) == []
+    assert ask(node, f"{cancel}&db=1", method="POST") == (200, {"changed": 0})
+    assert ask(node, cancel, method="POST", headers=CONSOLE | {"Origin": own}) == (200, {"changed": 1})
+    ask(node, "qjob?name=a%0aforged&action=pause", method="POST")
+    eventually(lambda: any("a\\nforged" in line for line in audited(node)), "a line break is escaped")
+
+    # A key that is no text, by the name that the list gave it.
+    (key,) = (key for key in ask(node, "keys?match=*")[1]["keys"] if key["type"] == "list")
+    assert ask(node, f"key?name={key['id']}")[1]["value"] == ["\\xfe", "a"]
+
+
+def test_the_wait_of_a_job_grows_in_an_idle_cluster(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    node.call("QADD", "mail", "payload")
+
+    def waits():
+        listed = [queue["counts"]["oldest-ms"] for queue in ask(node, "queues")[1].get("queues", [])]
+        return listed and min(*listed, ask(node, "queue?name=mail")[1]["counts"]["oldest-ms"]) > 2000
+
+    eventually(waits, "both pages show the wait", interval=0.2)
+
+
+def test_a_renamed_command_is_no_action(make_cluster, tmp_path):
+    config = tmp_path / "redis.conf"
+    config.write_text('rename-command QJOB ""\n')
+    node = make_cluster().add("--config", str(config))
+    node.wait_answers()
+    node.call("QADD", "mail", "payload")
+    assert eventually(lambda: ask(node, "queue?name=mail")[1].get("name"), "it serves") == "mail"
+    assert ask(node, "queue?name=mail")[1]["allowed"] == []
+    assert "unknown command" in ask(node, "qjob?name=mail&action=pause", method="POST")[1]["error"]
+
+
+@pytest.mark.extended
+def test_both_ends_of_the_window_can_be_restored(make_cluster, tmp_path):
+    node, location = make_cluster(["backup-keep=2"]).start(1).nodes[0], tmp_path / "backups"
+    location.mkdir()
+    node.call("CONFIG", "SET", "backup-to", str(location))
+    starts = []
+    for number in range(3):
+
+        def window(number=number):
+            found = ask(node, "cluster")[1]["nodes"][0]["report"]["backups"]
+            is_new = found["since_ms"] and found["newest_base_ms"] not in starts and found["base_backups"] == min(2, number + 1)
+            return is_new and found["complete_ms"] > found["newest_base_ms"] + 2000 and found
+
+        found = eventually(window, "the base backup is in the window", timeout=90)
+        starts.append(found["newest_base_ms"])
+        assert found["since_ms"] == starts[max(0, number - 1)] + 1000
+        for ms in (found["since_ms"], found["complete_ms"]):
+            time = datetime.fromtimestamp(ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+            done = subprocess.run([binary(), "restore", location, "--time", time], capture_output=True, text=True, timeout=60)
+            assert done.returncode == 0, done.stderr
+        node.call("SET", f"key{number}", "value")
+        node.call("QUORATE", "BACKUP", "NOW")
