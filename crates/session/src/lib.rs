@@ -45,6 +45,7 @@ pub use regions::status::{ActiveRegion, ActiveRegions};
 pub use serve::{OnReady, ServeArgs, refusal, serve};
 pub use session::Session;
 pub use settings::changes::{Configured, Sources};
+pub use stats::audit;
 pub use stats::availability::{Downtime, record_outages};
 
 pub use stats::totals::NodeTotals;
