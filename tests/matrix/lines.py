@@ -41,6 +41,9 @@ LIMITS = [
     (lambda n: ["QSET", "@", "BACKOFF", n], DAY_MS),
     (lambda n: ["QSET", "@", "MAXLEN", n], 1_000_000),
     (lambda n: ["QSET", "@", "KEEP", n], 1_000_000),
+    (lambda n: ["QSET", "@", "RETAIN", n], 366 * DAY_MS),
+    (lambda n: ["QSET", "@", "RATE", n, 1000], 2**32 - 1),
+    (lambda n: ["QSET", "@", "GROUPRATE", 1, n], 366 * DAY_MS),
     (lambda n: ["QSET", "@", "LIMIT", n], 2**32 - 1),
     (lambda n: ["GETBIT", "@", n], 2**32 - 1),
     (lambda n: ["BITFIELD", "@", "GET", f"i{n}", 0], 64),
@@ -67,6 +70,7 @@ WORDS = {
     "threshold": ["1", "2-0"],
     "script": ["return #KEYS"],
     "cron": ["0 0 1 1 *"],
+    "zone": ["Europe/Berlin", "a"],
 }
 # Parts of the names of arguments that are a time from now. It is long, so that nothing depends on the speed of the machine.
 DURATIONS = ("seconds", "ttl", "time", "delay", "interval", "backoff", "period", "idle", "age", "duration", "stale", "jitter", "ms")

@@ -71,6 +71,9 @@ pub struct Behaviour {
     /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs with the same name
     /// never overlap.
     pub schedules_jobs_fairly: bool,
+    /// Queues have results, progress, rate limits and dependencies, and a schedule can be cancelled while it runs. CRON has the time zones
+    /// of release 2026f of the IANA database.
+    pub supports_job_workflows: bool,
     /// A timer that falls due while its key or shard is locked fires when the lock is released.
     pub keeps_timers: bool,
     /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
@@ -120,6 +123,7 @@ impl Behaviour {
             dumps_every_type: seven,
             follows_redis_8_8: seven,
             schedules_jobs_fairly: seven,
+            supports_job_workflows: seven,
             keeps_timers: seven,
             bounds_captures: seven,
             checks_nested_commands: seven,

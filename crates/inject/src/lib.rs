@@ -89,6 +89,20 @@ bugs! {
     ScheduleCatchesUp,
     /// Dead-letter jobs are kept without limit (R74).
     DeadJobsPileUp,
+    /// The result of a job is kept beyond `RETAIN`.
+    ResultsNeverExpire,
+    /// A worker that is blocked by a rate limit is not woken when the window ends.
+    RateWindowWakesNoWorker,
+    /// A snapshot lacks the claims that the groups of a queue have had in the current window.
+    RateCountsNotInSnapshot,
+    /// A job runs when the first of its dependencies has completed.
+    DependentRunsEarly,
+    /// A job keeps waiting for a dependency that has failed.
+    DependentWaitsForFailedJob,
+    /// A daily job runs twice or not at all on a day on which the clock changes.
+    CronIgnoresClockChange,
+    /// A recurring job that is cancelled while it runs is scheduled again.
+    CancelledScheduleContinues,
     /// A saga step is compensated while the worker that claimed it may still be executing it (R75).
     CompensationOvertakesStep,
     /// A saga step that was claimed but never acknowledged is not compensated (R76).

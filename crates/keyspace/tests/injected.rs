@@ -99,6 +99,25 @@ const BUGS: &[(Bug, Test)] = &[
     ),
     (Bug::JobsWithoutBudget, Test::Rule(jobs::the_jobs_of_an_entry_share_one_budget)),
     (Bug::QueuesInNameOrder, Test::Rule(jobs::a_job_that_adds_itself_starves_no_other_queue)),
+    (Bug::ResultsNeverExpire, Test::Rule(jobs::workflows::a_result_is_kept_until_its_retention_ends)),
+    (
+        Bug::RateWindowWakesNoWorker,
+        Test::Rule(jobs::workflows::a_rate_limit_delays_claims_until_the_next_window),
+    ),
+    (Bug::RateCountsNotInSnapshot, Test::Rule(jobs::workflows::each_group_has_its_own_rate)),
+    (
+        Bug::DependentRunsEarly,
+        Test::Rule(jobs::workflows::a_job_runs_when_all_its_dependencies_have_completed),
+    ),
+    (
+        Bug::DependentWaitsForFailedJob,
+        Test::Rule(jobs::workflows::a_failed_dependency_fails_its_dependents_until_it_is_retried),
+    ),
+    (Bug::CronIgnoresClockChange, Test::Rule(jobs::workflows::a_daily_job_runs_once_when_the_clock_changes)),
+    (
+        Bug::CancelledScheduleContinues,
+        Test::Rule(jobs::workflows::a_schedule_that_is_cancelled_while_it_runs_never_runs_again),
+    ),
     (Bug::FailedStepStays, Test::Rule(jobs::a_failed_step_leaves_nothing_behind)),
     (
         Bug::DisabledUserRunsJobs,

@@ -16,7 +16,7 @@ fn a_job_is_its_holders_until_another_one_takes_it() {
         QADD q again ID two => nil
         QADD q later DELAY 3000 => "3"
         TYPE q => +queue
-        QINFO q => ["waiting", 2, "delayed", 1, "taken", 0, "dead", 0, "stuck", 0, "oldest-ms", 0, "paused", 0]
+        QINFO q => ["waiting", 2, "delayed", 1, "taken", 0, "dead", 0, "stuck", 0, "oldest-ms", 0, "paused", 0, "results", 0, "dependent", 0, "throttled-ms", 0]
         QPOP q 1000 COUNT 5 => [[1000000000, "two", "second", 1, 1000000], [1000000001, "1", "first", 1, 1000000]]
         QPOP q 1000 => nil-array
         @ 1003500
@@ -40,13 +40,13 @@ fn a_failing_job_is_retried_and_finally_dead_lettered() {
         QADD q z ID a REPLACE => "a"
         QPOP q 1000 => [[1000000000, "a", "z", 1, 1000000]]
         RELEASE q 1000000000 REASON broken => 1
-        QINFO q ID a => ["id", "a", "job", "z", "state", "delayed", "reason", "broken", "group", "", "schedule", "", "step", "", "tries", 1, "due-ms", 1000100]
+        QINFO q ID a => ["id", "a", "job", "z", "state", "delayed", "reason", "broken", "group", "", "schedule", "", "step", "", "tries", 1, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0]
         @ 1000100
         QPOP q 1000 COUNT 2 => [[1000100000, "2", "y", 1, 1000000], [1000100001, "a", "z", 2, 1000100]]
         RELEASE q 1000100000 SILENT DELAY 50 => 1
         RELEASE q 1000100001 FAIL => 1
-        QINFO q => ["waiting", 0, "delayed", 1, "taken", 0, "dead", 1, "stuck", 0, "oldest-ms", 0, "paused", 0]
-        QINFO q LIST dead 0 => ["0", [["id", "a", "job", "z", "state", "dead", "reason", "", "group", "", "schedule", "", "step", "", "tries", 2, "due-ms", 1000100]]]
+        QINFO q => ["waiting", 0, "delayed", 1, "taken", 0, "dead", 1, "stuck", 0, "oldest-ms", 0, "paused", 0, "results", 0, "dependent", 0, "throttled-ms", 0]
+        QINFO q LIST dead 0 => ["0", [["id", "a", "job", "z", "state", "dead", "reason", "", "group", "", "schedule", "", "step", "", "tries", 2, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0]]]
         QJOB RETRY q * => 1
         QJOB CANCEL q 2 => 1
         QPOP q 1000 => [[1000100002, "a", "z", 1, 1000100]]
@@ -137,7 +137,7 @@ fn groups_schedules_and_pauses() {
         @ 3600000
         QPOP s 1000 => [[3600000000, "hourly", "x", 1, 3600000]]
         QACK s 3600000000 => 1
-        QINFO s => ["waiting", 0, "delayed", 1, "taken", 0, "dead", 0, "stuck", 0, "oldest-ms", 0, "paused", 0]
+        QINFO s => ["waiting", 0, "delayed", 1, "taken", 0, "dead", 0, "stuck", 0, "oldest-ms", 0, "paused", 0, "results", 0, "dependent", 0, "throttled-ms", 0]
         QJOB CANCEL s hourly => 1
         "#,
     );

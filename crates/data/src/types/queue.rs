@@ -12,19 +12,27 @@
 //! | `job` | jobs, their states, and sagas |
 //! | `groups` | the next job to claim under per-group concurrency limits |
 //! | `schedule` | recurring jobs: intervals and cron |
+//! | `time_zone` | the bundled time zones of cron schedules |
+//! | `rate_limit` | claims per time window, for the queue and for each group |
+//! | `dependencies` | jobs that wait for other jobs |
+//! | `results` | results with their retention, and progress |
 //! | `reserved` | names that are blocked because a worker may still be running |
 //! | `owners` | the users that own jobs with CALL |
 //! | `snapshot`, `dump` | serialization for snapshots and for `DUMP` |
 
+mod dependencies;
 pub(crate) mod dump;
 mod groups;
 mod job;
 mod owners;
+mod rate_limit;
 mod reserved;
+mod results;
 mod schedule;
 pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
+mod time_zone;
 
 use std::sync::Arc;
 
@@ -33,12 +41,16 @@ use quorate_inject::{Bug, is_injected};
 use crate::level::Behaviour;
 use crate::tree::Tree;
 use groups::Groups;
+use rate_limit::QueueWindow;
 use reserved::{Reservation, Reserved};
 
 pub(crate) use snapshot::QueueBuilder;
 
+pub use dependencies::DEPENDENCIES_MAX;
 pub use dump::{Owner, PortableQueue};
 pub use job::{Job, JobOutcome, Saga, State, Step, Task};
+pub use rate_limit::Rate;
+pub use results::PROGRESS_BYTES_MAX;
 pub use schedule::Schedule;
 
 /// The cap on the exponential backoff after a failure.
@@ -75,10 +87,16 @@ pub struct Settings {
     pub group_limit: u64,
     /// The maximum number of waiting and claimed jobs.
     pub max_len: u64,
-    /// The number of dead-letter jobs kept for inspection. The same number of finished sagas is kept.
+    /// The number of dead-letter jobs kept for inspection. The same numbers of finished sagas and of results are kept.
     pub keep: u64,
     /// No job is claimed or executed.
     pub is_paused: bool,
+    /// How long a completed job is kept for its result, in milliseconds.
+    pub retain_ms: u64,
+    /// The rate limit for claims.
+    pub rate: Option<Rate>,
+    /// The same limit for each group.
+    pub group_rate: Option<Rate>,
 }
 
 impl Default for Settings {
@@ -92,6 +110,9 @@ impl Default for Settings {
             max_len: 1_000_000,
             keep: 10_000,
             is_paused: false,
+            retain_ms: 24 * 3600 * 1000,
+            rate: None,
+            group_rate: None,
         }
     }
 }
@@ -130,6 +151,9 @@ pub enum CallResult {
 /// The maximum number of due jobs processed in one batch. A million jobs may fall due at the same time.
 const BATCH_SIZE: usize = 1000;
 
+/// The memory of one dependency, in its job and in the index.
+const DEPENDENCY_BYTES: usize = 32;
+
 /// An index of jobs: sorted pairs of a key, usually a time, and a job number.
 type JobIndex = Tree<(u64, u64)>;
 
@@ -162,6 +186,13 @@ pub struct Queue {
     /// Dead-letter jobs and, in the next field, finished sagas. Both are ordered by end time.
     dead_letters: JobIndex,
     finished_sagas: JobIndex,
+    /// Completed jobs that are kept for their results, by end time.
+    results: JobIndex,
+    /// Pairs of a job number and the number of a job that waits for it.
+    dependents: JobIndex,
+    /// The number of jobs in [`State::Dependent`].
+    dependent_jobs: usize,
+    window: QueueWindow,
     /// Pairs of a user and the number of a job that it owns.
     owned: Tree<(u64, u64)>,
     /// The numbers of paused jobs, by their user and the fingerprint of its permissions.
@@ -169,6 +200,8 @@ pub struct Queue {
     reserved: Reserved,
     /// [`Behaviour::schedules_jobs_fairly`]. It is not stored: only changes depend on it, and [`Queue::set_level`] precedes them.
     reserves_names: bool,
+    /// [`Behaviour::supports_job_workflows`]. It is not stored either.
+    cancels_schedules: bool,
 }
 
 impl Default for Queue {
@@ -198,7 +231,7 @@ impl Queue {
             jobs: Tree::new(),
             names: [Tree::new(), Tree::new()],
             waiting: Tree::new(),
-            groups: Groups::new(settings.group_limit as usize),
+            groups: Groups::new(&settings),
             ready_to: (0, 0),
             calls: Tree::new(),
             claimed: Tree::new(),
@@ -208,22 +241,28 @@ impl Queue {
             compensating: Tree::new(),
             dead_letters: Tree::new(),
             finished_sagas: Tree::new(),
+            results: Tree::new(),
+            dependents: Tree::new(),
+            dependent_jobs: 0,
+            window: QueueWindow::default(),
             owned: Tree::new(),
             paused: Tree::new(),
             reserved: Reserved::default(),
             reserves_names: false,
+            cancels_schedules: false,
         }
     }
 
     /// Selects the cluster version for the changes that follow.
     pub fn set_level(&mut self, level: &Behaviour) {
         self.reserves_names = level.schedules_jobs_fairly;
+        self.cancels_schedules = level.supports_job_workflows;
     }
 
     /// The number of unfinished jobs.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.jobs.len() - self.dead_letters.len() - self.finished_sagas.len()
+        self.jobs.len() - self.dead_letters.len() - self.finished_sagas.len() - self.results.len()
     }
 
     /// Whether the queue has no unfinished jobs.
@@ -240,9 +279,10 @@ impl Queue {
 
     /// Replaces the settings. They apply to all jobs, including claimed ones.
     pub fn set_settings(&mut self, settings: Settings) {
+        self.reset_changed_rates(&settings);
         self.settings = settings;
         self.checked_until_ms = 0;
-        self.groups.set_limit(settings.group_limit as usize);
+        self.groups.set_limits(&settings);
         self.prune_finished();
     }
 
@@ -293,7 +333,10 @@ impl Queue {
         }
         let new = self.due(now).saturating_sub(self.waiting.position(|order| *order <= self.ready_to));
         let room = (self.settings.limit as usize).saturating_sub(self.claimed.len());
-        (new + self.groups.claimable(group)).min(room) + self.overdue(group, now)
+        // The next claim drops outdated counts, after which any due job may be claimable.
+        let ready =
+            if self.has_outdated_counts(now) { self.due(now) } else { new + self.groups.claimable(group) };
+        (ready.min(room) + self.overdue(group, now)).min(self.rate_room(now))
     }
 
     /// The next time at which a job becomes available to workers.
@@ -301,20 +344,21 @@ impl Queue {
     pub fn next_event(&self, now: QueueTime) -> Option<u64> {
         let due = self.waiting.get(self.due(now)).map(|(due, _)| *due);
         let overdue = self.claimed.get(self.overdue(None, now)).map(|(until, _)| (*until).max(now.grace_ms));
-        due.into_iter().chain(overdue).min().filter(|_| !self.settings.is_paused)
+        due.into_iter().chain(overdue).chain(self.next_window(now)).min().filter(|_| !self.settings.is_paused)
     }
 
-    /// The next time at which the server must act: a job with CALL is due, or a WITHIN or a name reservation expires.
+    /// The next time at which the server must act: a job with CALL is due, or a WITHIN, a name reservation or a result expires.
     #[must_use]
     pub fn next_timer(&self, now: QueueTime) -> Option<u64> {
         let call = self.calls.get(0).map(|(due, _)| *due).filter(|_| !self.settings.is_paused);
         call.into_iter().chain(self.next_expiry(now)).min()
     }
 
-    /// When the next WITHIN or the next reservation of a name expires.
+    /// When the next WITHIN, reservation of a name or result expires.
     #[must_use]
     pub fn next_expiry(&self, now: QueueTime) -> Option<u64> {
         let ends = self.by_deadline.get(0).copied().into_iter().chain(self.reserved.first());
+        let ends = ends.chain(self.next_result_expiry());
         ends.map(|(end, _)| end.max(now.grace_ms)).min().filter(|_| !self.settings.is_paused)
     }
 
@@ -339,6 +383,18 @@ impl Queue {
         same.filter_map(|(_, number)| self.job(*number))
     }
 
+    /// The unfinished jobs with a name that run one after the other. A job that waits for its dependencies is not yet among them.
+    fn in_line(&self, name: &[u8]) -> impl Iterator<Item = &Job> {
+        self.of_name(name, false).filter(|job| job.state != State::Dependent)
+    }
+
+    /// The number of the newest finished job with a name.
+    fn last_finished(&self, name: &[u8]) -> Option<u64> {
+        let names = &self.names[1];
+        let last = names.get(names.position(|(other, _)| &**other <= name).checked_sub(1)?);
+        last.filter(|(other, _)| &**other == name).map(|(_, number)| *number)
+    }
+
     /// Resolves a job ID from a client to job numbers. Tries the unfinished jobs with that name, then the unnamed job with that number,
     /// then the newest finished job with that name.
     #[must_use]
@@ -350,7 +406,7 @@ impl Queue {
         let number = std::str::from_utf8(id).ok().and_then(|id| id.parse().ok());
         match number.and_then(|number| self.job(number)).filter(|job| job.name.is_empty()) {
             Some(job) => vec![job.number],
-            None => self.of_name(id, true).map(|job| job.number).last().into_iter().collect(),
+            None => self.last_finished(id).into_iter().collect(),
         }
     }
 
@@ -368,12 +424,14 @@ impl Queue {
                 }
             }
             State::Blocked => {}
+            State::Dependent => self.link_dependent(job),
             State::Claimed { token, .. } => {
                 add(&mut self.claimed, job.order());
                 add(&mut self.tokens, (token, job.number));
                 self.groups.add_claimed(&job.task.group, job.order());
             }
             State::Ended { how: JobOutcome::DeadLetter, .. } => add(&mut self.dead_letters, job.order()),
+            State::Ended { .. } if job.saga.is_none() => add(&mut self.results, job.order()),
             State::Ended { .. } => add(&mut self.finished_sagas, job.order()),
         }
         if let Some(owner) = job.owner() {
@@ -407,6 +465,7 @@ impl Queue {
                 }
             }
             State::Blocked => {}
+            State::Dependent => self.unlink_dependent(job),
             State::Claimed { token, .. } => {
                 remove_sorted(&mut self.claimed, &job.order());
                 remove_sorted(&mut self.tokens, &(token, job.number));
@@ -415,6 +474,7 @@ impl Queue {
             State::Ended { how: JobOutcome::DeadLetter, .. } => {
                 remove_sorted(&mut self.dead_letters, &job.order())
             }
+            State::Ended { .. } if job.saga.is_none() => remove_sorted(&mut self.results, &job.order()),
             State::Ended { .. } => remove_sorted(&mut self.finished_sagas, &job.order()),
         }
         if let Some(owner) = job.owner() {
@@ -439,6 +499,7 @@ impl Queue {
 
     /// Removes a job, and unblocks the next job with the same name.
     fn remove(&mut self, number: u64) {
+        self.fail_dependents(number);
         let at = self.jobs.position(|job| job.number < number);
         if self.jobs.get(at).is_some_and(|job| job.number == number)
             && let Some(job) = self.jobs.remove(at)
@@ -451,11 +512,11 @@ impl Queue {
     fn unblock_next(&mut self, name: &[u8]) {
         if name.is_empty()
             || self.reserved.has_name(name)
-            || self.of_name(name, false).any(|job| job.state != State::Blocked)
+            || self.in_line(name).any(|job| job.state != State::Blocked)
         {
             return;
         }
-        let next = self.of_name(name, false).next().map(|job| job.number);
+        let next = self.in_line(name).next().map(|job| job.number);
         if let Some(next) = next {
             self.update_job(next, |job| job.state = State::Waiting);
         }
@@ -463,7 +524,7 @@ impl Queue {
 
     /// Whether a job that is added under this name has to wait for another job, or for a worker.
     fn is_name_in_use(&self, name: &[u8]) -> bool {
-        !name.is_empty() && (self.reserved.has_name(name) || self.of_name(name, false).next().is_some())
+        !name.is_empty() && (self.reserved.has_name(name) || self.in_line(name).next().is_some())
     }
 
     /// Reserves the name of a job that is about to be taken away from its worker.
@@ -548,8 +609,11 @@ impl Queue {
                 (old.head_start_ms, old.within_ms) = (job.head_start_ms, job.within_ms);
                 // Repeating the same schedule does not move the due time (R73).
                 if old.schedule.is_empty() || old.schedule != job.schedule {
-                    (old.schedule, old.due_ms, old.expires_at_ms) =
-                        (job.schedule, job.due_ms, job.expires_at_ms);
+                    (old.schedule, old.due_ms, old.expires_at_ms) = (
+                        job.schedule,
+                        job.due_ms,
+                        if old.after.is_empty() { job.expires_at_ms } else { old.expires_at_ms },
+                    );
                 }
             });
             return self.job(same);
@@ -561,9 +625,10 @@ impl Queue {
         self.last_number = self.last_number.checked_add(1)?;
         job.number = self.last_number;
         let may_run = !self.is_name_in_use(&job.name) || is_injected(Bug::NameRunsTwice);
-        job.state = if may_run { State::Waiting } else { State::Blocked };
+        job.state = job.first_state(may_run);
         self.link(&job);
         self.jobs.insert(self.jobs.len(), Arc::new(job));
+        self.check_dependencies(self.last_number);
         self.job(self.last_number)
     }
 
@@ -607,9 +672,11 @@ impl Queue {
         !new.is_empty()
     }
 
-    /// Catches up with the clock: ends expired name reservations, makes due jobs ready, and fails the jobs that have missed their WITHIN or
-    /// whose last attempt has timed out.
+    /// Catches up with the clock: ends expired name reservations, results and rate windows, makes due jobs ready, and fails the jobs that
+    /// have missed their WITHIN, whose dependency has failed, or whose last attempt has timed out.
     pub fn advance_to(&mut self, now: QueueTime) {
+        self.expire_results(now);
+        self.drop_outdated_counts(now);
         for _ in 0..BATCH_SIZE {
             let over = self.reserved.first().filter(|(until, _)| *until <= now.overdue_ms());
             let Some((_, token)) = over else { break };
@@ -619,14 +686,16 @@ impl Queue {
         for _ in 0..BATCH_SIZE {
             let end = self.by_deadline.get(0).copied().filter(|(end, _)| *end <= now.overdue_ms());
             let Some((_, number)) = end else { break };
-            self.fail(number, now.ms, b"it was not done in its time");
+            let reason =
+                self.job(number).filter(|job| job.state == State::Dependent).map(|job| job.reason.clone());
+            self.fail(number, now.ms, reason.as_deref().unwrap_or(b"it was not done in its time"));
         }
         let before = self.claimed.position(|(until, _)| *until <= self.checked_until_ms);
         let late: Vec<u64> =
             self.claimed.range(before..self.overdue(None, now).max(before)).map(|(_, n)| *n).collect();
         for number in late {
             let is_last = |job: &Job| u64::from(job.tries) >= self.settings.tries && !job.is_compensating();
-            if self.job(number).is_some_and(is_last) {
+            if self.job(number).is_some_and(|job| is_last(job) || job.is_cancelled) {
                 self.fail(number, now.ms, b"its time was over, and it was taken too often");
             }
         }
@@ -646,7 +715,7 @@ impl Queue {
     ) -> Vec<Job> {
         self.advance_to(now);
         let (mut claimed, mut has_redelivery) = (Vec::new(), false);
-        while claimed.len() < count && !self.settings.is_paused {
+        while claimed.len() < count && !self.settings.is_paused && self.rate_room(now) > 0 {
             let has_room = (self.claimed.len() as u64) < self.settings.limit;
             let ready = self.groups.next(group).filter(|_| has_room);
             let late = group.map_or(Some(&self.claimed), |group| self.groups.claimed(group));
@@ -670,7 +739,10 @@ impl Queue {
                 job.tries = job.tries.saturating_add(u32::from(!is_injected(Bug::OnlyFailuresCount)));
                 job.state = state;
             });
-            claimed.extend(self.job(number).cloned());
+            if let Some(job) = self.job(number).cloned() {
+                self.count_claim(&job.task.group, now);
+                claimed.push(job);
+            }
         }
         claimed
     }
@@ -689,7 +761,7 @@ impl Queue {
 
     /// Acknowledges a job as done. Returns false if the fencing token is stale.
     pub fn acknowledge(&mut self, token: u64, now_ms: u64) -> bool {
-        self.claimed_job(token).map(|number| self.complete(number, now_ms)).is_some()
+        self.claimed_job(token).map(|number| self.complete(number, now_ms, None)).is_some()
     }
 
     /// Extends the visibility timeout of a claim to at least `until_ms`. Returns false if the fencing token is stale.
@@ -715,6 +787,7 @@ impl Queue {
         let Some(number) = self.claimed_job(token) else { return false };
         let is_last = |job: &Job| u64::from(job.tries) >= self.settings.tries && !job.is_compensating();
         let ends = self.job(number).is_some_and(|job| match how {
+            _ if job.is_cancelled => true,
             ReleaseMode::Silent => false,
             ReleaseMode::Failed => is_last(job),
             ReleaseMode::Fatal => !job.is_compensating(),
@@ -777,7 +850,7 @@ impl Queue {
             return;
         };
         match called {
-            CallResult::Done => self.complete(number, now_ms),
+            CallResult::Done => self.complete(number, now_ms, None),
             CallResult::Failed(error) if is_compensating => {
                 self.update_job(number, |job| job.tries = job.tries.saturating_add(1));
                 self.retry_later(number, now_ms, None, &error);
@@ -798,14 +871,21 @@ impl Queue {
         }
     }
 
-    /// Handles the success of the current task: removes or reschedules a plain job, and advances a saga.
-    fn complete(&mut self, number: u64, now_ms: u64) {
+    /// Handles the success of the current task: reschedules a plain job, keeps it for its result or removes it, and advances a saga.
+    fn complete(&mut self, number: u64, now_ms: u64, result: Option<&[u8]>) {
+        if let Some(result) = result {
+            self.update_job(number, |job| job.result = Some(result.into()));
+        }
         let Some(job) = self.job(number) else { return };
         let Some(saga) = &job.saga else {
-            if !self.reschedule(number, now_ms, b"") {
-                self.remove(number);
+            self.release_dependents(number, now_ms);
+            if self.reschedule(number, now_ms, b"") {
+                return;
             }
-            return;
+            return match result.is_some() && self.settings.retain_ms > 0 {
+                true => self.end(number, JobOutcome::Done, now_ms, Some(b"")),
+                false => self.remove(number),
+            };
         };
         let next = match saga.is_compensating {
             true => saga.compensable_before(saga.at),
@@ -823,8 +903,11 @@ impl Queue {
     fn fail(&mut self, number: u64, now_ms: u64, reason: &[u8]) {
         let Some(job) = self.job(number) else { return };
         let Some(saga) = &job.saga else {
+            let is_cancelled = job.is_cancelled;
             self.reserve_name(number, now_ms);
-            if !self.reschedule(number, now_ms, reason) {
+            if is_cancelled {
+                self.remove(number);
+            } else if !self.reschedule(number, now_ms, reason) {
                 self.end(number, JobOutcome::DeadLetter, now_ms, Some(reason));
             }
             return;
@@ -862,6 +945,7 @@ impl Queue {
             job.within_ms = if is_compensating { 0 } else { step.within_ms };
             job.expires_at_ms = job.deadline_from(due_ms);
             (job.tries, job.due_ms, job.state) = (0, due_ms, State::Waiting);
+            job.progress = Box::default();
         });
     }
 
@@ -876,7 +960,7 @@ impl Queue {
         self.update_job(number, |job| {
             (job.tries, job.due_ms, job.state) = (0, due_ms, state);
             job.expires_at_ms = job.deadline_from(due_ms);
-            job.reason = reason.into();
+            (job.reason, job.progress) = (reason.into(), Box::default());
         });
         true
     }
@@ -890,36 +974,48 @@ impl Queue {
             }
         });
         self.unblock_next(&name);
+        match how {
+            JobOutcome::Done => self.release_dependents(number, now_ms),
+            JobOutcome::DeadLetter | JobOutcome::Compensated => self.fail_dependents(number),
+        }
         self.prune_finished();
     }
 
-    /// Removes the oldest dead-letter jobs and finished sagas beyond the `KEEP` limit.
+    /// Removes the oldest dead-letter jobs, finished sagas and results beyond the `KEEP` limit.
     fn prune_finished(&mut self) {
         let keep = if is_injected(Bug::DeadJobsPileUp) { usize::MAX } else { self.settings.keep as usize };
         let extra =
             |ended: &JobIndex| ended.range(0..ended.len().saturating_sub(keep)).map(|(_, n)| *n).collect();
-        let extra: [Vec<u64>; 2] = [&self.dead_letters, &self.finished_sagas].map(extra);
+        let extra: [Vec<u64>; 3] = [&self.dead_letters, &self.finished_sagas, &self.results].map(extra);
         extra.into_iter().flatten().for_each(|number| self.remove(number));
     }
 
     /// Requeues a dead-letter job and resets its attempts. Returns false for any other job.
     pub fn retry(&mut self, number: u64, now_ms: u64) -> bool {
-        let is_dead = |job: &&Job| matches!(job.state, State::Ended { how: JobOutcome::DeadLetter, .. });
-        let Some(name) = self.job(number).filter(is_dead).map(|job| job.name.clone()) else { return false };
-        let is_behind = self.is_name_in_use(&name);
+        let Some(job) = self.job(number).filter(|job| job.is_dead_letter()) else { return false };
+        let (is_behind, after) = (self.is_name_in_use(&job.name), self.open_dependencies(job));
         self.update_job(number, |job| {
-            job.state = if is_behind { State::Blocked } else { State::Waiting };
+            job.after = after;
+            job.state = job.first_state(!is_behind);
             (job.tries, job.due_ms) = (0, now_ms);
             job.expires_at_ms = job.deadline_from(now_ms);
         });
         true
     }
 
-    /// Cancels a job: removes a plain job, or starts the compensation of a saga. Returns false if the job does not exist, is a claimed
-    /// plain job, or is a saga that is already compensating or finished.
+    /// Cancels a job: removes a plain job, ends the schedule of a claimed recurring job, or starts the compensation of a saga. Returns false
+    /// if the job does not exist, is any other claimed plain job, or is a saga that is already compensating or finished.
     pub fn cancel(&mut self, number: u64, now_ms: u64) -> bool {
         let Some(job) = self.job(number) else { return false };
         let (is_saga, is_claimed) = (job.saga.is_some(), matches!(job.state, State::Claimed { .. }));
+        if is_claimed && self.cancels_schedules && !job.schedule.is_empty() {
+            if !is_injected(Bug::CancelledScheduleContinues) {
+                self.update_job(number, |job| (job.schedule, job.is_cancelled) = (Box::default(), true));
+            }
+            // Its claim may have expired already, and it must not be redelivered.
+            self.checked_until_ms = 0;
+            return true;
+        }
         if is_saga && (job.is_compensating() || job.is_finished()) || !is_saga && is_claimed {
             return false;
         }
@@ -942,9 +1038,12 @@ impl Queue {
         };
         let of_job = |job: &Arc<Job>| {
             let steps: usize = job.saga.iter().flat_map(|saga| &saga.steps).map(of_step).sum();
-            job.task.text.len() + job.task.group.len() + job.name.len() + job.reason.len() + steps
+            let reports = job.result.as_ref().map_or(0, |result| result.len()) + job.progress.len();
+            job.task.text.len() + job.task.group.len() + job.name.len() + job.reason.len() + steps + reports
         };
         let sample: usize = self.jobs.iter().take(10).map(of_job).sum();
-        self.jobs.len() * 350 + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
+        self.jobs.len() * 350
+            + self.dependents.len() * DEPENDENCY_BYTES
+            + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
     }
 }

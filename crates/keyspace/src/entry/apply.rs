@@ -641,8 +641,9 @@ impl Keyspace {
         if name.eq_ignore_ascii_case(b"XGROUP") && key.eq_ignore_ascii_case(b"ACK") {
             return self.level().supports_once && !self.is_subscriber_position(db, args);
         }
-        let may_be =
-            ["extend", "release", "qack"].iter().any(|guard| name.eq_ignore_ascii_case(guard.as_bytes()));
+        let may_be = ["extend", "release", "qack", "qcomplete", "qprogress"]
+            .iter()
+            .any(|guard| name.eq_ignore_ascii_case(guard.as_bytes()));
         may_be && command::resolve_logged(args, self.level()).is_ok() && !self.is_token_valid(db, key, token)
     }
 

@@ -49,6 +49,7 @@ impl Keyspace {
     pub fn job_status(&self, db: usize, key: &[u8], number: u64) -> JobStatus {
         match self.queue(db, key).and_then(|queue| queue.job(number)) {
             None => JobStatus::Done,
+            Some(job) if job.is_finished() && job.result.is_some() => JobStatus::Done,
             Some(job) if job.is_finished() => JobStatus::Failed(job.reason.to_vec()),
             Some(_) => JobStatus::Open,
         }

@@ -243,7 +243,15 @@ fn a_payload_that_breaks_an_invariant_is_refused() {
 /// The validation of RESTORE must accept whatever the commands can build.
 #[test]
 fn every_state_of_a_queue_is_restored() {
-    const LINES: [&str; 21] = [
+    const LINES: [&str; 29] = [
+        "QADD K job ID c WITHIN 30 AFTER a AFTER b",
+        "QADD K job ID a AFTER c AFTER a",
+        "QADD K INCR_n CALL AFTER c",
+        "QADD K job ID b REPLACE CRON 0_3_*_*_* TZ Asia/Tokyo",
+        "QCOMPLETE K TOKEN result",
+        "QPROGRESS K TOKEN half",
+        "QSET K RETAIN 90 RATE 3 20 GROUPRATE 1 30",
+        "QJOB RETRY K c",
         "QADD K job",
         "QADD K job ID a WITHIN 40",
         "QADD K job ID a GROUP one PRIORITY 1",

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! body         last job number, settings, owner count, owner × count, reservation count, reservation × count, job × any
+//! settings     seven numbers. The last one has flags: 1 if the queue is paused, and 2 if RETAIN, RATE and GROUPRATE follow
 //! owner        0 for a deleted user, or 1 and the name
 //! reservation  the reserved name, and the time at which it is free
 //! job          length, and the job as a snapshot encodes it
@@ -14,6 +15,8 @@
 //! - A `CALL` job that is running, or paused for a missing permission, becomes a waiting job.
 //! - The user number of a `CALL` job is replaced by an index into the list of owners.
 //!
+//! A payload has the rate limits but not their counts, which start from zero.
+//!
 //! A payload is untrusted input. [`PortableQueue::decode`] accepts only what the commands could have built.
 
 use std::collections::BTreeMap;
@@ -22,7 +25,10 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 
 use super::snapshot::{put_job, take_job};
-use super::{Job, JobOutcome, Queue, Reservation, Saga, Schedule, Settings, State, Step, Task};
+use super::{
+    DEPENDENCIES_MAX, DEPENDENCY_BYTES, Job, JobOutcome, PROGRESS_BYTES_MAX, Queue, Reservation, Saga,
+    Schedule, Settings, State, Step, Task,
+};
 use crate::rdb::PayloadError;
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
 
@@ -91,9 +97,14 @@ impl Queue {
             }
             put_bytes(&mut jobs, &put_job(&job));
         }
-        let Settings { tries, backoff_ms, limit, group_limit, max_len: max, keep, is_paused } = self.settings;
-        let head = [self.last_number, tries, backoff_ms, limit, group_limit, max, keep, is_paused.into()];
+        let Settings { tries, backoff_ms, limit, group_limit, max_len: max, keep, is_paused, .. } =
+            self.settings;
+        let flags = u64::from(is_paused) | (u64::from(self.settings.has_extension()) << 1);
+        let head = [self.last_number, tries, backoff_ms, limit, group_limit, max, keep, flags];
         head.into_iter().for_each(|number| put_varint(out, number));
+        if self.settings.has_extension() {
+            self.settings.put_extension(out);
+        }
         put_varint(out, owners.len() as u64);
         for owner in owners {
             put_varint(out, owner.is_some().into());
@@ -115,15 +126,23 @@ impl<'a> PortableQueue<'a> {
     pub(crate) fn decode(mut body: &'a [u8]) -> Result<Self, PayloadError> {
         let body = &mut body;
         let last = take_in(body, 0, NUMBER_MAX)?;
-        let settings = Settings {
+        let mut settings = Settings {
             tries: take_in(body, 1, u32::MAX.into())?,
             backoff_ms: take_in(body, 0, DAY_MS)?,
             limit: take_in(body, 1, u32::MAX.into())?,
             group_limit: take_in(body, 1, u32::MAX.into())?,
             max_len: take_in(body, 0, JOBS_MAX)?,
             keep: take_in(body, 0, JOBS_MAX)?,
-            is_paused: take_in(body, 0, 1)? == 1,
+            ..Settings::default()
         };
+        let flags = take_in(body, 0, 3)?;
+        settings.is_paused = flags & 1 != 0;
+        if flags & 2 != 0 {
+            settings.take_extension(body)?;
+        }
+        if settings.retain_ms > YEAR_MS {
+            return Err(PayloadError::Format);
+        }
         let mut queue = Self { settings, last, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
         for _ in 0..take_in(body, 0, OWNERS_MAX)? {
             queue.owners.push(if take_in(body, 0, 1)? == 1 { Some(take_bytes(body)?) } else { None });
@@ -142,7 +161,7 @@ impl<'a> PortableQueue<'a> {
             if !queue.can_append(&job) {
                 return Err(PayloadError::Format);
             }
-            overhead += JOB_OVERHEAD_BYTES + size_of_val(steps(&job));
+            overhead += JOB_OVERHEAD_BYTES + size_of_val(steps(&job)) + job.after.len() * DEPENDENCY_BYTES;
             if overhead > OVERHEAD_BYTES_MAX {
                 return Err(PayloadError::TooLarge);
             }
@@ -193,23 +212,41 @@ impl<'a> PortableQueue<'a> {
             && job.number <= self.last
             && tasks(job).all(|task| task.caller.is_none_or(|owner| owner < owners && Some(owner) == first))
             && has_valid_numbers(job)
+            && has_valid_reports(job)
+            && self.has_valid_dependencies(job)
             && match &job.saga {
                 Some(saga) => is_valid_saga(job, saga),
                 None => is_valid_plain_job(job),
             }
     }
 
+    /// Whether a job that waits for other jobs will either run or fail.
+    fn has_valid_dependencies(&self, job: &Job) -> bool {
+        let is_open = |number: &u64| {
+            let found = self.jobs.binary_search_by_key(number, |other| other.number).map(|at| &self.jobs[at]);
+            found.is_ok_and(|other| !other.is_finished() || other.is_dead_letter())
+        };
+        let Some(last) = job.after.last() else { return job.state != State::Dependent };
+        let ends = job.state == State::Dependent && (job.expires_at_ms > 0 || job.after.iter().all(is_open));
+        (ends || job.is_dead_letter())
+            && *last < job.number
+            && job.after.len() <= DEPENDENCIES_MAX
+            && job.saga.is_none()
+            && job.schedule.is_empty()
+    }
+
     fn respects_keep(&self) -> bool {
         let ended = self.jobs.iter().filter(|job| job.is_finished()).count();
         let sagas = self.jobs.iter().filter(|job| is_finished_saga(job)).count();
-        sagas.max(ended - sagas) as u64 <= self.settings.keep
+        let dead = self.jobs.iter().filter(|job| job.is_dead_letter()).count();
+        sagas.max(dead).max(ended - sagas - dead) as u64 <= self.settings.keep
     }
 
     /// Whether each blocked job waits for an unblocked job or a reservation with the same name. Otherwise it would never run.
     fn has_no_orphans(&self) -> bool {
         let mut has_first: BTreeMap<&[u8], bool> =
             self.reserved.iter().map(|(name, _)| (*name, true)).collect();
-        for job in self.jobs.iter().filter(|job| !job.is_finished()) {
+        for job in self.jobs.iter().filter(|job| !job.is_finished() && job.state != State::Dependent) {
             let is_behind = job.state == State::Blocked;
             if !job.name.is_empty() {
                 *has_first.entry(&job.name).or_insert(false) |= !is_behind;
@@ -231,12 +268,12 @@ fn detach(job: &mut Job) {
         State::Claimed { token, .. } => *token = u64::MAX - job.number,
         State::Running => job.state = State::Waiting,
         State::Paused { .. } => (job.state, job.reason) = (State::Waiting, Box::default()),
-        State::Waiting | State::Blocked | State::Ended { .. } => {}
+        State::Waiting | State::Blocked | State::Dependent | State::Ended { .. } => {}
     }
 }
 
 fn is_finished_saga(job: &Job) -> bool {
-    matches!(job.state, State::Ended { how: JobOutcome::Done | JobOutcome::Compensated, .. })
+    job.saga.is_some() && job.is_finished() && !job.is_dead_letter()
 }
 
 fn steps(job: &Job) -> &[Step] {
@@ -268,9 +305,19 @@ fn has_valid_numbers(job: &Job) -> bool {
         && [job.due_ms, job.expires_at_ms, job.order().0].iter().all(|ms| *ms <= NUMBER_MAX)
 }
 
+fn has_valid_reports(job: &Job) -> bool {
+    let may_be_cancelled = job.saga.is_none()
+        && job.schedule.is_empty()
+        && matches!(job.state, State::Claimed { .. } | State::Ended { how: JobOutcome::Done, .. });
+    job.result.as_ref().is_none_or(|result| result.len() <= TEXT_BYTES_MAX)
+        && job.progress.len() <= PROGRESS_BYTES_MAX
+        && (!job.is_cancelled || may_be_cancelled)
+}
+
 fn is_valid_plain_job(job: &Job) -> bool {
+    let is_result = matches!(job.state, State::Ended { how: JobOutcome::Done, .. }) && job.result.is_some();
     job.name.len() + text_bytes(&job.task) <= TEXT_BYTES_MAX
-        && !is_finished_saga(job)
+        && (!job.is_finished() || job.is_dead_letter() || is_result)
         && (job.schedule.is_empty() || !job.name.is_empty() && Schedule::parse(&job.schedule).is_some())
 }
 

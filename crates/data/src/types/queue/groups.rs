@@ -1,6 +1,7 @@
-//! The jobs of a queue by group. This index finds the next job to claim when some groups are at their concurrency limit.
+//! The jobs of a queue by group. This index finds the next job to claim when some groups are at their concurrency or rate limit.
 
-use super::{JobIndex, add, remove_sorted};
+use super::rate_limit::GroupWindow;
+use super::{JobIndex, Settings, add, remove_sorted};
 use crate::tree::Tree;
 
 #[derive(Clone, Debug, Default)]
@@ -25,11 +26,16 @@ pub(super) struct Groups {
     heads: JobIndex,
     claimable: usize,
     limit: usize,
+    /// The number of claims that a group may have in one window.
+    rate: usize,
+    window: GroupWindow,
 }
 
 impl Groups {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, ..Self::default() }
+    pub(super) fn new(settings: &Settings) -> Self {
+        let mut groups = Self::default();
+        groups.set_limits(settings);
+        groups
     }
 
     pub(super) fn add_ready(&mut self, name: &[u8], claim_order: (u64, u64)) {
@@ -52,10 +58,27 @@ impl Groups {
         });
     }
 
-    pub(super) fn set_limit(&mut self, limit: usize) {
-        self.limit = limit;
+    pub(super) fn set_limits(&mut self, settings: &Settings) {
+        self.limit = settings.group_limit as usize;
+        self.rate = settings.group_rate.map_or(usize::MAX, |rate| rate.count() as usize);
         let names: Vec<_> = self.list.iter().map(|group| group.name.clone()).collect();
         names.iter().for_each(|name| self.change(name, |_| {}));
+    }
+
+    pub(super) fn window(&self) -> &GroupWindow {
+        &self.window
+    }
+
+    /// Replaces the claim counts of all groups.
+    pub(super) fn set_window(&mut self, window: GroupWindow) {
+        let (old, new) = (std::mem::replace(&mut self.window, window.clone()), window);
+        old.names().chain(new.names()).for_each(|name| self.change(name, |_| {}));
+    }
+
+    /// Changes the claim count of one group.
+    pub(super) fn change_window(&mut self, name: &[u8], change: impl FnOnce(&mut GroupWindow)) {
+        change(&mut self.window);
+        self.change(name, |_| {});
     }
 
     fn change(&mut self, name: &[u8], change: impl FnOnce(&mut Group)) {
@@ -63,10 +86,13 @@ impl Groups {
         if self.list.get(at).is_none_or(|group| *group.name != *name) {
             self.list.insert(at, Group { name: name.into(), ..Group::default() });
         }
-        let limit = if name.is_empty() { usize::MAX } else { self.limit };
+        let (limit, rate_room) = match name.is_empty() {
+            true => (usize::MAX, usize::MAX),
+            false => (self.limit, self.rate.saturating_sub(self.window.claims_of(name) as usize)),
+        };
         let changed = self.list.update(at, |group| {
             change(group);
-            let room = limit.saturating_sub(group.claimed.len());
+            let room = limit.saturating_sub(group.claimed.len()).min(rate_room);
             let before = (group.head, group.claimable);
             group.claimable = group.ready.len().min(room);
             group.head = group.ready.get(0).copied().filter(|_| room > 0);

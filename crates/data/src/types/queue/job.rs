@@ -40,6 +40,14 @@ pub struct Job {
     pub reason: Box<[u8]>,
     /// The steps and the progress, if the job is a saga.
     pub saga: Option<Box<Saga>>,
+    /// The sorted numbers of the jobs that must complete first and have not.
+    pub after: Box<[u64]>,
+    /// The last result that a worker has stored.
+    pub result: Option<Box<[u8]>>,
+    /// The last progress report of the current run or step.
+    pub progress: Box<[u8]>,
+    /// Its schedule was cancelled while a worker had claimed it. The job is not retried.
+    pub is_cancelled: bool,
 }
 
 /// The state of a job.
@@ -49,6 +57,8 @@ pub enum State {
     Waiting,
     /// The job waits for an older job with the same name. Two such jobs never run at the same time (R71).
     Blocked,
+    /// The job waits for the jobs in [`Job::after`].
+    Dependent,
     /// The server is executing its command.
     Running,
     /// Its user is disabled or lacks a permission that its command needs.
@@ -78,7 +88,7 @@ pub enum State {
 pub enum JobOutcome {
     /// The job failed permanently and is a dead-letter job.
     DeadLetter,
-    /// All steps of the saga succeeded.
+    /// All steps of the saga succeeded, or the job completed with a result.
     Done,
     /// The saga failed or was cancelled, and its compensations have run.
     Compensated,
@@ -130,6 +140,10 @@ impl Job {
             state: State::Waiting,
             reason: Box::default(),
             saga: None,
+            after: Box::default(),
+            result: None,
+            progress: Box::default(),
+            is_cancelled: false,
         }
     }
 
@@ -166,6 +180,21 @@ impl Job {
         matches!(self.state, State::Ended { .. })
     }
 
+    /// Whether the job is a dead-letter job.
+    #[must_use]
+    pub fn is_dead_letter(&self) -> bool {
+        matches!(self.state, State::Ended { how: JobOutcome::DeadLetter, .. })
+    }
+
+    /// The state in which a new or retried job starts.
+    pub(super) fn first_state(&self, is_name_free: bool) -> State {
+        match (self.after.is_empty(), is_name_free) {
+            (false, _) => State::Dependent,
+            (true, false) => State::Blocked,
+            (true, true) => State::Waiting,
+        }
+    }
+
     /// Whether it waits for a change of its user's permissions.
     #[must_use]
     pub fn is_paused(&self) -> bool {
@@ -181,9 +210,9 @@ impl Job {
             .or(self.task.caller)
     }
 
-    /// The WITHIN deadline if the job is due at `due_ms`, or 0 if it has no WITHIN.
+    /// The WITHIN deadline if the job is due at `due_ms`, or 0 if it has no WITHIN or waits for other jobs.
     pub(super) fn deadline_from(&self, due_ms: u64) -> u64 {
-        if self.within_ms > 0 { due_ms.saturating_add(self.within_ms) } else { 0 }
+        if self.within_ms > 0 && self.after.is_empty() { due_ms.saturating_add(self.within_ms) } else { 0 }
     }
 
     /// The sort key for claims: the due time minus the head start, and the job number.
@@ -198,7 +227,7 @@ impl Job {
     pub(super) fn order(&self) -> (u64, u64) {
         let ms = match self.state {
             State::Waiting | State::Running | State::Paused { .. } => self.due_ms,
-            State::Blocked => 0,
+            State::Blocked | State::Dependent => 0,
             State::Claimed { until_ms, .. } => until_ms,
             State::Ended { since_ms, .. } => since_ms,
         };

@@ -1,11 +1,18 @@
-//! Schedules of recurring jobs. The next run depends only on the UTC time, so it is the same on every replica and in every later version
-//! (R73).
+//! Schedules of recurring jobs. The next run depends only on the UTC time and the bundled time zones, so it is the same on every replica
+//! and in every later version (R73).
+
+use quorate_inject::{Bug, is_injected};
+
+use super::time_zone::TimeZone;
 
 const MINUTE_MS: u64 = 60_000;
 const EVERY_MAX_MS: u64 = 366 * 24 * 60 * MINUTE_MS;
 const DAY_MINUTES: u64 = 24 * 60;
 /// The longest gap between two matching days: 29 February around a century year that is not a leap year.
 const DAYS_MAX: u64 = 8 * 366;
+/// The most changes of the UTC offset that are examined for one run. It covers [`DAYS_MAX`] in every zone.
+const TRANSITIONS_MAX: usize = 64;
+const ALL_HOURS: u64 = (1 << 24) - 1;
 
 /// The schedule of a recurring job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +29,8 @@ pub struct Cron {
     fields: [u64; 5],
     /// Both day fields are restricted. As in cron, a day then has to match only one of them.
     either_day: bool,
+    /// `None` for UTC.
+    zone: Option<TimeZone>,
 }
 
 const RANGES: [(u64, u64); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 7)];
@@ -29,15 +38,16 @@ const MONTHS: &str = "janfebmaraprmayjunjulaugsepoctnovdec";
 const DAYS: &str = "sunmontuewedthufrisat";
 
 impl Schedule {
-    /// Parses an interval in milliseconds, or the five cron fields: minute, hour, day of the month, month, day of the week. `None` if the
-    /// text is invalid or the schedule never fires.
+    /// Parses an interval in milliseconds, or the five cron fields: minute, hour, day of the month, month, day of the week. A time zone
+    /// may follow as a sixth field. `None` if the text is invalid or the schedule never fires.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         if let Ok(ms) = text.parse::<u64>() {
             return (1..=EVERY_MAX_MS).contains(&ms).then_some(Self::Every(ms));
         }
-        let words: Vec<&str> = text.split_ascii_whitespace().collect();
+        let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
+        let zone = if words.len() == 6 { Some(TimeZone::parse(words.pop()?)?) } else { None };
         let words: [&str; 5] = words.try_into().ok()?;
         let mut fields = [0; 5];
         for (field, (word, range)) in fields.iter_mut().zip(words.iter().zip(RANGES)) {
@@ -46,8 +56,14 @@ impl Schedule {
         // Sunday is both 0 and 7.
         fields[4] |= fields[4] >> 7 & 1;
         let either_day = !words[2].starts_with('*') && !words[4].starts_with('*');
-        let schedule = Self::Cron(Cron { fields, either_day });
+        let schedule = Self::Cron(Cron { fields, either_day, zone });
         schedule.next(0).map(|_| schedule)
+    }
+
+    /// Whether the schedule has a time zone.
+    #[must_use]
+    pub fn has_zone(&self) -> bool {
+        matches!(self, Self::Cron(Cron { zone: Some(_), .. }))
     }
 
     /// The first scheduled time after `after_ms`.
@@ -55,7 +71,12 @@ impl Schedule {
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         match self {
             Self::Every(ms) => Some((after_ms / ms + 1) * ms),
-            Self::Cron(cron) => cron.next(after_ms / MINUTE_MS + 1).map(|minute| minute * MINUTE_MS),
+            Self::Cron(cron) => {
+                let from = after_ms / MINUTE_MS + 1;
+                let minute =
+                    cron.zone.as_ref().map_or_else(|| cron.next(from), |zone| cron.next_in(zone, from));
+                minute.map(|minute| minute * MINUTE_MS)
+            }
         }
     }
 }
@@ -106,6 +127,33 @@ impl Cron {
             if let Some(minute) = minutes.into_iter().find(is_meant) {
                 return Some(minute);
             }
+        }
+        None
+    }
+
+    /// Like [`Self::next`], for the local time of a zone.
+    ///
+    /// An expression for every hour follows the clock. Any other one names times of day: a time that occurs twice matches only the first
+    /// time, and a time that is skipped matches at the moment when the clock jumps.
+    fn next_in(&self, zone: &TimeZone, from: u64) -> Option<u64> {
+        let next_local = |local: i64| self.next(local.max(0) as u64).map(|minute| minute as i64);
+        let names_hours = self.fields[1] != ALL_HOURS && !is_injected(Bug::CronIgnoresClockChange);
+        let from = from as i64;
+        // Start early enough to see a recent jump.
+        let mut start = from - 3 * DAY_MINUTES as i64;
+        let (mut previous, _) = zone.offset_at(start);
+        for _ in 0..TRANSITIONS_MAX {
+            let (offset, end) = zone.offset_at(start);
+            let mut local = start.max(from) + offset;
+            if names_hours && (offset < previous || start >= from) {
+                // Continue at the local time that the clock showed before the jump.
+                local = if offset < previous { local.max(start + previous) } else { start + previous };
+            }
+            let minute = (next_local(local)? - offset).max(start);
+            if minute < end {
+                return Some(minute as u64);
+            }
+            (start, previous) = (end, offset);
         }
         None
     }

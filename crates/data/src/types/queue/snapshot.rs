@@ -1,15 +1,19 @@
 //! Snapshot serialization of a job queue. The fields are a header with the settings, each job in order of number, and each reserved name.
+//!
+//! What cluster version 7 adds to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{Job, JobOutcome, Queue, Reservation, Saga, Settings, State, Step, Task};
+use super::{Job, JobOutcome, Queue, Rate, Reservation, Saga, Settings, State, Step, Task};
 use crate::collection::{Builder, Collection, Fields};
 use crate::value::Value;
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
 
 /// The first byte of a reserved name. A job begins with its number, which is never 0.
 const RESERVATION: u8 = 0;
+/// Added to the number of a job's state if the fields of [`put_extension`] follow its reason.
+const HAS_EXTENSION: u64 = 16;
 
 impl Collection for Queue {
     fn layout(&self) -> u8 {
@@ -39,15 +43,59 @@ impl Collection for Queue {
 
 impl Queue {
     fn put_head(&self) -> Vec<u8> {
-        let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused } = self.settings;
+        let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused, .. } = self.settings;
         let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, u64::from(is_paused)];
         let mut out = Vec::new();
         [self.last_number, self.ready_to.0, self.ready_to.1, self.checked_until_ms]
             .iter()
             .chain(&settings)
             .for_each(|n| put_varint(&mut out, *n));
+        if self.settings.has_extension() {
+            self.settings.put_extension(&mut out);
+            self.put_windows(&mut out);
+        }
         out
     }
+}
+
+impl Settings {
+    /// Whether a setting of cluster version 7 differs from its default.
+    pub(super) fn has_extension(&self) -> bool {
+        self.retain_ms != Self::default().retain_ms || self.rate.is_some() || self.group_rate.is_some()
+    }
+
+    pub(super) fn put_extension(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.retain_ms);
+        Rate::put(self.rate, out);
+        Rate::put(self.group_rate, out);
+    }
+
+    pub(super) fn take_extension(&mut self, bytes: &mut &[u8]) -> Result<(), DecodeError> {
+        (self.retain_ms, self.rate, self.group_rate) =
+            (take_varint(bytes)?, Rate::take(bytes)?, Rate::take(bytes)?);
+        if self.has_extension() { Ok(()) } else { Err(DecodeError) }
+    }
+}
+
+fn has_extension(job: &Job) -> bool {
+    !job.after.is_empty() || job.result.is_some() || !job.progress.is_empty() || job.is_cancelled
+}
+
+fn put_extension(out: &mut Vec<u8>, job: &Job) {
+    put_varint(out, u64::from(job.is_cancelled) | (u64::from(job.result.is_some()) << 1));
+    job.result.iter().for_each(|result| put_bytes(out, result));
+    put_bytes(out, &job.progress);
+    put_varint(out, job.after.len() as u64);
+    job.after.iter().for_each(|number| put_varint(out, *number));
+}
+
+fn take_extension(bytes: &mut &[u8], job: &mut Job) -> Result<(), DecodeError> {
+    let flags = take_varint(bytes)?;
+    job.is_cancelled = flags & 1 != 0;
+    job.result = if flags & 2 != 0 { Some(take_text(bytes)?) } else { None };
+    job.progress = take_text(bytes)?;
+    job.after = (0..take_varint(bytes)?).map(|_| take_varint(bytes)).collect::<Result<_, _>>()?;
+    if flags < 4 && job.after.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(DecodeError) }
 }
 
 fn put_task(out: &mut Vec<u8>, task: &Task) {
@@ -68,10 +116,15 @@ pub(super) fn put_job(job: &Job) -> Vec<u8> {
         State::Ended { since_ms, how } => (3, since_ms, how as u64),
         State::Running => (4, 0, 0),
         State::Paused { permissions } => (5, permissions, 0),
+        State::Dependent => (6, 0, 0),
     };
+    let kind = if has_extension(job) { kind + HAS_EXTENSION } else { kind };
     [kind, first, second].iter().for_each(|n| put_varint(&mut out, *n));
     put_task(&mut out, &job.task);
     [&job.name, &job.schedule, &job.reason].iter().for_each(|bytes| put_bytes(&mut out, bytes));
+    if has_extension(job) {
+        put_extension(&mut out, job);
+    }
     if let Some(saga) = &job.saga {
         [saga.at as u64, u64::from(saga.is_compensating)].iter().for_each(|n| put_varint(&mut out, *n));
         for step in &saga.steps {
@@ -126,7 +179,7 @@ pub(super) fn take_job(mut bytes: &[u8]) -> Result<Job, DecodeError> {
         *number = take_varint(bytes)?;
     }
     let [number, tries, head_start_ms, due_ms, within_ms, deadline_ms, kind, first, second] = numbers;
-    let state = match (kind, second) {
+    let state = match (kind & !HAS_EXTENSION, second) {
         (0, _) => State::Waiting,
         (1, _) => State::Blocked,
         (2, until_ms) => State::Claimed { token: first, until_ms },
@@ -136,16 +189,15 @@ pub(super) fn take_job(mut bytes: &[u8]) -> Result<Job, DecodeError> {
         },
         (4, _) => State::Running,
         (5, _) => State::Paused { permissions: first },
+        (6, _) => State::Dependent,
         _ => return Err(DecodeError),
     };
     let task = take_task(bytes)?;
     let [name, schedule, reason] = [take_text(bytes)?, take_text(bytes)?, take_text(bytes)?];
-    let saga = if bytes.is_empty() { None } else { Some(Box::new(take_saga(bytes)?)) };
     let tries = u32::try_from(tries).map_err(|_| DecodeError)?;
-    Ok(Job {
+    let mut job = Job {
         number,
         name,
-        task,
         schedule,
         tries,
         head_start_ms,
@@ -154,8 +206,13 @@ pub(super) fn take_job(mut bytes: &[u8]) -> Result<Job, DecodeError> {
         expires_at_ms: deadline_ms,
         state,
         reason,
-        saga,
-    })
+        ..Job::new(b"", task, due_ms)
+    };
+    if kind & HAS_EXTENSION != 0 {
+        take_extension(bytes, &mut job)?;
+    }
+    job.saga = if bytes.is_empty() { None } else { Some(Box::new(take_saga(bytes)?)) };
+    Ok(job)
 }
 
 /// Rebuilds a queue from its snapshot fields.
@@ -186,11 +243,23 @@ impl QueueBuilder {
                 is_paused,
             ] = numbers;
             let is_paused = is_paused == 1;
-            let settings = Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused };
+            let mut settings = Settings {
+                tries,
+                backoff_ms,
+                limit,
+                group_limit,
+                max_len,
+                keep,
+                is_paused,
+                ..Settings::default()
+            };
+            if !field.is_empty() {
+                settings.take_extension(&mut field)?;
+            }
             self.queue =
                 Queue { ready_to: (ready_ms, ready_number), checked_until_ms, ..Queue::new(settings, last) };
             self.has_head = true;
-            return if field.is_empty() { Ok(()) } else { Err(DecodeError) };
+            return self.queue.take_windows(field);
         }
         if let [RESERVATION, rest @ ..] = field {
             return self.queue.reserved.insert(take_reservation(rest)?).then_some(()).ok_or(DecodeError);

@@ -20,8 +20,8 @@ use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_inject::{Bug, is_injected};
 
-use super::node_queries;
 use super::permissions::Denied;
+use super::{job_queues, node_queries};
 use crate::command::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
 use crate::command::{Categories, Command, Flags, Handler, ScriptPolicy};
@@ -160,6 +160,7 @@ fn admit_special(
             let depth = if let Route::NewJob(depth) = route { depth + 1 } else { 1 };
             nested::calls(command, args).try_for_each(|text| admit_new_job(caller, depth, text))
         }
+        "qcomplete" => Ok(job_queues::check_result(args)?),
         "xreadgroup" => Ok(check_blocking_read(route, command, args, args)?),
         _ if is_debug(command) && !caller.may_debug(route) => Err(DEBUG_NOT_ALLOWED.into()),
         _ if matches!(route, Route::NewJob(_)) && secrets::has_password(command, args) => {

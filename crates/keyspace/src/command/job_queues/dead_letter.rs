@@ -39,11 +39,12 @@ pub(in crate::command) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) ->
         return Ok(());
     };
     let is_allowed = |job: &Job| !retries || ctx.keyspace.may_retry(job);
+    let cancels_schedules = ctx.keyspace.level().supports_job_workflows;
     let meant: Vec<u64> = match ids {
         [b"*"] => {
             let is_meant = |job: &&Job| match job.state {
                 State::Ended { how, .. } => retries && how == JobOutcome::DeadLetter && is_allowed(job),
-                State::Claimed { .. } => false,
+                State::Claimed { .. } => !retries && cancels_schedules && !job.schedule.is_empty(),
                 _ => !retries && !job.is_compensating(),
             };
             queue.jobs_from(0).filter(is_meant).take(ALL_MAX).map(|job| job.number).collect()

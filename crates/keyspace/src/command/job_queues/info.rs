@@ -18,10 +18,11 @@ pub(in crate::command) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Out
         return Ok(());
     };
     let now = QueueTime { ms: ctx.time_ms(), grace_ms: 0 };
+    let has_workflows = ctx.keyspace.level().supports_job_workflows;
     match *ctx.args.get(2..).unwrap_or_default() {
         [] => {
             let oldest_ms = queue.oldest_due(now).map_or(0, |due| now.ms - due);
-            reply.map(7);
+            reply.map(if has_workflows { 10 } else { 7 });
             for (name, count) in STATES.iter().zip(queue.counts(now)) {
                 reply.bulk(name.as_bytes());
                 reply.count(count);
@@ -30,10 +31,13 @@ pub(in crate::command) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Out
             reply.int(oldest_ms as i64);
             reply.bulk(b"paused");
             reply.int(queue.settings().is_paused.into());
+            if has_workflows {
+                reply_workflow_counts(queue, now, reply);
+            }
         }
         [option, id] if is(option, "ID") => {
             match queue.resolve_id(id).first().and_then(|number| queue.job(*number)) {
-                Some(job) => reply_job(queue, job, now, reply),
+                Some(job) => reply_job(queue, job, now, has_workflows, reply),
                 None => reply.null(),
             }
         }
@@ -52,11 +56,20 @@ pub(in crate::command) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Out
             reply.array(2);
             reply.bulk(next.to_string().as_bytes());
             reply.array(found.len());
-            found.into_iter().for_each(|job| reply_job(queue, job, now, reply));
+            found.into_iter().for_each(|job| reply_job(queue, job, now, has_workflows, reply));
         }
         _ => return Err(CommandError::SYNTAX),
     }
     Ok(())
+}
+
+fn reply_workflow_counts(queue: &Queue, now: QueueTime, reply: &mut Reply<'_>) {
+    reply.bulk(b"results");
+    reply.count(queue.result_count());
+    reply.bulk(b"dependent");
+    reply.count(queue.waiting_for_dependencies());
+    reply.bulk(b"throttled-ms");
+    reply.int(queue.throttled_ms(now) as i64);
 }
 
 fn state_of(queue: &Queue, job: &Job, now: QueueTime) -> &'static str {
@@ -68,11 +81,11 @@ fn state_of(queue: &Queue, job: &Job, now: QueueTime) -> &'static str {
         State::Paused { .. } => "paused",
         _ if queue.is_stuck(job) => "stuck",
         State::Waiting if job.due_ms <= now.ms => "waiting",
-        State::Waiting | State::Blocked => "delayed",
+        State::Waiting | State::Blocked | State::Dependent => "delayed",
     }
 }
 
-fn reply_job(queue: &Queue, job: &Job, now: QueueTime, reply: &mut Reply<'_>) {
+fn reply_job(queue: &Queue, job: &Job, now: QueueTime, has_workflows: bool, reply: &mut Reply<'_>) {
     let (state, id, step) = (state_of(queue, job, now), job.id(), job.step());
     let texts = [
         ("id", if job.name.is_empty() { &id[..] } else { &job.name }),
@@ -83,7 +96,7 @@ fn reply_job(queue: &Queue, job: &Job, now: QueueTime, reply: &mut Reply<'_>) {
         ("schedule", &job.schedule),
         ("step", step.as_bytes()),
     ];
-    reply.map(texts.len() + 2);
+    reply.map(texts.len() + if has_workflows { 5 } else { 2 });
     for (name, value) in texts {
         reply.bulk(name.as_bytes());
         reply.bulk(value);
@@ -91,5 +104,16 @@ fn reply_job(queue: &Queue, job: &Job, now: QueueTime, reply: &mut Reply<'_>) {
     for (name, value) in [("tries", u64::from(job.tries)), ("due-ms", job.due_ms)] {
         reply.bulk(name.as_bytes());
         reply.int(value as i64);
+    }
+    if has_workflows {
+        reply.bulk(b"result");
+        match &job.result {
+            Some(result) => reply.bulk(result),
+            None => reply.null(),
+        }
+        reply.bulk(b"progress");
+        reply.bulk(&job.progress);
+        reply.bulk(b"dependencies");
+        reply.count(job.after.len());
     }
 }

@@ -1,19 +1,22 @@
-//! Job queues: QADD, QSAGA, QPOP, QACK, QJOB, QSET and QINFO.
+//! Job queues: QADD, QSAGA, QPOP, QACK, QCOMPLETE, QPROGRESS, QJOB, QSET and QINFO.
 //!
 //! QPOP claims a job for a visibility timeout and returns a fencing token, which QACK, EXTEND and RELEASE require. A job that runs out of
 //! attempts becomes a dead-letter job: QINFO lists such jobs, and QJOB retries them.
 
 mod dead_letter;
+mod dependencies;
 mod info;
+mod results;
 mod sagas;
 
 pub(super) use dead_letter::qjob;
 pub(super) use info::qinfo;
+pub(super) use results::{check_result, qcomplete, qprogress};
 pub(super) use sagas::qsaga;
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
-use quorate_data::types::queue::{Job, Queue, QueueTime, ReleaseMode, Schedule, State, Task};
+use quorate_data::types::queue::{Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, State, Task};
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
@@ -39,6 +42,10 @@ const FULL: CommandError = CommandError::fixed("OVERLOADED the queue has as many
 const NO_SCHEDULE: CommandError = CommandError::fixed(
     "ERR EVERY takes milliseconds, and CRON five fields in UTC that name a time which comes",
 );
+const NO_ZONE: CommandError = CommandError::fixed(
+    "ERR TZ needs CRON, and takes an IANA time zone such as Europe/Berlin or a POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3",
+);
+const NO_PERIOD: CommandError = CommandError::fixed("ERR the period of a rate is at least 1 millisecond");
 const NEEDS_ID: CommandError = CommandError::fixed(
     "ERR a job that comes again and again needs an ID: otherwise each QADD adds another one",
 );
@@ -80,14 +87,35 @@ fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, 
 }
 
 fn schedule(text: &[u8]) -> Result<Schedule, CommandError> {
-    Schedule::parse(text).ok_or(NO_SCHEDULE)
+    Schedule::parse(text).filter(|schedule| !schedule.has_zone()).ok_or(NO_SCHEDULE)
 }
 
-/// `QADD key job [CALL] [ID name [REPLACE]] [GROUP name] [PRIORITY s] [WITHIN ms] [DELAY ms | EVERY ms | CRON "m h d m w"]`
+/// Makes the cron expression of a job apply in a time zone.
+fn set_zone(job: &mut Job, zone: &[u8], now_ms: u64) -> Outcome {
+    if job.schedule.is_empty() || zone.iter().any(u8::is_ascii_whitespace) {
+        return Err(NO_ZONE);
+    }
+    job.schedule = [&job.schedule[..], b" ", zone].concat().into();
+    let schedule = Schedule::parse(&job.schedule).filter(Schedule::has_zone).ok_or(NO_ZONE)?;
+    job.due_ms = schedule.next(now_ms).ok_or(NO_SCHEDULE)?;
+    Ok(())
+}
+
+/// Parses a rate limit. A count of 0 means no limit.
+fn rate(count: &[u8], period: &[u8]) -> Result<Option<Rate>, CommandError> {
+    match (number(count, u32::MAX.into())?, number(period, Rate::PERIOD_MS_MAX)?) {
+        (0, _) => Ok(None),
+        (count, period_ms) => Rate::new(count, period_ms).map(Some).ok_or(NO_PERIOD),
+    }
+}
+
+/// `QADD key job [CALL] [ID name [REPLACE]] [GROUP name] [PRIORITY s] [WITHIN ms] [AFTER id …]
+/// [DELAY ms | EVERY ms | CRON "m h d m w" [TZ zone]]`
 pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let (caller, now_ms) = (ctx.keyspace.caller, ctx.time_ms());
-    let mut replace = false;
+    let (mut replace, mut zone, mut after) = (false, None, Vec::new());
+    let has_workflows = ctx.keyspace.level().supports_job_workflows;
     let mut job = Job::new(b"", Task { text: ctx.arg(2).into(), ..Task::default() }, now_ms);
     let mut options = ctx.args.get(3..).unwrap_or_default().iter();
     while let Some(option) = options.next() {
@@ -103,6 +131,8 @@ pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                         job.head_start_ms = number(value, DAY_MS / 1000)? * 1000
                     }
                     option if is(option, "WITHIN") => job.within_ms = number(value, YEAR_MS)?,
+                    option if has_workflows && is(option, "AFTER") => after.push(value),
+                    option if has_workflows && is(option, "TZ") => zone = Some(value),
                     option if is(option, "DELAY") => job.due_ms = now_ms + number(value, YEAR_MS)?,
                     option if is(option, "EVERY") || is(option, "CRON") => {
                         let is_number = value.iter().all(u8::is_ascii_digit);
@@ -117,6 +147,9 @@ pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             }
         }
     }
+    if let Some(zone) = zone {
+        set_zone(&mut job, zone, now_ms)?;
+    }
     let schedule_bytes = if ctx.keyspace.level().owns_jobs { job.schedule.len() } else { 0 };
     if (job.task.text.len() + job.name.len() + job.task.group.len()).max(schedule_bytes) > TEXT_BYTES_MAX {
         return Err(TOO_LONG);
@@ -126,6 +159,9 @@ pub(super) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
     if job.task.caller.is_some() {
         ctx.keyspace.check_new_job(&job.task.text)?;
+    }
+    if !after.is_empty() {
+        job.after = dependencies::resolve(ctx.get_queue(key)?, &job, replace, &after)?;
     }
     add(ctx, key, job, replace, reply)
 }
@@ -323,12 +359,15 @@ pub(super) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
     Ok(true)
 }
 
-/// `QSET key [TRIES n] [BACKOFF ms] [LIMIT n] [GROUPLIMIT n] [MAXLEN n] [KEEP n]`
+/// `QSET key [TRIES n] [BACKOFF ms] [LIMIT n] [GROUPLIMIT n] [MAXLEN n] [KEEP n] [RETAIN ms] [RATE n ms] [GROUPRATE n ms]`
 pub(super) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let mut settings = ctx.get_queue(key)?.map(Queue::settings).unwrap_or_default();
-    let (pairs, rest) = ctx.args.get(2..).unwrap_or_default().as_chunks::<2>();
-    for [option, value] in pairs {
+    let has_workflows = ctx.keyspace.level().supports_job_workflows;
+    let mut words = ctx.args.get(2..).unwrap_or_default().iter();
+    while let Some(option) = words.next() {
+        let mut next = || words.next().copied().ok_or(CommandError::SYNTAX);
+        let value = next()?;
         match option {
             option if is(option, "TRIES") => settings.tries = number(value, 1_000_000)?.max(1),
             option if is(option, "BACKOFF") => settings.backoff_ms = number(value, DAY_MS)?,
@@ -338,11 +377,12 @@ pub(super) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             }
             option if is(option, "MAXLEN") => settings.max_len = number(value, 1_000_000)?,
             option if is(option, "KEEP") => settings.keep = number(value, 1_000_000)?,
+            _ if !has_workflows => return Err(CommandError::SYNTAX),
+            option if is(option, "RETAIN") => settings.retain_ms = number(value, YEAR_MS)?,
+            option if is(option, "RATE") => settings.rate = rate(value, next()?)?,
+            option if is(option, "GROUPRATE") => settings.group_rate = rate(value, next()?)?,
             _ => return Err(CommandError::SYNTAX),
         }
-    }
-    if !rest.is_empty() {
-        return Err(CommandError::SYNTAX);
     }
     queue_of(ctx, key)?.set_settings(settings);
     reply.ok();

@@ -24,12 +24,16 @@ pub(super) static QUEUES: &[Command] = &[
             arg("group", "string").after("GROUP").optional(),
             arg("seconds", "integer").after("PRIORITY").optional(),
             arg("time", "integer").after("WITHIN").optional(),
+            block("after", &[arg("dependency", "string").after("AFTER")]).optional().multiple(),
             one_of(
                 "when",
                 &[
                     arg("delay", "integer").after("DELAY"),
                     arg("interval", "integer").after("EVERY"),
-                    arg("cron", "string").after("CRON"),
+                    block(
+                        "schedule",
+                        &[arg("cron", "string").after("CRON"), arg("zone", "string").after("TZ").optional()],
+                    ),
                 ],
             )
             .optional(),
@@ -112,6 +116,36 @@ pub(super) static QUEUES: &[Command] = &[
         ..BASE
     },
     Command {
+        name: "qcomplete",
+        level: 7,
+        arity: 4,
+        flags: flags!(WRITE DENYOOM FAST),
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
+        categories: categories!(KEYSPACE QUEUE),
+        since: "9.0.0",
+        complexity: "O(log(N)) with N jobs in the queue.",
+        summary: "Completes a claimed job and stores its result.",
+        group: Group::Generic,
+        arguments: &[key("key", 0), arg("token", "integer"), arg("result", "string")],
+        handler: Handler::Write(job_queues::qcomplete),
+        ..BASE
+    },
+    Command {
+        name: "qprogress",
+        level: 7,
+        arity: 4,
+        flags: flags!(WRITE DENYOOM FAST),
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
+        categories: categories!(KEYSPACE QUEUE),
+        since: "9.0.0",
+        complexity: "O(log(N)) with N jobs in the queue.",
+        summary: "Stores the progress of a claimed job.",
+        group: Group::Generic,
+        arguments: &[key("key", 0), arg("token", "integer"), arg("progress", "string")],
+        handler: Handler::Write(job_queues::qprogress),
+        ..BASE
+    },
+    Command {
         name: "qjob",
         level: 6,
         arity: -4,
@@ -157,6 +191,11 @@ pub(super) static QUEUES: &[Command] = &[
             arg("group-limit", "integer").after("GROUPLIMIT").optional(),
             arg("most", "integer").after("MAXLEN").optional(),
             arg("kept", "integer").after("KEEP").optional(),
+            arg("retention", "integer").after("RETAIN").optional(),
+            block("rate", &[arg("count", "integer"), arg("period", "integer")]).after("RATE").optional(),
+            block("group-rate", &[arg("group-count", "integer"), arg("group-period", "integer")])
+                .after("GROUPRATE")
+                .optional(),
         ],
         handler: Handler::Write(job_queues::qset),
         ..BASE
