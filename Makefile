@@ -34,14 +34,14 @@ PYTHON_SOURCES := \
 	bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
 	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/regions.py bench/restart.py bench/servers.py bench/sharded.py \
 	bench/shards.py bench/stampede.py bench/tails.py bench/tls.py \
-	clients/python/*.py examples/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
+	clients/python/quorate examples/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
 	tests/backup/test_backup_chain.py tests/backup/test_backup_store.py tests/backup/test_object_stores.py tests/clients/python/dramatiq_app.py \
 	tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/commands/test_admission.py \
 	tests/commands/test_generic_paths.py tests/commands/test_members.py tests/commands/test_pipeline_order.py tests/commands/test_reference.py tests/compat/newer_commands.py \
 	tests/compat/newer_run.py tests/compat/test_newer.py tests/compat/test_newer_random.py tests/configuration/test_addresses.py \
 	tests/configuration/test_changed_settings.py tests/configuration/test_configuration.py tests/configuration/test_parameters.py \
 	tests/configuration/test_redis_files.py tests/deploy/*.py tests/golden/*.py tests/injected_bugs.py tests/layers.py tests/links.py \
-	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py \
+	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py tests/patterns/programs/*.py \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
 	tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
@@ -49,7 +49,7 @@ PYTHON_SOURCES := \
 
 # The files that mypy checks. Test cases need no type annotations.
 PYTHON_TYPED := \
-	tests/injected_bugs.py tests/layers.py tests/links.py tests/log_arguments.py clients/python/quorate.py tests/clients/python/dramatiq_app.py \
+	tests/injected_bugs.py tests/layers.py tests/links.py tests/log_arguments.py clients/python/quorate tests/clients/python/dramatiq_app.py \
 	tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
@@ -96,7 +96,9 @@ style: tools
 	@.venv/bin/ruff check --quiet $(PYTHON_SOURCES)
 	@.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent $(PYTHON_TYPED)
 	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs crates/admin/src/dashboard tests/dashboard/*.mjs \
-		clients/javascript tests/clients/node/wrapper.mjs examples bench/jobs.mjs
+		clients/javascript tests/clients/node/wrapper.mjs tests/patterns/programs examples bench/jobs.mjs
+	clients/javascript/generate-types --check
+	tests/dashboard/node_modules/.bin/tsc -p tests/patterns/programs
 	tests/dashboard/node_modules/.bin/tsc -p tests/dashboard
 	cargo fmt --all --check && cargo fmt --check --manifest-path fuzz/Cargo.toml
 	cargo fmt --check --manifest-path tests/clients/rust/Cargo.toml

@@ -1,11 +1,10 @@
-// One side of `bench/jobs.py`: adds jobs, and does them with fifty workers. Prints the jobs per second.
+// One side of `bench/jobs.py`: adds jobs, and runs them in a worker with a concurrency of 50. Prints the jobs per second.
 import { createRequire } from "node:module";
+import { Queue, connect } from "quorate";
 
 const require = createRequire(new URL("../tests/clients/", import.meta.url));
-const { Redis } = require("ioredis");
 const [side, port, count] = [process.argv[2], Number(process.argv[3]), Number(process.argv[4])];
-// Each taker has ten jobs under way.
-const [WORKERS, TAKERS, AT_ONCE] = [50, 5, 100];
+const [WORKERS, AT_ONCE] = [50, 100];
 const connection = { host: "127.0.0.1", port, maxRetriesPerRequest: null };
 
 /** Adds all, so many with each call. @param {(from: number) => Promise<unknown>} add */
@@ -24,29 +23,13 @@ async function bullmq() {
 }
 
 async function quorate() {
-    const db = new Redis(connection);
+    const queue = new Queue(await connect(`127.0.0.1:${port}`), "work");
     let done = 0;
-    const take = async () => {
-        const own = new Redis(connection);
-        /** @type {number[]} */
-        let tokens = [];
-        while (done < count) {
-            // What is done, and what comes next, on one way.
-            const way = own.pipeline();
-            for (const token of tokens) way.call("QACK", "work", token);
-            const answers = await way.call("QPOP", "work", 30_000, "COUNT", WORKERS / TAKERS, "BLOCK", 200).exec();
-            done += tokens.length;
-            tokens = (answers.at(-1)[1] ?? []).map((job) => job[0]);
-            await Promise.all(tokens.map(async () => {}));
-        }
-        own.disconnect();
-    };
-    const all = Promise.all(Array.from({ length: TAKERS }, take));
-    await addAll((from) => {
-        const way = db.pipeline();
-        for (let n = 0; n < AT_ONCE; n++) way.call("QADD", "work", JSON.stringify({ n: from + n }));
-        return way.exec();
+    const all = new Promise((resolve) => {
+        // Like `removeOnComplete`, it keeps no results. Like BullMQ, it counts a job when the server has confirmed its completion.
+        queue.worker(async () => {}, { concurrency: WORKERS, keepResults: false, onCompleted: () => ++done === count && resolve(undefined) });
     });
+    await addAll((from) => queue.addMany(Array.from({ length: AT_ONCE }, (_, n) => ({ data: { n: from + n } }))));
     await all;
 }
 

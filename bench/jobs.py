@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Jobs per second with fifty workers: BullMQ on a Redis that keeps nothing on disk and on one that keeps everything, and work queues on three nodes.
+"""Jobs per second at a concurrency of 50: BullMQ on Redis without persistence and with `appendfsync always`, and the Node.js worker on three nodes.
 
     bench/jobs.py [--jobs 20000] [--rounds 3] [--binary target/release/quorate]
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from snapshot import Client, Node
 
 PORT = 6441
-PEERS = {"BullMQ, in memory": ["--save", ""], "BullMQ, on disk": ["--appendonly", "yes", "--appendfsync", "always"]}
+PEERS = {"BullMQ, in memory": ["--save", ""], "BullMQ, appendfsync always": ["--appendonly", "yes", "--appendfsync", "always"]}
 
 
 def main() -> None:
@@ -45,6 +45,8 @@ def main() -> None:
                 rates[name].append(int(done.stdout))
         for name, each in rates.items():
             print(f"{name}: {statistics.median(each):.0f} jobs per second, of {each}")
+        ratio = statistics.median(rates["Quorate"]) / statistics.median(rates["BullMQ, appendfsync always"])
+        print(f"Quorate: {ratio:.2f} times BullMQ with appendfsync always")
     finally:
         for peer in peers:
             peer.terminate()

@@ -1,28 +1,17 @@
 // A durable subscription: the subscriber stops partway through a stream, resumes, and bills every entry exactly once.
 //
-//     node feed.mjs [port]
-import { Redis } from "ioredis";
+//     node feed.mjs [host:port ...]
+import { Subscriber, connect } from "quorate";
 
-const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
+const db = await connect(process.argv.length > 2 ? process.argv.slice(2) : "127.0.0.1:7001");
 
-/** Bills the unread entries. Stops early after `patience` batches, as if it had crashed. @param {number} patience */
-async function bill(patience) {
-    for (;;) {
-        const news = await db.call("XSUB", "news", "billing", "COUNT", 10);
-        if (!news || patience-- === 0) return;
-        const [first, last, entries] = news;
-        const work = db.multi();
-        for (const [, [, price]] of entries) work.incrby("billed", price);
-        // The writes and the acknowledgement commit atomically. If the reply is lost, the next XSUB still starts at the right entry.
-        await work.call("XGROUP", "ACK", "news", "billing", first, last).exec().catch((error) => console.error(error.message));
-    }
-}
+/** @param {import("quorate").Batch} batch */
+const bill = ({ entries, transaction }) => entries.forEach(({ fields }) => transaction.incrby("billed", fields.price));
 
 await db.del("news", "billed");
-await db.xgroup("CREATE", "news", "billing", "$", "MKSTREAM");
-for (let n = 1; n <= 25; n++) await db.xadd("news", "*", "price", n);
-await bill(1);
-for (let n = 26; n <= 30; n++) await db.xadd("news", "*", "price", n);
-await bill(Infinity);
+for (let n = 1; n <= 30; n++) await db.xadd("news", "*", "price", n);
+await new Subscriber(db, "news", "billing", { count: 10 }).poll(bill);
+const resumed = new Subscriber(db, "news", "billing", { count: 10 });
+while (await resumed.poll(bill));
 console.log("billed", await db.get("billed"), "of", (30 * 31) / 2);
 db.disconnect();

@@ -1,40 +1,25 @@
 """A durable subscription: the subscriber stops partway through a stream, resumes, and bills every entry exactly once.
 
-    python feed.py [port]
+    python feed.py [host:port ...]
 """
 
 import sys
 
-import redis
+import quorate
 
-db = redis.Redis(port=int(sys.argv[1]) if len(sys.argv) > 1 else 7001, decode_responses=True)
+db = quorate.connect(*sys.argv[1:] or ["127.0.0.1:7001"], decode_responses=True)
 
 
-def bill(patience: float) -> None:
-    """Bills the unread entries. Stops early after `patience` batches, as if it had crashed."""
-    while news := db.execute_command("XSUB", "news", "billing", "COUNT", 10):
-        if patience == 0:
-            return
-        patience -= 1
-        first, last, entries = news
-        with db.pipeline() as work:
-            for _, (_, price) in entries:
-                work.incrby("billed", price)
-            # The writes and the acknowledgement commit atomically.
-            work.execute_command("XGROUP", "ACK", "news", "billing", first, last)
-            try:
-                work.execute()
-            except redis.ResponseError as error:
-                # NOCLAIM: an earlier attempt billed this batch, but its reply was lost. The next XSUB continues after the batch.
-                print(error, file=sys.stderr)
+def bill(batch: quorate.Batch) -> None:
+    for _, fields in batch.entries:
+        batch.transaction.incrby("billed", int(fields["price"]))
 
 
 db.delete("news", "billed")
-db.xgroup_create("news", "billing", "$", mkstream=True)
-for n in range(1, 26):
+for n in range(1, 31):
     db.xadd("news", {"price": n})
-bill(1)
-for n in range(26, 31):
-    db.xadd("news", {"price": n})
-bill(float("inf"))
+quorate.Subscriber(db, "news", "billing", count=10).poll(bill)
+resumed = quorate.Subscriber(db, "news", "billing", count=10)
+while resumed.poll(bill):
+    pass
 print("billed", db.get("billed"), "of", 30 * 31 // 2)

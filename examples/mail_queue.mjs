@@ -1,48 +1,28 @@
-// A job queue of delayed mails. A job that fails is retried, and becomes a dead-letter job after its last attempt.
+// A job queue of delayed mails. Each job has a result, or becomes a dead-letter job.
 //
-//     node mail_queue.mjs [port]
-import { Redis } from "ioredis";
+//     node mail_queue.mjs [host:port ...]
+import { PermanentError, Queue, connect } from "quorate";
 
-const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
-const sent = new Map();
+const db = await connect(process.argv.length > 2 ? process.argv.slice(2) : "127.0.0.1:7001");
+/** @type {Queue<string, string>} */
+const mail = new Queue(db, "mail");
 
-/** @param {string} to @param {string} id */
-async function send(to, id) {
-    if (to === "nobody") throw new Error("no such address");
-    // The mail service deduplicates by job ID, because a worker can crash between sending and QACK.
-    sent.set(id, to);
+/** @param {import("quorate").Job<string>} job */
+function send(job) {
+    if (job.data === "nobody") throw new PermanentError("no such address");
+    // Send the mail here, with job.id as the idempotency key. The counter is incremented exactly once.
+    job.transaction.hincrby("mails", job.data, 1);
+    return `sent ${job.id}`;
 }
 
-async function left() {
-    const [, waiting, , delayed, , taken] = await db.call("QINFO", "mail");
-    return waiting + delayed + taken;
+await db.del("mail", "mails");
+for (const to of ["ann", "bob", "nobody"]) await mail.add(to, { id: `hello:${to}`, delay: 200 });
+const worker = mail.worker(send, { concurrency: 2, visibilityTimeout: 3000 });
+for (const to of ["ann", "bob", "nobody"]) {
+    await mail.result(`hello:${to}`).then(
+        async (result) => console.log(result, "count", await db.hget("mails", to)),
+        (failed) => console.log("dead letter", failed.id, failed.reason),
+    );
 }
-
-async function work() {
-    const own = db.duplicate(); // a blocking command needs its own connection
-    while (await left()) {
-        for (const [token, id, to] of (await own.call("QPOP", "mail", 10_000, "BLOCK", 1000)) ?? []) {
-            const end = db.multi();
-            try {
-                await send(to, id);
-                end.hincrby("mails", to, 1).call("QACK", "mail", token);
-            } catch (error) {
-                end.call("RELEASE", "mail", token, "REASON", error.message);
-            }
-            // An error is safe to ignore: if the job is not complete, it is redelivered after its visibility timeout.
-            await end.exec().catch((error) => console.error(id, error.message));
-        }
-    }
-    own.disconnect();
-}
-
-await db.del("mail");
-await db.call("QSET", "mail", "TRIES", 2, "BACKOFF", 100);
-for (const to of ["ann", "bob", "nobody"]) await db.call("QADD", "mail", to, "ID", `hello:${to}`, "DELAY", 200);
-// A job with this ID is already waiting, so this adds nothing.
-await db.call("QADD", "mail", "ann", "ID", "hello:ann", "DELAY", 200);
-await Promise.all([work(), work()]);
-for (const id of [...sent.keys()].sort()) console.log("sent", id);
-const [, dead] = await db.call("QINFO", "mail", "LIST", "dead", 0);
-for (const job of dead) console.log("given up", job[1], job[7]);
+await worker.close();
 db.disconnect();

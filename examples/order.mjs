@@ -1,8 +1,7 @@
 // An order as a saga: reserve the money, cook, deliver, charge. If a step fails, the compensations run in reverse order.
 //
-//     node order.mjs [port]
-import { setTimeout as pause } from "node:timers/promises";
-import { Redis } from "ioredis";
+//     node order.mjs [host:port ...]
+import { Call, PermanentError, Queue, connect } from "quorate";
 
 const ACCOUNTS = `#!lua name=accounts
 local function move(from, to)
@@ -18,52 +17,26 @@ redis.register_function('thaw', move('frozen', 'free'))
 redis.register_function('charge', move('frozen', 'paid'))
 `;
 
-const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
+const db = await connect(process.argv.length > 2 ? process.argv.slice(2) : "127.0.0.1:7001");
+const food = new Queue(db, "food");
+const [freeze, thaw, charge] = ["freeze", "thaw", "charge"].map((name) => new Call("FCALL", name, 1, "account:7", 40));
+const steps = [{ data: freeze, undo: thaw }, { data: "cook", within: 1800_000, undo: "throw away" }, { data: "deliver" }, { data: charge }];
 
-/**
- * Starts the saga. Resolves to null if the order already exists, so a retry is safe.
- * @param {string} name @param {string} account @param {number} price
- */
-const order = (name, account, price) =>
-    db.call("QSAGA", "food", name, [
-        ...["STEP", `FCALL freeze 1 ${account} ${price}`, "CALL", "UNDO", `FCALL thaw 1 ${account} ${price}`, "CALL"],
-        ...["STEP", "cook", "GROUP", "kitchen", "WITHIN", 1800_000, "UNDO", "throw away", "GROUP", "kitchen"],
-        ...["STEP", "deliver", "GROUP", "drivers"],
-        ...["STEP", `FCALL charge 1 ${account} ${price}`, "CALL"],
-    ]);
-
-/**
- * Runs the steps of one group. A step can be delivered twice; its ID serves as the idempotency key.
- * @param {string} group @param {(step: string, job: string) => boolean} canDo
- */
-async function work(group, canDo) {
-    const own = db.duplicate(); // a blocking command needs its own connection
-    for (;;) {
-        for (const [token, step, job] of (await own.call("QPOP", "food", 10_000, "GROUP", group, "BLOCK", 2000)) ?? []) {
-            const end = canDo(step, job) ? ["QACK", "food", token] : ["RELEASE", "food", token, "FATAL", "REASON", `cannot ${job}`];
-            // NOCLAIM: an earlier attempt succeeded but its reply was lost, or another worker has claimed the step after a timeout.
-            await db.call(...end).catch((error) => console.error(step, error.message));
-        }
-    }
-}
-
-/** @param {string} name */
-async function outcome(name) {
-    for (;;) {
-        const [, , , , , state, , reason] = await db.call("QINFO", "food", "ID", name);
-        if (["done", "undone", "stuck"].includes(state)) return `${name} ${state} ${reason}`.trimEnd();
-        await pause(50);
-    }
+/** @param {import("quorate").Job} step */
+function work(step) {
+    // The kitchen fails the second order.
+    if (step.id === "order:2/2") throw new PermanentError(`cannot ${step.data}`);
 }
 
 await db.function("LOAD", "REPLACE", ACCOUNTS);
 await db.del("food", "account:7");
 await db.hset("account:7", { free: 120 });
-for (const name of ["order:1", "order:2", "order:3"]) await order(name, "account:7", 40);
-// The kitchen fails the second order.
-work("kitchen", (step, job) => step !== "order:2/2" || job !== "cook");
-work("drivers", () => true);
-for (const name of ["order:1", "order:2", "order:3"]) console.log(await outcome(name));
+const worker = food.worker(work, { visibilityTimeout: 3000 });
+for (const name of ["order:1", "order:2", "order:3"]) {
+    await food.addSaga(name, steps);
+    console.log(name, await food.result(name).then(() => "done", (failed) => `undone ${failed.reason}`));
+}
 const money = await db.hgetall("account:7");
 console.log("free", money.free, "frozen", money.frozen, "paid", money.paid);
-process.exit();
+await worker.close();
+db.disconnect();

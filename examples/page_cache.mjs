@@ -1,37 +1,21 @@
 // Cache stampede prevention: 100 readers request a missing page at once, and its origin, which takes 500 ms, is queried once.
 //
-//     node page_cache.mjs [port]
+//     node page_cache.mjs [host:port ...]
 import { setTimeout as pause } from "node:timers/promises";
-import { Redis } from "ioredis";
+import { cached, connect } from "quorate";
 
-const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
+const db = await connect(process.argv.length > 2 ? process.argv.slice(2) : "127.0.0.1:7001");
 let asked = 0;
 
-/** @param {string} name */
-async function askTheSource(name) {
+/** @param {number} number */
+async function load(number) {
     asked++;
     await pause(500);
-    return `the text of ${name}`;
+    return `the text of page ${number}`;
 }
 
-/** @param {string} name @returns {Promise<string>} */
-async function page(name) {
-    for (;;) {
-        const found = await db.get(name);
-        if (found !== null) return found;
-        // One reader gets the cache lease, and the others poll. BLOCK would stall the connection that all readers share.
-        const [, token] = await db.call("GETLEASE", name, 5000);
-        if (token !== null) {
-            const value = await askTheSource(name);
-            // IFTOKEN rejects the value if the key was invalidated while the origin was being queried.
-            await db.call("SET", name, value, "IFTOKEN", token, "PX", 60_000, "JITTER", 6000);
-            return value;
-        }
-        await pause(50);
-    }
-}
-
-await db.del("page:7");
-const readers = await Promise.all(Array.from({ length: 100 }, () => page("page:7")));
+const page = cached(db, load, { key: (number) => `page:${number}`, ttl: 60_000, lease: 5000 });
+await page.invalidate(7);
+const readers = await Promise.all(Array.from({ length: 100 }, () => page(7)));
 console.log("readers:", readers.length, "asked:", asked);
 db.disconnect();

@@ -1,41 +1,29 @@
 """Cache stampede prevention: 100 readers request a missing page at once, and its origin, which takes 500 ms, is queried once.
 
-    python page_cache.py [port]
+    python page_cache.py [host:port ...]
 """
 
+import asyncio
 import sys
-import threading
-import time
 
-import redis
+import quorate.asyncio
 
-db = redis.Redis(port=int(sys.argv[1]) if len(sys.argv) > 1 else 7001, decode_responses=True)
-asked: list[str] = []
+db = quorate.asyncio.connect(*sys.argv[1:] or ["127.0.0.1:7001"])
+asked: list[int] = []
 
 
-def ask_the_source(name: str) -> str:
-    asked.append(name)
-    time.sleep(0.5)
-    return f"the text of {name}"
+@quorate.asyncio.cached(db, "page:{number}", ttl=60, lease=5)
+async def page(number: int) -> str:
+    asked.append(number)
+    await asyncio.sleep(0.5)
+    return f"the text of page {number}"
 
 
-def page(name: str) -> str | bytes:
-    if (found := db.get(name)) is not None:
-        return found
-    # One reader gets the cache lease. The others block until it has filled the key.
-    value, token, _ = db.execute_command("GETLEASE", name, 5000, "BLOCK", 3000) or (None, None, 0)
-    if value is None:
-        value = ask_the_source(name)
-        if token:
-            # IFTOKEN rejects the value if the key was invalidated while the origin was being queried.
-            db.execute_command("SET", name, value, "IFTOKEN", token, "PX", 60_000, "JITTER", 6000)
-    return value
+async def main() -> None:
+    async with db:
+        await page.invalidate(7)
+        readers = await asyncio.gather(*(page(7) for _ in range(100)))
+    print("readers:", len(readers), "asked:", len(asked))
 
 
-db.delete("page:7")
-readers = [threading.Thread(target=page, args=("page:7",)) for _ in range(100)]
-for reader in readers:
-    reader.start()
-for reader in readers:
-    reader.join()
-print("readers:", len(readers), "asked:", len(asked))
+asyncio.run(main())

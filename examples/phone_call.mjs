@@ -1,8 +1,8 @@
 // A recurring server-side job: the database charges a phone call every second, even if the client that started it has exited.
 //
-//     node phone_call.mjs [port]
+//     node phone_call.mjs [host:port ...]
 import { setTimeout as pause } from "node:timers/promises";
-import { Redis } from "ioredis";
+import { Call, Queue, connect } from "quorate";
 
 // Charges for the time since the last run, so runs that were missed while the cluster had no leader are still paid for.
 const CHARGE = `#!lua name=calls
@@ -15,15 +15,17 @@ redis.register_function('charge_call', function(keys, args)
 end)
 `;
 
-const db = new Redis({ port: Number(process.argv[2] ?? 7001) });
+const db = await connect(process.argv.length > 2 ? process.argv.slice(2) : "127.0.0.1:7001");
+const calls = new Queue(db, "calls");
 await db.function("LOAD", "REPLACE", CHARGE);
 
 const [seconds, micros] = await db.time();
 const begunMs = Number(seconds) * 1000 + Math.floor(Number(micros) / 1000);
 await db.hset("call:17", { charged_ms: begunMs, cost: 0 });
-await db.call("QADD", "calls", "FCALL charge_call 1 call:17", "CALL", "ID", "call:17", "EVERY", 1000);
+await calls.add(new Call("FCALL", "charge_call", 1, "call:17"), { id: "call:17", every: 1000 });
 await pause(1500);
-await db.multi().call("QJOB", "CANCEL", "calls", "call:17").fcall("charge_call", 1, "call:17").exec();
+await calls.cancel("call:17");
+await db.fcall("charge_call", 1, "call:17");
 const call = await db.hgetall("call:17");
 console.log("charged for", Number(call.cost), "ms of", Number(call.charged_ms) - begunMs);
 db.disconnect();

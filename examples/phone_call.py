@@ -1,12 +1,12 @@
 """A recurring server-side job: the database charges a phone call every second, even if the client that started it has exited.
 
-    python phone_call.py [port]
+    python phone_call.py [host:port ...]
 """
 
 import sys
 import time
 
-import redis
+import quorate
 
 # Charges for the time since the last run, so runs that were missed while the cluster had no leader are still paid for.
 CHARGE = """#!lua name=calls
@@ -19,17 +19,16 @@ redis.register_function('charge_call', function(keys, args)
 end)
 """
 
-db = redis.Redis(port=int(sys.argv[1]) if len(sys.argv) > 1 else 7001, decode_responses=True)
+db = quorate.connect(*sys.argv[1:] or ["127.0.0.1:7001"], decode_responses=True)
+calls = quorate.Queue(db, "calls")
 db.function_load(CHARGE, replace=True)
 
 seconds, micros = db.time()
 begun_ms = seconds * 1000 + micros // 1000
 db.hset("call:17", mapping={"charged_ms": begun_ms, "cost": 0})
-db.execute_command("QADD", "calls", "FCALL charge_call 1 call:17", "CALL", "ID", "call:17", "EVERY", 1000)
+calls.add(quorate.Call("FCALL", "charge_call", 1, "call:17"), id="call:17", every=1)
 time.sleep(1.5)
-with db.pipeline() as end:
-    end.execute_command("QJOB", "CANCEL", "calls", "call:17")
-    end.fcall("charge_call", 1, "call:17")
-    end.execute()
+calls.cancel("call:17")
+db.fcall("charge_call", 1, "call:17")
 call = db.hgetall("call:17")
 print("charged for", call["cost"], "ms of", int(call["charged_ms"]) - begun_ms)

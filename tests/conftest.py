@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from application import Application
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -72,6 +73,18 @@ def node_packages():
     if not installed.exists() or installed.stat().st_mtime < lock.stat().st_mtime:
         subprocess.run(["npm", "ci", "--silent", "--no-audit", "--no-fund"], cwd=folder, check=True, timeout=300)
     return folder / "node"
+
+
+@pytest.fixture(scope="session")
+def installed_application(tmp_path_factory):
+    return Application(tmp_path_factory.mktemp("application"))
+
+
+@pytest.fixture
+def application(installed_application):
+    """A directory with the client packages installed. The programs that a test starts in it end with the test."""
+    yield installed_application
+    installed_application.kill_all()
 
 
 @pytest.fixture

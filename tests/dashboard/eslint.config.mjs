@@ -4,5 +4,5 @@ const globals = (...names) => Object.fromEntries(names.map((name) => [name, "rea
 export default [
     js.configs.recommended,
     { files: ["**/*.js"], languageOptions: { sourceType: "script", globals: globals("document", "fetch", "setTimeout") } },
-    { files: ["**/*.mjs"], languageOptions: { globals: globals("URL", "console", "document", "performance", "process") } },
+    { files: ["**/*.mjs"], languageOptions: { globals: globals("AbortController", "URL", "console", "document", "performance", "process") } },
 ];

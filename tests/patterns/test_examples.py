@@ -1,13 +1,12 @@
 """Runs the code blocks of the application guides, and the files in `examples/`.
 
-The examples of each language run concurrently against a follower while the leader is killed.
+The examples of each language run concurrently with the installed package. They connect to the leader, which is then killed.
 """
 
 import contextlib
 import os
 import re
 import shlex
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -18,31 +17,22 @@ from cluster import REPOSITORY, binary, eventually, free_ports
 # The expected output of each example. That of phone_call depends on timing, and is checked separately.
 PRINTED = {
     "feed": "billed 465 of 465",
-    "mail_queue": "sent hello:ann\nsent hello:bob\ngiven up hello:nobody no such address",
+    "mail_queue": "sent hello:ann count 1\nsent hello:bob count 1\ndead letter hello:nobody no such address",
     "order": "order:1 done\norder:2 undone cannot cook\norder:3 done\nfree 40 frozen 0 paid 80",
     "page_cache": "readers: 100 asked: 1",
 }
 EXAMPLES = [*PRINTED, "phone_call"]
 GUIDES = [
     "distributed-locks", "job-queues", "sagas", "caching", "change-data-capture", "durable-subscriptions", "idempotent-retries",
-    "rate-limiting", "compare-and-set",
+    "rate-limiting", "compare-and-set", "client-packages",
 ]
 
 
-def start(source, modules, port):
-    command = [sys.executable, source]
-    if source.suffix == ".mjs":
-        # Node.js resolves ioredis relative to the file, so run a copy in node_modules.
-        command = ["node", shutil.copy(source, modules / f".{source.name}")]
-    return subprocess.Popen([*command, str(port)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-
 @pytest.mark.parametrize("language", ["py", "mjs"])
-def test_they_do_what_they_say(language, cluster, node_packages):
+def test_they_do_what_they_say(language, cluster, application):
     leader = cluster.leader()
-    node = cluster.others(leader)[0]
-    modules = node_packages.parent / "node_modules"
-    running = {name: start(REPOSITORY / "examples" / f"{name}.{language}", modules, node.port) for name in EXAMPLES}
+    node, nodes = cluster.others(leader)[0], [leader, *cluster.others(leader)]
+    running = {name: application.start(REPOSITORY / "examples" / f"{name}.{language}", nodes) for name in EXAMPLES}
     try:
         eventually(lambda: node.call("EXISTS", "call:17"), "a call has begun")
         leader.kill()
@@ -73,6 +63,7 @@ def blocks(guide, language):
 def run_snippets(guide, port, origin_port):
     """Runs the Python blocks of a guide as one script. The comment after each `print` is its expected output."""
     script = "".join(blocks(guide, "python")).replace("port=7001", f"port={port}").replace(", 8000)", f", {origin_port})")
+    script = re.sub(r":700[1-3]", f":{port}", script)
     done = subprocess.run(
         [sys.executable, "-c", script],
         env={**os.environ, "PYTHONPATH": str(REPOSITORY / "clients" / "python")}, capture_output=True, text=True, timeout=60,
@@ -119,5 +110,6 @@ def test_the_sql_of_the_caching_guide_rejects_a_lower_token():
 
 @pytest.mark.parametrize("guide", GUIDES)
 def test_every_block_of_a_guide_is_run(guide):
-    languages = ("python", "sh", "sql") if guide == "caching" else ("python",)
+    # test_packages.py runs the JavaScript of the guide on the packages.
+    languages = {"caching": ("python", "sh", "sql"), "client-packages": ("python", "js")}.get(guide, ("python",))
     assert sorted(blocks(guide, None)) == sorted(text for language in languages for text in blocks(guide, language))
