@@ -1,10 +1,11 @@
 // A worker that runs the jobs of a queue concurrently.
 //
-// One connection of its own waits in QPOP. Acknowledgements and renewals use the application's client, in one pipeline per turn of the event loop.
+// One connection of its own waits in QPOP. Acknowledgements and renewals use the application's client.
 import { clearInterval, clearTimeout, setInterval, setTimeout } from "node:timers";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { Claim } from "./claim.mjs";
 import { PermanentError, RetryAfter } from "./errors.mjs";
+import { Outbox } from "./outbox.mjs";
 import { BLOCK_MS, Backoff, blockingConnection, execute, isReply, isStaleToken, optionWords } from "./protocol.mjs";
 import { json } from "./serializers.mjs";
 
@@ -68,8 +69,7 @@ export class Worker {
     #running = 0;
     /** The number of short jobs since the last claim. */
     #shortJobs = 0;
-    /** @type {{ name: string, args: Word[], resolve(reply: unknown): void, reject(error: unknown): void }[]} */
-    #outbox = [];
+    #outbox;
     /** @type {(() => void) | undefined} Wakes the claim loop. */
     #wake;
     #isClosing = false;
@@ -94,6 +94,7 @@ export class Worker {
         this.#onCompleted = options.onCompleted;
         this.#onFailed = options.onFailed ?? ((job, error) => console.error(`quorate: job ${job.id} of ${queue} has failed:`, error));
         this.#report = options.onError ?? ((error) => console.error(`quorate: worker of ${queue}:`, error));
+        this.#outbox = new Outbox(db, queue);
         this.#own = blockingConnection(db);
         this.#renewal = setInterval(() => this.#renew(), visibilityTimeout / 3);
         this.#prefetchTimer = setTimeout(() => this.#returnPrefetched(), PREFETCH_MS_MAX);
@@ -227,7 +228,7 @@ export class Worker {
     /** @param {Claim} claim @param {Result} result */
     async #acknowledge(claim, result) {
         /** @type {Word[]} */
-        const args = [this.queue, claim.token];
+        const args = [claim.token];
         const name = this.#options.keepResults ? "QCOMPLETE" : "QACK";
         try {
             if (this.#options.keepResults) args.push(this.#options.serializer.serialize(result));
@@ -235,22 +236,22 @@ export class Worker {
             throw new PermanentError(`the result cannot be serialized: ${error}`, { cause: error });
         }
         if (claim.openTransaction) {
-            for (const [error] of await execute(claim.openTransaction.call(name, args))) if (error) this.#report(error);
+            for (const [error] of await execute(claim.openTransaction.call(name, [this.queue, ...args]))) if (error) this.#report(error);
             return;
         }
         try {
-            await this.#send(name, args);
+            await this.#outbox.send(name, args);
         } catch (error) {
             if (!isReply(error, /^OOM/)) throw error;
             // The result is dropped. A queue that has filled the memory could otherwise never shrink.
             this.#report(error);
-            await this.#send("QACK", args.slice(0, 2));
+            await this.#outbox.send("QACK", [claim.token]);
         }
     }
 
     /** If this fails, the job waits for its visibility timeout. @param {Claim} claim @param {Word[]} words */
     async #release(claim, words) {
-        await this.#send("RELEASE", [this.queue, claim.token, ...words]).catch((error) => isStaleToken(error) || this.#report(error));
+        await this.#outbox.send("RELEASE", [claim.token, ...words]).catch((error) => isStaleToken(error) || this.#report(error));
     }
 
     #returnPrefetched() {
@@ -267,24 +268,11 @@ export class Worker {
     #renew() {
         for (const claim of this.#claims) {
             if (claim.isLost) continue;
-            this.#send("EXTEND", [this.queue, claim.token, this.#options.visibilityTimeout]).catch((error) => {
+            this.#outbox.send("EXTEND", [claim.token, this.#options.visibilityTimeout]).catch((error) => {
                 if (!isStaleToken(error)) this.#report(error);
                 else if (this.#claims.has(claim)) claim.lose();
             });
         }
-    }
-
-    /** Sends a command in one pipeline with the others of this turn. @param {string} name @param {Word[]} args */
-    #send(name, args) {
-        if (this.#outbox.length === 0) process.nextTick(() => this.#flush());
-        return new Promise((resolve, reject) => this.#outbox.push({ name, args, resolve, reject }));
-    }
-
-    async #flush() {
-        const [requests, pipeline] = [this.#outbox.splice(0), this.#db.pipeline()];
-        for (const { name, args } of requests) pipeline.call(name, args);
-        const replies = await execute(pipeline).catch((error) => requests.map(() => [error]));
-        replies.forEach(([error, reply], at) => (error ? requests[at].reject(error) : requests[at].resolve(reply)));
     }
 }
 

@@ -81,6 +81,25 @@ const scenarios = {
         assert.equal(await db.get(`${name}:n`), "10");
     },
 
+    async "jobs that end together are completed together, or singly if the user may not do that"(name) {
+        await db.call("ACL", "SETUSER", "single", "on", "nopass", "~*", "+@all", "-qmack", "-qmcomplete");
+        for (const [username, keepResults] of [["default", true], ["default", false], ["single", true]]) {
+            const own = await connect(process.argv[2], { username, password: "any" });
+            const [queue, proceed, ends] = [new Queue(own, `${name}:${username}:${keepResults}`), gate(), {}];
+            await queue.addMany(["a", "stale", "b"].map((id) => ({ data: id, id })));
+            const worker = queue.worker(async (job) => {
+                if (job.id === "stale") proceed.open(await db.call("RELEASE", queue.name, job.token, "FATAL"));
+                await proceed;
+                return job.id;
+            }, { concurrency: 3, keepResults, onCompleted: (job) => (ends[job.id] = "done"), onFailed: (job, error) => (ends[job.id] = error.message.slice(0, 7)) });
+            await until(() => Object.keys(ends).length === 3);
+            await worker.close();
+            assert.deepEqual([ends, (await queue.job("b"))?.result], [{ a: "done", stale: "NOCLAIM", b: "done" }, keepResults ? "b" : undefined]);
+            own.disconnect();
+        }
+        assert.match(await db.info("commandstats"), /qmack:calls=[1-9][^]*qmcomplete:calls=[1-9]/);
+    },
+
     async "a slow job returns the jobs that were claimed ahead"(name) {
         const [queue, proceed, started] = [new Queue(db, name), gate(), gate()];
         await queue.addMany(Array.from({ length: 20 }, (_, data) => ({ data })));

@@ -71,6 +71,27 @@ fn progress_survives_a_retry_and_a_schedule_keeps_its_last_result() {
 }
 
 #[test]
+fn a_batch_completes_the_jobs_whose_tokens_are_valid() {
+    let mut c = cluster(&["QADD q x ID a", "QADD q x ID b", "QADD q x ID c", "QADD q x ID late WITHIN 10"]);
+    let [a, b, third, late] = <[_; 4]>::try_from(claim(&mut c, "")).unwrap().map(|(_, token)| token);
+    for (line, error) in [
+        (format!("QMACK q {a} x"), "not an integer"),
+        (format!("QMACK q {a}{}", " 1".repeat(1000)), "at most 1000"),
+        (format!("QMCOMPLETE q {a} 1 {b}"), "syntax"),
+        (format!("QMCOMPLETE q {a} 1 {b} {}", "x".repeat((1 << 20) + 1)), "at most 1 MiB"),
+    ] {
+        assert!(c.run(&line).contains(error), "{error}");
+    }
+    assert_eq!(c.run(&format!("QMCOMPLETE q {a} 1 5 2 {b} 3 {a} 4")), "[1, 0, 1, 0]");
+    assert_eq!(["a", "b"].map(|id| c.job("q", id, "result")), ["1", "3"]);
+    c.pass(10);
+    c.run("QADD q next ID late");
+    assert_eq!(ids(&mut c, ""), "");
+    assert_eq!([c.run(&format!("QMACK q {late} {third}")), c.run("QMACK missing 1")], ["[0, 1]", "[0]"]);
+    assert_eq!([c.job("q", "c", "state"), ids(&mut c, "")], ["gone", "late"]);
+}
+
+#[test]
 fn a_stale_token_aborts_the_transaction_of_a_result() {
     let mut r = Replica::new(1);
     r.run(0, "QADD q x");

@@ -52,6 +52,8 @@ pub(super) static GENERIC: &[Entry] = &[
     with_note("qcomplete", OWN_QUEUES),
     with_note("qinfo", OWN_QUEUES),
     with_note("qjob", OWN_QUEUES),
+    with_note("qmack", OWN_QUEUES),
+    with_note("qmcomplete", OWN_QUEUES),
     with_note("qpop", OWN_QUEUES),
     with_note("qprogress", OWN_QUEUES),
     with_note("qsaga", OWN_QUEUES),

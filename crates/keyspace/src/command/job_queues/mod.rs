@@ -1,14 +1,16 @@
-//! Job queues: QADD, QSAGA, QPOP, QACK, QCOMPLETE, QPROGRESS, QJOB, QSET and QINFO.
+//! Job queues: QADD, QSAGA, QPOP, QACK, QCOMPLETE, QMACK, QMCOMPLETE, QPROGRESS, QJOB, QSET and QINFO.
 //!
 //! QPOP claims a job for a visibility timeout and returns a fencing token, which QACK, EXTEND and RELEASE require. A job that runs out of
 //! attempts becomes a dead-letter job: QINFO lists such jobs, and QJOB retries them.
 
+mod batches;
 mod dead_letter;
 mod dependencies;
 mod info;
 mod results;
 mod sagas;
 
+pub(super) use batches::{qmack, qmcomplete};
 pub(super) use dead_letter::qjob;
 pub(super) use info::qinfo;
 pub(super) use results::{check_result, qcomplete, qprogress};

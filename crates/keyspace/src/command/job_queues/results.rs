@@ -16,11 +16,11 @@ const PROGRESS_TOO_LONG: CommandError = CommandError::fixed("ERR the progress of
 ///
 /// Admission calls this too. Otherwise the other commands of a transaction would take effect although the job is not completed.
 pub(in crate::command) fn check_result(args: &[&[u8]]) -> Outcome {
-    if args.get(3).is_some_and(|result| result.len() > TEXT_BYTES_MAX) {
-        Err(RESULT_TOO_LONG)
-    } else {
-        Ok(())
-    }
+    args.get(3).map_or(Ok(()), |result| check_length(result))
+}
+
+pub(super) fn check_length(result: &[u8]) -> Outcome {
+    if result.len() > TEXT_BYTES_MAX { Err(RESULT_TOO_LONG) } else { Ok(()) }
 }
 
 /// `QCOMPLETE key token result`

@@ -131,6 +131,39 @@ pub(super) static QUEUES: &[Command] = &[
         ..BASE
     },
     Command {
+        name: "qmack",
+        level: 7,
+        arity: -3,
+        flags: flags!(WRITE),
+        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
+        categories: categories!(KEYSPACE QUEUE),
+        since: "9.0.0",
+        complexity: "O(M log(N)) for M of the N jobs in the queue.",
+        summary: "Completes several claimed jobs.",
+        group: Group::Generic,
+        arguments: &[key("key", 0), arg("token", "integer").multiple()],
+        handler: Handler::Write(job_queues::qmack),
+        ..BASE
+    },
+    Command {
+        name: "qmcomplete",
+        level: 7,
+        arity: -4,
+        flags: flags!(WRITE DENYOOM),
+        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
+        categories: categories!(KEYSPACE QUEUE),
+        since: "9.0.0",
+        complexity: "O(M log(N)) for M of the N jobs in the queue.",
+        summary: "Completes several claimed jobs and stores their results.",
+        group: Group::Generic,
+        arguments: &[
+            key("key", 0),
+            block("job", &[arg("token", "integer"), arg("result", "string")]).multiple(),
+        ],
+        handler: Handler::Write(job_queues::qmcomplete),
+        ..BASE
+    },
+    Command {
         name: "qprogress",
         level: 7,
         arity: 4,
