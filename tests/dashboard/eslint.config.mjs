@@ -6,5 +6,5 @@ export default [
     { files: ["**/*.js"], languageOptions: { sourceType: "script", globals: globals("document", "fetch", "setTimeout") } },
     // The console's modules. tsc knows the browser's globals, and reports undefined names.
     { files: ["**/dashboard/web/*.js"], languageOptions: { sourceType: "module" }, rules: { "no-undef": "off" } },
-    { files: ["**/*.mjs"], languageOptions: { globals: globals("URL", "console", "document", "performance", "process") } },
+    { files: ["**/*.mjs"], languageOptions: { globals: globals("AbortController", "URL", "console", "document", "performance", "process") } },
 ];

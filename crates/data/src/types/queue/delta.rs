@@ -90,9 +90,11 @@ impl Queue {
                 self.groups.remove_ready(&group, order)
             }
         }
-        if self.settings.group_limit != head.settings.group_limit {
-            self.groups.set_limit(head.settings.group_limit as usize);
+        if self.settings != head.settings {
+            self.groups.set_limits(&head.settings);
         }
+        self.window = head.window;
+        self.groups.set_window(head.groups.window().clone());
         (self.settings, self.last_number) = (head.settings, head.last_number);
         (self.ready_to, self.checked_until_ms) = (head.ready_to, head.checked_until_ms);
     }
