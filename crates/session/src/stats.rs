@@ -66,7 +66,8 @@ fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
             && metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(form))
     };
     let reads_regions = metered.command.name == "quorate|region"
-        && (metered.args.len() < 4 && !is("quorate|region", b"leave") || [&b"wait"[..], b"conflicts"].iter().any(|form| is("quorate|region", form)));
+        && (metered.args.len() < 4 && !is("quorate|region", b"leave")
+            || [&b"wait"[..], b"conflicts"].iter().any(|form| is("quorate|region", form)));
     if is("quorate|node", b"list") || is("quorate|rebalance", b"status") || reads_regions {
         return;
     }

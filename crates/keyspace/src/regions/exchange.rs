@@ -297,6 +297,9 @@ impl Keyspace {
                 if parts.peek().is_none() {
                     progress.learn(&progress.table.clone(), &changeset.header);
                 }
+                if body.len() > 1 {
+                    regions.core.last_written = changeset.number();
+                }
                 regions.store(&changeset);
                 regions.offer_to_rebuild_too(&changeset, now_ms, around);
             }

@@ -145,7 +145,8 @@ impl Regions {
     /// The number of the changeset that will contain all writes so far.
     #[must_use]
     pub fn changeset_of_writes(&self) -> u64 {
-        self.live.progress.number_of(self.core.me) + u64::from(!self.core.open.is_empty())
+        let is_open = !self.core.open.is_empty() || self.core.has_config_changed;
+        if is_open { self.live.progress.number_of(self.core.me) + 1 } else { self.core.last_written }
     }
 
     /// The last valid changeset of a removed region, once all members agree on it.

@@ -314,8 +314,13 @@ pub(crate) fn contents(replica: &Replica) -> Contents {
                         .map(|field| read(&format!("HPEXPIRETIME KEY FIELDS 1 {}", field.trim_matches('"'))));
                     sorted("HGETALL KEY", 2).join(" ") + &String::from_iter(ttls)
                 }
-                "+stream" => read("XRANGE KEY - +") + &read("XINFO GROUPS KEY"),
-                _ => read("DEBUG DIGEST-VALUE KEY"),
+                "+stream" => read("XINFO STREAM KEY FULL COUNT 0")
+                    .split_once("last-generated-id")
+                    .unwrap()
+                    .1
+                    .to_owned(),
+                "+lock" => String::new(),
+                _ => Some(read("DUMP KEY")).filter(|dump| dump.starts_with('"')).expect("a queue has a dump"),
             };
             all.insert(
                 (db, key.escape_ascii().to_string()),

@@ -2,8 +2,9 @@
 
 use quorate_keyspace::Random;
 use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::regions::Change;
 
-use super::group::{Group, assert_same, contents};
+use super::group::{Group, NAMES, assert_same, contents};
 use crate::families::lines::Lines;
 use crate::replica::Replica;
 
@@ -138,9 +139,11 @@ fn effects_reproduce_commands_of_every_family() {
                 group.now_ms += lines.below(40) as u64;
             }
             // The writes may serve blocked clients in the other region, whose commands come back.
-            for _ in 0..3 {
-                group.exchange(r);
-                group.exchange(1 - r);
+            let mut sent = None;
+            while let now = Some([0, 1].map(|r| group.regions[r].state().changeset_of_writes()))
+                && std::mem::replace(&mut sent, now) != now
+            {
+                [r, 1 - r, r, 1 - r].into_iter().for_each(|r| group.exchange(r));
             }
             group.now_ms -= 1;
             group.run(r, "PING");
@@ -148,6 +151,77 @@ fn effects_reproduce_commands_of_every_family() {
             assert_same(&a, &b, &format!("after\n{recent}the regions"));
         }
         group.merged("DBSIZE");
+        assert_eq!(group.conflicts(0), [""; 0]);
+    }
+}
+
+/// A command on a queue, a consumer group or a lock. `token` and `entry` come from recent replies.
+fn claim_command(random: &mut Random, token: &str, entry: &str) -> String {
+    let (n, name) = (random.below(400), random.below(3));
+    let choices = [
+        format!("QADD home:q j{n} GROUP g{name} DELAY {n}"),
+        format!("QADD home:q j{n} ID i{name} REPLACE PRIORITY {name} WITHIN 9{n}"),
+        format!("QADD home:q j{n} AFTER i{name}"),
+        format!("QADD home:q tick ID every EVERY 1{n}"),
+        format!("QSAGA home:q s{name} STEP a UNDO b STEP c GROUP g1"),
+        format!("QPOP home:q 1{n}"),
+        format!("QPOP home:q 1{n} GROUP g{name} COUNT 2"),
+        format!("QACK home:q {token}"),
+        format!("QCOMPLETE home:q {token} done"),
+        format!("QPROGRESS home:q {token} {n}"),
+        format!("RELEASE home:q {token}{}", ["", " FATAL"][n as usize % 2]),
+        format!("EXTEND home:q {token} 1{n}"),
+        format!(
+            "QSET home:q TRIES 2 BACKOFF {n} GROUPLIMIT {} RETAIN {n} RATE 9 300 GROUPRATE 3 200",
+            name + 1
+        ),
+        format!("QJOB {} home:q i{name}", ["RETRY", "CANCEL"][n as usize % 2]),
+        format!("LOCK home:lock 1{n}"),
+        format!("XADD home:x MAXLEN 9 * f {n}"),
+        format!("XGROUP CREATE home:x g{name} 0 MKSTREAM"),
+        format!(
+            "XREADGROUP GROUP g{name} c{} COUNT 2 STREAMS home:x {}",
+            n % 2,
+            [">", ">", "0"][n as usize % 3]
+        ),
+        format!("XAUTOCLAIM home:x g{name} c2 {n} 0"),
+        format!("XACK home:x g{name} {entry}"),
+        format!("XDEL home:x {entry}"),
+        format!(
+            "XGROUP {} home:x g{name} {}",
+            ["DELCONSUMER", "SETID"][n as usize % 2],
+            ["c1", entry][n as usize % 2]
+        ),
+    ];
+    choices[random.below(choices.len() as u64) as usize].clone()
+}
+
+/// The new home works on the copy that the effects have built, and its follower on one from a snapshot.
+#[test]
+fn queues_and_consumer_groups_move_between_homes() {
+    for seed in seeds(2) {
+        let (_seed, mut random, mut group) = (Seed(seed), Random::new(seed), Group::new(2));
+        let (mut token, mut entry, mut succeeded) = ("1".to_owned(), "1-1".to_owned(), 0);
+        for home in [0, 1].repeat(4) {
+            for _ in 0..120 {
+                let line = claim_command(&mut random, &token, &entry);
+                let reply = group.run(home, &line);
+                let first = reply.trim_start_matches(['[', '"']).split([',', '"']).next().unwrap().to_owned();
+                match line.split(' ').next() {
+                    Some("QPOP") if reply.starts_with("[[") => token = first,
+                    Some("XADD") => entry = first,
+                    _ => {}
+                }
+                succeeded += usize::from(!reply.starts_with('-'));
+                group.pass(random.below(3) * 20, 20);
+            }
+            assert_eq!(group.change(home, Change::Switch(NAMES[1 - home].into())), "0");
+            group.settle();
+            let [a, b] = [0, 1].map(|r| contents(&group.regions[r].leader));
+            assert_same(&a, &b, "the regions");
+            group.restart(1 - home);
+        }
+        assert!(succeeded > 600 && token != "1", "{succeeded}");
         assert_eq!(group.conflicts(0), [""; 0]);
     }
 }

@@ -199,11 +199,17 @@ impl ActiveRegions {
             match self.call(r, &[line.split(' ').map(str::to_owned).collect()]).pop() {
                 Some(reply) if is_done(&reply) => return reply,
                 reply if self.c.now() > end || !self.violations.is_empty() => {
-                    let status = self.call(r, &[vec!["QUORATE".to_owned(), "REGION".to_owned()]]);
-                    self.fail(
-                        promise,
-                        &format!("r{r} answers {line} with {reply:?}, and has the status {status:?}"),
+                    let info = self.call(r, &[vec!["INFO".to_owned(), "replication".to_owned()]]).pop();
+                    let lines = info.iter().filter_map(Value::as_str).flat_map(str::lines);
+                    let status = Vec::from_iter(
+                        lines.filter(|line| line.contains("_region") || line.contains("unsettled")),
                     );
+                    if self.violations.is_empty() {
+                        self.fail(
+                            promise,
+                            &format!("r{r} answers {line} with {reply:?}, and has {status:#?}"),
+                        );
+                    }
                     return Value::Null;
                 }
                 _ => self.run_for(200 * MS),

@@ -79,6 +79,8 @@ pub(crate) struct Core {
     pub(crate) phase: Phase,
     /// This region's effects since its last changeset.
     pub(crate) open: Vec<u8>,
+    /// The number of this region's last changeset that is not empty.
+    pub(crate) last_written: u64,
     /// This region's client addresses.
     pub(crate) addresses: Vec<String>,
     /// The next changeset must carry the table, the users and the functions.
