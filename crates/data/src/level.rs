@@ -71,6 +71,8 @@ pub struct Behaviour {
     /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs with the same name
     /// never overlap.
     pub schedules_jobs_fairly: bool,
+    /// BITOP has DIFF, DIFF1, ANDOR and ONE, GEOSEARCH has BYPOLYGON, and FLUSHALL and FLUSHDB have SLOTS.
+    pub has_newer_options: bool,
     /// A timer that falls due while its key or shard is locked fires when the lock is released.
     pub keeps_timers: bool,
     /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
@@ -120,6 +122,7 @@ impl Behaviour {
             dumps_every_type: seven,
             follows_redis_8_8: seven,
             schedules_jobs_fairly: seven,
+            has_newer_options: seven,
             keeps_timers: seven,
             bounds_captures: seven,
             checks_nested_commands: seven,

@@ -85,6 +85,7 @@ pub use self::state::keyspace::{
 pub use self::state::reports::{Calls, Report, Reported};
 pub use self::state::settings::Settings;
 pub use self::state::slot::{SLOTS, shard, slot};
+pub use command::databases::flush_options;
 pub use command::node_queries::slowlog_count;
 pub use command::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
 pub use command::participant::{Step, put_step, take_step};
@@ -104,11 +105,13 @@ pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
 pub use state::locked_keys::ParticipantWrites;
 pub use state::metadata_only::{Position, ShardMetadata};
 pub use state::read_views::ReadView;
+pub use state::shard_filter::ShardFilter;
 pub use state::slot_map::moves::{MigrationLeg, SlotMigration};
 pub use state::slot_map::plan::{RebalancePlan, Weights};
 pub use state::slot_map::ranges::KeyRange;
 pub use state::slot_map::table::{ADVERTISED_SETTING, SHARD_TABLE_SETTING, ShardTable};
 pub use state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
+pub use state::slot_set::{SlotSet, parse_slot};
 pub use state::txn_locks::TxnId;
 
 /// ACL users and permissions.

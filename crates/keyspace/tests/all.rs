@@ -39,6 +39,7 @@ mod lists;
 mod locks;
 mod member_expiry;
 mod memory;
+mod newer_options;
 mod parallel;
 mod queues;
 mod read_views;

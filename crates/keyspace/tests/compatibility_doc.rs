@@ -77,7 +77,8 @@ fn the_list_is_whole() {
     assert_eq!(count(Group::Stream), (15, 25));
     assert_eq!(entries().filter(|entry| !entry.name.contains('|') && !is_newer(entry.name)).count(), 242);
     for (_, entries) in REDIS_7_2 {
-        assert!(entries.is_sorted_by_key(|entry| entry.name), "{}", entries[0].name);
+        // Subcommands follow their container, so `command|list` precedes `commandlog`.
+        assert!(entries.is_sorted_by_key(|entry| entry.name.replace('|', " ")), "{}", entries[0].name);
     }
 }
 

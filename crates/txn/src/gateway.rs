@@ -34,7 +34,7 @@ pub trait Host {
     /// A client for commands that the node itself issues.
     fn internal_client(&self) -> Rc<dyn Client>;
 
-    /// Updates the targets of MOVED redirects, if any client uses them.
+    /// Updates what the node tells cluster clients, such as the targets of MOVED redirects.
     fn refresh_routes(&self);
 }
 

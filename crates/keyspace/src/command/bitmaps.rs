@@ -1,6 +1,7 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
 mod field;
+mod operation;
 mod range;
 
 use quorate_data::error::CommandError;
@@ -14,6 +15,7 @@ use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
 
 pub(super) use self::field::{bitfield, bitfield_ro};
+pub(super) use self::operation::bitop;
 
 const BIT_OFFSET: CommandError = CommandError::fixed("ERR bit offset is not an integer or out of range");
 
@@ -129,73 +131,5 @@ pub(super) fn bitpos(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         range::find(bytes, bits, bit).or(behind)
     });
     reply.int(found.map_or(-1, |position| position as i64));
-    Ok(())
-}
-
-/// The operation of BITOP.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Operation {
-    And,
-    Or,
-    Xor,
-    Not,
-}
-
-impl Operation {
-    fn parse(text: &[u8]) -> Result<Self, CommandError> {
-        match text.to_ascii_lowercase().as_slice() {
-            b"and" => Ok(Self::And),
-            b"or" => Ok(Self::Or),
-            b"xor" => Ok(Self::Xor),
-            b"not" => Ok(Self::Not),
-            _ => Err(CommandError::SYNTAX),
-        }
-    }
-
-    /// Combines one more source into the result, which is as long as the longest source.
-    fn combine(self, result: &mut [u8], source: &[u8]) {
-        let (head, tail) = result.split_at_mut(source.len());
-        let pairs = head.iter_mut().zip(source);
-        match self {
-            Self::And => {
-                pairs.for_each(|(a, b)| *a &= b);
-                tail.fill(0);
-            }
-            Self::Or => pairs.for_each(|(a, b)| *a |= b),
-            Self::Xor => pairs.for_each(|(a, b)| *a ^= b),
-            Self::Not => pairs.for_each(|(a, b)| *a = !b),
-        }
-    }
-}
-
-/// `BITOP AND | OR | XOR | NOT destkey key [key ...]`
-pub(super) fn bitop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    const ONE_SOURCE: CommandError =
-        CommandError::fixed("ERR BITOP NOT must be called with a single source key.");
-    let (operation, destination) = (Operation::parse(ctx.arg(1))?, ctx.arg(2));
-    let keys = ctx.args.get(3..).unwrap_or_default();
-    if operation == Operation::Not && keys.len() != 1 {
-        return Err(ONE_SOURCE);
-    }
-    let sources = keys.iter().map(|key| ctx.get_string(key)).collect::<Result<Vec<_>, _>>()?;
-    let len = sources.iter().flatten().map(|string| string.len()).max().unwrap_or(0);
-    let mut result = vec![0; len];
-    for (i, source) in sources.into_iter().enumerate() {
-        let mut scratch = [0; _];
-        let bytes = bytes_of(source, &mut scratch);
-        if i == 0 && operation != Operation::Not {
-            result[..bytes.len()].copy_from_slice(bytes);
-        } else {
-            operation.combine(&mut result, bytes);
-        }
-    }
-    keys.iter().for_each(|key| ctx.count_as_read(key));
-    if len == 0 {
-        ctx.delete(destination);
-    } else {
-        ctx.set(destination, Str::raw(result), Expiry::Clear);
-        ctx.notify(NotifyFlags::STRING, "set", destination);
-    }
-    reply.count(len);
     Ok(())
 }

@@ -1,11 +1,15 @@
 //! Commands on a whole database.
 
+use std::ops::Range;
+
 use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::Random};
 use quorate_inject::{Bug, is_injected};
 
 use super::{
     connection::parse_db,
+    flush_slots,
     scan::{Cursor, ScanOptions},
+    scripting::is_flush_mode,
 };
 use crate::{
     command::{
@@ -15,6 +19,8 @@ use crate::{
     state::{
         keyspace::Keyspace,
         read_views::{ViewDatabase, iter_logs_from},
+        slot::slot,
+        slot_set::parse_slot,
         table::Record,
     },
 };
@@ -101,7 +107,7 @@ pub(crate) fn random_record<'a>(
     live(random.next_u64()).or_else(|| live(0))
 }
 
-/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`, and CLUSTERSCAN, which also has `[SLOT slot]`.
 pub(super) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let from = |hash| {
         let records = ctx.keyspace.databases[ctx.db()].table.iter_from(hash);
@@ -117,15 +123,29 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     from: impl FnOnce(u64) -> I,
     reply: &mut Reply<'_>,
 ) -> Result<(), CommandError> {
-    let cursor = Cursor::parse(args[1])?;
-    let mut type_name: Option<&[u8]> = None;
+    const INVALID_CURSOR: CommandError = CommandError::fixed("ERR Invalid cursor");
+    const SLOT_TWICE: CommandError = CommandError::fixed("ERR SLOT option can only be specified once");
+    let is_clusterscan = args[0].eq_ignore_ascii_case(b"clusterscan");
+    let cursor =
+        Cursor::parse(args[1]).map_err(|error| if is_clusterscan { INVALID_CURSOR } else { error })?;
+    let (mut type_name, mut slots): (Option<&[u8]>, Vec<&[u8]>) = (None, Vec::new());
     let options = ScanOptions::parse(&args[2..], |option, value| {
+        if is_clusterscan && option.eq_ignore_ascii_case(b"slot") {
+            slots.push(value);
+            return true;
+        }
         type_name = Some(value);
         option.eq_ignore_ascii_case(b"type")
     })?;
+    let only_slot = match slots[..] {
+        [] => None,
+        [number] => Some(parse_slot(number)?),
+        _ => return Err(SLOT_TWICE),
+    };
     on_parsed();
     let is_wanted = |record: &Record| {
         type_name.is_none_or(|name| name.eq_ignore_ascii_case(record.value.type_name().as_bytes()))
+            && only_slot.is_none_or(|only| only == slot(record.key.as_bytes()))
             && options.matches(record.key.as_bytes())
     };
     let page = options.page(cursor, from, |record| record.is_some_and(is_wanted))?;
@@ -142,7 +162,9 @@ pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
         "keys" => |logs, args, _, reply| {
             reply_keys(args[1], iter_logs_from(logs, 0).filter_map(|(_, record)| record), reply)
         },
-        "scan" => |logs, args, _, reply| reply_scan(args, || (), |hash| iter_logs_from(logs, hash), reply),
+        "scan" | "clusterscan" => {
+            |logs, args, _, reply| reply_scan(args, || (), |hash| iter_logs_from(logs, hash), reply)
+        }
         "dbsize" => |logs, _, _, reply| {
             reply.count(logs.iter().map(|log| log.count_keys(usize::MAX)).sum::<usize>());
             Ok(())
@@ -164,31 +186,42 @@ fn live_from<'a>(ctx: &ReadCtx<'a>, hash: u64) -> impl Iterator<Item = (u64, &'a
     keyspace.databases[ctx.db()].table.iter_from(hash).filter(|(_, record)| !keyspace.is_expired(record))
 }
 
-/// `FLUSHDB [ASYNC | SYNC]`: both modes free memory lazily.
+/// `FLUSHDB [ASYNC | SYNC] [SLOTS first last ...]`: both modes free memory lazily.
 pub(super) fn flushdb(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    check_flush(ctx.args)?;
     let db = ctx.db();
-    ctx.keyspace.flush(db);
-    reply.ok();
-    Ok(())
+    flush(ctx, db..db + 1, reply)
 }
 
-/// `FLUSHALL [ASYNC | SYNC]`: both modes free memory lazily.
+/// `FLUSHALL [ASYNC | SYNC] [SLOTS first last ...]`
 pub(super) fn flushall(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    check_flush(ctx.args)?;
-    for db in 0..ctx.keyspace.databases() {
-        ctx.keyspace.flush(db);
+    let all = 0..ctx.keyspace.databases();
+    flush(ctx, all, reply)
+}
+
+fn flush(ctx: &mut WriteCtx<'_>, databases: Range<usize>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let slots = match flush_options(ctx.args) {
+        [] => None,
+        [word, ranges @ ..]
+            if word.eq_ignore_ascii_case(b"slots") && ctx.keyspace.level().has_newer_options =>
+        {
+            Some(flush_slots::parse_ranges(ranges)?)
+        }
+        _ => return Err(CommandError::SYNTAX),
+    };
+    for db in databases {
+        match &slots {
+            Some(slots) => ctx.keyspace.flush_slots(db, slots),
+            None => ctx.keyspace.flush(db),
+        }
     }
     reply.ok();
     Ok(())
 }
 
-fn check_flush(args: &[&[u8]]) -> Result<(), CommandError> {
-    match args {
-        [_] => Ok(()),
-        [_, how] if how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async") => Ok(()),
-        _ => Err(CommandError::SYNTAX),
-    }
+/// The arguments of FLUSHALL or FLUSHDB after ASYNC or SYNC.
+#[must_use]
+pub fn flush_options<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
+    &args[1 + usize::from(args.get(1).is_some_and(|word| is_flush_mode(word)))..]
 }
 
 /// `SWAPDB index1 index2`

@@ -268,6 +268,22 @@ fn new_libraries(
     Ok(new)
 }
 
+impl Keyspace {
+    /// The name of the library that has exactly this source.
+    #[must_use]
+    pub fn library_with_source(&self, source: &[u8]) -> Option<&str> {
+        let mut libraries = self.scripts.libraries.iter();
+        libraries.find(|(_, library)| *library.code == *source).map(|(name, _)| name.as_str())
+    }
+
+    /// Whether all libraries in a payload of FUNCTION DUMP exist, with the same sources.
+    #[must_use]
+    pub fn has_libraries_of(&self, payload: &[u8]) -> bool {
+        rdb::restore_functions(payload, &self.settings.rules, self.level())
+            .is_ok_and(|sources| sources.iter().all(|source| self.library_with_source(source).is_some()))
+    }
+}
+
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
 pub(super) fn list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (mut pattern, mut with_code) = (None, false);

@@ -2,6 +2,7 @@
 
 mod geohash;
 mod geometry;
+mod polygon;
 mod search;
 
 use quorate_data::{error::CommandError, number::parse_f64, types::sorted_set::SortedSet};

@@ -11,7 +11,7 @@ use quorate_data::{
 pub(crate) use self::key_flags::{declared_flags, flags_by_arguments};
 use super::{
     Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Flags, KeyFlags, KeyPositions, KeySpec,
-    lookup::{lookup, subcommand},
+    lookup::{lookup, lookup_session_only, subcommand},
     table,
 };
 use crate::command::{context::ReadCtx, reply::Reply};
@@ -25,18 +25,33 @@ fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
     if ctx.is_node_local() { behaviour(NEWEST) } else { ctx.keyspace.level() }
 }
 
+/// Whether COMMAND reports a command at a cluster version. The release of version 6 reports its own commands at version 5, too.
+fn is_listed(command: &Command, level: &Behaviour) -> bool {
+    command.level <= level.level.max(6)
+}
+
+/// The commands that COMMAND reports.
+fn listed(level: &Behaviour) -> impl Iterator<Item = &'static Command> {
+    let of_sessions = table::session_only().filter(|_| level.has_newer_options);
+    table::all().filter(|command| is_listed(command, level)).chain(of_sessions)
+}
+
+fn subcommands_of(command: &Command, level: &Behaviour) -> Vec<&'static Command> {
+    command.listed_subcommands().iter().filter(|sub| is_listed(sub, level)).collect()
+}
+
 /// `COMMAND`
 pub(super) fn command(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    reply.array(table::all().count());
-    for command in table::all() {
+    reply.array(listed(reported_level(ctx)).count());
+    for command in listed(reported_level(ctx)) {
         info(Some(command), reported_level(ctx), reply);
     }
     Ok(())
 }
 
 /// `COMMAND COUNT`
-pub(super) fn command_count(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    reply.count(table::all().count());
+pub(super) fn command_count(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    reply.count(listed(reported_level(ctx)).count());
     Ok(())
 }
 
@@ -47,20 +62,21 @@ pub(super) fn command_info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     }
     reply.array(ctx.args.len() - 2);
     for name in &ctx.args[2..] {
-        info(by_full_name(name), reported_level(ctx), reply);
+        info(by_full_name(name, reported_level(ctx)), reported_level(ctx), reply);
     }
     Ok(())
 }
 
 /// `COMMAND DOCS [name ...]`
 pub(super) fn command_docs(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let level = reported_level(ctx);
     let commands: Vec<&Command> = match &ctx.args[2..] {
-        [] => table::all().collect(),
-        names => names.iter().filter_map(|name| by_full_name(name)).collect(),
+        [] => listed(level).collect(),
+        names => names.iter().filter_map(|name| by_full_name(name, level)).collect(),
     };
     reply.map(commands.len());
     for command in commands {
-        docs(command, reply);
+        docs(command, level, reply);
     }
     Ok(())
 }
@@ -86,7 +102,9 @@ pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         }
         _ => return Err(CommandError::SYNTAX),
     };
-    let every = table::all().flat_map(|command| std::iter::once(command).chain(command.listed_subcommands()));
+    let level = reported_level(ctx);
+    let every =
+        listed(level).flat_map(|command| std::iter::once(command).chain(subcommands_of(command, level)));
     let mut names = Vec::new();
     for name in every.filter(|command| wanted(command)).map(|command| command.name) {
         if pattern.as_ref().map_or(Ok(true), |pattern| pattern.matches(name.as_bytes()))? {
@@ -223,11 +241,12 @@ fn described_command(args: &[&[u8]], level: &Behaviour) -> Result<&'static Comma
 }
 
 /// Looks up a name such as `get` or `config|get`.
-fn by_full_name(name: &[u8]) -> Option<&'static Command> {
-    match name.iter().position(|&b| b == b'|') {
-        None => lookup(name),
+fn by_full_name(name: &[u8], level: &Behaviour) -> Option<&'static Command> {
+    let found = match name.iter().position(|&b| b == b'|') {
+        None => lookup(name).or_else(|| lookup_session_only(name).filter(|_| level.has_newer_options)),
         Some(bar) => subcommand(lookup(&name[..bar])?, &name[bar + 1..]),
-    }
+    };
+    found.filter(|command| is_listed(command, level))
 }
 
 fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
@@ -257,8 +276,9 @@ fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
     for (index, spec) in command.keys.iter().enumerate() {
         key_spec(&KeySpec { flags: declared_flags(command, index, level), ..*spec }, reply);
     }
-    reply.array(command.listed_subcommands().len());
-    for sub in command.listed_subcommands() {
+    let subcommands = subcommands_of(command, level);
+    reply.array(subcommands.len());
+    for sub in subcommands {
         info(Some(sub), level, reply);
     }
 }
@@ -372,9 +392,10 @@ fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
     whole
 }
 
-fn docs(command: &Command, reply: &mut Reply<'_>) {
+fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) {
+    let subcommands = subcommands_of(command, level);
     reply.bulk(command.name.as_bytes());
-    let more = [!command.arguments.is_empty(), !command.listed_subcommands().is_empty()];
+    let more = [!command.arguments.is_empty(), !subcommands.is_empty()];
     reply.map(4 + more.into_iter().filter(|&there| there).count());
     let group = command.group.name();
     let fields = [
@@ -391,11 +412,11 @@ fn docs(command: &Command, reply: &mut Reply<'_>) {
         reply.bulk(b"arguments");
         arguments(command.arguments, reply);
     }
-    if !command.listed_subcommands().is_empty() {
+    if !subcommands.is_empty() {
         reply.bulk(b"subcommands");
-        reply.map(command.listed_subcommands().len());
-        for sub in command.listed_subcommands() {
-            docs(sub, reply);
+        reply.map(subcommands.len());
+        for sub in subcommands {
+            docs(sub, level, reply);
         }
     }
 }

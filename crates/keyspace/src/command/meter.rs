@@ -71,6 +71,8 @@ pub struct FinishedCommand<'a> {
     pub context: CallContext,
     /// The text of its reply, if that is an error.
     pub error: Option<&'a [u8]>,
+    /// The size of its encoded reply; 0 if that is not known.
+    pub reply_bytes: usize,
     /// How long it makes every replica sleep (`DEBUG SLEEP`).
     pub sleep_ms: u64,
 }

@@ -11,7 +11,7 @@
 //! | access control | [`admission`], `permissions`, `acl`, `origins` |
 //! | data types | `strings`, `bitmaps`, `hyperloglog`, `lists`, `sets`, `hashes`, `sorted_sets`, `geo`, `streams`, `member_ttl` |
 //! | shared by several types | `blocking`, `scan`, `random_members` |
-//! | keys and server | `keys`, `databases`, `object`, `sort`, `dump`, `migrate`, `connection`, `pubsub`, `debug` |
+//! | keys and server | `keys`, `databases`, `flush_slots`, `object`, `sort`, `dump`, `migrate`, `connection`, `pubsub`, `debug` |
 //! | scripts | `scripting`, `functions`, `shebang`, `script_results`, `node_queries` |
 //! | Quorate's extensions | `locks` (with fencing tokens), `job_queues` (with dead-letter jobs and sagas), `cache_leases`, `idempotent_retries` (ONCE) |
 //! | shards | `routing`, `two_phase_commit`, `participant`, `rewrite`, `slot_migration` |
@@ -36,6 +36,7 @@ mod connection;
 pub(crate) mod databases;
 mod debug;
 pub(crate) mod dump;
+mod flush_slots;
 mod functions;
 mod geo;
 mod hashes;

@@ -39,6 +39,7 @@ enum Call {
         context: CallContext,
         has_failed: bool,
         took_ns: u64,
+        reply_bytes: usize,
     },
     Other(RareCall),
 }
@@ -87,10 +88,18 @@ impl RecordedReply {
             match call {
                 Call::Called(db, command, line) => meter.called(*db, command, &line_of(line)),
                 Call::Reads(command, line, at) => meter.reads(command, &line_of(line), position(*at)),
-                &Call::End { command, ref line, context, has_failed, took_ns } => {
+                &Call::End { command, ref line, context, has_failed, took_ns, reply_bytes } => {
                     let (mut args, begun) = (line_of(line), meter.begin().saturating_sub(took_ns));
                     let error = if has_failed { args.pop() } else { None };
-                    meter.end(&FinishedCommand { begun, command, args: &args, context, error, sleep_ms: 0 });
+                    meter.end(&FinishedCommand {
+                        begun,
+                        command,
+                        args: &args,
+                        context,
+                        error,
+                        reply_bytes,
+                        sleep_ms: 0,
+                    });
                 }
                 Call::Other(call) => call(meter),
             }
@@ -197,7 +206,10 @@ impl Meter for Recorder {
         self.put_other(error.as_bytes(), move |meter| meter.rejected(command, context, &own));
     }
 
-    fn end(&self, &FinishedCommand { begun, command, args, context, error, .. }: &FinishedCommand<'_>) {
+    fn end(
+        &self,
+        &FinishedCommand { begun, command, args, context, error, reply_bytes, .. }: &FinishedCommand<'_>,
+    ) {
         let now_ns = (self.now_ns)();
         self.calls.borrow_mut().last_ns = now_ns;
         let (has_failed, took_ns) = (error.is_some(), now_ns.saturating_sub(begun));
@@ -207,6 +219,7 @@ impl Meter for Recorder {
             context,
             has_failed,
             took_ns,
+            reply_bytes,
         });
     }
 }

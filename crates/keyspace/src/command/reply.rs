@@ -230,7 +230,8 @@ impl<'a> Reply<'a> {
         if let (true, Some(error)) = (self.refused.take(), error) {
             return meter.rejected(Some(command), context, &String::from_utf8_lossy(error));
         }
-        meter.end(&FinishedCommand { begun: begun.at, command, args, context, error, sleep_ms });
+        let reply_bytes = out.buf.len().saturating_sub(begun.from);
+        meter.end(&FinishedCommand { begun: begun.at, command, args, context, error, reply_bytes, sleep_ms });
     }
 
     /// Writes the error of a command that is rejected before it runs. `command` is `None` if a script called an unknown one.

@@ -47,7 +47,7 @@ impl SlotMap {
                 return self.shard_set_of_line(&args[3..]);
             }
             "once" if args.len() > 1 => return ShardSet::Anywhere,
-            "script|exists" => return ShardSet::One(0),
+            "script|exists" | "script|show" => return ShardSet::One(0),
             // Settings and captures are replicated to every shard.
             "config|set" | "xcfgset" => return ShardSet::Several,
             "sort" | "sort_ro" if uses_undeclared_keys(command, args) => return ShardSet::Several,
@@ -213,7 +213,8 @@ pub(crate) fn may_use_undeclared_keys(name: &[u8]) -> bool {
 /// Whether a command reads or changes keys that it does not declare.
 pub(crate) fn uses_undeclared_keys(command: &Command, args: &[&[u8]]) -> bool {
     match command.name {
-        "keys" | "scan" | "dbsize" | "randomkey" | "flushall" | "flushdb" | "swapdb" | "info" => true,
+        "keys" | "scan" | "clusterscan" | "dbsize" | "randomkey" | "flushall" | "flushdb" | "swapdb"
+        | "info" => true,
         "sort" | "sort_ro" => args.windows(2).skip(1).any(|pair| {
             let is_pattern = [&b"BY"[..], b"GET"].iter().any(|word| pair[0].eq_ignore_ascii_case(word));
             is_pattern && pair[1].contains(&b'*')

@@ -452,6 +452,13 @@ pub(super) fn script_exists(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     Ok(())
 }
 
+/// `SCRIPT SHOW sha1`
+pub(super) fn script_show(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let source = Sha::parse(ctx.arg(2)).and_then(|sha| ctx.keyspace.scripts.source(&sha));
+    reply.bulk(&source.ok_or(CommandError::fixed("NOSCRIPT No matching script."))?);
+    Ok(())
+}
+
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
 pub(super) fn script_flush(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if ctx.args.len() > 3 || ctx.args.len() == 3 && !is_flush_mode(ctx.arg(2)) {
@@ -474,23 +481,23 @@ pub(super) fn kill(_: &ReadCtx<'_>, _: &mut Reply<'_>) -> Outcome {
 }
 
 /// `SCRIPT HELP`
-pub(super) fn script_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    help(
-        reply,
-        &[
-            "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-            "EXISTS <sha1> [<sha1> ...]",
-            "    Say of each script whether EVALSHA would find it.",
-            "FLUSH [ASYNC|SYNC]",
-            "    Forget all scripts.",
-            "KILL",
-            "    Answers that nothing runs: a script ends by itself after a fixed number of steps.",
-            "LOAD <script>",
-            "    Keep a script for EVALSHA.",
-            "HELP",
-            "    Print this help.",
-        ],
-    )
+pub(super) fn script_help(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let mut lines = vec![
+        "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        "EXISTS <sha1> [<sha1> ...]",
+        "    Say of each script whether EVALSHA would find it.",
+        "FLUSH [ASYNC|SYNC]",
+        "    Forget all scripts.",
+        "KILL",
+        "    Answers that nothing runs: a script ends by itself after a fixed number of steps.",
+        "LOAD <script>",
+        "    Keep a script for EVALSHA.",
+    ];
+    if ctx.keyspace.level().has_newer_options {
+        lines.extend(["SHOW <sha1>", "    Return the source of a cached script."]);
+    }
+    lines.extend(["HELP", "    Print this help."]);
+    help(reply, &lines)
 }
 
 /// Writes the lines of a HELP reply.

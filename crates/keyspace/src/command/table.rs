@@ -47,7 +47,7 @@ pub fn internal() -> impl Iterator<Item = &'static Command> {
     internal::INTERNAL.iter()
 }
 
-/// The commands that only sessions know. They are not in the table that COMMAND, scripts and the log see.
+/// The commands that only sessions know. They are not in the table that scripts and the log see.
 pub fn session_only() -> impl Iterator<Item = &'static Command> {
     sentinel::SENTINEL.iter().chain(replication::REPLICATION)
 }

@@ -132,6 +132,14 @@ impl WriteCtx<'_> {
         let name = named(self.args).map_or("", |command| command.name);
         let translation = match Translation::of(name) {
             _ if matches!(self.arg(0), b"\0leave" | b"\0arrive") => Translation::Silent,
+            // Valkey, and Redis before 8.2, lack the other operations.
+            _ if name == "bitop"
+                && !["and", "or", "xor", "not"]
+                    .iter()
+                    .any(|known| self.arg(1).eq_ignore_ascii_case(known.as_bytes())) =>
+            {
+                Translation::WholeValue
+            }
             Translation::Derived if self.keyspace.is_replicated_exactly(self.db(), self.args) => {
                 Translation::Verbatim
             }

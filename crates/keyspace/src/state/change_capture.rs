@@ -453,7 +453,8 @@ impl Keyspace {
     /// Whether the entry for a change can be added to the stream of a capture.
     fn can_record(&self, capture: &Capture, words: &[&[u8]]) -> bool {
         // The entry for a removal has no value, and takes less memory than the key has freed. RENAME and MOVE free nothing.
-        let frees_memory = || matches!(words, [_, b"del" | b"expired" | b"evicted" | b"flushdb", ..]);
+        let frees_memory =
+            || matches!(words, [_, b"del" | b"expired" | b"evicted" | b"flushdb" | b"flushslots", ..]);
         let is_out_of_ids = || {
             let stream = self.stream_of_capture(capture);
             stream.is_some_and(|stream| stream.resolve(RequestedId::Next, self.time_ms()).is_none())

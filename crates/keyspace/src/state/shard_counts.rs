@@ -44,7 +44,13 @@ impl ShardCounts {
     }
 
     /// Continues the scan within `budget` keys. If it has finished, adds the counts to `sums` and returns true.
-    fn count(&self, table: &Table, slot_map: &Arc<SlotMap>, budget: &mut usize, sums: &mut [u64]) -> bool {
+    pub(super) fn count(
+        &self,
+        table: &Table,
+        slot_map: &Arc<SlotMap>,
+        budget: &mut usize,
+        sums: &mut [u64],
+    ) -> bool {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         counts.take_if(|counts| !Arc::ptr_eq(&counts.slot_map, slot_map));
         let fresh = || {

@@ -7,6 +7,8 @@ const OWN_LOCKS: &str = "Quorate extension: see [distributed locks](../guides/di
 const OWN_QUEUES: &str = "Quorate extension: see [job queues](../guides/job-queues.md).";
 const ALL_NODES_NOTE: &str =
     "Covers the subscribers of all nodes. A node learns of subscriptions on other nodes after a short delay.";
+const TOPOLOGY: &str = "The slots of a shard are listed under its [primary](../guides/cluster-clients.md#primaries-and-replicas).";
+const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";
 const MODULES: &str = "there are no modules: no JSON, search, time series or Bloom filters";
 const SLOTS: &str = "slots move with QUORATE SLOTS MOVE and QUORATE REBALANCE, and nodes join with `--join`";
 pub(super) const REPLICATION: &str =
@@ -125,6 +127,7 @@ pub(super) static SCRIPTING: &[Entry] = &[
         "Always fails with NOTBUSY: a script stops by itself when it reaches its limits.",
     ),
     complete("script|load"),
+    complete("script|show"),
 ];
 
 pub(super) static TRANSACTIONS: &[Entry] = &[
@@ -147,6 +150,10 @@ pub(super) static CONNECTION: &[Entry] = &[
     with_note("auth", "Fails with LOADING on a node that has not caught up."),
     complete("client"),
     complete("client|caching"),
+    with_note(
+        "client|capa",
+        "Every node accepts every command, so a client that declares `redirect` never gets REDIRECT.",
+    ),
     complete("client|getname"),
     complete("client|getredir"),
     complete("client|help"),
@@ -247,6 +254,11 @@ pub(super) static SERVER: &[Entry] = &[
     complete("command|help"),
     complete("command|info"),
     complete("command|list"),
+    complete("commandlog"),
+    with_note("commandlog|get", "Shows the commands of this node's clients. The type `slow` is SLOWLOG."),
+    complete("commandlog|help"),
+    complete("commandlog|len"),
+    complete("commandlog|reset"),
     complete("config"),
     with_note(
         "config|get",
@@ -275,8 +287,21 @@ pub(super) static SERVER: &[Entry] = &[
         "failover",
         "Like QUORATE FAILOVER. Replies when the failover is complete. TIMEOUT and FORCE are ignored.",
     ),
-    with_note("flushall", "ASYNC and SYNC behave the same: memory is freed incrementally."),
-    with_note("flushdb", "ASYNC and SYNC behave the same: memory is freed incrementally."),
+    with_note("flushall", FLUSH),
+    with_note("flushdb", FLUSH),
+    complete("hotkeys"),
+    with_note(
+        "hotkeys|get",
+        "Covers this node's clients. Times exclude replication and log writes. Key names are cut to 1 KiB. QUORATE HOTKEYS covers \
+         all nodes, and needs no START.",
+    ),
+    complete("hotkeys|help"),
+    complete("hotkeys|reset"),
+    with_note(
+        "hotkeys|start",
+        "While it tracks keys, the node executes reads on its main thread only. SLOTS works without `cluster-enabled`, too.",
+    ),
+    complete("hotkeys|stop"),
     with_note(
         "info",
         "Has the sections and fields of Redis 7.2; fields that do not apply are 0. Quorate's own fields start with `quorate_`. \
@@ -325,7 +350,7 @@ pub(super) static SERVER: &[Entry] = &[
     with_note(
         "psync",
         "Always starts with a full resynchronization: see [migrating back to \
-         Redis](../guides/migrating-from-redis.md). COMMAND does not list it.",
+         Redis](../guides/migrating-from-redis.md).",
     ),
     with_note("replconf", "Accepts what Redis replicas and redis-cli send before and after PSYNC."),
     with_note(
@@ -379,7 +404,10 @@ pub(super) static CLUSTER: &[Entry] = &[
     absent("cluster|forget", "QUORATE NODE REMOVE removes a member"),
     with_note("cluster|getkeysinslot", "Scans all keys."),
     complete("cluster|help"),
-    with_note("cluster|info", "`cluster_size` is the number of shards."),
+    with_note(
+        "cluster|info",
+        "`cluster_size` is the number of shards, or with redirects the number of primaries.",
+    ),
     complete("cluster|keyslot"),
     absent(
         "cluster|links",
@@ -388,28 +416,24 @@ pub(super) static CLUSTER: &[Entry] = &[
     absent("cluster|meet", "nodes join with `--join`"),
     complete("cluster|myid"),
     complete("cluster|myshardid"),
-    with_note(
-        "cluster|nodes",
-        "The slots of a shard are listed under its leader. Every node accepts every command; MOVED is sent only after QUORATE \
-         REDIRECT ON.",
-    ),
+    with_note("cluster|nodes", TOPOLOGY),
     complete("cluster|replicas"),
     absent("cluster|replicate", REPLICATION),
     absent("cluster|reset", SLOTS),
     absent("cluster|saveconfig", SLOTS),
     absent("cluster|set-config-epoch", SLOTS),
     absent("cluster|setslot", SLOTS),
-    with_note("cluster|shards", "Shards without slots are omitted. A shard's leader can change."),
-    complete("cluster|slaves"),
     with_note(
-        "cluster|slots",
-        "The slots of a shard are listed under its leader. Every node accepts every command; MOVED is sent only after QUORATE \
-         REDIRECT ON.",
+        "cluster|shards",
+        "Shards without slots are omitted. With redirects, all shards of a primary are listed as one.",
     ),
+    complete("cluster|slaves"),
+    with_note("cluster|slots", TOPOLOGY),
+    with_note("clusterscan", "Any node scans all shards. The cursor is a number, as in SCAN."),
     with_note(
         "readonly",
-        "The node serves reads locally, without contacting the leader. A read is never older than what the connection has already \
-         written or read.",
+        "A follower serves reads locally, without contacting the leader. A read is never older than what the connection has already \
+         written or read. See [READONLY on a primary](../guides/cluster-clients.md#readonly-on-a-primary).",
     ),
     complete("readwrite"),
 ];
@@ -417,6 +441,5 @@ pub(super) static CLUSTER: &[Entry] = &[
 pub(super) static SENTINEL: &[Entry] = &[partial(
     "sentinel",
     "Every node acts as a Sentinel that monitors one master, this cluster. Supports CKQUORUM, FAILOVER, GET-MASTER-ADDR-BY-NAME, \
-     IS-MASTER-DOWN-BY-ADDR, MASTER, MASTERS, MYID, REPLICAS, SENTINELS and SLAVES. As on a Redis server, COMMAND does not list it \
-     and scripts cannot call it.",
+     IS-MASTER-DOWN-BY-ADDR, MASTER, MASTERS, MYID, REPLICAS, SENTINELS and SLAVES. Scripts cannot call it.",
 )];

@@ -13,7 +13,7 @@ const EARTH_RADIUS: f64 = 6_372_797.560_856;
 /// Half the length of the equator on Mercator's map, in meters.
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
-const RADIANS: f64 = std::f64::consts::PI / 180.0;
+pub(super) const RADIANS: f64 = std::f64::consts::PI / 180.0;
 
 /// The search area around a point. Lengths are in meters.
 #[derive(Clone, Copy, Debug)]

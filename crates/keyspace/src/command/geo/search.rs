@@ -1,12 +1,14 @@
-//! Searches within a circle or a rectangle: GEOSEARCH, and its predecessor GEORADIUS.
+//! Searches within a circle, a rectangle or a polygon: GEOSEARCH, and its predecessor GEORADIUS.
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::number::{parse_f64, parse_i64};
 use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
 
 use super::geohash::Point;
-use super::geometry::Shape;
+use super::geometry::{Shape, distance};
+use super::polygon::Polygon;
 use super::{Outcome, parse_point, parse_unit, reply_distance, reply_point};
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
@@ -55,6 +57,8 @@ struct Query<'a> {
     form: Form,
     center: Option<Point>,
     shape: Option<Shape>,
+    /// Replaces the shape, and determines the center.
+    polygon: Option<Polygon>,
     /// How the center of a GEOSEARCH was given. `center` stays unset if the key is missing.
     center_is: Option<CenterIs>,
     meters_per_unit: f64,
@@ -85,6 +89,7 @@ struct Found<'a> {
 struct Source<'a, 's> {
     args: &'s [&'a [u8]],
     rules: &'s EncodingRules,
+    level: &'static Behaviour,
     set: Option<&'s SortedSet>,
 }
 
@@ -94,6 +99,7 @@ impl<'a> Query<'a> {
             form,
             center: None,
             shape: None,
+            polygon: None,
             center_is: None,
             meters_per_unit: 1.0,
             with_distance: false,
@@ -181,6 +187,14 @@ impl<'a> Query<'a> {
         let is_point = self.center_is == Some(CenterIs::Point);
         let is_member = self.center_is == Some(CenterIs::Member);
         match (option, after) {
+            (b"bypolygon", _)
+                if source.level.has_newer_options && self.center_is.is_none() && self.shape.is_none() =>
+            {
+                let (polygon, taken) = Polygon::parse(after)?;
+                (self.center, self.polygon) = (Some(polygon.center()), Some(polygon));
+                Ok(taken)
+            }
+            _ if self.polygon.is_some() => Err(CommandError::SYNTAX),
             (b"frommember", [member, ..]) if !is_point => {
                 self.center_is = Some(CenterIs::Member);
                 self.center = source.find(member)?;
@@ -242,12 +256,13 @@ impl<'a> Query<'a> {
             )));
         }
         let name = String::from_utf8_lossy(name);
-        if self.form.is_search() && self.center_is.is_none() {
+        let needs_shape = self.form.is_search() && self.polygon.is_none();
+        if needs_shape && self.center_is.is_none() {
             return Err(CommandError::new(format!(
                 "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"
             )));
         }
-        if self.form.is_search() && self.shape.is_none() {
+        if needs_shape && self.shape.is_none() {
             return Err(CommandError::new(format!(
                 "ERR exactly one of BYRADIUS and BYBOX can be specified for {name}"
             )));
@@ -257,16 +272,23 @@ impl<'a> Query<'a> {
 
     /// The members within the shape, sorted and limited as requested.
     fn run<'s>(&self, set: &'s SortedSet) -> Vec<Found<'s>> {
-        let (Some(center), Some(shape)) = (self.center, self.shape) else { return Vec::new() };
+        let (center, cells) = match (self.center, self.shape, &self.polygon) {
+            (Some(center), Some(shape), _) => (center, shape.cells(center)),
+            (Some(center), _, Some(polygon)) => (center, polygon.cells().into()),
+            _ => return Vec::new(),
+        };
         let enough = if self.any { self.count } else { usize::MAX };
         let mut all = Vec::new();
-        for cell in shape.cells(center) {
+        for cell in cells {
             let (first, end) = cell.scores();
             let begin = set.position(|_, score| score < first);
             let end = set.position(|_, score| score < end);
             let found = set.range(begin..end, false).filter_map(|(member, score)| {
                 let point = Point::of_score(score);
-                let distance = shape.distance_within(center, point)?;
+                let distance = match &self.polygon {
+                    Some(polygon) => polygon.contains(point).then(|| distance(center, point))?,
+                    None => self.shape?.distance_within(center, point)?,
+                };
                 Some(Found { member, score, point, distance })
             });
             all.extend(found.take(enough - all.len()));
@@ -328,14 +350,20 @@ impl Source<'_, '_> {
 
 fn read(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
     let set = ctx.get_sorted_set(ctx.arg(form.source()))?;
-    let query = Query::parse(form, &Source { args: ctx.args, rules: &ctx.rules(), set })?;
+    let query = Query::parse(
+        form,
+        &Source { args: ctx.args, rules: &ctx.rules(), level: ctx.keyspace.level(), set },
+    )?;
     query.reply(reply, &set.map_or_else(Vec::new, |set| query.run(set)));
     Ok(())
 }
 
 fn write(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
     let set = ctx.get_sorted_set(ctx.arg(form.source()))?;
-    let query = Query::parse(form, &Source { args: ctx.args, rules: &ctx.rules(), set })?;
+    let query = Query::parse(
+        form,
+        &Source { args: ctx.args, rules: &ctx.rules(), level: ctx.keyspace.level(), set },
+    )?;
     let found = set.map_or_else(Vec::new, |set| query.run(set));
     match query.store {
         None => query.reply(reply, &found),
@@ -350,6 +378,8 @@ fn write(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
 
 /// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height unit
 /// [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
+///
+/// `BYPOLYGON count longitude latitude ...` replaces both the center and the shape.
 pub(in crate::command) fn geosearch(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     read(ctx, reply, Form::Search)
 }

@@ -71,6 +71,8 @@ pub(super) fn needs_later_level(rule: &[u8], level: u16) -> bool {
         }
         None => {
             any_command(name.split('|').next().unwrap_or(name)).is_some_and(|command| command.level > level)
+                // The release of version 6 accepts its own subcommands at version 5.
+                || find(name).is_some_and(|command| command.level > level.max(6))
         }
     })
 }

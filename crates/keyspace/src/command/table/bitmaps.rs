@@ -100,7 +100,16 @@ pub(super) static BITMAPS: &[Command] = &[
         arguments: &[
             one_of(
                 "operation",
-                &[token("and", "AND"), token("or", "OR"), token("xor", "XOR"), token("not", "NOT")],
+                &[
+                    token("and", "AND"),
+                    token("or", "OR"),
+                    token("xor", "XOR"),
+                    token("not", "NOT"),
+                    token("diff", "DIFF"),
+                    token("diff1", "DIFF1"),
+                    token("andor", "ANDOR"),
+                    token("one", "ONE"),
+                ],
             ),
             key("destkey", 0),
             key("key", 1).multiple(),

@@ -1,7 +1,7 @@
 //! Redis Cluster commands.
 
 use super::{BASE, arg, categories, flags, one_of, token};
-use crate::command::{Command, Group, Handler};
+use crate::command::{Command, Group, Handler, databases};
 
 pub(super) static CLUSTER: &[Command] = &[
     Command {
@@ -176,6 +176,28 @@ pub(super) static CLUSTER: &[Command] = &[
             },
         ],
         handler: Handler::Container,
+        ..BASE
+    },
+    // Its cursor is valid on every node, so unlike Valkey's it has no key specification.
+    Command {
+        name: "clusterscan",
+        level: 7,
+        arity: -2,
+        flags: flags!(READONLY),
+        categories: categories!(KEYSPACE),
+        since: "9.1.0",
+        complexity: "O(1) per call, O(N) for all keys",
+        summary: "Iterates over the keys of all shards.",
+        group: Group::Cluster,
+        tips: &["nondeterministic_output"],
+        arguments: &[
+            arg("cursor", "string"),
+            arg("pattern", "pattern").after("MATCH").optional(),
+            arg("count", "integer").after("COUNT").optional(),
+            arg("type", "string").after("TYPE").optional(),
+            arg("slot", "integer").after("SLOT").optional(),
+        ],
+        handler: Handler::Read(databases::scan),
         ..BASE
     },
     Command {

@@ -1,7 +1,54 @@
 //! Connection commands.
 
 use super::{BASE, arg, block, categories, flags, one_of, token};
-use crate::command::{Command, Group, Handler, ScriptPolicy, connection};
+use crate::command::{Argument, Command, Group, Handler, ScriptPolicy, connection};
+
+const CLIENT_TYPE: Argument = one_of(
+    "client-type",
+    &[
+        token("normal", "NORMAL"),
+        token("master", "MASTER"),
+        token("primary", "PRIMARY"),
+        token("slave", "SLAVE"),
+        token("replica", "REPLICA"),
+        token("pubsub", "PUBSUB"),
+    ],
+);
+
+/// The filters of CLIENT LIST and CLIENT KILL.
+const CLIENT_FILTERS: Argument = one_of(
+    "filters",
+    &[
+        arg("client-id", "integer").after("ID").multiple(),
+        CLIENT_TYPE.after("TYPE"),
+        arg("username", "string").after("USER"),
+        arg("ip:port", "string").after("ADDR"),
+        arg("ip:port", "string").after("LADDR"),
+        arg("ip", "string").after("IP"),
+        arg("name", "string").after("NAME"),
+        arg("flags", "string").after("FLAGS"),
+        arg("lib-name", "string").after("LIB-NAME"),
+        arg("lib-ver", "string").after("LIB-VER"),
+        arg("db", "integer").after("DB"),
+        arg("capa", "string").after("CAPA"),
+        arg("client-id", "integer").after("NOT-ID").multiple(),
+        CLIENT_TYPE.after("NOT-TYPE"),
+        arg("username", "string").after("NOT-USER"),
+        arg("ip:port", "string").after("NOT-ADDR"),
+        arg("ip:port", "string").after("NOT-LADDR"),
+        arg("ip", "string").after("NOT-IP"),
+        arg("name", "string").after("NOT-NAME"),
+        arg("flags", "string").after("NOT-FLAGS"),
+        arg("lib-name", "string").after("NOT-LIB-NAME"),
+        arg("lib-ver", "string").after("NOT-LIB-VER"),
+        arg("db", "integer").after("NOT-DB"),
+        arg("capa", "string").after("NOT-CAPA"),
+        arg("maxage", "integer").after("MAXAGE"),
+        arg("idle", "integer").after("IDLE"),
+        one_of("skipme", &[token("yes", "YES"), token("no", "NO")]).after("SKIPME"),
+    ],
+)
+.multiple();
 
 pub(super) static CONNECTION: &[Command] = &[
     Command {
@@ -33,6 +80,20 @@ pub(super) static CONNECTION: &[Command] = &[
                 arguments: &[one_of("mode", &[token("yes", "YES"), token("no", "NO")])],
                 categories: categories!(CONNECTION),
                 since: "6.0.0",
+                group: Group::Connection,
+                script: ScriptPolicy::Refused,
+                handler: Handler::Session,
+                ..BASE
+            },
+            Command {
+                name: "client|capa",
+                level: 7,
+                arity: -3,
+                flags: flags!(NOSCRIPT LOADING STALE ALLOW_BUSY),
+                summary: "Declares capabilities of the client.",
+                arguments: &[arg("capability", "string").multiple()],
+                categories: categories!(CONNECTION),
+                since: "8.0.0",
                 group: Group::Connection,
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
@@ -107,36 +168,7 @@ pub(super) static CONNECTION: &[Command] = &[
                 complexity: "O(N) in the number of connections",
                 summary: "Closes connections of this node.",
                 group: Group::Connection,
-                arguments: &[one_of(
-                    "filter",
-                    &[
-                        arg("ip:port", "string"),
-                        one_of(
-                            "new-format",
-                            &[
-                                arg("client-id", "integer").after("ID").optional(),
-                                one_of(
-                                    "normal_master_slave_pubsub",
-                                    &[
-                                        token("normal", "NORMAL"),
-                                        token("master", "MASTER"),
-                                        token("slave", "SLAVE"),
-                                        token("replica", "REPLICA"),
-                                        token("pubsub", "PUBSUB"),
-                                    ],
-                                )
-                                .after("TYPE")
-                                .optional(),
-                                arg("username", "string").after("USER").optional(),
-                                arg("ip:port", "string").after("ADDR").optional(),
-                                arg("ip:port", "string").after("LADDR").optional(),
-                                arg("yes/no", "string").after("SKIPME").optional(),
-                                arg("maxage", "integer").after("MAXAGE").optional(),
-                            ],
-                        )
-                        .multiple(),
-                    ],
-                )],
+                arguments: &[one_of("filter", &[arg("ip:port", "string"), CLIENT_FILTERS])],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
                 ..BASE
@@ -151,20 +183,7 @@ pub(super) static CONNECTION: &[Command] = &[
                 summary: "Describes the connections of this node.",
                 group: Group::Connection,
                 tips: &["nondeterministic_output"],
-                arguments: &[
-                    one_of(
-                        "normal_master_replica_pubsub",
-                        &[
-                            token("normal", "NORMAL"),
-                            token("master", "MASTER"),
-                            token("replica", "REPLICA"),
-                            token("pubsub", "PUBSUB"),
-                        ],
-                    )
-                    .after("TYPE")
-                    .optional(),
-                    block("id", &[arg("client-id", "integer").multiple()]).after("ID").optional(),
-                ],
+                arguments: &[CLIENT_FILTERS.optional()],
                 script: ScriptPolicy::Refused,
                 handler: Handler::Session,
                 ..BASE

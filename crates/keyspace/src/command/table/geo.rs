@@ -18,12 +18,20 @@ const FROM: Argument = one_of(
         arg("member", "string").after("FROMMEMBER"),
         block("fromlonlat", &[arg("longitude", "double"), arg("latitude", "double")]).after("FROMLONLAT"),
     ],
-);
+)
+.optional();
 const BY: Argument = one_of(
     "by",
     &[
         block("circle", &[arg("radius", "double").after("BYRADIUS"), UNIT]),
         block("box", &[arg("width", "double").after("BYBOX"), arg("height", "double"), UNIT]),
+        block(
+            "polygon",
+            &[
+                arg("num-vertices", "integer").after("BYPOLYGON"),
+                block("vertex", &[arg("longitude", "double"), arg("latitude", "double")]).multiple(),
+            ],
+        ),
     ],
 );
 
@@ -215,7 +223,7 @@ pub(super) static GEO: &[Command] = &[
         categories: categories!(GEO),
         since: "6.2.0",
         complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns the places within a circle or a rectangle.",
+        summary: "Returns the places within a circle, a rectangle or a polygon.",
         group: Group::Geo,
         arguments: &[
             key("key", 0),
@@ -238,7 +246,7 @@ pub(super) static GEO: &[Command] = &[
         categories: categories!(GEO),
         since: "6.2.0",
         complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Stores the places within a circle or a rectangle.",
+        summary: "Stores the places within a circle, a rectangle or a polygon.",
         group: Group::Geo,
         arguments: &[
             key("destination", 0),

@@ -40,6 +40,30 @@ const fn help(name: &'static str, since: &'static str) -> Command {
 
 pub(super) static MONITORING: &[Command] = &[
     Command {
+        name: "commandlog",
+        level: 7,
+        arity: -2,
+        since: "8.1.0",
+        complexity: "Depends on subcommand.",
+        summary: "Container for the logs of slow commands, large requests and large replies.",
+        group: Group::Server,
+        subcommands: COMMANDLOG,
+        handler: Handler::Container,
+        ..BASE
+    },
+    Command {
+        name: "hotkeys",
+        level: 7,
+        arity: -2,
+        since: "8.6.0",
+        complexity: "Depends on subcommand.",
+        summary: "Container for tracking the keys that cost this node most.",
+        group: Group::Server,
+        subcommands: HOTKEYS,
+        handler: Handler::Container,
+        ..BASE
+    },
+    Command {
         name: "failover",
         arity: -1,
         flags: flags!(ADMIN NOSCRIPT STALE),
@@ -224,4 +248,81 @@ const SLOWLOG: &[Command] = &[
         tips: RESET_ON_ALL_NODES,
         ..SLOWLOG_BASE
     },
+];
+
+const COMMANDLOG_BASE: Command = Command { level: 7, since: "8.1.0", ..ADMIN };
+const COMMANDLOG_TYPE: Argument = one_of(
+    "type",
+    &[token("slow", "SLOW"), token("large-request", "LARGE-REQUEST"), token("large-reply", "LARGE-REPLY")],
+);
+
+const COMMANDLOG: &[Command] = &[
+    Command {
+        name: "commandlog|get",
+        arity: 4,
+        complexity: "O(N) in the number of entries returned",
+        summary: "Returns the newest entries of a log.",
+        tips: &["request_policy:all_nodes", "nondeterministic_output"],
+        arguments: &[arg("count", "integer"), COMMANDLOG_TYPE],
+        ..COMMANDLOG_BASE
+    },
+    Command { level: 7, ..help("commandlog|help", "8.1.0") },
+    Command {
+        name: "commandlog|len",
+        arity: 3,
+        summary: "Counts the entries of a log.",
+        tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
+        arguments: &[COMMANDLOG_TYPE],
+        ..COMMANDLOG_BASE
+    },
+    Command {
+        name: "commandlog|reset",
+        arity: 3,
+        complexity: "O(N) in the number of entries",
+        summary: "Removes all entries of a log.",
+        tips: RESET_ON_ALL_NODES,
+        arguments: &[COMMANDLOG_TYPE],
+        ..COMMANDLOG_BASE
+    },
+];
+
+const HOTKEYS_BASE: Command = Command {
+    level: 7,
+    arity: 2,
+    flags: flags!(ADMIN NOSCRIPT),
+    since: "8.6.0",
+    tips: &["request_policy:special"],
+    ..ADMIN
+};
+
+const HOTKEYS: &[Command] = &[
+    Command {
+        name: "hotkeys|get",
+        complexity: "O(N) in the number of tracked keys",
+        summary: "Returns the keys with the most execution time and network traffic.",
+        tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
+        ..HOTKEYS_BASE
+    },
+    Command { level: 7, ..help("hotkeys|help", "8.6.1") },
+    Command { name: "hotkeys|reset", summary: "Discards the results.", ..HOTKEYS_BASE },
+    Command {
+        name: "hotkeys|start",
+        arity: -2,
+        summary: "Starts tracking the keys of this node's clients.",
+        arguments: &[
+            block(
+                "metrics",
+                &[arg("count", "integer"), token("cpu", "CPU").optional(), token("net", "NET").optional()],
+            )
+            .after("METRICS"),
+            arg("k", "integer").after("COUNT").optional(),
+            arg("seconds", "integer").after("DURATION").optional(),
+            arg("ratio", "integer").after("SAMPLE").optional(),
+            block("slots", &[arg("count", "integer"), arg("slot", "integer").multiple()])
+                .after("SLOTS")
+                .optional(),
+        ],
+        ..HOTKEYS_BASE
+    },
+    Command { name: "hotkeys|stop", summary: "Stops tracking, and keeps the results.", ..HOTKEYS_BASE },
 ];

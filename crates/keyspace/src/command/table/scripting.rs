@@ -183,6 +183,17 @@ static SCRIPT: &[Command] = &[
         handler: Handler::Write(scripting::script_load),
         ..SUB
     },
+    Command {
+        name: "script|show",
+        level: 7,
+        arity: 3,
+        flags: flags!(NOSCRIPT STALE),
+        since: "8.0.0",
+        summary: "Returns the source of a cached script.",
+        arguments: &[arg("sha1", "string")],
+        handler: Handler::Read(scripting::script_show),
+        ..SUB
+    },
 ];
 
 static FUNCTION: &[Command] = &[

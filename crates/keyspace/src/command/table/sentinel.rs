@@ -1,4 +1,4 @@
-//! `SENTINEL`. A Redis server does not have it, so it is not in the table that COMMAND and scripts see. Sessions handle it, for clients
+//! `SENTINEL`. A Redis server does not have it, so it is not in the table that scripts see. Sessions handle it, for clients
 //! that discover the leader that way.
 
 use super::{BASE, arg, flags};

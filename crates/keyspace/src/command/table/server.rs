@@ -3,6 +3,14 @@
 use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
 use crate::command::{Command, Group, Handler, ScriptPolicy, connection, databases, introspect};
 
+const FLUSH_OPTIONS: &[crate::command::Argument] = &[
+    one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional(),
+    block("range", &[arg("first-slot", "integer"), arg("last-slot", "integer")])
+        .after("SLOTS")
+        .optional()
+        .multiple(),
+];
+
 pub(super) static SERVER: &[Command] = &[
     Command {
         name: "bgrewriteaof",
@@ -231,7 +239,7 @@ pub(super) static SERVER: &[Command] = &[
         summary: "Removes all keys of all databases.",
         group: Group::Server,
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional()],
+        arguments: FLUSH_OPTIONS,
         handler: Handler::Write(databases::flushall),
         ..BASE
     },
@@ -244,7 +252,7 @@ pub(super) static SERVER: &[Command] = &[
         summary: "Removes all keys of the database.",
         group: Group::Server,
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional()],
+        arguments: FLUSH_OPTIONS,
         handler: Handler::Write(databases::flushdb),
         ..BASE
     },

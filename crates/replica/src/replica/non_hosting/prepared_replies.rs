@@ -102,7 +102,15 @@ fn report(meter: &dyn Meter, command: &'static Command, args: &[&[u8]], reply: &
     match took_ns {
         Some(ns) => {
             let begun = meter.begin().saturating_sub(ns);
-            meter.end(&FinishedCommand { begun, command, args, context, error, sleep_ms: 0 });
+            meter.end(&FinishedCommand {
+                begun,
+                command,
+                args,
+                context,
+                error,
+                reply_bytes: reply.len(),
+                sleep_ms: 0,
+            });
         }
         None => meter.rejected(Some(command), context, &String::from_utf8_lossy(error.unwrap_or_default())),
     }

@@ -347,6 +347,7 @@ impl RecordedReply {
                         args,
                         context: *place,
                         error: error.as_deref(),
+                        reply_bytes: if *place == CallContext::Client { self.bytes.len() } else { 0 },
                         sleep_ms: 0,
                     });
                 }),
