@@ -9,6 +9,24 @@ use serde::Serialize;
 
 use crate::Client;
 
+/// Makes a Quorate node answer for all keys on this connection, whatever `cluster-enabled` and `redirect` say. Other servers ignore it.
+///
+/// # Errors
+/// If the connection fails, or if the user lacks the permission and the node is in cluster mode.
+pub fn disable_redirects(client: &mut Client) -> io::Result<()> {
+    let reply = client.call(&["QUORATE", "REDIRECT", "OFF"])?;
+    let Some(error) = reply.as_error().filter(|error| !error.starts_with("ERR")) else { return Ok(()) };
+    let info = client.call(&["INFO", "cluster"])?;
+    if !info.as_str().is_some_and(|info| info.contains("cluster_enabled:1")) {
+        return Ok(());
+    }
+    let kind = if error.starts_with("NOPERM") { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
+    Err(io::Error::new(
+        kind,
+        format!("the node has cluster-enabled yes, and refuses QUORATE REDIRECT OFF: {error}"),
+    ))
+}
+
 /// A member, as the queried node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Member {

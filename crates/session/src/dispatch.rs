@@ -5,12 +5,14 @@
 //! | `admission` | ACL, renamed-command and DEBUG checks |
 //! | `fast_path` | handles runs of simple commands at once |
 //! | `multi` | MULTI, EXEC, DISCARD and WATCH |
+//! | `cluster_client` | commands that cluster clients send to every primary, and READONLY on a primary |
 //! | `cross_shard` | starts commands that touch several shards |
 //! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
 //! | `redirect` | MOVED redirects |
 //! | `snapshot` | the commands of a connection that has an open snapshot |
 
 pub(crate) mod admission;
+mod cluster_client;
 pub(crate) mod cross_shard;
 pub(crate) mod fast_path;
 mod multi;
@@ -204,9 +206,9 @@ impl State {
         }
         if self.connection.redirects.get()
             && self.connection.snapshot.borrow().is_none()
-            && let Some(moved) = self.redirect(command, args)
+            && let Some(dispatched) = self.reroute(command, args)
         {
-            return self.refuse(&moved);
+            return dispatched;
         }
         if self.queue.is_some() && !runs_within_multi(command) {
             self.node.sample(args);
@@ -320,6 +322,11 @@ impl State {
             && is_snapshot_read(command, args)
         {
             return self.read_snapshot(open.clone(), command, args);
+        }
+        if self.connection.redirects.get()
+            && let Some(dispatched) = self.execute_on_primary(command, args)
+        {
+            return dispatched;
         }
         if let Some(origins) = &self.node.origins
             && let Some(future) = origins.intercept(
@@ -494,18 +501,13 @@ impl State {
     }
 
     /// Whether a READONLY client reads from this node's state directly. A leader serves linearizable reads instead, unless it has lost its
-    /// majority. So does the advertised replica of the command's slot, because cluster clients send READONLY to primaries too (R138).
+    /// majority. So does a current or former primary of the command's slot, because cluster clients send READONLY to primaries too (R138).
     fn reads_locally(&self, command: &Command, args: &[&[u8]]) -> bool {
         let (c, node) = (&self.connection, &self.node);
-        let is_advertised = || {
-            let shard = node.shards.table().and_then(|table| Some(table.owner(command.slot(args)?)));
-            shard.and_then(|shard| node.shards.advertised(shard)) == Some(node.cluster.node_id())
-                && !c.is_proxied.get()
-                && !is_injected(Bug::AdvertisedReplicaReadsLocally)
-        };
         c.readonly.get()
             && c.pending.get() == 0
-            && !((node.leads() || is_advertised()) && node.cluster.can_serve_reads())
+            && !((node.leads() || self.may_be_taken_for_primary(command, args))
+                && node.cluster.can_serve_reads())
     }
 
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
@@ -748,8 +750,15 @@ impl State {
                 self.node.tracking.disable(&self.connection);
                 commands::reset(self);
                 let place = CallContext::Client;
-                let metered =
-                    FinishedCommand { begun, command, args, context: place, error: None, sleep_ms: 0 };
+                let metered = FinishedCommand {
+                    begun,
+                    command,
+                    args,
+                    context: place,
+                    error: None,
+                    reply_bytes: 0,
+                    sleep_ms: 0,
+                };
                 self.node.stats.record_command(&self.connection, &metered);
                 Dispatch::Done
             }

@@ -483,6 +483,7 @@ async fn run_cron(node: Rc<Node>) {
         c.bytes_in_per_second.set(now.bytes_in.saturating_sub(last.bytes_in));
         c.bytes_out_per_second.set(now.bytes_out.saturating_sub(last.bytes_out));
         node.sampler.adapt(c.ops_per_second.get());
+        node.stats.hot_keys.stop_if_due();
         last = now;
         crate::stats::jobs::collect(&node);
         maintenance::send_due_notices(&node);

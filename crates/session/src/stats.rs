@@ -13,17 +13,20 @@
 //! | `io_thread` | the counters of an I/O thread |
 //! | `jobs` | statistics and audit events of the commands that jobs execute |
 //! | `key_sampler` | hot-key sampling |
+//! | `hot_keys`, `top_keys` | the measurements of HOTKEYS |
 //! | `availability` | the cluster's outages, which are recorded in the log |
 
 pub(crate) mod availability;
 mod commands;
 mod errors;
+pub(crate) mod hot_keys;
 pub(crate) mod io_thread;
 pub(crate) mod jobs;
 pub(crate) mod key_sampler;
 mod latency;
 mod monitors;
 mod slow_log;
+mod top_keys;
 pub(crate) mod totals;
 
 use std::cell::{Cell, RefCell};
@@ -39,8 +42,10 @@ use quorate_keyspace::{CallContext, FinishedCommand};
 use quorate_replica::Milestone;
 
 use crate::connection::Connection;
+use crate::connection::describe::encoded_bytes;
 use commands::Commands;
 use errors::Errors;
+use hot_keys::HotKeys;
 use io_thread::IoThreadStats;
 use slow_log::SlowCommand;
 use totals::NodeTotals;
@@ -83,6 +88,9 @@ pub(crate) struct Stats {
     /// The last error of a command called by a script. If the script propagates it, it is counted only once.
     script_error: RefCell<Option<Vec<u8>>>,
     pub(crate) slow: RefCell<SlowLog>,
+    pub(crate) large_requests: RefCell<SlowLog>,
+    pub(crate) large_replies: RefCell<SlowLog>,
+    pub(crate) hot_keys: HotKeys,
     pub(crate) latency: RefCell<Latency>,
     pub(crate) monitors: Monitors,
 }
@@ -98,6 +106,9 @@ impl Stats {
             errors: RefCell::default(),
             script_error: RefCell::default(),
             slow: RefCell::default(),
+            large_requests: RefCell::default(),
+            large_replies: RefCell::default(),
+            hot_keys: HotKeys::default(),
             latency: RefCell::default(),
             monitors: Monitors::default(),
         }
@@ -189,7 +200,14 @@ impl Stats {
         }
         let slow_us = self.config.slowlog_log_slower_than();
         if u64::try_from(slow_us).is_ok_and(|us| ns >= us.saturating_mul(1000)) {
-            self.record_slow(connection, metered, ns);
+            log_command(&self.slow, self.config.slowlog_max_len(), connection, metered, ns / 1000);
+        }
+        // The commands of a script cause no traffic, and their time is part of the script's.
+        if metered.context != CallContext::Script {
+            self.record_sizes(connection, metered);
+            if self.hot_keys.is_active() {
+                self.hot_keys.record(metered, ns);
+            }
         }
         let fast = metered.command.flags.contains(Flags::FAST);
         self.record_latency(if fast { "fast-command" } else { "command" }, ns);
@@ -236,18 +254,42 @@ impl Stats {
         }
     }
 
-    fn record_slow(&self, connection: &Connection, metered: &FinishedCommand<'_>, ns: u64) {
-        if metered.command.flags.contains(Flags::SKIP_SLOWLOG) {
-            return;
+    /// Records a large request or reply for COMMANDLOG.
+    #[inline]
+    fn record_sizes(&self, connection: &Connection, metered: &FinishedCommand<'_>) {
+        /// More than RESP adds to an argument. The exact size is too expensive for every command.
+        const FRAMING_BYTES_MAX: usize = 32;
+        let (config, least) = (&self.config, self.config.large_request_bytes());
+        let bound: usize = metered.args.iter().map(|arg| arg.len() + FRAMING_BYTES_MAX).sum();
+        if bound >= least && encoded_bytes(metered.args) >= least {
+            let bytes = encoded_bytes(metered.args) as u64;
+            log_command(&self.large_requests, config.large_requests_max_len(), connection, metered, bytes);
         }
-        let slow = SlowCommand {
-            id: 0,
-            at: clock::wall_ms() / 1000,
-            micros: ns / 1000,
-            args: slow_log::truncate_args(&redacted_args(metered.command, metered.args)),
-            addr: connection.addr.clone(),
-            name: connection.name.borrow().clone(),
-        };
-        self.slow.borrow_mut().add(slow, self.config.slowlog_max_len());
+        if metered.reply_bytes >= config.large_reply_bytes() {
+            let bytes = metered.reply_bytes as u64;
+            log_command(&self.large_replies, config.large_replies_max_len(), connection, metered, bytes);
+        }
     }
+}
+
+#[cold]
+fn log_command(
+    log: &RefCell<SlowLog>,
+    len_max: usize,
+    connection: &Connection,
+    metered: &FinishedCommand<'_>,
+    amount: u64,
+) {
+    if metered.command.flags.contains(Flags::SKIP_SLOWLOG) {
+        return;
+    }
+    let entry = SlowCommand {
+        id: 0,
+        at: clock::wall_ms() / 1000,
+        amount,
+        args: slow_log::truncate_args(&redacted_args(metered.command, metered.args)),
+        addr: connection.addr.clone(),
+        name: connection.name.borrow().clone(),
+    };
+    log.borrow_mut().add(entry, len_max);
 }

@@ -135,6 +135,7 @@ impl Connection {
     pub(crate) fn open(addr: &str, login: &Login) -> anyhow::Result<Self> {
         let mut client = login.connect(addr, REPLY_TIMEOUT)?;
         client.expect(&["PING"]).with_context(|| addr.to_owned())?;
+        admin::disable_redirects(&mut client).with_context(|| addr.to_owned())?;
         let (cluster, mut addrs) = (cluster_id(&mut client)?, vec![addr.to_owned()]);
         if cluster.is_some() {
             let members = admin::members(&mut client).unwrap_or_default().into_iter();
@@ -168,6 +169,7 @@ impl Connection {
         if cluster_id(&mut client)? != self.cluster {
             bail!(io::Error::other("it does not serve the same cluster"));
         }
+        admin::disable_redirects(&mut client)?;
         Ok(client)
     }
 

@@ -106,6 +106,7 @@ pub(crate) fn run(
     connect()?;
     let keyspace = read()?;
     let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
+    quorate_client::admin::disable_redirects(&mut target.client)?;
     for db in (0..keyspace.databases()).filter(|db| keyspace.stats(*db).keys > 0) {
         target.client.expect(&["SELECT", &db.to_string()])?;
         let mut sent = Ok(());

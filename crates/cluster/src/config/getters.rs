@@ -325,6 +325,16 @@ getters! {
     orders_by_slot: bool = "pipeline-order" |slot| slot.number() != 0;
     /// Whether new connections start with MOVED redirects enabled.
     redirect: bool = "redirect" |slot| slot.number() != 0;
+    /// Whether new connections see a node of Redis Cluster.
+    cluster_enabled: bool = "cluster-enabled" |slot| slot.number() != 0;
+    /// The size in bytes from which COMMANDLOG records a request.
+    large_request_bytes: usize = "commandlog-request-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
+    /// The size in bytes from which COMMANDLOG records a reply.
+    large_reply_bytes: usize = "commandlog-reply-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
+    /// The maximum length of the log of large requests.
+    large_requests_max_len: usize = "commandlog-large-request-max-len" size;
+    /// The maximum length of the log of large replies.
+    large_replies_max_len: usize = "commandlog-large-reply-max-len" size;
     /// The slow log threshold in microseconds; negative disables it.
     slowlog_log_slower_than: i64 = "slowlog-log-slower-than" Slot::number;
     /// The maximum length of the slow log.

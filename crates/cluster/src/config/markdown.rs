@@ -200,7 +200,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Sharding and cores",
         Members::Named(
-            "shards shard-logs shard-placement shard-groups cores move-* balance-after pipeline-order redirect",
+            "shards shard-logs shard-placement shard-groups cores move-* balance-after pipeline-order cluster-enabled redirect",
         ),
     ),
     ("Regions", Members::Named("region*")),
@@ -209,7 +209,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     ("Scripts, jobs and cache origins", Members::Named("script-* user-jobs-max origin")),
     (
         "Logging and monitoring",
-        Members::Named("loglevel logfile log-format log-levels slowlog-* latency-* otlp-*"),
+        Members::Named("loglevel logfile log-format log-levels slowlog-* commandlog-* latency-* otlp-*"),
     ),
     ("Redis parameters without effect", Members::Described(NO_EFFECT)),
     ("Redis parameters with a fixed value", Members::Described(FIXED)),

@@ -948,12 +948,21 @@ const GENERAL: &[Parameter] = &[
          [faster](../guides/sharding.md#pipelines-and-redirects).",
     },
     Parameter {
+        name: "cluster-enabled",
+        scope: Scope::Node,
+        kind: Kind::Bool,
+        default: "no",
+        mutability: Mutability::Live,
+        doc: "Makes the node look like a node of [Redis Cluster](../guides/cluster-clients.md) to new connections: it redirects them, \
+         and answers only for its own slots. Set it on every node. CLUSTER commands work without it, too.",
+    },
+    Parameter {
         name: "redirect",
         scope: Scope::Node,
         kind: Kind::Bool,
         default: "no",
         mutability: Mutability::Live,
-        doc: "Starts new connections with `QUORATE REDIRECT ON`, so that they get MOVED for keys whose shard is led by another node.",
+        doc: "Starts new connections with `QUORATE REDIRECT ON`, so that they get MOVED for keys whose primary is another node. `cluster-enabled` implies it.",
     },
     // Encodings and script limits.
     Parameter {
@@ -1109,6 +1118,38 @@ const GENERAL: &[Parameter] = &[
         doc: "Sets the maximum number of entries in SLOWLOG.",
     },
     Parameter {
+        name: "commandlog-request-larger-than",
+        scope: Scope::Node,
+        kind: count(-1, i64::MAX),
+        default: "1048576",
+        mutability: Mutability::Live,
+        doc: "Records a command in the `large-request` log of COMMANDLOG if its request has at least this many bytes. -1 records none.",
+    },
+    Parameter {
+        name: "commandlog-large-request-max-len",
+        scope: Scope::Node,
+        kind: count(0, i64::MAX),
+        default: "128",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of entries in the `large-request` log of COMMANDLOG.",
+    },
+    Parameter {
+        name: "commandlog-reply-larger-than",
+        scope: Scope::Node,
+        kind: count(-1, i64::MAX),
+        default: "1048576",
+        mutability: Mutability::Live,
+        doc: "Records a command in the `large-reply` log of COMMANDLOG if its reply has at least this many bytes. -1 records none.",
+    },
+    Parameter {
+        name: "commandlog-large-reply-max-len",
+        scope: Scope::Node,
+        kind: count(0, i64::MAX),
+        default: "128",
+        mutability: Mutability::Live,
+        doc: "Sets the maximum number of entries in the `large-reply` log of COMMANDLOG.",
+    },
+    Parameter {
         name: "latency-monitor-threshold",
         scope: Scope::Node,
         kind: milliseconds(0, i64::MAX),
@@ -1194,6 +1235,8 @@ pub fn find(name: &str) -> Option<&'static Parameter> {
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("cluster-slave-no-failover", "cluster-replica-no-failover"),
     ("cluster-slave-validity-factor", "cluster-replica-validity-factor"),
+    ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
+    ("commandlog-slow-execution-max-len", "slowlog-max-len"),
     ("hash-max-ziplist-entries", "hash-max-listpack-entries"),
     ("hash-max-ziplist-value", "hash-max-listpack-value"),
     ("list-max-ziplist-size", "list-max-listpack-size"),

@@ -1,23 +1,31 @@
 //! DBSIZE, KEYS, SCAN and RANDOMKEY with several shards: scatter and gather.
 //!
-//! Each shard is read at its own instant between request and reply, and the results are merged.
+//! Each shard is read at its own instant between request and reply, and the results are merged. A connection with redirects gets only
+//! the [keys of this node](super::own_keys), except from CLUSTERSCAN.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate_env::Instant;
+use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, ReadOutcome, Reply, SlotMap};
 use quorate_replica::{Client as _, Failure};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits, parse_integer};
 use quorate_txn::read::{read_barrier, until_released};
 
+use super::own_keys::OwnKeys;
 use crate::connection::Connection;
 use crate::node::Node;
 
 /// Whether this module handles a command.
 pub(crate) fn handles(command: &Command) -> bool {
+    depends_on_primary(command) || command.name == "clusterscan"
+}
+
+/// Whether each primary answers a command only for its own keys, on a connection with redirects.
+pub(crate) fn depends_on_primary(command: &Command) -> bool {
     matches!(command.name, "dbsize" | "keys" | "scan" | "randomkey")
 }
 
@@ -32,15 +40,17 @@ pub(crate) async fn execute(
     let mut now_ms = node.now_ms();
     let error = loop {
         let count = node.shards.all().len();
-        let remote = match wait_for_shards(&node, count).await {
-            Ok(()) => query_remote_shards(&node, &connection, &args, now_ms).await,
-            Err(error) => break error,
-        };
+        if let Err(error) = wait_for_shards(&node, count).await {
+            break error;
+        }
+        let own =
+            (connection.redirects.get() && depends_on_primary(command)).then(|| OwnKeys::of(&node)).flatten();
+        let remote = query_remote_shards(&node, &connection, command, &args, now_ms, own.as_ref()).await;
         let (at, client, args) = (node.clone(), connection.clone(), args.clone());
         let Err(late) = node
             .replica
             .with_keyspace_on_executor(move |_| {
-                try_reply(&at, &client, command, &args, (count, now_ms), &remote)
+                try_reply(&at, &client, command, &args, (count, now_ms), &remote, own.as_ref())
             })
             .await
         else {
@@ -75,12 +85,28 @@ async fn wait_for_shards(node: &Node, count: usize) -> Result<(), CommandError> 
 type RemoteReplies = BTreeMap<usize, (SlotMap, Value)>;
 
 /// Queries the shards that this node does not host.
-async fn query_remote_shards(node: &Node, c: &Connection, args: &[Vec<u8>], now_ms: u64) -> RemoteReplies {
-    let each = node.shards.all().iter().enumerate().filter(|(_, shard)| shard.is_non_hosting()).map(
+async fn query_remote_shards(
+    node: &Node,
+    c: &Connection,
+    command: &Command,
+    args: &[Vec<u8>],
+    now_ms: u64,
+    own: Option<&OwnKeys>,
+) -> RemoteReplies {
+    let (user, args) = match own {
+        Some(own) if own.needs_list(command.name) => (NODE_USER, vec![b"KEYS".to_vec(), b"*".to_vec()]),
+        _ => (c.user(), args.to_vec()),
+    };
+    let remote = node.shards.all().iter().enumerate().filter(|(_, shard)| shard.is_non_hosting());
+    let each = remote.filter(|(number, _)| own.is_none_or(|own| own.may_be_in(node, *number))).map(
         async |(number, shard)| {
             let (slot_map, answer) =
-                shard.read_own(c.user(), c.db.get(), args.to_vec(), now_ms, node.random()).await.ok()??;
-            Some((number, (SlotMap::parse(slot_map.as_bytes())?, parsed(&answer))))
+                shard.read_own(user, c.db.get(), args.clone(), now_ms, node.random()).await.ok()??;
+            let mut answer = parsed(&answer);
+            if let Some(own) = own {
+                own.filter(command.name, &mut answer, None, node.random());
+            }
+            Some((number, (SlotMap::parse(slot_map.as_bytes())?, answer)))
         },
     );
     join_all(each).await.into_iter().flatten().collect()
@@ -95,43 +121,65 @@ fn try_reply(
     args: &[Vec<u8>],
     (count, now_ms): (usize, u64),
     remote: &RemoteReplies,
+    own: Option<&OwnKeys>,
 ) -> Result<(), Vec<usize>> {
     let (slot_map, db, begun) = (node.shards.slot_map(), connection.db.get(), node.stats.restart_timer());
     let args: &[&[u8]] = &args.iter().map(Vec::as_slice).collect::<Vec<_>>();
     let (mut answers, mut late) = (Vec::new(), Vec::new());
     for (number, shard) in node.shards.all().iter().enumerate() {
-        let mut bytes = Vec::new();
         let read = |k: &Keyspace| {
+            let mut bytes = Vec::new();
             let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
-            k.slot_map().is_some_and(|own| own.agrees_on(&slot_map, number))
+            let agrees = !node.shards.is_multi_shard()
+                || k.slot_map().is_some_and(|its| its.agrees_on(&slot_map, number));
+            let is_done = agrees
                 && k.read_as_user(connection.user(), db, args, now_ms, node.random(), reply)
-                    == ReadOutcome::Done
+                    == ReadOutcome::Done;
+            let mut answer = is_done.then(|| parsed(&bytes))?;
+            if let Some(own) = own {
+                own.filter(command.name, &mut answer, Some((k, db)), node.random());
+            }
+            Some(answer)
         };
-        if let Some((_, answer)) =
-            remote.get(&number).filter(|(own, _)| number < count && own.agrees_on(&slot_map, number))
-        {
-            answers.push(answer.clone());
-        } else if number < count && !shard.is_non_hosting() && shard.with_keyspace(read) {
-            answers.push(parsed(&bytes));
-        } else {
-            late.push(number);
+        let answer = match remote.get(&number) {
+            _ if number >= count => None,
+            _ if own.is_some_and(|own| !own.may_be_in(node, number)) => Some(Value::Null),
+            Some((its, answer)) if its.agrees_on(&slot_map, number) => Some(answer.clone()),
+            _ if shard.is_non_hosting() => None,
+            _ => shard.with_keyspace(read),
+        };
+        match answer {
+            Some(answer) => answers.push(answer),
+            None => late.push(number),
         }
     }
     if !late.is_empty() {
         return Err(late);
     }
     let error = answers.iter().find_map(Value::as_error).map(|text| CommandError::new(text.to_owned()));
-    connection.write_reply(connection.written.get(), &mut |reply| match (&error, command.name) {
-        (Some(error), _) => reply.error(error),
-        (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),
-        (None, "keys") => write_keys(node, reply, answers.iter().flat_map(items)),
-        (None, "scan") => write_scan_page(node, reply, &answers),
-        _ => write_random_key(node, db, reply, &answers),
+    let mut reply_bytes = 0;
+    connection.write_reply(connection.written.get(), &mut |reply| {
+        match (&error, command.name) {
+            (Some(error), _) => reply.error(error),
+            (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),
+            (None, "keys") => write_keys(node, reply, answers.iter().flat_map(items)),
+            (None, "scan" | "clusterscan") => write_scan_page(node, reply, &answers),
+            _ => write_random_key(node, db, reply, &answers),
+        }
+        reply_bytes = reply.size();
     });
     let error = error.is_some().then_some(&b"ERR"[..]);
     node.stats.record_command(
         connection,
-        &FinishedCommand { begun, command, args, context: CallContext::Client, error, sleep_ms: 0 },
+        &FinishedCommand {
+            begun,
+            command,
+            args,
+            context: CallContext::Client,
+            error,
+            reply_bytes,
+            sleep_ms: 0,
+        },
     );
     Ok(())
 }

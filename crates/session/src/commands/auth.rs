@@ -159,7 +159,7 @@ fn write_hello_reply(cx: &Cx<'_>, reply: &mut Reply<'_>) {
     reply.bulk(b"id");
     reply.int(cx.connection.id as i64);
     reply.bulk(b"mode");
-    reply.bulk(b"standalone");
+    reply.bulk(cx.mode().as_bytes());
     reply.bulk(b"role");
     reply.bulk(if cx.node.is_called_master(cx.connection) { b"master" } else { b"replica" });
     reply.bulk(b"modules");
@@ -178,8 +178,8 @@ pub(crate) fn reset(state: &State) {
     c.protocol.set(Protocol::Resp2);
     c.reply_mode.set(ReplyMode::On);
     c.db.set(0);
-    c.readonly.set(false);
-    c.redirects.set(state.node.config.redirect());
+    state.node.set_readonly(c, false);
+    c.redirects.set(state.node.redirects_by_default() && !c.is_proxied.get());
     c.no_evict.set(false);
     c.no_touch.set(false);
     c.notices.take();

@@ -3,12 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_keyspace::acl::Acl;
 use quorate_keyspace::{CommandError, Reply, UnblockReason};
 use quorate_replica::TraceParent;
 
-use super::acl::no_such_user;
-use super::{CommandResult, Cx, check_name, count};
+use super::client_filter::{Filter, Purpose};
+use super::{CommandResult, Cx, check_name};
 use crate::connection::describe::{describe, text};
 use crate::connection::{Connection, ReplyMode};
 
@@ -25,22 +24,10 @@ pub(super) fn info(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
 }
 
 pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    let mut ids: Option<Vec<u64>> = None;
-    let mut class = None;
-    match &args[2..] {
-        [] => {}
-        [option, kind] if option.eq_ignore_ascii_case(b"type") => class = Some(Class::parse(kind)?),
-        [option, rest @ ..] if option.eq_ignore_ascii_case(b"id") && !rest.is_empty() => {
-            let parse = |a: &&[u8]| count(a).map_err(|_| CommandError::fixed("ERR Invalid client ID"));
-            ids = Some(rest.iter().map(parse).collect::<Result<_, _>>()?);
-        }
-        _ => return Err(CommandError::SYNTAX),
-    }
+    let filter = Filter::parse(cx, Purpose::List, &args[2..])?;
     let mut lines = String::new();
     for c in cx.node.clients() {
-        if class.is_none_or(|class| class == Class::of(&c))
-            && ids.as_ref().is_none_or(|ids| ids.contains(&c.id))
-        {
+        if filter.matches(&c) {
             let current = if Rc::ptr_eq(&c, cx.connection) { args } else { &[] };
             lines.push_str(&describe(&c, current));
             lines.push('\n');
@@ -50,28 +37,13 @@ pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
     Ok(())
 }
 
-/// The client type, as in `CLIENT LIST TYPE`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Class {
-    Normal,
-    Pubsub,
-    /// `master` and `replica`. They match no connection here.
-    Server,
-}
-
-impl Class {
-    fn parse(word: &[u8]) -> Result<Self, CommandError> {
-        match text(word).to_ascii_lowercase().as_str() {
-            "normal" => Ok(Self::Normal),
-            "pubsub" => Ok(Self::Pubsub),
-            "master" | "replica" | "slave" => Ok(Self::Server),
-            kind => Err(CommandError::new(format!("ERR Unknown client type '{kind}'"))),
-        }
+/// `CLIENT CAPA capability ...`. Unknown capabilities are ignored. `redirect` is only recorded, because every node accepts every command.
+pub(super) fn capa(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    if args[2..].iter().any(|name| name.eq_ignore_ascii_case(b"redirect")) {
+        cx.connection.has_redirect_capability.set(true);
     }
-
-    fn of(c: &Connection) -> Self {
-        if c.subscriptions.borrow().is_empty() { Self::Normal } else { Self::Pubsub }
-    }
+    reply.ok();
+    Ok(())
 }
 
 pub(super) fn setname(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
@@ -134,68 +106,6 @@ fn trace_parent(text: &[u8]) -> Result<Option<TraceParent>, CommandError> {
     Ok((flags & 1 == 1).then_some(TraceParent { trace: trace.to_be_bytes(), parent: parent.to_be_bytes() }))
 }
 
-/// The filters of CLIENT KILL.
-struct Filter {
-    id: Option<u64>,
-    addr: Option<Vec<u8>>,
-    laddr: Option<Vec<u8>>,
-    user: Option<u64>,
-    class: Option<Class>,
-    skip_me: bool,
-    max_age: Option<u64>,
-}
-
-impl Filter {
-    fn parse(options: &[&[u8]], users: &Acl) -> Result<Self, CommandError> {
-        let mut f =
-            Self { id: None, addr: None, laddr: None, user: None, class: None, skip_me: true, max_age: None };
-        let (pairs, rest) = options.as_chunks::<2>();
-        if !rest.is_empty() {
-            return Err(CommandError::SYNTAX);
-        }
-        for [option, value] in pairs {
-            match text(option).to_ascii_lowercase().as_str() {
-                "id" => {
-                    let bad = CommandError::fixed("ERR client-id should be greater than 0");
-                    f.id = Some(count(value).ok().filter(|n| *n > 0).ok_or(bad)?);
-                }
-                "addr" => f.addr = Some(value.to_vec()),
-                "laddr" => f.laddr = Some(value.to_vec()),
-                "user" => {
-                    let user = users.get(value).ok_or_else(|| no_such_user(value))?;
-                    f.user = Some(user.number());
-                }
-                "type" => f.class = Some(Class::parse(value)?),
-                "skipme" => match text(value).to_ascii_lowercase().as_str() {
-                    "yes" => f.skip_me = true,
-                    "no" => f.skip_me = false,
-                    _ => return Err(CommandError::SYNTAX),
-                },
-                "maxage" => {
-                    let seconds = quorate_resp::parse_integer(value);
-                    let seconds =
-                        seconds.ok_or(CommandError::fixed("ERR maxage is not an integer or out of range"))?;
-                    let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0);
-                    f.max_age =
-                        Some(seconds.ok_or(CommandError::fixed("ERR maxage should be greater than 0"))?);
-                }
-                _ => return Err(CommandError::SYNTAX),
-            }
-        }
-        Ok(f)
-    }
-
-    fn matches(&self, c: &Rc<Connection>, me: &Rc<Connection>) -> bool {
-        self.class.is_none_or(|class| class == Class::of(c))
-            && !(self.skip_me && Rc::ptr_eq(c, me))
-            && self.id.is_none_or(|id| c.id == id)
-            && self.addr.as_ref().is_none_or(|a| c.addr.as_bytes() == a)
-            && self.laddr.as_ref().is_none_or(|a| c.local_addr.as_bytes() == a)
-            && self.user.is_none_or(|user| c.user.get() == user)
-            && self.max_age.is_none_or(|s| c.since.elapsed().as_secs() >= s)
-    }
-}
-
 pub(super) fn kill(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let me = cx.connection;
     if let [_, _, addr] = args {
@@ -205,8 +115,8 @@ pub(super) fn kill(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
         reply.ok();
         return Ok(());
     }
-    let filter = Filter::parse(&args[2..], &cx.node.access.users())?;
-    let doomed: Vec<_> = cx.node.clients().into_iter().filter(|c| filter.matches(c, me)).collect();
+    let filter = Filter::parse(cx, Purpose::Kill, &args[2..])?;
+    let doomed: Vec<_> = cx.node.clients().into_iter().filter(|c| filter.matches(c)).collect();
     reply.count(doomed.len());
     doomed.iter().for_each(|c| close_client(c, me));
     Ok(())

@@ -1,13 +1,13 @@
 //! CLUSTER: the subcommands that Redis Cluster clients need to find the leaders.
 
 use std::fmt::Write;
-use std::ops::Range;
 
 use quorate_cluster::Liveness;
-use quorate_keyspace::{CommandError, Reply, SLOTS, slot};
+use quorate_keyspace::{CommandError, Reply, SLOTS, parse_slot, slot};
 use quorate_replica::{Member, NodeId, RaftView};
 
 use super::{CommandResult, Cx, count};
+use crate::node::topology::Group;
 
 /// The 40-character node ID of Redis Cluster.
 pub(super) fn name(id: NodeId, member: &Member) -> String {
@@ -23,26 +23,38 @@ fn bus_port(member: &Member) -> u16 {
     host_port(&member.bus).1
 }
 
-/// The slots of each shard, and its members as this node sees them. `leader` is the advertised replica.
-///
-/// During an election this node reports itself as the leader: it accepts every command, and some clients cache an incomplete slot map
-/// forever. Without a majority it does not, so that clients ask another node.
-fn shards_of(cx: &Cx<'_>) -> Vec<(Vec<Range<u16>>, RaftView)> {
-    let stand_in = cx.node.cluster.liveness().failures_to_spare().map(|_| cx.node.cluster.node_id());
-    let view = |(shard, slots)| {
-        let view = cx.node.view_of_shard(cx.node.shards.log_of(shard), cx.connection);
-        let advertised =
-            cx.node.shards.advertised(shard).filter(|id| stand_in.is_some() && view.members.contains_key(id));
-        let leader = advertised.or(view.leader).or(stand_in.filter(|id| view.members.contains_key(id)));
-        (slots, RaftView { leader, ..view })
-    };
-    cx.node.shards.visible_slot_map().slots().into_iter().enumerate().map(view).collect()
+/// What a client is told about the cluster.
+struct Listing {
+    /// All nodes.
+    view: RaftView,
+    /// One for each primary if the client has redirects, and otherwise one for each shard. All have slots.
+    groups: Vec<Group>,
+    liveness: Liveness,
 }
 
-/// The slots that a node leads, as CLUSTER NODES shows them.
-fn slots_led(shards: &[(Vec<Range<u16>>, RaftView)], id: NodeId) -> String {
-    let led = shards.iter().filter(|(_, view)| view.leader == Some(id));
-    led.flat_map(|(slots, _)| slots).map(|slots| format!(" {}-{}", slots.start, slots.end - 1)).collect()
+impl Listing {
+    fn of(cx: &Cx<'_>) -> Self {
+        let topology = cx.node.topology(cx.connection.is_tls.get());
+        cx.node.note_stand_in(&topology.stand_in);
+        let (mut view, mut groups) = (
+            topology.view.clone(),
+            if cx.connection.redirects.get() { topology.groups() } else { topology.shards },
+        );
+        groups.retain(|group| !group.slots.is_empty());
+        view.leader = groups.first().and_then(|group| group.view.leader);
+        Self { view, groups, liveness: cx.liveness() }
+    }
+
+    /// The groups whose primary a node is.
+    fn led_by(&self, id: NodeId) -> impl Iterator<Item = &Group> {
+        self.groups.iter().filter(move |group| group.view.leader == Some(id))
+    }
+
+    /// The primary of a node's group, which may be the node itself.
+    fn primary_of(&self, id: NodeId) -> Option<(NodeId, &Member)> {
+        let group = self.led_by(id).chain(&self.groups).find(|group| group.view.members.contains_key(&id))?;
+        group.view.leader.and_then(|leader| Some((leader, group.view.members.get(&leader)?)))
+    }
 }
 
 /// The members, with the leader first if there is one.
@@ -65,7 +77,7 @@ pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         if up { "ok" } else { "fail" },
         usize::from(SLOTS) - assigned,
         view.members.len(),
-        cx.node.shards.visible_slot_map().slots().iter().filter(|slots| !slots.is_empty()).count(),
+        Listing::of(cx).groups.len(),
         view.term,
         view.term,
     );
@@ -80,26 +92,23 @@ pub(super) fn myid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Returns the cluster ID as the shard ID.
+/// Returns the cluster ID as the shard ID. In cluster mode it is followed by the ID of the group's primary.
 pub(super) fn myshardid(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let cluster = cx.node.replica.consensus().identity().cluster();
-    reply.bulk(format!("{cluster:040x}").as_bytes());
+    let id = match cx.is_cluster_mode().then(|| cx.replication_view().leader).flatten() {
+        Some(primary) => format!("{cluster:032x}{primary:08x}"),
+        None => format!("{cluster:040x}"),
+    };
+    reply.bulk(id.as_bytes());
     Ok(())
 }
 
 /// A node as CLUSTER NODES describes it.
-fn describe(
-    cx: &Cx<'_>,
-    shards: &[(Vec<Range<u16>>, RaftView)],
-    liveness: &Liveness,
-    id: NodeId,
-    m: &Member,
-) -> String {
-    let view = &shards[0].1;
-    let me = cx.node.cluster.node_id();
-    let leader = view.leader.and_then(|id| view.members.get(&id).map(|m| name(id, m)));
+fn describe(cx: &Cx<'_>, listing: &Listing, id: NodeId, m: &Member) -> String {
+    let (me, liveness) = (cx.node.cluster.node_id(), &listing.liveness);
     let (host, port) = host_port(&m.addr);
-    let slots = slots_led(shards, id);
+    let ranges = listing.led_by(id).flat_map(|group| &group.slots);
+    let slots: String = ranges.map(|slots| format!(" {}-{}", slots.start, slots.end - 1)).collect();
     let leads = !slots.is_empty();
     let flags = match (id == me, leads) {
         (true, true) => "myself,master",
@@ -107,22 +116,25 @@ fn describe(
         (false, true) => "master",
         (false, false) => "slave",
     };
-    // This is only this node's opinion, like `PFAIL` in Redis.
-    let gone = liveness.is_down(id);
-    let (fails, link) = if gone { (",fail?", "disconnected") } else { ("", "connected") };
+    // This is only this node's opinion, like `PFAIL` in Redis. Tools skip a node only after `FAIL`, which is safe once it has no slots.
+    let (fails, link) = match liveness.is_down(id) {
+        true if cx.is_cluster_mode() && !leads => (",fail", "disconnected"),
+        true => (",fail?", "disconnected"),
+        false => ("", "connected"),
+    };
     let answered = liveness.members.get(&id).and_then(|seen| seen.response_age).filter(|_| id != me);
     let heard = answered.map_or(0, |ago| cx.node.now_ms().saturating_sub(ago.as_millis() as u64));
-    let of = if leads { "-" } else { leader.as_deref().unwrap_or("-") };
+    let primary = listing.primary_of(id).filter(|_| !leads);
+    let of = primary.map_or_else(|| "-".to_owned(), |(id, m)| name(id, m));
     let bus = bus_port(m);
-    let (name, term) = (name(id, m), view.term);
+    let (name, term) = (name(id, m), listing.view.term);
     format!("{name} {host}:{port}@{bus},{host} {flags}{fails} {of} 0 {heard} {term} {link}{slots}")
 }
 
 pub(super) fn nodes(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let (shards, liveness) = (shards_of(cx), cx.liveness());
-    let mut text = String::new();
-    for (id, m) in ordered(&shards[0].1) {
-        let _ = writeln!(text, "{}", describe(cx, &shards, &liveness, id, m));
+    let (listing, mut text) = (Listing::of(cx), String::new());
+    for (id, m) in ordered(&listing.view) {
+        let _ = writeln!(text, "{}", describe(cx, &listing, id, m));
     }
     reply.verbatim(*b"txt", text.as_bytes());
     Ok(())
@@ -130,24 +142,24 @@ pub(super) fn nodes(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
 
 /// `CLUSTER REPLICAS node-id`
 pub(super) fn replicas(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    let (shards, liveness) = (shards_of(cx), cx.liveness());
-    let view = &shards[0].1;
+    let listing = Listing::of(cx);
     let wanted = String::from_utf8_lossy(args[2]);
-    let found = view.members.iter().find(|(id, m)| name(**id, m) == wanted);
+    let found = listing.view.members.iter().find(|(id, m)| name(**id, m) == wanted);
     let (id, _) = found.ok_or_else(|| CommandError::new(format!("ERR Unknown node {wanted}")))?;
-    if slots_led(&shards, *id).is_empty() {
-        return Err(CommandError::fixed("ERR The specified node is not a master"));
-    }
-    let others: Vec<_> = ordered(view).into_iter().filter(|(other, _)| other != id).collect();
+    let group =
+        listing.led_by(*id).next().ok_or(CommandError::fixed("ERR The specified node is not a master"))?;
+    let others: Vec<_> = ordered(&group.view).into_iter().filter(|(other, _)| other != id).collect();
     reply.array(others.len());
-    others.iter().for_each(|(id, m)| reply.bulk(describe(cx, &shards, &liveness, *id, m).as_bytes()));
+    others.iter().for_each(|(id, m)| reply.bulk(describe(cx, &listing, *id, m).as_bytes()));
     Ok(())
 }
 
 pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let (shards, liveness, slot_map) = (shards_of(cx), cx.liveness(), cx.node.shards.visible_slot_map());
-    let ranges = slot_map.ranges().map(|(slots, shard)| (slots, &shards[shard].1));
-    let ranges: Vec<_> = ranges.filter(|(_, view)| view.leader.is_some()).collect();
+    let Listing { groups, liveness, .. } = Listing::of(cx);
+    let served = groups.iter().filter(|group| group.view.leader.is_some());
+    let mut ranges: Vec<_> =
+        served.flat_map(|group| group.slots.iter().map(|slots| (slots, &group.view))).collect();
+    ranges.sort_by_key(|(slots, _)| slots.start);
     reply.array(ranges.len());
     for (slots, view) in ranges {
         let mut nodes = ordered(view);
@@ -164,17 +176,17 @@ pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
             reply.bulk(host.as_bytes());
             reply.int(i64::from(port));
             reply.bulk(name(id, m).as_bytes());
-            reply.array(0);
+            // An empty array in RESP2.
+            if cx.is_cluster_mode() { reply.map(0) } else { reply.array(0) }
         }
     }
     Ok(())
 }
 
 pub(super) fn shards(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let (mut shards, liveness) = (shards_of(cx), cx.liveness());
-    shards.retain(|(slots, _)| !slots.is_empty());
-    reply.array(shards.len());
-    for (slots, view) in &shards {
+    let Listing { groups, liveness, .. } = Listing::of(cx);
+    reply.array(groups.len());
+    for Group { slots, view } in &groups {
         reply.map(2);
         reply.bulk(b"slots");
         reply.array(2 * slots.len());
@@ -217,13 +229,12 @@ pub(super) fn keyslot(args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     Ok(())
 }
 
-fn parse_slot(arg: &[u8]) -> Result<u16, CommandError> {
-    let bad = CommandError::fixed("ERR Invalid or out of range slot");
-    count(arg).ok().and_then(|n| u16::try_from(n).ok()).filter(|n| *n < SLOTS).ok_or(bad)
-}
-
 /// Calls `f` with each key of a slot. Range rules and migrations can place them in any shard.
 fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
+    let own = cx.is_cluster_mode().then(|| cx.node.topology(false).own_shards()).flatten();
+    if own.is_some_and(|own| !own.has_slot(wanted)) {
+        return;
+    }
     let slot_map = cx.node.shards.slot_map();
     for (number, shard) in cx.node.shards.all().iter().enumerate() {
         if !slot_map.is_by_slots() || number == slot_map.owner(wanted) {

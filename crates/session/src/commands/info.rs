@@ -9,6 +9,7 @@ use quorate_keyspace::{Keyspace, Reply};
 use quorate_replica::Replica;
 
 use super::memory::{Usage, percent};
+use super::own_keys::OwnKeys;
 use super::{CommandResult, Cx, info_stats};
 use crate::connection::Connection;
 use crate::connection::describe::text;
@@ -78,7 +79,7 @@ fn server(cx: &Cx<'_>, out: &mut String) {
         "redis_git_sha1": "00000000",
         "redis_git_dirty": 0,
         "redis_build_id": "0",
-        "redis_mode": "standalone",
+        "redis_mode": cx.mode(),
         "os": std::env::consts::OS,
         "arch_bits": usize::BITS,
         "monotonic_clock": "boottime",
@@ -352,13 +353,13 @@ fn kbps(bytes_per_second: &Cell<u64>) -> String {
 }
 
 fn replication(cx: &Cx<'_>, out: &mut String) {
-    let view = cx.view();
+    let (view, group) = (cx.view(), cx.replication_view());
     let me = cx.node.cluster.node_id();
     let liveness = cx.liveness();
     let others: Vec<_> = liveness
         .members
         .values()
-        .filter(|seen| seen.id != me && view.members.contains_key(&seen.id))
+        .filter(|seen| seen.id != me && group.members.contains_key(&seen.id))
         .collect();
     let split = |addr: &str| {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
@@ -379,7 +380,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
             let _ = write!(out, "slave{n}:ip={host},port={port},state={state},offset={offset},lag={lag}\r\n");
         }
     } else {
-        let leader = view.leader.and_then(|id| liveness.members.get(&id));
+        let leader = group.leader.and_then(|id| liveness.members.get(&id));
         let (host, port) = leader.map_or_else(|| ("?".to_owned(), "0".to_owned()), |s| split(&s.member.addr));
         let heard = leader.and_then(|seen| seen.response_age);
         lines!(out,
@@ -458,14 +459,16 @@ fn cpu(cx: &Cx<'_>, out: &mut String) {
 }
 
 /// `cluster_enabled:0` keeps client libraries from switching to cluster mode automatically. CLUSTER works regardless.
-fn cluster(_: &Cx<'_>, out: &mut String) {
-    lines!(out, "cluster_enabled": 0);
+fn cluster(cx: &Cx<'_>, out: &mut String) {
+    lines!(out, "cluster_enabled": u8::from(cx.is_cluster_mode()));
 }
 
 fn keyspace(cx: &Cx<'_>, out: &mut String) {
-    let shards = cx.node.shards.all();
+    let (shards, own) = (cx.node.shards.all(), cx.is_cluster_mode().then(|| OwnKeys::of(cx.node)).flatten());
     for db in 0..cx.node.databases() {
-        let stats = shards.iter().map(|shard| shard.stats_of(db));
+        let stats = (0..shards.len()).map(|log| {
+            own.as_ref().map_or_else(|| shards[log].stats_of(db), |own| own.stats(cx.node, log, db))
+        });
         let (keys, expires) = stats.fold((0, 0), |sum, of| (sum.0 + of.keys, sum.1 + of.expires));
         if keys > 0 {
             let subexpiry: usize = shards.iter().map(|shard| shard.keys_with_expiring_members(db)).sum();
@@ -475,7 +478,7 @@ fn keyspace(cx: &Cx<'_>, out: &mut String) {
 }
 
 pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let view = cx.view();
+    let view = cx.replication_view();
     let host_port = |addr: &str| {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
         (host.to_owned(), port.to_owned())

@@ -8,6 +8,9 @@
 //! | `all_shards` | DBSIZE, KEYS, SCAN and RANDOMKEY with several shards |
 //! | `auth` | AUTH, HELLO, RESET, QUIT |
 //! | `backup`, `drain`, `slots` | QUORATE BACKUP; NODE DRAIN and RESUME; SLOTS, REBALANCE, HOTSLOTS and HOTKEYS |
+//! | `client_filter` | the filters of CLIENT LIST and CLIENT KILL |
+//! | `own_keys`, `repeated_functions` | commands that cluster clients send to every primary |
+//! | `slowlog` | SLOWLOG and COMMANDLOG |
 //! | `info_stats`, `latency_report` | the statistics sections of INFO; LATENCY DOCTOR and GRAPH |
 //! | `maintenance`, `tracking` | CLIENT MAINT_NOTIFICATIONS; CLIENT TRACKING and CACHING |
 //! | `proxy` | QUORATE VIA and POSITION |
@@ -18,11 +21,13 @@ pub(crate) mod all_shards;
 mod auth;
 mod backup;
 pub(crate) mod client;
+mod client_filter;
 mod cluster;
 pub(crate) mod config;
 pub(crate) mod debug;
 mod drain;
 mod failover;
+mod hotkeys;
 mod info;
 mod info_stats;
 mod latency;
@@ -33,11 +38,13 @@ mod memory;
 mod migrate;
 mod monitor;
 pub(crate) mod multi;
+mod own_keys;
 mod proxy;
 pub(crate) mod pubsub;
 mod quorate;
 mod recover;
 mod region;
+pub(crate) mod repeated_functions;
 mod save;
 mod sentinel;
 mod slots;
@@ -92,6 +99,23 @@ impl Cx<'_> {
     /// The cluster view, with the addresses that this client can use.
     fn view(&self) -> RaftView {
         self.node.view_for(self.connection)
+    }
+
+    /// Whether this client sees a node of Redis Cluster.
+    fn is_cluster_mode(&self) -> bool {
+        self.node.is_cluster_mode(self.connection)
+    }
+
+    /// The mode that INFO and HELLO report.
+    fn mode(&self) -> &'static str {
+        if self.is_cluster_mode() { "cluster" } else { "standalone" }
+    }
+
+    /// The master and the replicas that INFO and ROLE report: all nodes, or in cluster mode this node's group.
+    fn replication_view(&self) -> RaftView {
+        let group =
+            self.is_cluster_mode().then(|| self.node.topology(self.connection.is_tls.get()).own_group());
+        group.flatten().map_or_else(|| self.view(), |group| group.view)
     }
 
     /// The status of the members, with the addresses that this client can use.
@@ -162,8 +186,15 @@ pub(crate) fn with_stats(
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let error = connection.failed.get().then_some(&b"ERR"[..]);
-        let metered =
-            FinishedCommand { begun, command, args: &args, context: CallContext::Client, error, sleep_ms: 0 };
+        let metered = FinishedCommand {
+            begun,
+            command,
+            args: &args,
+            context: CallContext::Client,
+            error,
+            reply_bytes: 0,
+            sleep_ms: 0,
+        };
         node.stats.record_command(&connection, &metered);
     })
 }

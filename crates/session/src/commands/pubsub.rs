@@ -157,7 +157,7 @@ pub(super) async fn subscribe_in_steps(task: Task) {
     let error = result.as_ref().err().map(|error| error.text().as_bytes());
     node.stats.record_command(
         &connection,
-        &FinishedCommand { begun, command, args: &args, context: place, error, sleep_ms: 0 },
+        &FinishedCommand { begun, command, args: &args, context: place, error, reply_bytes: 0, sleep_ms: 0 },
     );
 }
 
@@ -241,7 +241,8 @@ pub(super) fn list(
     let glob = args.get(2).filter(|pattern| **pattern != b"*").map(|pattern| Glob::new(pattern));
     let mut found = Vec::new();
     cx.node.channels.each(kind, |name| -> CommandResult {
-        if glob.as_ref().map_or(Ok(true), |glob| glob.matches(name))? {
+        let is_covered = !cx.is_cluster_mode() || cx.node.channels.subscribers_here(kind, name) > 0;
+        if is_covered && glob.as_ref().map_or(Ok(true), |glob| glob.matches(name))? {
             found.push(name.to_vec());
         }
         Ok(())
@@ -260,12 +261,18 @@ pub(super) fn numsub(
     reply.array(2 * (args.len() - 2));
     for name in &args[2..] {
         reply.bulk(name);
-        reply.count(cx.node.channels.subscribers(kind, name));
+        // Cluster clients add up the replies of all nodes.
+        let count = if cx.is_cluster_mode() { Channels::subscribers_here } else { Channels::subscribers };
+        reply.count(count(&cx.node.channels, kind, name));
     }
     Ok(())
 }
 
 pub(super) fn numpat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    if cx.is_cluster_mode() {
+        reply.count(cx.node.channels.len(SubscriptionKind::Pattern));
+        return Ok(());
+    }
     let mut count = 0;
     cx.node.channels.each(SubscriptionKind::Pattern, |_| -> CommandResult {
         count += 1;

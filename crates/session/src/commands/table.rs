@@ -10,9 +10,9 @@ use quorate_keyspace::Reply;
 use quorate_keyspace::command::{Command, introspect};
 
 use super::{
-    CommandResult, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, info, latency,
-    latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots, slowlog,
-    tracking,
+    CommandResult, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, hotkeys, info,
+    latency, latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots,
+    slowlog, tracking,
 };
 use crate::connection::Connection;
 use crate::node::Node;
@@ -136,6 +136,7 @@ static RECORDS: &[Record] = &[
     now("bgrewriteaof", |cx, _, reply| save::bgrewriteaof(cx, reply)).in_multi(InMulti::BeforeApply),
     now("bgsave", save::bgsave).in_multi(InMulti::BeforeApply),
     now("client|caching", tracking::caching),
+    now("client|capa", client::capa),
     now("client|getname", |cx, _, reply| client::getname(cx, reply)),
     now("client|getredir", |cx, _, reply| tracking::getredir(cx, reply)),
     now("client|id", |cx, _, reply| client::id(cx, reply)),
@@ -169,6 +170,9 @@ static RECORDS: &[Record] = &[
     now("cluster|shards", |cx, _, reply| cluster::shards(cx, reply)),
     now("cluster|slaves", cluster::replicas),
     now("cluster|slots", |cx, _, reply| cluster::slots(cx, reply)),
+    now("commandlog|get", slowlog::commandlog_get),
+    now("commandlog|len", slowlog::commandlog_len),
+    now("commandlog|reset", slowlog::commandlog_reset),
     now("config|get", config::get),
     now("config|resetstat", |cx, _, reply| config::resetstat(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("config|rewrite", |t| Box::pin(config::rewrite(t.node, t.connection))),
@@ -180,6 +184,10 @@ static RECORDS: &[Record] = &[
     deferred("debug|reload", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
     deferred("failover", |t| Box::pin(failover::failover(t.node, t.connection, t.args))),
     now("hello", auth::hello).on_executor_if(|_, args| has_many_bytes(args)),
+    now("hotkeys|get", |cx, _, reply| hotkeys::get(cx, reply)),
+    now("hotkeys|reset", |cx, _, reply| hotkeys::reset(cx, reply)),
+    now("hotkeys|start", hotkeys::start),
+    now("hotkeys|stop", |cx, _, reply| hotkeys::stop(cx, reply)),
     now("info", info::info).in_multi(InMulti::BeforeApply),
     now("lastsave", |cx, _, reply| save::lastsave(cx, reply)).in_multi(InMulti::BeforeApply),
     now("latency|doctor", |cx, _, reply| latency_report::doctor(cx, reply)),
@@ -239,11 +247,11 @@ static RECORDS: &[Record] = &[
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     now("readonly", |cx, _, reply| {
-        cx.connection.readonly.set(true);
+        cx.node.set_readonly(cx.connection, true);
         ok(reply)
     }),
     now("readwrite", |cx, _, reply| {
-        cx.connection.readonly.set(false);
+        cx.node.set_readonly(cx.connection, false);
         ok(reply)
     }),
     deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),

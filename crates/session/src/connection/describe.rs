@@ -8,9 +8,8 @@ use super::Connection;
 use crate::pubsub::channels::SubscriptionKind;
 use crate::pubsub::tracking::Tracked;
 
-/// `current` is the command that the client is executing. As in Redis, it counts as part of the query buffer.
-pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
-    let mut s = String::new();
+/// The letters of the `flags` field.
+pub(crate) fn flags(c: &Connection) -> String {
     let tracked = c.tracked.borrow();
     let tracks = |what: &dyn Fn(&Tracked) -> bool| tracked.as_deref().is_some_and(what);
     let marks = [
@@ -30,6 +29,12 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
     if flags.is_empty() {
         flags.push('N');
     }
+    flags
+}
+
+/// `current` is the command that the client is executing. As in Redis, it counts as part of the query buffer.
+pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
+    let (mut s, tracked) = (String::new(), c.tracked.borrow());
     let listens = |kind| c.subscriptions.borrow().len(kind);
     let out = c.output_bytes();
     let args_bytes: usize = current.iter().map(|arg| arg.len()).sum();
@@ -46,7 +51,7 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
         text(&c.name.borrow()),
         c.since.elapsed().as_secs(),
         c.last_active.get().elapsed().as_secs(),
-        flags,
+        flags(c),
         c.db.get(),
         listens(SubscriptionKind::Channel),
         listens(SubscriptionKind::Pattern),
@@ -68,6 +73,10 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
         text(&c.lib_name.borrow()),
         text(&c.lib_ver.borrow()),
     );
+    // Redis lacks this field, so only the connections of Valkey's clients have it.
+    if c.has_redirect_capability.get() {
+        s.push_str(" capa=r");
+    }
     s
 }
 

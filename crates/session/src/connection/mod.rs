@@ -146,6 +146,10 @@ pub struct Connection {
     /// The user name and password hash of an AUTH before the node had caught up. They are revalidated afterwards.
     pub(crate) early_login: RefCell<Option<(Vec<u8>, [u8; 32])>>,
     pub(crate) readonly: Cell<bool>,
+    /// The slots whose primary this node has been since READONLY.
+    pub(crate) primary_slots: RefCell<Option<Rc<quorate_keyspace::SlotSet>>>,
+    /// CLIENT CAPA redirect.
+    pub(crate) has_redirect_capability: Cell<bool>,
     /// A proxy has declared that its client is on another host.
     pub(crate) is_remote: Cell<bool>,
     /// Whether it comes through a proxy.
@@ -260,6 +264,8 @@ impl Connection {
             is_tls: Cell::new(false),
             early_login: RefCell::default(),
             readonly: Cell::new(false),
+            primary_slots: RefCell::default(),
+            has_redirect_capability: Cell::new(false),
             is_remote: Cell::new(false),
             is_proxied: Cell::new(false),
             redirects: Cell::new(false),

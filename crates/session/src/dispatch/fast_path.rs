@@ -66,7 +66,11 @@ impl Rules {
         command.accepts_arg_count(args.len())
             && self.users.as_ref().is_none_or(|users| users.check(self.user, command, args).is_ok())
             && self.renames.as_ref().is_none_or(|renames| !renames.affects(args[0]))
-            && self.routes.as_ref().is_none_or(|routes| routes.redirect(command, args).is_none())
+            && self.routes.as_ref().is_none_or(|routes| {
+                // Most commands without keys depend on the slots of the node.
+                (!command.keys.is_empty() || command.name == "ping")
+                    && routes.redirect(command, args).is_none()
+            })
     }
 }
 

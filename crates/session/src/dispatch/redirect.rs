@@ -16,8 +16,8 @@ impl State {
         let routes = self.routes.take().unwrap_or_else(|| self.node.current_routes());
         self.routes = self.more_has_arrived().then(|| routes.clone());
         let c = &self.connection;
-        if self.queue.is_some() || c.watched.get() > 0 || c.readonly.get() && !self.may_change(command, args)
-        {
+        let reads_here = || c.readonly.get() && !self.ignores_readonly() && !self.may_change(command, args);
+        if self.queue.is_some() || c.watched.get() > 0 || reads_here() {
             return None;
         }
         let (slot, addrs) = routes.redirect(command, args)?;

@@ -5,11 +5,13 @@ use std::rc::Rc;
 
 use quorate_env::{Budget, Charge, MemoryUse};
 use quorate_keyspace::acl::NODE_USER;
+use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::{BlockedId, CommandError, Meter, Reply, UnblockReason};
 use quorate_replica::{Client, Replica, ReplyFormat, TraceParent, Transaction};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
+use super::Node;
 use crate::connection::{Connection, LARGE_BYTES, REFUSABLE_BYTES, REPLY_TOO_LARGE};
 
 /// An internal command in flight.
@@ -65,6 +67,17 @@ impl Call {
             LARGE_BYTES.. => replica.write_large(&caller, client.db.get(), args).await,
             _ => replica.write(&caller, client.db.get(), args),
         }
+        call
+    }
+
+    /// Starts a write to all logs on behalf of a client. The caller forwards the reply.
+    pub(crate) async fn write_everywhere(node: &Node, client: &Rc<Connection>, args: &[&[u8]]) -> Rc<Self> {
+        if !node.shards.is_multi_shard() {
+            return Self::write_for(client, &node.replica, args).await;
+        }
+        let (call, mut batch) = (Self::new(node.replica.memory(), Some(client.clone())), BatchBuilder::new());
+        batch.command_by(client.user(), client.db.get(), args);
+        quorate_txn::execute_batch(node.gateway.clone(), call.clone(), batch, false);
         call
     }
 

@@ -6,18 +6,22 @@
 //! | `call` | commands that the node submits to its own replicas |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
+//! | `primary_slots` | the slots whose reads stay linearizable after READONLY |
 //! | `routes` | the targets of MOVED redirects |
 //! | `scrubber` | finds and replaces damaged files |
 //! | `tls_address` | the TLS address of each member |
+//! | `topology` | the primaries and replicas that cluster clients see |
 //! | `txn_host` | the services that cross-shard transactions need |
 
 pub(crate) mod advertising;
 pub(crate) mod call;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
+mod primary_slots;
 pub(crate) mod routes;
 pub(crate) mod scrubber;
 pub(crate) mod tls_address;
+pub(crate) mod topology;
 mod txn_host;
 
 use std::cell::Cell;
@@ -51,6 +55,7 @@ use crate::stats::key_sampler::Sampler;
 use crate::stats::totals::NodeTotals;
 use maintenance::Maintenance;
 use memory::{Class, ClientMemory, ConnectionMemory};
+use primary_slots::PrimarySlots;
 use routes::RouteCache;
 use tls_address::tls_address_of;
 
@@ -73,6 +78,7 @@ pub struct Node {
     /// The targets of MOVED redirects. They are kept up to date once a client has opted in.
     pub(crate) routes: RouteCache,
     pub(crate) uses_redirects: Cell<bool>,
+    pub(crate) primary_slots: PrimarySlots,
     pub(crate) sampler: Sampler,
     /// The totals at the last CONFIG RESETSTAT.
     stats_baseline: Cell<NodeTotals>,
@@ -272,6 +278,7 @@ impl Node {
             next_client: Cell::new(first_client),
             routes: RouteCache::default(),
             uses_redirects: Cell::new(false),
+            primary_slots: PrimarySlots::default(),
             sampler: Sampler::default(),
             stats_baseline: Cell::default(),
             pause: Cell::new(None),
@@ -383,18 +390,18 @@ impl Node {
             ConnectionMemory::new(self.client_memory.clone()),
             self.tracking.clone(),
         );
-        connection.redirects.set(self.config.redirect());
+        connection.redirects.set(self.redirects_by_default());
         self.connections.borrow_mut().insert(id, Rc::downgrade(&connection));
         connection
     }
 
     /// The view of shard 0, with the addresses that this client can use: a TLS client gets TLS ports.
     pub(crate) fn view_for(&self, connection: &Connection) -> RaftView {
-        self.view_of_shard(0, connection)
+        self.view_of_shard(0, connection.is_tls.get())
     }
 
     /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby region outside of it.
-    pub(crate) fn view_of_shard(&self, shard: usize, connection: &Connection) -> RaftView {
+    pub(crate) fn view_of_shard(&self, shard: usize, is_tls: bool) -> RaftView {
         let mut view =
             if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
         let is_hidden = |id: &NodeId| view.is_witness(*id) || self.is_in_distant_standby(&view, *id);
@@ -404,7 +411,7 @@ impl Node {
             view.matched.remove(id);
             view.leader.take_if(|leader| leader == id);
         }
-        if connection.is_tls.get() {
+        if is_tls {
             view.members.iter_mut().for_each(|(id, member)| self.use_tls_address(*id, member));
         }
         view
@@ -686,6 +693,9 @@ impl Node {
     /// Whether this node reports its role as master to a client. It always does to a proxy's client, which has no other address to try. May
     /// be called during apply.
     pub(crate) fn is_called_master(&self, by: &Connection) -> bool {
+        if self.is_cluster_mode(by) {
+            return self.topology(false).is_primary();
+        }
         by.is_proxied.get()
             || self.config.announce_role() == AnnounceRole::Master
             || self.cluster.view().is_leader

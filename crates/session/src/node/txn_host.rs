@@ -40,8 +40,11 @@ impl Host for Node {
     }
 
     fn refresh_routes(&self) {
-        if self.uses_redirects.get() || self.config.redirect() {
+        if self.uses_redirects.get() || self.redirects_by_default() {
             self.update_routes();
         }
+        self.update_primary_slots();
+        let own = self.config.cluster_enabled().then(|| self.topology(false).own_shards());
+        self.channels.own_shards.replace(own.flatten());
     }
 }

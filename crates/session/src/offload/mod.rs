@@ -111,7 +111,10 @@ fn rules_of(state: &State) -> Option<Rules> {
     let c = &state.connection;
     // With a shard table, READONLY has a different meaning for each slot (R138).
     let depends_on_slot = c.readonly.get() && state.node.shards.table().is_some();
-    let is_special = depends_on_slot || c.no_touch.get() || c.exceeds_hard_limit(OUTPUT_BYTES_MAX);
+    let is_special = depends_on_slot
+        || state.node.stats.hot_keys.is_active()
+        || c.no_touch.get()
+        || c.exceeds_hard_limit(OUTPUT_BYTES_MAX);
     state.fast_path_rules().filter(|_| !is_special)
 }
 
@@ -210,7 +213,8 @@ impl Offloaded<'_> {
     fn permit_reads(&self, count: usize, is_ping: bool) {
         let (node, c) = (&self.state.node, &self.state.connection);
         let permit = Permit::new(node, c.protocol.get());
-        let is_local = c.readonly.get() && !(node.leads() && node.cluster.can_serve_reads());
+        let is_primary = || node.leads() || c.primary_slots.borrow().is_some();
+        let is_local = c.readonly.get() && !(is_primary() && node.cluster.can_serve_reads());
         if is_ping || is_local || is_injected(Bug::IoThreadSkipsReadIndex) {
             return self.waiting.answer(Answer::Read(permit));
         }
@@ -245,12 +249,20 @@ impl Offloaded<'_> {
     fn finish(&self, Returned { stream, buffers, slow_read }: Returned) -> io::Result<(Stream, Decoder)> {
         let (node, c) = (&self.state.node, &self.state.connection);
         let Buffers { input, output, .. } = *buffers;
-        if let Some(SlowRead { command, args, ns }) = slow_read {
+        if let Some(SlowRead { command, args, ns, reply_bytes }) = slow_read {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             let (begun, context) = (Instant::now().as_nanos().saturating_sub(ns), CallContext::Client);
             node.stats.record_command(
                 c,
-                &FinishedCommand { begun, command, args: &args, context, error: None, sleep_ms: 0 },
+                &FinishedCommand {
+                    begun,
+                    command,
+                    args: &args,
+                    context,
+                    error: None,
+                    reply_bytes,
+                    sleep_ms: 0,
+                },
             );
         }
         let mut stream = stream?;

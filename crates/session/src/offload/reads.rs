@@ -29,6 +29,8 @@ pub(super) struct Permit {
     pub(super) protocol: Protocol,
     /// A read that takes this long belongs in SLOWLOG or LATENCY.
     pub(super) slow_ns: u64,
+    /// A request or a reply of this size belongs in COMMANDLOG.
+    pub(super) large_bytes: (usize, usize),
     pub(super) tracks_latency: bool,
 }
 
@@ -36,7 +38,8 @@ impl Permit {
     /// A permit for reads of the local state.
     pub(super) fn new(node: &Node, protocol: Protocol) -> Self {
         let (slow_ns, tracks_latency) = (node.stats.slow_ns(), node.config.latency_tracking());
-        Self { now_ms: None, seed: node.random(), protocol, slow_ns, tracks_latency }
+        let large_bytes = (node.config.large_request_bytes(), node.config.large_reply_bytes());
+        Self { now_ms: None, seed: node.random(), protocol, slow_ns, large_bytes, tracks_latency }
     }
 }
 
@@ -45,6 +48,7 @@ pub(super) struct SlowRead {
     pub(super) command: &'static Command,
     pub(super) args: Vec<Vec<u8>>,
     pub(super) ns: u64,
+    pub(super) reply_bytes: usize,
 }
 
 /// Why a step has ended.
@@ -55,7 +59,7 @@ pub(super) enum Stop {
     Paused,
     /// The next read fails, has a large reply, or needs a later log time. It has left no trace.
     Unusual,
-    /// The last read was slow.
+    /// The last read was slow or large.
     Slow(SlowRead),
 }
 
@@ -118,12 +122,15 @@ pub(super) fn execute(
             let (hits, misses) = meter.lookups.take();
             (lookups, bytes) = ((lookups.0 + hits, lookups.1 + misses), bytes + length);
             run.count -= 1;
-            if ns >= permit.slow_ns {
+            let reply_bytes = output.len() - start;
+            if ns >= permit.slow_ns || *length >= permit.large_bytes.0 || reply_bytes >= permit.large_bytes.1
+            {
                 stats.count_commands(1);
                 break 'step Stop::Slow(SlowRead {
                     command,
                     args: args.iter().map(|arg| arg.to_vec()).collect(),
                     ns,
+                    reply_bytes,
                 });
             }
             times.push((command, ns));

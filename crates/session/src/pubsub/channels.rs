@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use quorate_keyspace::glob::{self, TooComplex};
-use quorate_keyspace::{CommandError, Interest, NotifyFlags, Reply};
+use quorate_keyspace::{CommandError, Interest, NotifyFlags, Reply, ShardFilter};
 use quorate_replica::ClusterSubscribers as Everybody;
 use quorate_resp::Protocol;
 use smallvec::SmallVec;
@@ -111,6 +111,8 @@ pub(crate) struct Channels {
     on_orphaned: Notify,
     /// Whether a client has sent this node a SENTINEL command.
     pub(crate) sentinels_asked: Cell<bool>,
+    /// With `cluster-enabled`, the shards whose keyspace notifications reach connections with redirects. `None` stands for all.
+    pub(crate) own_shards: RefCell<Option<ShardFilter>>,
 }
 
 /// While it exists, replicas collect messages and notifications even if the node has no subscriber.
@@ -147,6 +149,7 @@ impl Channels {
             orphaned: RefCell::default(),
             on_orphaned: Notify::new(),
             sentinels_asked: Cell::new(false),
+            own_shards: RefCell::default(),
         }
     }
 
@@ -318,8 +321,12 @@ impl Channels {
 
     /// The number of subscribers of a name, on all nodes.
     pub(crate) fn subscribers(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
-        let here = self.subscribers[kind as usize].borrow().get(name).map_or(0, SmallVec::len);
-        here + self.cluster_counts.elsewhere(kind, name)
+        self.subscribers_here(kind, name) + self.cluster_counts.elsewhere(kind, name)
+    }
+
+    /// The number of subscribers of a name among this node's clients.
+    pub(crate) fn subscribers_here(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+        self.subscribers[kind as usize].borrow().get(name).map_or(0, SmallVec::len)
     }
 
     /// How many clients of other nodes will get a message.
@@ -446,12 +453,16 @@ impl Channels {
 
     /// Publishes a keyspace notification.
     pub(crate) fn notify_keyspace_event(&self, db: usize, event: &str, key: &[u8], on: NotifyFlags) {
+        let is_own = self.own_shards.borrow().as_ref().is_none_or(|own| own.has_key(key));
+        let deliver = |channel: &[u8], message: &[u8]| {
+            self.deliver_filtered(channel, message, false, |_| true, |c| is_own || !c.redirects.get());
+        };
         if on.contains(NotifyFlags::KEYSPACE) {
             let channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
-            self.deliver(&channel, event.as_bytes(), false);
+            deliver(&channel, event.as_bytes());
         }
         if on.contains(NotifyFlags::KEYEVENT) {
-            self.deliver(format!("__keyevent@{db}__:{event}").as_bytes(), key, false);
+            deliver(format!("__keyevent@{db}__:{event}").as_bytes(), key);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The slow log, for SLOWLOG.
+//! The slow log, for SLOWLOG. The other logs of COMMANDLOG have the same form.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,8 @@ pub(crate) struct SlowCommand {
     pub(crate) id: u64,
     /// When it finished, in Unix seconds.
     pub(crate) at: u64,
-    pub(crate) micros: u64,
+    /// Its duration in microseconds, or the size of its request or reply in bytes.
+    pub(crate) amount: u64,
     pub(crate) args: Vec<Vec<u8>>,
     pub(crate) addr: String,
     pub(crate) name: Vec<u8>,
@@ -69,7 +70,7 @@ mod tests {
 
     fn slow(name: &str) -> SlowCommand {
         let args = vec![name.as_bytes().to_vec()];
-        SlowCommand { id: 0, at: 0, micros: 0, args, addr: String::new(), name: Vec::new() }
+        SlowCommand { id: 0, at: 0, amount: 0, args, addr: String::new(), name: Vec::new() }
     }
 
     #[test]

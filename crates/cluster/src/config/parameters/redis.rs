@@ -132,13 +132,6 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool("cluster-allow-replica-migration", "yes", CLUSTER),
     announced("cluster-announce-human-nodename", Kind::Text, ""),
     fixed("cluster-config-file", Kind::Text, "nodes.conf", NO_FILES, FILES),
-    fixed(
-        "cluster-enabled",
-        Kind::Bool,
-        "no",
-        "can't set immutable config: CLUSTER works all the same",
-        "Fixed: CLUSTER commands work regardless, and `no` keeps client libraries from switching to cluster mode automatically.",
-    ),
     no_effect("cluster-link-sendbuf-limit", bytes(0, i64::MAX), "0", CLUSTER),
     no_effect("cluster-migration-barrier", count(0, INT_MAX), "1", CLUSTER),
     no_effect(
