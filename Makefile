@@ -45,12 +45,13 @@ PYTHON_SOURCES := \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
 	tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
+	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py
 
 # The files that mypy checks. Test cases need no type annotations.
 PYTHON_TYPED := \
 	tests/injected_bugs.py tests/layers.py tests/links.py tests/log_arguments.py clients/python/quorate.py tests/clients/python/dramatiq_app.py \
-	tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
+	tests/clients/python/cluster_mode.py tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
 RELEASES := 9da9938 e05e00e

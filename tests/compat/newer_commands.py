@@ -101,6 +101,7 @@ def strings(r: Dice) -> Command:
         lambda: ["SET", key, r.choice(VALUES), *r.options(condition(), r.maybe("GET"), r.expiry("KEEPTTL"), r.one("NX", "XX", chance=0.03))],
         lambda: ["DELEX", key, *r.maybe(*condition(), chance=0.8)],
         lambda: ["DIGEST", key],
+        lambda: ["BITOP", r.case(r.choice(["diff", "diff1", "andor", "one"])), key, *(r.key("s", 4) for _ in range(r.randint(1, 4)))],
         lambda: ["MSETEX", r.edge(len(pairs) // 2), *pairs, *r.options(r.one("NX", "XX"), r.expiry("KEEPTTL"))],
         lambda: increx("BYINT", lambda: r.edge(r.randint(-20, 20), 0.2)),
         lambda: increx("BYINT", lambda: r.choice([MAX, -MAX - 1, MAX - 7, -MAX + 7, 0, 9, -9])),

@@ -10,8 +10,8 @@ from servers import LONG, Cluster, wait_for
 
 STEPS = {"strings": 600, "hashes": 500, "sorted_sets": 100, "streams": 700, "scripts": 150, "clients": 20}
 SEEDS = range(1, 21 if LONG else 3)
-# What Redis has added to commands that Quorate has, and Quorate refuses. docs/reference/redis-commands.md lists them.
-MISSING = {(b"BITOP", option) for option in (b"DIFF", b"DIFF1", b"ANDOR", b"ONE")}
+# Their replies depend on the machine. test_newer_core.py compares them.
+MEASUREMENTS = b"HOTKEYS"
 
 
 def start(name, port):
@@ -76,13 +76,11 @@ def test_no_newer_command_or_option_is_left_out(node, servers):
         older.stop()
     theirs, ours = servers.connections(2)
     have = {name.upper() for name in ours.call("COMMAND", "LIST").value}
-    wanted = {(name, token) for name, token in grammar(theirs) - known if name in have}
+    wanted = {(name, token) for name, token in grammar(theirs) - known if name in have and not name.startswith(MEASUREMENTS)}
     assert {(b"INCREX", b"SATURATE"), (b"XADD", b"IDMPAUTO"), (b"HSCAN", b"NOVALUES")} <= wanted
     succeeded = [words for family in STEPS for seed in SEEDS for words in finished_run(servers, family, seed).succeeded]
     sent = {(name, token) for words in succeeded for name in (words[0], b"|".join(words[:2])) for token in [None, *words[1:]]}
-    assert wanted - sent == MISSING
-    for _, option in MISSING:
-        assert ours.call("BITOP", option, "a", "b", "c").is_error
+    assert not wanted - sent
 
 
 def key_specs(server):

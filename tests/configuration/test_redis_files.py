@@ -26,7 +26,6 @@ LEFT_ALONE = re.compile(r"port$|^(bind|dir|requirepass|replicaof|slaveof|timeout
 NEEDS_CERTIFICATE = re.compile(r"^tls-(cluster|replication|.*file|.*dir|protocols)")
 # CONFIG GET shows these in another form, or the command line of the test sets them.
 SHOWN_OTHERWISE = {"user", "port", "bind", "dir", "requirepass", "client-output-buffer-limit", "latency-tracking-info-percentiles"}
-ALIASES = {"commandlog-execution-slower-than": "slowlog-log-slower-than", "commandlog-slow-execution-max-len": "slowlog-max-len"}
 
 
 class UnixSocket(socket.socket):
@@ -100,7 +99,7 @@ def assert_nothing_is_silent(text, node, connection):
     for name in lines.keys() - SHOWN_OTHERWISE - named:
         size = re.fullmatch(r"(\d+)([kmg])b", lines[name])
         value = str(int(size[1]) << 10 * (1 + "kmg".index(size[2]))) if size else lines[name]
-        reply = connection.call("CONFIG", "GET", ALIASES.get(name, name))
+        reply = connection.call("CONFIG", "GET", name)
         assert reply[1:] == [value.encode()] or name == "availability-zone" and not value, name
 
 

@@ -35,6 +35,7 @@ NOT_WITH_KEYS = {"migrate", "watch", "ssubscribe", "sunsubscribe"}
 # They end, stall or reconfigure the node or the connection, as they are meant to. Other tests cover them for a full user.
 DISRUPTIVE = re.compile(
     r"shutdown|failover|replicaof|slaveof|monitor|wait.*|quit|reset|auth|hello|multi|exec|discard|migrate|.*subscribe|debug.*"
+    r"|p?sync|replconf|sentinel|hotkeys\|start"
     r"|quorate\|.*|cluster\|failover|client\|(kill|pause|reply)|acl\|(setuser|deluser)|config\|(set|rewrite)"
 )
 

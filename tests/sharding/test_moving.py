@@ -205,7 +205,8 @@ def test_cluster_clients_see_no_error_while_it_grows_and_shrinks(make_cluster, r
                 tool("redis-benchmark", "--cluster", "-q", "-c", "6", "-n", "600", "-t", "set,get")
             while node.status()["slots-to-move"]:
                 work()
-            assert len(keys(node)) == len(node.call("CLUSTER", "SHARDS")) == count
+            # With redirects, the shards of a primary are listed as one.
+            assert len(keys(node)) == count >= len(node.call("CLUSTER", "SHARDS")) >= (1 if redirect == "yes" else count)
             cluster.wait_spread()
         ioredis.stdin.close()
         assert ioredis.wait(60) == 0
