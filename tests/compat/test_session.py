@@ -443,6 +443,7 @@ COMMAND_FLAGS = {
     "command|getkeys": "", "command|getkeysandflags": "", "zrank": "", "zrevrank": "", "migrate": "",
     "blpop": "", "brpop": "", "brpoplpush": "", "blmove": "", "bzpopmin": "", "bzpopmax": "",
     "client|kill": "", "flushall": "", "flushdb": "", "quit": "", "wait": "", "debug": "", "shutdown": "", "role": "", "time": "", "info": "",
+    "replconf": "",
 }
 
 

@@ -188,7 +188,7 @@ def certificate(tmp_path):
 
 def test_the_cases_cover_the_table(make_cluster):
     listed = make_cluster().start(1).nodes[0].call("CONFIG", "GET", "*")[::2]
-    aliases = re.compile("slave|ziplist|lua-time-limit")
+    aliases = re.compile("slave|ziplist|lua-time-limit|commandlog-.*execution")
     assert {name.decode() for name in listed if not aliases.search(name.decode())} <= {p.name for p in TABLE}
     covered = {pair for settings in combinations(TABLE) for pair in settings.items()} | set(ONLY_REFUSED)
     assert covered == {(p.name, value) for p in TABLE for value in p.valid}

@@ -100,6 +100,7 @@ fn cluster_version_6_has_none_of_them() {
         "ACL SETUSER u +script|show",
         "ACL SETUSER u +client|capa",
         "ACL SETUSER u +hotkeys",
+        "ACL DRYRUN default SYNC",
     ];
     for level in [6, 7] {
         let mut r = Replica::at_level(level, 7);

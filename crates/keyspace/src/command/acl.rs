@@ -6,7 +6,7 @@ use super::Command;
 use super::permissions::{RuleError, categories, category_of, check_level};
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::command::{Categories, lookup, resolve};
+use crate::command::{Categories, lookup, lookup_session_only, resolve};
 use crate::state::users::DEFAULT_NAME;
 
 type Outcome = Result<(), CommandError>;
@@ -113,7 +113,8 @@ pub(super) fn cat(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             let category = category.ok_or_else(|| {
                 CommandError::new(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
             })?;
-            let commands = categories(category).filter(|command| command.level <= level);
+            let commands = categories(category, ctx.keyspace.level().has_newer_options)
+                .filter(|command| command.level <= level);
             let names: Vec<_> = commands.map(|command| command.name).collect();
             reply.array(names.len());
             names.iter().for_each(|name| reply.bulk(name.as_bytes()));
@@ -131,7 +132,11 @@ pub(super) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let user = ctx.keyspace.users().get(name).ok_or_else(|| {
         CommandError::new(format!("ERR User '{}' not found", String::from_utf8_lossy(name)))
     })?;
-    let command = resolve_dryrun(line)?;
+    let command = match lookup_session_only(line[0]).filter(|_| ctx.keyspace.level().has_newer_options) {
+        Some(command) if command.accepts_arg_count(line.len()) => command,
+        Some(command) => return Err(CommandError::wrong_arity(command.name)),
+        None => resolve_dryrun(line)?,
+    };
     let inner = ctx.keyspace.effective_line(line);
     let nested = (inner.len() < line.len())
         .then(|| resolve_dryrun(inner))

@@ -132,16 +132,20 @@ pub(crate) fn category_of(name: &[u8]) -> Option<Categories> {
 }
 
 /// The commands and subcommands of a category that COMMAND lists.
-pub(crate) fn categories(category: Categories) -> impl Iterator<Item = &'static Command> {
-    let listed = NUMBERS.commands.iter().copied().take(NUMBERS.listed);
+pub(crate) fn categories(
+    category: Categories,
+    with_session_only: bool,
+) -> impl Iterator<Item = &'static Command> {
+    let listed =
+        NUMBERS.commands.iter().copied().take(if with_session_only { usize::MAX } else { NUMBERS.listed });
     listed.filter(move |command| command.all_categories().contains(category))
 }
 
-/// Numbers the commands and subcommands that COMMAND lists, followed by those that only sessions know. The numbers are valid only within
+/// Numbers the commands and subcommands of the table, followed by those that only sessions know. The numbers are valid only within
 /// this binary.
 struct Numbers {
     commands: Vec<&'static Command>,
-    /// How many of them COMMAND lists.
+    /// How many of them are in the table.
     listed: usize,
     /// Pairs of a record's address and its number, sorted for fast lookup. The subcommands of DEBUG have the number of DEBUG.
     by_address: Vec<(usize, usize)>,

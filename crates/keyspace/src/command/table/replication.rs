@@ -24,6 +24,7 @@ pub(super) static REPLICATION: &[Command] = &[
     Command {
         name: "replconf",
         arity: -1,
+        flags: flags!(ADMIN NOSCRIPT NO_MULTI),
         since: "3.0.0",
         summary: "Takes what a replica says of itself.",
         arguments: &[block("setting", &[arg("option", "string"), arg("value", "string")])
