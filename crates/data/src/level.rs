@@ -74,6 +74,8 @@ pub struct Behaviour {
     /// Queues have results, progress, rate limits and dependencies, and a schedule can be cancelled while it runs. CRON has the time zones
     /// of release 2026f of the IANA database.
     pub supports_job_workflows: bool,
+    /// BITOP has DIFF, DIFF1, ANDOR and ONE, GEOSEARCH has BYPOLYGON, and FLUSHALL and FLUSHDB have SLOTS.
+    pub has_newer_options: bool,
     /// A timer that falls due while its key or shard is locked fires when the lock is released.
     pub keeps_timers: bool,
     /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
@@ -124,6 +126,7 @@ impl Behaviour {
             follows_redis_8_8: seven,
             schedules_jobs_fairly: seven,
             supports_job_workflows: seven,
+            has_newer_options: seven,
             keeps_timers: seven,
             bounds_captures: seven,
             checks_nested_commands: seven,

@@ -95,7 +95,7 @@ impl State {
     fn reads_own_copy(&self, command: &Command, args: &[&[u8]]) -> bool {
         let is_read = matches!(command.handler, Handler::Read(_) | Handler::ReadOrBlock { .. })
             && !command.may_block(args);
-        is_read && self.connection.readonly.get()
+        is_read && self.connection.readonly.get() && !self.ignores_readonly()
     }
 
     fn forward(
