@@ -152,8 +152,15 @@ impl Regions {
                 forecast.fill(&mut plan, &admission, |forecast, region| {
                     holds_back(forecast).is_none_or(|laggard| laggard == region)
                 });
-                let is_silent =
-                    |region| inboxes.get(&(Target::Rebuild, region)).is_some_and(|inbox| inbox.is_silent);
+                // A removed region that still sends changesets, which are void, is as good as silent.
+                let is_void = |next: &Changeset| {
+                    next.header.closed_ms < now_ms
+                        && !admission.is_due(&next.header, &forecast.progress.table)
+                };
+                let is_silent = |region| {
+                    inboxes.get(&(Target::Rebuild, region)).is_some_and(|inbox| inbox.is_silent)
+                        || forecast.next_of(region).is_some_and(is_void)
+                };
                 let waits = |region: &RegionId| !is_silent(*region) && live.next_of(*region).is_some();
                 plan.exchange.rebuild_skips = holds_back(&forecast)
                     .filter(|laggard| is_silent(*laggard) && live.progress.peers.keys().any(waits));

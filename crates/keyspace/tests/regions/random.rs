@@ -94,7 +94,11 @@ pub(crate) fn keys_hold_what_one_server_holds_after_all_writes_in_timestamp_orde
 fn any_command(lines: &mut Lines) -> (BatchBuilder, String) {
     let is_data = |line: &Vec<Vec<u8>>| {
         let name = line[0].to_ascii_lowercase();
-        !name.starts_with(b"\0") && !["acl", "config", "quorate"].iter().any(|other| name == other.as_bytes())
+        // Only the home of a stream has its capture.
+        let is_capture = line.iter().any(|word| word.eq_ignore_ascii_case(b"capture"));
+        !is_capture
+            && !name.starts_with(b"\0")
+            && !["acl", "config", "quorate"].iter().any(|other| name == other.as_bytes())
     };
     let (mut batch, count, db) =
         (BatchBuilder::new(), 1 + usize::from(lines.below(8) == 0), usize::from(lines.below(8) == 0));

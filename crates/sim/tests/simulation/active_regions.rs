@@ -192,6 +192,16 @@ impl ActiveRegions {
         replies
     }
 
+    /// What a region reports about the regions.
+    fn state_of(&mut self, r: usize) -> String {
+        let info = self.call(r, &[vec!["INFO".to_owned(), "replication".to_owned()]]).pop();
+        let lines = info.iter().filter_map(Value::as_str).flat_map(str::lines);
+        lines
+            .filter(|line| line.contains("active_region") || line.contains("unsettled_keys"))
+            .map(|line| format!("\n  r{r}: {line}"))
+            .collect()
+    }
+
     /// Repeats a command until `is_done` accepts its reply. A failure violates `promise`.
     fn repeat(&mut self, r: usize, line: &str, promise: Promise, is_done: impl Fn(&Value) -> bool) -> Value {
         let end = self.c.now() + HEAL_TIMEOUT;
@@ -199,16 +209,9 @@ impl ActiveRegions {
             match self.call(r, &[line.split(' ').map(str::to_owned).collect()]).pop() {
                 Some(reply) if is_done(&reply) => return reply,
                 reply if self.c.now() > end || !self.violations.is_empty() => {
-                    let info = self.call(r, &[vec!["INFO".to_owned(), "replication".to_owned()]]).pop();
-                    let lines = info.iter().filter_map(Value::as_str).flat_map(str::lines);
-                    let status = Vec::from_iter(
-                        lines.filter(|line| line.contains("_region") || line.contains("unsettled")),
-                    );
                     if self.violations.is_empty() {
-                        self.fail(
-                            promise,
-                            &format!("r{r} answers {line} with {reply:?}, and has {status:#?}"),
-                        );
+                        let states = String::from_iter((0..self.count).map(|r| self.state_of(r)));
+                        self.fail(promise, &format!("r{r} answers {line} with {reply:?}{states}\n"));
                     }
                     return Value::Null;
                 }
