@@ -28,7 +28,10 @@ def region(db: redis.Redis, *words: object) -> Any:
 
 def add_to_cart(db: redis.Redis, user: str, item: str) -> None:
     """Takes the latency of one region, and works in a partition."""
-    db.pipeline().hincrby(f"cart:{user}", item, 1).incr(f"views:{item}").execute()
+    transaction = db.pipeline()
+    transaction.hincrby(f"cart:{user}", item, 1)
+    transaction.incr(f"views:{item}")
+    transaction.execute()
 
 
 def buy(db: redis.Redis, item: str) -> str:
@@ -73,8 +76,7 @@ for link in links:
 wait_until_merged()
 print("west buys a lamp:", buy(west, "lamp"))
 for name, db in (("east", east), ("west", west)):
-    cart: Any = db.hgetall("cart:ann")
-    print(f"{name}: cart {sorted(cart.items())}, views {db.get('views:lamp')}, address {db.get('address:ann')}")
+    print(name, sorted(db.hgetall("cart:ann").items()), "views", db.get("views:lamp"), "address", db.get("address:ann"))
 while not (conflicts := region(east, "CONFLICTS")):
     time.sleep(0.1)
 for conflict in conflicts:

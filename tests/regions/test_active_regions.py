@@ -72,17 +72,16 @@ def refused(target, text, *args):
 def test_the_shop_goes_through_a_partition(make_cluster):
     ports = [str(make_cluster([f"region={name}", "shard-logs=shared"]).start(1).nodes[0].port) for name in ("east", "west")]
     done = subprocess.run([sys.executable, Path(__file__).parents[2] / "examples/shop/shop.py", *ports], capture_output=True, text=True, timeout=120)
-    merged = "cart [('chair', '1'), ('lamp', '2')], views 2, address Lima"
+    merged = "[('chair', '1'), ('lamp', '2')] views 2 address Lima"
     assert done.stdout.splitlines() == [
         *("west buys a lamp: sold", "the link is cut", "west buys a lamp: try again later", "east buys a lamp: sold"),
-        *("the link is back", "west buys a lamp: sold out", f"east: {merged}", f"west: {merged}"),
+        *("the link is back", "west buys a lamp: sold out", f"east {merged}", f"west {merged}"),
         "address:ann: Oslo from east was overwritten by west",
     ], done.stderr
 
 
 def test_homed_keys_work_from_another_region(region):
     east, west = region("east", "shards=4"), region("west", "shards=2")
-    east.call("FUNCTION", "LOAD", LIBRARY)
     east.call("QADD", "home:mail", "ann")
     group(east, west)
     order(west, "WRITERS", "west:", "west")
@@ -94,6 +93,8 @@ def test_homed_keys_work_from_another_region(region):
             c.call("WATCH", "home:n")
             east.call(*interference)
             assert c.pipeline([("MULTI",), ("INCR", "home:n"), ("EXEC",)])[-1] == reply
+        # The client reads its forwarded writes from the copy of its own region.
+        assert c.pipeline([("MSET", "home:m", 1, "copy", 5), ("FUNCTION", "LOAD", LIBRARY), ("FCALL", "take", 1, "copy")])[2] == 4
         assert c.call("FCALL", "take", 1, "home:n") == 19
         assert c.call("EVALSHA", c.call("SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])"), 1, "home:n") == 20
         session = c.call("ONCE")
@@ -188,6 +189,7 @@ def test_mistakes_are_refused(region, make_cluster):
     refused(west, "may still write keys", "QUORATE", "REGION", "REMOVE", "west")
     refused(west, "remove it, or them, first", "QUORATE", "REGION", "LEAVE")
     refused(west, "one log", "CONFIG", "SET", "shard-logs", "separate")
+    assert "region east: primary, connected, its writes older than" in run("status", "--addr", f"127.0.0.1:{west.port}")[1]
     assert west.call("QUORATE", "REGION", "WRITERS") == [[b"", b"east", b"west"], [b"home:", b"east"]]
     # A full backlog refuses writes, and loses none.
     west.link.cut()

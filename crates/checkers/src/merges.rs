@@ -334,6 +334,11 @@ impl MergeHistory {
 
 /// The ID of the write that has lost a conflict. A refused pop names an element too, but has not written it.
 fn loser(entry: &Value) -> Option<u64> {
+    // Other keys hold numbers that are no IDs.
+    let key = field(entry, "key")?.as_str()?;
+    ["string:", "hash", "journal", "queue", "typed:", "set:"]
+        .iter()
+        .find(|prefix| key.starts_with(**prefix))?;
     match field(entry, "command")?.as_array()? {
         [name, .., id] if matches!(name.as_str()?, "SET" | "HSET" | "RPUSH" | "SADD") => ids_in(id).pop(),
         _ => None,

@@ -189,8 +189,14 @@ pub fn shards(client: &mut Client) -> Vec<Shard> {
 pub struct Region {
     /// Its name.
     pub name: String,
-    /// `primary` or `standby`.
+    /// `primary` or `standby`; for an active-active region `primary`, `writer` or `removed`.
     pub role: String,
+    /// For an active-active region: the state of its link.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub state: String,
+    /// For an active-active region: all its writes older than this are applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lag_ms: Option<u64>,
     /// The standby has stored all writes older than this.
     pub stored_ms: Option<u64>,
     /// The standby has applied all writes older than this.
@@ -204,6 +210,9 @@ pub struct Region {
 impl fmt::Display for Region {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.name, self.role)?;
+        if let Some(ms) = self.lag_ms.filter(|_| self.state != "self") {
+            return write!(f, ", {}, its writes older than {ms} ms are applied", self.state);
+        }
         match self.stored_ms {
             Some(ms) => write!(f, ", has stored all writes older than {ms} ms"),
             None if self.role == "standby" => write!(f, ", its lag is unknown"),
@@ -218,6 +227,8 @@ pub fn regions(client: &mut Client) -> Vec<Region> {
     let region = |fields: Fields<'_>| Region {
         name: fields.text("name"),
         role: fields.text("role"),
+        state: fields.text("state"),
+        lag_ms: fields.number("lag-ms"),
         stored_ms: fields.number("stored-ms"),
         applied_ms: fields.number("applied-ms"),
         at_risk: fields.number("at-risk"),

@@ -78,6 +78,16 @@ impl Placement {
         keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)))
     }
 
+    /// Whether a command may change what other regions read from their own copies: shared keys, users or functions.
+    #[must_use]
+    pub fn changes_copies(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+        let (command, mut keys) = subject(command, args);
+        is_for_primary(command)
+            || !command.flags.contains(Flags::READONLY)
+                && command.name != "watch"
+                && keys.any(|key| self.is_shared(key))
+    }
+
     /// Whether a command runs in this region now.
     #[must_use]
     pub fn runs_here(&self, command: &'static Command, args: &[&[u8]]) -> bool {

@@ -149,6 +149,12 @@ impl Regions {
         if is_open { self.live.progress.number_of(self.core.me) + 1 } else { self.core.last_written }
     }
 
+    /// The last changeset of a region that clients see.
+    #[must_use]
+    pub fn applied_of(&self, region: RegionId) -> u64 {
+        self.live.progress.number_of(region)
+    }
+
     /// The last valid changeset of a removed region, once all members agree on it.
     #[must_use]
     pub fn last_of_removed(&self, region: RegionId) -> Option<u64> {

@@ -314,6 +314,7 @@ mod tests {
         sessions.begin(9, None, IDLE_MS);
         assert!(sessions.lookup(7, 300, IDLE_MS + 2).is_ok(), "it was used");
         assert_eq!(sessions.lookup(9, 1, 3 * IDLE_MS), Err(Forgotten));
+        assert_eq!(sessions.take_last_dropped(), 9);
         assert_eq!(sessions, OnceSessions::default(), "no session is left");
     }
 

@@ -199,7 +199,12 @@ fn table(report: &Report) -> String {
     }
     for region in &report.regions {
         let nodes = report.nodes.iter().filter(|row| row.member.region == region.name);
-        lines.push(format!("region {region}, on nodes {:?}", Vec::from_iter(nodes.map(|row| row.member.id))));
+        let ids = Vec::from_iter(nodes.map(|row| row.member.id));
+        lines.push(if ids.is_empty() {
+            format!("region {region}")
+        } else {
+            format!("region {region}, on nodes {ids:?}")
+        });
     }
     if let Some(spare) = report.failures_to_spare.filter(|spare| *spare >= 0) {
         lines.push(format!("failures to spare: {spare}"));

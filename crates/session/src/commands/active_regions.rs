@@ -195,13 +195,11 @@ pub(super) fn info(node: &Node, out: &mut String) {
             region.name, region.role, region.state
         );
     }
-    if !all.regions.is_empty() {
-        let (keys, bytes) = all.unsettled;
-        *out += &format!(
-            "quorate_unsettled_keys:{keys}\r\nquorate_unsettled_bytes:{bytes}\r\nquorate_changeset_bytes:{}\r\n",
-            all.retained_bytes
-        );
-    }
+    let (keys, bytes) = all.unsettled;
+    *out += &format!(
+        "quorate_unsettled_keys:{keys}\r\nquorate_unsettled_bytes:{bytes}\r\nquorate_changeset_bytes:{}\r\n",
+        all.retained_bytes
+    );
 }
 
 /// `CONFLICTS [FROM id] [MATCH pattern] [COUNT count]`. A user sees the conflicts of the keys that it may GET.

@@ -7,6 +7,7 @@
 //! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
 //! | `AS user db protocol epoch version` | OK. The commands that follow run as those of a client |
 //! | `SCRIPT source` | OK, once the script is cached |
+//! | `POSITION` | the number of the changeset that will contain all writes so far |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
 //! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
 
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use quorate_cluster::config::Appendfsync;
 use quorate_env::{Instant, timeout};
-use quorate_keyspace::regions::{Change, NewRegion, RegionCopy, RegionId, Request, TableId};
+use quorate_keyspace::regions::{Change, NewRegion, RegionCopy, RegionId, Regions, Request, TableId};
 use quorate_keyspace::{CommandError, Keyspace};
 use quorate_resp::Protocol;
 
@@ -71,6 +72,10 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
             // If this fails, the command that needs the script reports NOSCRIPT.
             let _ = Call::write(&node.replica, 0, &[b"\0script", source]).answer().await;
             return connection.reply(&mut |reply| reply.ok());
+        }
+        [b"POSITION"] => {
+            let number = node.with_regions(Regions::changeset_of_writes).unwrap_or(0);
+            return connection.reply(&mut |reply| reply.int(number as i64));
         }
         [b"ADD", name, cluster, databases, ref addresses @ ..] => {
             add(&node, &connection, [name, cluster, databases], addresses).await

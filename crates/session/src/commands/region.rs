@@ -125,7 +125,9 @@ fn list(regions: &[RegionStatus], reply: &mut Reply<'_>) {
 
 /// The lines of INFO replication. Empty without regions.
 pub(super) fn info(node: &Node, out: &mut String) {
-    active_regions::info(node, out);
+    if node.placement().is_some() {
+        return active_regions::info(node, out);
+    }
     for (number, region) in node.cluster.regions().iter().enumerate() {
         let known = figures(region)
             .into_iter()

@@ -112,6 +112,7 @@ impl State {
             may_write: !command.flags.contains(Flags::READONLY) && command.name != "watch",
             ..Forwarded::default()
         };
+        forwarded.changes_copies = placement.changes_copies(command, args);
         encode_command(&mut forwarded.bytes, args);
         forwarded.scripts.extend(self.node.replica.with_keyspace(|k| k.script_source(args)));
         // The invalidation comes when the change reaches this region.
@@ -176,6 +177,9 @@ impl State {
             .node
             .replica
             .with_keyspace(|k| lines(&queue.lines).filter_map(|args| k.script_source(&args)).collect());
+        forwarded.changes_copies = lines(&queue.lines).any(|args| {
+            command::resolve(&args).is_ok_and(|command| placement.changes_copies(command, &args))
+        });
         encode_command(&mut forwarded.bytes, &["MULTI"]);
         forwarded.bytes.extend(queue.lines);
         encode_command(&mut forwarded.bytes, &["EXEC"]);

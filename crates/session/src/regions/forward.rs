@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_env::timeout;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::{RegionId, TableId};
 use quorate_replica::Client;
@@ -34,6 +35,8 @@ pub(crate) struct Forwarded {
     pub(crate) scripts: Vec<Arc<[u8]>>,
     pub(crate) may_write: bool,
     pub(crate) may_block: bool,
+    /// It may change something that this region reads from its own copy.
+    pub(crate) changes_copies: bool,
 }
 
 /// What a batch has to do with the client's watched keys.
@@ -101,7 +104,7 @@ impl Forwarding {
             let mut link = link?;
             while !self.waiting.borrow().is_empty() {
                 batch = self.waiting.take();
-                relay(&node, &client, &mut link, table, &mut batch).await?;
+                relay(&node, &client, &mut link, (region, table), &mut batch).await?;
             }
             io::Result::Ok(link)
         };
@@ -152,7 +155,7 @@ async fn relay(
     node: &Node,
     client: &Connection,
     link: &mut Link,
-    table: TableId,
+    (region, table): (RegionId, TableId),
     batch: &mut VecDeque<Forwarded>,
 ) -> io::Result<()> {
     let protocol = if client.protocol.get() == Protocol::Resp3 { 3 } else { 2 };
@@ -169,6 +172,11 @@ async fn relay(
             command.skipped += 1;
         }
         request.extend(std::mem::take(&mut command.bytes));
+    }
+    let reads_back =
+        batch.iter().any(|command| command.changes_copies) && batch.iter().all(|command| !command.may_block);
+    if reads_back {
+        put_request(&mut request, &[b"POSITION"]);
     }
     // An invalidation must not overtake the value that it is for.
     client.write_deferred(&mut Vec::new(), &mut |_| ());
@@ -192,9 +200,24 @@ async fn relay(
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
+        let caught_up =
+            if reads_back && batch.len() == 1 { catch_up(node, link, region).await } else { Ok(()) };
         client.write_reply(client.seen.get(), &mut |reply| reply.raw(&bytes));
         batch.pop_front();
+        caught_up?;
     }
+    Ok(())
+}
+
+/// Waits until this node has applied the writes of a batch, so that the client reads them here. A lagging region gives up.
+async fn catch_up(node: &Node, link: &mut Link, region: RegionId) -> io::Result<()> {
+    let number = link.receive(LINK_TIMEOUT).await?.0.as_int().unwrap_or(0).unsigned_abs();
+    let applying = async {
+        while node.with_regions(|regions| regions.applied_of(region) < number) == Some(true) {
+            node.changesets.added().await;
+        }
+    };
+    let _ = timeout(LINK_TIMEOUT, applying).await;
     Ok(())
 }
 

@@ -63,25 +63,23 @@ impl Node {
 
     fn describe_region(&self, me: u32, report: RegionReport, now_ms: u64) -> ActiveRegion {
         let (is_me, clock_offset_ms) = (report.id == me, report.link.clock_offset_ms);
+        let lag_ms = now_ms.saturating_add_signed(clock_offset_ms).saturating_sub(report.closed_ms);
         let state = match report.link.state {
             _ if is_me => "self",
             LinkState::Diverged => "diverged",
             LinkState::NewerVersion => "newer",
             _ if !report.has_started && !report.is_detached => "joining",
-            LinkState::Down => "unreachable",
+            // A new region has no report on its links yet.
+            LinkState::Down if u128::from(lag_ms) > UNREACHABLE_AFTER.as_millis() => "unreachable",
             _ if report.is_detached => "merging",
             LinkState::Relayed => "relayed",
-            LinkState::Direct => "connected",
+            LinkState::Direct | LinkState::Down => "connected",
         };
         ActiveRegion {
             name: report.name,
             role: report.role,
             state,
-            lag_ms: if is_me {
-                0
-            } else {
-                now_ms.saturating_add_signed(clock_offset_ms).saturating_sub(report.closed_ms)
-            },
+            lag_ms: if is_me { 0 } else { lag_ms },
             backlog_bytes: self.changesets.bytes_after(me, report.confirmed),
             clock_offset_ms,
             conflicts: report.conflicts,

@@ -29,7 +29,7 @@ function lag(ms) {
 
 /** @param {Cluster} cluster */
 export function showStandbyRegions({ status: { regions = [] } }) {
-    find("#regions").hidden = regions.length === 0;
+    find("#regions").hidden = !regions.some((region) => region.role === "standby");
     const rows = regions.map((region) => [
         region.name,
         badge(region.role, region.role === "primary" ? "leader" : "faint"),
