@@ -10,7 +10,7 @@ use crate::replica::{Replica, describe, restore};
 
 pub(crate) const UNLIMITED: usize = usize::MAX;
 /// The replies of these commands depend on the seed, or on the node.
-const VARIABLE: [&str; 8] = [
+const VARIABLE: [&str; 9] = [
     "randomkey",
     "srandmember",
     "hrandfield",
@@ -19,6 +19,7 @@ const VARIABLE: [&str; 8] = [
     "object|freq",
     "memory|usage",
     "scan",
+    "clusterscan",
 ];
 
 #[derive(Default)]
