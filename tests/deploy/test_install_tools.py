@@ -37,6 +37,8 @@ def machine(tmp_path):
     (tmp_path / "package" / "DEBIAN" / "control").write_text("Package: p0\nVersion: 1\nArchitecture: all\nMaintainer: m\nDescription: d\n")
     subprocess.run(["dpkg-deb", "--build", tmp_path / "package", tmp_path / "package.deb"], check=True, capture_output=True)
     write_program(tmp_path / "a checkout" / ".venv" / "bin" / "pytest", "")
+    write_program(tmp_path / "a checkout" / ".tools" / "bin" / "phpredis", "")
+    (tmp_path / "a checkout" / ".tools" / "redis-py-4.6" / "redis").mkdir(parents=True)
     write_program(tmp_path / "a checkout" / "tests" / "install-tools", (REPOSITORY / "tests" / "install-tools").read_text())
     return tmp_path
 

@@ -78,6 +78,8 @@ def test_alerts_and_board_ask_for_what_there_is(cluster):
     for asks in (DEPLOY / "prometheus" / "alerts.yml", DEPLOY / "grafana" / "quorate.json"):
         asked = set(re.findall(r"\bquorate_\w+", asks.read_text()))
         asked -= set(re.findall(r"\bquorate_proxy_\w+", (DEPLOY.parent / "docs" / "reference" / "metrics.md").read_text()))
+        # Only an active-active region has samples of it; tests/regions checks them.
+        asked.discard("quorate_region_connected")
         assert asked and asked <= there, asked - there
 
 

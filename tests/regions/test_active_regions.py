@@ -134,6 +134,44 @@ def test_homed_keys_work_from_another_region(region):
     assert conflicts(east) == []
 
 
+def test_forwarded_commands_behave_like_local_ones(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    with west.connect(timeout=60) as c:
+        # The home sees the earlier writes of this region.
+        assert c.pipeline([("SET", "k", "new"), ("RENAME", "k", "home:k"), ("MGET", "k", "home:k")])[2] == [None, b"new"]
+        c.call("WATCH", "k", "home:k")
+        west.call("SET", "k", "other")
+        assert c.pipeline([("MULTI",), ("SET", "home:k", 1), ("EXEC",)])[2] is None
+        assert c.pipeline([("RPUSH", "ids", 1), ("SET", "home:1", "one"), ("SORT", "ids", "GET", "home:*")])[2] == [b"one"]
+        assert c.pipeline([("RPUSH", "home:l", "a"), ("BLMOVE", "home:l", "l", "LEFT", "LEFT", 0), ("LLEN", "l")]) == [1, b"a", 1]
+        c.call("QADD", "home:q", "job")
+        refused(c, "NOHOME", "RENAME", "home:q", "q")
+        refused(c, "set requirepass in region east", "CONFIG", "SET", "requirepass", "secret")
+        # A WATCH that has failed leaves nothing behind.
+        east.link.cut()
+        refused(c, "CLUSTERDOWN REGION", "WATCH", "home:k")
+        east.link.heal()
+        assert c.pipeline([("MULTI",), ("INCR", "n"), ("EXEC",), ("WATCH", "home:k"), ("UNWATCH",)])[2:] == [[1], "OK", "OK"]
+        client_id = c.call("CLIENT", "ID")
+        c.send("BLPOP", "home:empty", 0)
+        eventually(lambda: west.call("CLIENT", "UNBLOCK", client_id, "ERROR"), "the client is unblocked")
+        assert c.receive().code == "UNBLOCKED"
+        c.send("BLPOP", "home:empty", 0)
+        c.send("SET", "home:after", 1)
+        eventually(lambda: east.info("clients")["blocked_clients"] == "1", "the client blocks")
+    eventually(lambda: f"id={client_id} ".encode() not in west.call("CLIENT", "LIST"), "the client is gone")
+    eventually(lambda: east.info("clients")["blocked_clients"] == "0", "the home has unblocked it")
+    assert east.call("GET", "home:after") is None
+    with west.connect(timeout=60) as listener, west.connect(timeout=60) as cache:
+        cache.call("CLIENT", "TRACKING", "on", "REDIRECT", listener.call("CLIENT", "ID"))
+        listener.call("SUBSCRIBE", "__redis__:invalidate")
+        cache.pipeline([("MULTI",), ("GET", "home:cached"), ("EXEC",)])
+        east.call("SET", "home:cached", 1)
+        assert listener.receive()[2] == [b"home:cached"]
+    assert conflicts(east) == []
+
+
 def test_users_and_clients_see_the_writes_of_other_regions(region):
     east, west = region("east"), region("west", "notify-keyspace-events=KA")
     group(east, west)

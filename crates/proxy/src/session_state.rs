@@ -69,7 +69,7 @@ impl Kind {
             "readonly" | "readwrite" => Self::ReadOnly(command.name == "readonly"),
             "quorate|redirect" | "client|maint_notifications" => Self::Redirect,
             "monitor" | "client|reply" | "client|tracking" | "quorate|backup" | "sync" | "psync"
-            | "quorate|snapshot" | "replconf" | "quit" | "shutdown" => Self::Pins,
+            | "quorate|link" | "quorate|snapshot" | "replconf" | "quit" | "shutdown" => Self::Pins,
             name if name.ends_with("subscribe") => Self::Pins,
             _ if command.flags.contains(Flags::READONLY) => Self::OtherRead,
             _ => Self::Write,

@@ -93,8 +93,6 @@ pub(crate) struct State {
     watches: Rc<RefCell<Watches>>,
     /// The commands that are forwarded to another region.
     forwarding: Rc<Forwarding>,
-    /// The other region in which the client watches keys.
-    watches_in: Option<quorate_keyspace::regions::RegionId>,
     /// Since when the current command waits for a change of writers.
     waits_for_region: Option<quorate_env::Instant>,
     /// A transaction in flight may change connection state, such as the selected database.
@@ -123,7 +121,6 @@ impl State {
             large: None,
             watches,
             forwarding: Rc::default(),
-            watches_in: None,
             waits_for_region: None,
             selects: false,
             was_authenticated,

@@ -62,6 +62,10 @@ fn set(ctx: &mut WriteCtx<'_>, name: &str, value: &[u8]) {
         ctx.keyspace.set_metadata(name, Some(value));
         return;
     }
+    // The session has refused it, unless the primary region has changed since.
+    if !ctx.keyspace.owns_users() {
+        return;
+    }
     let rules: &[&[u8]] = if value.is_empty() { &[b"nopass"] } else { &[b"resetpass", value] };
     let all_channels = ctx.keyspace.all_channels();
     // The caller has validated the value.

@@ -66,6 +66,14 @@ fn subject<'a>(
     (command, positions.unwrap_or_default().into_iter().map(move |at| args[at]))
 }
 
+/// The text before the `*` in each pattern of a SORT.
+fn sort_prefixes<'a>(args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+    let patterns = args
+        .windows(2)
+        .filter(|pair| pair[0].eq_ignore_ascii_case(b"by") || pair[0].eq_ignore_ascii_case(b"get"));
+    patterns.filter_map(|pair| Some(&pair[1][..pair[1].iter().position(|byte| *byte == b'*')?]))
+}
+
 impl Placement {
     /// The regions in which a command may run.
     #[must_use]
@@ -75,17 +83,26 @@ impl Placement {
             return self.scope_of_primary();
         }
         let writes = !command.flags.contains(Flags::READONLY) && command.name != "watch";
-        keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)))
+        let scope = keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)));
+        match command.name {
+            "sort" | "sort_ro" => {
+                sort_prefixes(args).fold(scope, |scope, prefix| scope.and(self.scope_of_key(prefix, false)))
+            }
+            _ => scope,
+        }
     }
 
-    /// Whether a command may change what other regions read from their own copies: shared keys, users or functions.
+    /// Whether a command uses something that every region has a copy of: a shared key, the users or the functions.
     #[must_use]
-    pub fn changes_copies(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+    pub fn uses_copies(&self, command: &'static Command, args: &[&[u8]]) -> bool {
         let (command, mut keys) = subject(command, args);
-        is_for_primary(command)
-            || !command.flags.contains(Flags::READONLY)
-                && command.name != "watch"
-                && keys.any(|key| self.is_shared(key))
+        is_for_primary(command) || keys.any(|key| self.is_shared(key))
+    }
+
+    /// Whether this is the primary region.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.is_active() && self.table.primary == self.me
     }
 
     /// Whether a command runs in this region now.
@@ -188,7 +205,9 @@ impl Keyspace {
         let lacks_home = inner.is_write()
             && (is_claim || needs_home(inner))
             && keys.any(|key| placement.is_shared(key) && (!is_claim || holds_claims(key)));
-        if lacks_home { Err(NO_HOME) } else { Ok(()) }
+        let shares_claims = matches!(inner.name, "rename" | "renamenx" | "copy")
+            && matches!(Vec::from_iter(subject(command, args).1)[..], [from, to] if placement.is_shared(to) && holds_claims(from));
+        if lacks_home || shares_claims { Err(NO_HOME) } else { Ok(()) }
     }
 
     /// The error for a transaction with these command lines and watched keys, unless all of it may run in this region now.
@@ -220,8 +239,7 @@ impl Keyspace {
 
     /// Whether this cluster may change the users now.
     pub(crate) fn owns_users(&self) -> bool {
-        self.placement()
-            .is_none_or(|placement| placement.is_active() && placement.table.primary == placement.me)
+        self.placement().is_none_or(|placement| placement.is_primary())
     }
 
     /// Whether this cluster may write a key now, for instance to evict it.

@@ -5,7 +5,7 @@
 //! | `HELLO region nonce` | this node's nonce |
 //! | `PROOF proof` | this node's proof. The other requests need this one first |
 //! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
-//! | `AS user db protocol epoch version` | OK. The commands that follow run as those of a client |
+//! | `AS user db protocol epoch version caller number` | OK, once that changeset of the caller is applied. The commands that follow run as those of a client |
 //! | `SCRIPT source` | OK, once the script is cached |
 //! | `POSITION` | the number of the changeset that will contain all writes so far |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
@@ -65,8 +65,9 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         [b"PULL", group, caller, region, from] => {
             pull(&node, &connection, [group, caller, region, from]).await
         }
-        [b"AS", user, db, protocol, epoch, version] => {
-            act_as(&node, &connection, user, [db, protocol, epoch, version])
+        [b"AS", user, db, protocol, epoch, version, caller, changeset] => {
+            let applied = wait_for_caller(&node, caller, changeset).await;
+            applied.and_then(|()| act_as(&node, &connection, user, [db, protocol, epoch, version]))
         }
         [b"SCRIPT", source] => {
             // If this fails, the command that needs the script reports NOSCRIPT.
@@ -86,7 +87,9 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     if let Err(error) = outcome {
         connection.reply(&mut |reply| reply.error(&error));
         // Commands that follow a failed AS must not run as another user.
-        connection.quit.set(true);
+        if args.first() == Some(&&b"AS"[..]) {
+            connection.quit.set(true);
+        }
     }
 }
 
@@ -156,6 +159,12 @@ async fn is_durable(node: &Node) -> bool {
         (node.replica.with_keyspace(Keyspace::index), node.cluster.view().voters.len() as i64 / 2);
     node.replica.sync_log().await
         && node.replica.replicas_synced(index, others, LINK_TIMEOUT / 3).await >= others
+}
+
+/// Waits for the writes that the caller's commands must see.
+async fn wait_for_caller(node: &Node, caller: &[u8], changeset: &[u8]) -> Outcome {
+    let is_applied = node.wait_for_changeset(number(caller)?, number(changeset)?).await;
+    is_applied.then_some(()).ok_or(CommandError::fixed("TRYAGAIN it lacks the latest writes of this region"))
 }
 
 fn act_as(

@@ -56,7 +56,7 @@ impl State {
 
     /// Starts a new set of watches. A WATCH still in flight adds its keys to the old set, which preserves program order.
     pub(super) fn unwatch_in_order(&mut self) {
-        if self.watches_in.take().is_some() {
+        if self.forwarding.watches_in.get().is_some() {
             self.forwarding.unwatch();
         }
         if self.connection.watched.replace(0) > 0 {

@@ -60,9 +60,9 @@ impl State {
         let scope = match command.name {
             "exec" => return self.route_transaction(placement),
             "watch" if self.queue.is_some() => return None,
-            "watch" => {
-                placement.scope(command, args).and(self.watches_in.map_or(Scope::ANYWHERE, Scope::only))
-            }
+            "watch" => placement
+                .scope(command, args)
+                .and(self.forwarding.watches_in.get().map_or(Scope::ANYWHERE, Scope::only)),
             "quorate|region" if runs_in_primary(placement, args) => placement.scope_of_primary(),
             _ => placement.scope(command, args),
         };
@@ -74,8 +74,8 @@ impl State {
         }
         let Some(destination) = self.destination(placement, scope) else { return Some(Dispatch::Soon) };
         if command.name == "watch"
-            && destination != self.watches_in
-            && (self.watches_in.is_some() || self.connection.watched.get() > 0)
+            && destination != self.forwarding.watches_in.get()
+            && (self.forwarding.watches_in.get().is_some() || self.connection.watched.get() > 0)
         {
             return Some(self.refuse(&WATCHED_ELSEWHERE));
         }
@@ -84,7 +84,7 @@ impl State {
             return Some(Dispatch::WhenIdle);
         }
         let watching = match command.name {
-            "watch" if self.watches_in.replace(region).is_some() => Watching::Continues,
+            "watch" if self.forwarding.watches_in.replace(Some(region)).is_some() => Watching::Continues,
             "watch" => Watching::Begins,
             _ => Watching::No,
         };
@@ -112,20 +112,29 @@ impl State {
             may_write: !command.flags.contains(Flags::READONLY) && command.name != "watch",
             ..Forwarded::default()
         };
-        forwarded.changes_copies = placement.changes_copies(command, args);
+        forwarded.uses_copies = placement.uses_copies(command, args);
+        if watching != Watching::No && forwarded.uses_copies {
+            self.forwarding.watches_copies.set(true);
+        }
         encode_command(&mut forwarded.bytes, args);
         forwarded.scripts.extend(self.node.replica.with_keyspace(|k| k.script_source(args)));
-        // The invalidation comes when the change reaches this region.
-        if command.flags.contains(Flags::READONLY)
-            && c.tracked.borrow().as_ref().is_some_and(|tracked| tracked.wants())
-        {
-            self.node.tracking.register(c, command, args, 0);
-        }
+        self.track_forwarded(command, args);
         if may_block {
             c.unblocked.set(None);
             c.may_block.set(true);
         }
         self.forwarding.submit(&self.node, c, (region, placement.table_id()), forwarded, watching);
+    }
+
+    /// Registers the keys that a command may read, for client-side caching. The invalidation comes when the change reaches this region.
+    fn track_forwarded(&self, command: &Command, args: &[&[u8]]) {
+        let c = &self.connection;
+        let may_read = command.flags.contains(Flags::READONLY)
+            || command.name.starts_with("eval")
+            || command.name == "fcall";
+        if may_read && c.tracked.borrow().as_ref().is_some_and(|tracked| tracked.wants()) {
+            self.node.tracking.register(c, command, args, 0);
+        }
     }
 
     /// Adds a command to the forwarded ones in flight if it goes to the same region. Any other command waits for them.
@@ -136,6 +145,7 @@ impl State {
         };
         let is_plain = matches!(command.handler, Handler::Read(_) | Handler::Write(_))
             && !command.name.starts_with("acl|")
+            && !self.forwarding.may_block.get()
             && c.reply_mode.get() == ReplyMode::On
             && c.link.borrow().table.is_none()
             && !self.reads_own_copy(command, args)
@@ -159,10 +169,12 @@ impl State {
             .filter_map(|args| Some(placement.scope(command::resolve(&args).ok()?, &args)));
         let (scope, steps) = (scopes.fold(Scope::ANYWHERE, Scope::and), queue.transaction.len());
         let has_local_steps = lines(&queue.lines).count() != steps;
-        let scope = self.watches_in.map_or(scope, |region| scope.and(Scope::only(region)));
+        let scope = self.forwarding.watches_in.get().map_or(scope, |region| scope.and(Scope::only(region)));
         let Some(destination) = self.destination(placement, scope) else { return Some(Dispatch::Soon) };
         let region = match destination {
-            None if self.watches_in.is_some() => return Some(self.refuse_exec(&WATCHED_ELSEWHERE)),
+            None if self.forwarding.watches_in.get().is_some() => {
+                return Some(self.refuse_exec(&WATCHED_ELSEWHERE));
+            }
             None => return None,
             Some(_) if self.connection.pending.get() > 0 => return Some(Dispatch::WhenIdle),
             Some(_) if self.connection.watched.get() > 0 => {
@@ -177,14 +189,18 @@ impl State {
             .node
             .replica
             .with_keyspace(|k| lines(&queue.lines).filter_map(|args| k.script_source(&args)).collect());
-        forwarded.changes_copies = lines(&queue.lines).any(|args| {
-            command::resolve(&args).is_ok_and(|command| placement.changes_copies(command, &args))
-        });
+        forwarded.uses_copies = self.forwarding.watches_copies.take();
+        for args in lines(&queue.lines) {
+            let Ok(command) = command::resolve(&args) else { continue };
+            forwarded.uses_copies |= placement.uses_copies(command, &args);
+            self.track_forwarded(command, &args);
+        }
         encode_command(&mut forwarded.bytes, &["MULTI"]);
         forwarded.bytes.extend(queue.lines);
         encode_command(&mut forwarded.bytes, &["EXEC"]);
         queue.monitor_lines.iter().for_each(|line| self.node.stats.monitors.feed(line));
-        let watching = if self.watches_in.take().is_some() { Watching::Ends } else { Watching::No };
+        let watching =
+            if self.forwarding.watches_in.take().is_some() { Watching::Ends } else { Watching::No };
         self.forget_watches();
         self.count_commands(steps);
         self.forwarding.submit(

@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_env::timeout;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::{RegionId, TableId};
 use quorate_replica::Client;
@@ -35,8 +34,8 @@ pub(crate) struct Forwarded {
     pub(crate) scripts: Vec<Arc<[u8]>>,
     pub(crate) may_write: bool,
     pub(crate) may_block: bool,
-    /// It may change something that this region reads from its own copy.
-    pub(crate) changes_copies: bool,
+    /// It uses something that both regions have a copy of. It must see this region's earlier writes, and later commands must see its own.
+    pub(crate) uses_copies: bool,
 }
 
 /// What a batch has to do with the client's watched keys.
@@ -57,6 +56,11 @@ pub(crate) enum Watching {
 pub(crate) struct Forwarding {
     /// The region of the commands in flight, if there are any.
     pub(crate) region: Cell<Option<RegionId>>,
+    /// One of them may block. No command is sent behind it.
+    pub(crate) may_block: Cell<bool>,
+    /// The other region in which the client watches keys, and whether any of them is shared.
+    pub(crate) watches_in: Cell<Option<RegionId>>,
+    pub(crate) watches_copies: Cell<bool>,
     waiting: RefCell<VecDeque<Forwarded>>,
     /// The link on which the client watches keys.
     watch_link: RefCell<Option<Link>>,
@@ -66,6 +70,8 @@ impl Forwarding {
     /// Ends the client's WATCH in another region.
     pub(crate) fn unwatch(&self) {
         self.watch_link.take();
+        self.watches_in.set(None);
+        self.watches_copies.set(false);
     }
 
     /// Forwards a command. The connection's commands in flight, if any, must be for the same region, and `watching` must then be `No`.
@@ -80,6 +86,7 @@ impl Forwarding {
         client.lane.set(Lane::Reads);
         client.begin_command();
         client.pending.set(client.pending.get() + 1);
+        self.may_block.set(command.may_block);
         self.waiting.borrow_mut().push_back(command);
         if self.region.replace(Some(to.0)).is_none() {
             tokio::task::spawn_local(self.clone().run(node.clone(), client.clone(), to, watching));
@@ -118,6 +125,9 @@ impl Forwarding {
                 idle.extend((idle.len() < IDLE_LINKS_MAX).then_some(link));
             }
             Err(error) => {
+                if watching == Watching::Begins {
+                    self.unwatch();
+                }
                 // The other idle links have probably broken too.
                 node.regions.idle.borrow_mut().remove(&region);
                 let name = node
@@ -138,6 +148,7 @@ impl Forwarding {
                 }
             }
         }
+        client.set_blocked_across_shards(false);
         self.region.set(None);
     }
 }
@@ -159,12 +170,25 @@ async fn relay(
     batch: &mut VecDeque<Forwarded>,
 ) -> io::Result<()> {
     let protocol = if client.protocol.get() == Protocol::Resp3 { 3 } else { 2 };
-    let [db, protocol, epoch, version] =
-        [client.db.get() as u64, protocol, table.epoch, table.version].map(|number| number.to_string());
-    let (mut request, user) = (Vec::new(), client.user_name.borrow().clone());
+    let uses_copies = batch.iter().any(|command| command.uses_copies);
+    if uses_copies {
+        node.replica.catch_up().await;
+    }
+    let (me, written) =
+        node.with_regions(|regions| (regions.me(), regions.changeset_of_writes())).unwrap_or_default();
+    let numbers = [
+        client.db.get() as u64,
+        protocol,
+        table.epoch,
+        table.version,
+        me.into(),
+        if uses_copies { written } else { 0 },
+    ];
+    let (mut request, user, numbers) =
+        (Vec::new(), client.user_name.borrow().clone(), numbers.map(|number| number.to_string()));
     put_request(
         &mut request,
-        &[b"AS", &user, db.as_bytes(), protocol.as_bytes(), epoch.as_bytes(), version.as_bytes()],
+        &[&[&b"AS"[..], &user][..], &numbers.each_ref().map(String::as_bytes)].concat(),
     );
     for command in batch.iter_mut() {
         for source in command.scripts.drain(..).filter(|source| link.scripts.insert(source.clone())) {
@@ -173,9 +197,10 @@ async fn relay(
         }
         request.extend(std::mem::take(&mut command.bytes));
     }
-    let reads_back =
-        batch.iter().any(|command| command.changes_copies) && batch.iter().all(|command| !command.may_block);
-    if reads_back {
+    // A blocking command is the last one. A request behind it would hide from the home that the client has left.
+    let reads_back = batch.iter().any(|command| command.uses_copies && command.may_write);
+    let may_block = batch.back().is_some_and(|command| command.may_block);
+    if reads_back && !may_block {
         put_request(&mut request, &[b"POSITION"]);
     }
     // An invalidation must not overtake the value that it is for.
@@ -200,8 +225,11 @@ async fn relay(
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
-        let caught_up =
-            if reads_back && batch.len() == 1 { catch_up(node, link, region).await } else { Ok(()) };
+        let caught_up = if reads_back && batch.len() == 1 {
+            catch_up(node, link, region, !may_block).await
+        } else {
+            Ok(())
+        };
         client.write_reply(client.seen.get(), &mut |reply| reply.raw(&bytes));
         batch.pop_front();
         caught_up?;
@@ -210,14 +238,10 @@ async fn relay(
 }
 
 /// Waits until this node has applied the writes of a batch, so that the client reads them here. A lagging region gives up.
-async fn catch_up(node: &Node, link: &mut Link, region: RegionId) -> io::Result<()> {
-    let number = link.receive(LINK_TIMEOUT).await?.0.as_int().unwrap_or(0).unsigned_abs();
-    let applying = async {
-        while node.with_regions(|regions| regions.applied_of(region) < number) == Some(true) {
-            node.changesets.added().await;
-        }
-    };
-    let _ = timeout(LINK_TIMEOUT, applying).await;
+async fn catch_up(node: &Node, link: &mut Link, region: RegionId, has_asked: bool) -> io::Result<()> {
+    let position =
+        if has_asked { link.receive(LINK_TIMEOUT).await?.0 } else { link.call(&[b"POSITION"]).await? };
+    node.wait_for_changeset(region, position.as_int().unwrap_or(0).unsigned_abs()).await;
     Ok(())
 }
 
@@ -225,19 +249,17 @@ async fn catch_up(node: &Node, link: &mut Link, region: RegionId) -> io::Result<
 async fn receive_blocked(client: &Connection, link: &mut Link, pause_max: Duration) -> io::Result<Vec<u8>> {
     client.postpone();
     client.set_blocked_across_shards(true);
-    let served = tokio::select! {
+    let reason = tokio::select! {
         biased;
-        received = link.receive(FOREVER) => Some(received),
-        _ = client.unblock_requested() => None,
+        received = link.receive(FOREVER) => return Ok(received?.1),
+        reason = client.unblock_requested() => reason,
     };
-    client.set_blocked_across_shards(false);
-    if let Some(received) = served {
-        return Ok(received?.1);
-    }
     link.shut_down().await?;
     let null: &[u8] = if client.protocol.get() == Protocol::Resp3 { b"_\r\n" } else { b"*-1\r\n" };
     match link.receive(pause_max).await {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(null.to_vec()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(reason
+            .error()
+            .map_or_else(|| null.to_vec(), |error| format!("-{}\r\n", error.text()).into_bytes())),
         received => Ok(received?.1),
     }
 }

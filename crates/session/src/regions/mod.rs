@@ -32,6 +32,9 @@ use link::Link;
 /// How often a node checks whether it has become the leader of a region, and whether it lacks changesets.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a forwarded command waits for a changeset. It is less than the timeout of a link.
+const CHANGESET_WAIT: Duration = Duration::from_secs(2);
+
 /// The state of a node that is not replicated.
 pub(crate) struct RegionService {
     pub(crate) random: Arc<dyn Random>,
@@ -87,6 +90,16 @@ impl Node {
             .filter(|region| is_wanted(region.id))
             .flat_map(|region| region.addresses)
             .collect()
+    }
+
+    /// Waits a while until clients of this node see a changeset. Returns whether they do.
+    pub(crate) async fn wait_for_changeset(&self, region: RegionId, number: u64) -> bool {
+        let applying = async {
+            while self.with_regions(|regions| regions.applied_of(region) < number) == Some(true) {
+                self.changesets.added().await;
+            }
+        };
+        quorate_env::timeout(CHANGESET_WAIT, applying).await.is_ok()
     }
 
     /// Puts a request into the log, and returns its reply.

@@ -64,6 +64,15 @@ pub(crate) fn replicated_command(
         if is_shown && shown_password(node).is_empty() {
             return Err(NO_PASSWORD_TO_KEEP);
         }
+        if change.name == PASSWORD
+            && !is_shown
+            && let Some(placement) = node.placement().filter(|placement| !placement.is_primary())
+        {
+            return Err(CommandError::new(format!(
+                "ERR all regions have the same users: set requirepass in region {}",
+                placement.primary()
+            )));
+        }
         if !is_shown {
             line.push(format!("config.{}", change.name).into_bytes());
             line.push(logged_value(change.name, change.value.clone()).into_bytes());
