@@ -257,12 +257,14 @@ pub(crate) fn void_writes_are_listed_and_undone_when_a_region_joins_again() {
     group.pass(1000, 100);
     let id = group.regions[WEST].state().me();
     let last = group.regions[EAST].state().last_of_removed(id).unwrap();
-    group.request(WEST, &Request::Removed(last), &[]);
+    let removal = Request::Removed { identity: (group.regions[WEST].state().group(), id), last };
+    group.request(WEST, &removal, &[]);
     assert!(group.run(WEST, "INCR n").starts_with("-CLUSTERDOWN REGION"));
     let void = Vec::from_iter(group.regions[WEST].changesets.values().cloned());
     group.request(WEST, &Request::Void, &Vec::from_iter(void.iter().map(Changeset::bytes)));
     group.heal();
     group.join(WEST);
+    assert!(group.request(WEST, &removal, &[]).starts_with("-ERR"), "it concerns the earlier membership");
     assert_eq!(group.merged("MGET n void"), "[\"1\", nil]");
     assert_eq!(group.conflicts(WEST), ["void west: INCRBY n 10", "void west: SET void 1"]);
 }

@@ -252,7 +252,12 @@ impl Keyspace {
     }
 
     /// Stops this region for good. Its changesets after `last` are void.
-    pub(super) fn accept_removal(&mut self, last: u64) -> Result<(), CommandError> {
+    pub(super) fn accept_removal(
+        &mut self,
+        identity: (u64, RegionId),
+        last: u64,
+    ) -> Result<(), CommandError> {
+        self.regions().filter(|regions| (regions.group(), regions.me()) == identity).ok_or(NO_GROUP)?;
         self.close_changeset();
         let regions = self
             .scans

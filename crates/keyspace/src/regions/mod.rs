@@ -62,8 +62,13 @@ pub enum Request {
         /// The number of the chunk.
         chunk: u64,
     },
-    /// The other regions have removed this one. This is its last changeset that they have.
-    Removed(u64),
+    /// The other regions have removed this one.
+    Removed {
+        /// Its group and its ID. The request is ignored if it has joined again meanwhile.
+        identity: (u64, RegionId),
+        /// Its last changeset that they have.
+        last: u64,
+    },
     /// Lists the effects of the void changesets that follow.
     Void,
     /// Makes this cluster a plain one, which keeps its keys.
@@ -116,7 +121,7 @@ impl WriteCtx<'_> {
             Request::Load { attempt, chunk } => {
                 keyspace.load_copy(attempt, chunk, rest.first().ok_or(CommandError::SYNTAX)?)?
             }
-            Request::Removed(last) => keyspace.accept_removal(last)?,
+            Request::Removed { identity, last } => keyspace.accept_removal(identity, last)?,
             Request::Void => keyspace.list_void_writes(changesets)?,
             Request::Leave => keyspace.leave_group()?,
         }

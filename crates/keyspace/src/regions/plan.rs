@@ -161,9 +161,14 @@ impl Regions {
                     inboxes.get(&(Target::Rebuild, region)).is_some_and(|inbox| inbox.is_silent)
                         || forecast.next_of(region).is_some_and(is_void)
                 };
+                // Apply skips a region before it takes the changesets.
+                let has_chosen = |region| {
+                    plan.changesets[plan.exchange.live_count..].iter().any(|chosen| chosen.region() == region)
+                };
                 let waits = |region: &RegionId| !is_silent(*region) && live.next_of(*region).is_some();
-                plan.exchange.rebuild_skips = holds_back(&forecast)
-                    .filter(|laggard| is_silent(*laggard) && live.progress.peers.keys().any(waits));
+                plan.exchange.rebuild_skips = holds_back(&forecast).filter(|laggard| {
+                    is_silent(*laggard) && !has_chosen(*laggard) && live.progress.peers.keys().any(waits)
+                });
             }
         }
         plan.has_work = plan.exchange.starts_rebuild

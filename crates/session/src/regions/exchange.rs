@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock, timeout};
-use quorate_keyspace::regions::{Changeset, Plan, Regions, Request};
+use quorate_keyspace::regions::{Changeset, Plan, RegionId, Regions, Request};
 
 use super::CHECK_INTERVAL;
 use super::feeds::{Feeds, Tasks};
@@ -24,7 +24,7 @@ pub(super) async fn lead(node: &Rc<Node>) {
         let wanted = node.with_regions(Regions::wanted).unwrap_or_default();
         feeds.follow(node, &wanted, &mut tasks);
         let Some(plan) = plan(node, &feeds) else {
-            end_removed_region(node, &feeds).await;
+            end_removed_region(node, &feeds, leads_for.unwrap_or_default()).await;
             clock::sleep(CHECK_INTERVAL).await;
             continue;
         };
@@ -68,13 +68,13 @@ fn plan(node: &Node, feeds: &Feeds) -> Option<Plan> {
 }
 
 /// Records that the other regions have removed this one, and lists the writes that they never got.
-async fn end_removed_region(node: &Node, feeds: &Feeds) {
+async fn end_removed_region(node: &Node, feeds: &Feeds, identity: (u64, RegionId)) {
     // After a failure, the next turn of the loop tries again.
     if let Some(last) = feeds.removed_after.take() {
         tracing::warn!(
             "the other regions have removed this one: QUORATE REGION CONFLICTS lists its void writes"
         );
-        let _ = node.request_in_region(&Request::Removed(last), &[]).await;
+        let _ = node.request_in_region(&Request::Removed { identity, last }, &[]).await;
     }
     while let Some((me, Some(next))) = node.with_regions(|regions| (regions.me(), regions.next_void())) {
         let changesets = node.changesets.read(me, next, VOID_BYTES_MAX);

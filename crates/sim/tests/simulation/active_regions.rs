@@ -378,5 +378,6 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn active_active_regions_keep_their_promises() {
-    (0..2).for_each(|seed| _ = run(seed));
+    // In the second one, a rebuild needs the last changesets of a removed region.
+    [0, 196].into_iter().for_each(|seed| _ = run(seed));
 }
