@@ -432,6 +432,10 @@ impl Effects<'_> {
     }
 
     fn stream(&mut self, cause: &Cause<'_>, old: &Stream, new: &Stream) -> bool {
+        // Even default settings show in XINFO once they are set.
+        if cause.name == "xcfgset" && old.extra().is_none() {
+            return false;
+        }
         if old.extra().map(|extra| extra.config).unwrap_or_default()
             != new.extra().map(|extra| extra.config).unwrap_or_default()
         {
