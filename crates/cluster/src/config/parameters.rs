@@ -336,8 +336,8 @@ const GENERAL: &[Parameter] = &[
         kind: Kind::Secret,
         default: "",
         mutability: Mutability::Live,
-        doc: "Sets the secret that active-active regions prove to each other: 16 bytes or more, the same on all their nodes. Whoever knows \
-         it can read and write all data.",
+        doc: "Sets the secret with which active-active regions authenticate each other: 16 bytes or more, the same on all their nodes. \
+         A client that has it can read and write all data.",
     },
     Parameter {
         name: "region-addresses",

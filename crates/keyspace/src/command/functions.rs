@@ -271,7 +271,7 @@ fn new_libraries(
 impl Keyspace {
     /// The name of the library that has exactly this source.
     #[must_use]
-    pub fn library_with_source(&self, source: &[u8]) -> Option<&str> {
+    pub fn find_library_by_source(&self, source: &[u8]) -> Option<&str> {
         let mut libraries = self.scripts.libraries.iter();
         libraries.find(|(_, library)| *library.code == *source).map(|(name, _)| name.as_str())
     }
@@ -280,7 +280,7 @@ impl Keyspace {
     #[must_use]
     pub fn has_libraries_of(&self, payload: &[u8]) -> bool {
         rdb::restore_functions(payload, &self.settings.rules, self.level())
-            .is_ok_and(|sources| sources.iter().all(|source| self.library_with_source(source).is_some()))
+            .is_ok_and(|sources| sources.iter().all(|source| self.find_library_by_source(source).is_some()))
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) async fn execute(
 
 fn reply_to_failure(k: &Keyspace, name: &str, args: &[Vec<u8>], error: &CommandError, reply: &mut Reply<'_>) {
     let exists = error.text().starts_with("ERR Library ") && error.text().ends_with(" already exists");
-    let loaded = || args.last().and_then(|source| k.library_with_source(source));
+    let loaded = || args.last().and_then(|source| k.find_library_by_source(source));
     match name {
         "function|delete" if error.text() == "ERR Library not found" => reply.ok(),
         "function|restore" if exists && k.has_libraries_of(&args[2]) => reply.ok(),
