@@ -64,6 +64,11 @@ def conflicts(node, *options):
     return [as_map(entry) for entry in node.call("QUORATE", "REGION", "CONFLICTS", *options)]
 
 
+def has_blocked_pop(node):
+    """INFO also counts the links of other regions, which wait for changesets."""
+    return any(b"flags=b " in line and b"cmd=blpop" in line for line in node.call("CLIENT", "LIST").splitlines())
+
+
 def refused(target, text, *args):
     with pytest.raises(ErrorReply, match=text):
         target.call(*args)
@@ -148,8 +153,13 @@ def test_forwarded_commands_behave_like_local_ones(region):
         c.call("QADD", "home:q", "job")
         refused(c, "NOHOME", "RENAME", "home:q", "q")
         refused(c, "set requirepass in region east", "CONFIG", "SET", "requirepass", "secret")
-        # A WATCH that has failed leaves nothing behind.
+        # A write that has reached the home may have been applied.
+        c.send("BLPOP", "home:unknown", 0)
+        eventually(lambda: has_blocked_pop(east), "the home has the command")
         east.link.cut()
+        assert c.receive().code == "UNKNOWN"
+        eventually(lambda: not has_blocked_pop(east), "the home has dropped it")
+        # A WATCH that has failed leaves nothing behind.
         refused(c, "CLUSTERDOWN REGION", "WATCH", "home:k")
         east.link.heal()
         assert c.pipeline([("MULTI",), ("INCR", "n"), ("EXEC",), ("WATCH", "home:k"), ("UNWATCH",)])[2:] == [[1], "OK", "OK"]
@@ -157,11 +167,12 @@ def test_forwarded_commands_behave_like_local_ones(region):
         c.send("BLPOP", "home:empty", 0)
         eventually(lambda: west.call("CLIENT", "UNBLOCK", client_id, "ERROR"), "the client is unblocked")
         assert c.receive().code == "UNBLOCKED"
+        eventually(lambda: not has_blocked_pop(east), "the home has unblocked it")
         c.send("BLPOP", "home:empty", 0)
         c.send("SET", "home:after", 1)
-        eventually(lambda: east.info("clients")["blocked_clients"] == "1", "the client blocks")
+        eventually(lambda: has_blocked_pop(east), "the client blocks")
     eventually(lambda: f"id={client_id} ".encode() not in west.call("CLIENT", "LIST"), "the client is gone")
-    eventually(lambda: east.info("clients")["blocked_clients"] == "0", "the home has unblocked it")
+    eventually(lambda: not has_blocked_pop(east), "the home has unblocked it")
     assert east.call("GET", "home:after") is None
     with west.connect(timeout=60) as listener, west.connect(timeout=60) as cache:
         cache.call("CLIENT", "TRACKING", "on", "REDIRECT", listener.call("CLIENT", "ID"))

@@ -192,7 +192,7 @@ impl MergeHistory {
         let mut home =
             |end, action| self.homed.entry(place).or_default().push(Op { begin: time.start, end, action });
         let Some(reply) =
-            reply.filter(|reply| reply.as_error().is_none_or(|error| !error.contains("UNKNOWN")))
+            reply.filter(|reply| reply.as_error().is_none_or(|error| !error.starts_with("UNKNOWN")))
         else {
             if kind == Kind::HomeSet {
                 home(None, Action::Write(id));

@@ -139,11 +139,10 @@ impl Forwarding {
                     let outcome = if is_unknown {
                         "UNKNOWN the command may have been applied"
                     } else {
-                        "REGION the command was not applied"
+                        "CLUSTERDOWN REGION the command was not applied"
                     };
-                    let error = CommandError::new(format!(
-                        "CLUSTERDOWN {outcome}: region {name} does not answer ({error})"
-                    ));
+                    let error =
+                        CommandError::new(format!("{outcome}: region {name} does not answer ({error})"));
                     client.write_reply(client.seen.get(), &mut |reply| reply.error(&error));
                 }
             }
