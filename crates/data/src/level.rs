@@ -10,7 +10,7 @@
 pub const OLDEST: u16 = 5;
 
 /// The newest cluster version that this binary supports. New clusters start at it.
-pub const NEWEST: u16 = 7;
+pub const NEWEST: u16 = 8;
 
 /// The feature flags of a cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +88,8 @@ pub struct Behaviour {
     pub scales_out: bool,
     /// Members may name a region, a takeover skips fencing tokens, and the cluster may be one of several active-active regions.
     pub supports_regions: bool,
+    /// Every forced recovery starts a timeline, and the first entry of a timeline derives the fencing tokens from its time.
+    pub forks_by_timeline: bool,
 }
 
 impl Behaviour {
@@ -98,7 +100,7 @@ impl Behaviour {
     }
 
     const fn of(level: u16) -> Self {
-        let (six, seven) = (level >= 6, level >= 7);
+        let (six, seven, eight) = (level >= 6, level >= 7, level >= 8);
         Self {
             level,
             hashes_error_codes: six,
@@ -133,12 +135,13 @@ impl Behaviour {
             shares_logs: seven,
             scales_out: seven,
             supports_regions: seven,
+            forks_by_timeline: eight,
         }
     }
 }
 
 static BEHAVIOURS: [Behaviour; (NEWEST - OLDEST + 1) as usize] =
-    [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7)];
+    [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7), Behaviour::of(8)];
 
 /// Returns the feature flags of a cluster version.
 ///

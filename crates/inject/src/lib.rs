@@ -492,6 +492,32 @@ ProxyRepeatsWrites,
     ShardTableUpdateLost,
     /// A key that is created during a recount of the shards' keys is counted twice.
     RecountCountsTwice,
+    /// After a crash of the process, a log that is shorter than it was counts as complete (R193).
+    LostTailIsTrusted,
+    /// The scrubber skips a file that is missing or too short (R193).
+    ScrubberSkipsMissingFiles,
+    /// A takeover reports success without a new timeline if the local log says that its region is the primary (R197).
+    TakeoverTrustsLocalRole,
+    /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).
+    TakeoverTrustsLocalMembers,
+    /// The arbiter lets a region remove the standby although the standby has taken over (R197).
+    RemovalIgnoresTimeline,
+    /// Backups continue the old chain after `QUORATE RECOVER` (R194).
+    RecoveryKeepsBackupChain,
+    /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster (R194).
+    RecoveryFencesNobody,
+    /// A new timeline continues the fencing tokens of the log that it has inherited (R195).
+    ForkRepeatsTokens,
+    /// A rewind deletes log entries and snapshots without keeping a copy (R196).
+    RewindKeepsNoCopy,
+    /// The lost-writes file omits an effect that a client was told of (R196).
+    LostWritesOmitEffects,
+    /// A damaged entry that is retained for the standby region is never repaired (R198).
+    BacklogBlocksRepair,
+    /// A node without a quorum keeps its clients, and keeps naming the last leader that it knew (R199).
+    IsolatedNodeKeepsClients,
+    /// A log whose copies are all lost starts again without its slots (R200).
+    LostLogForgetsSlots,
 }
 
 /// Whether processes of this build inject the bug that the environment names; see [`inject_from_environment`].
