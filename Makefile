@@ -55,7 +55,7 @@ PYTHON_TYPED := \
 	tests/clients/python/cluster_mode.py tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
-RELEASES := 9da9938 e05e00e
+RELEASES := 9da9938 e05e00e b60eeed
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
@@ -175,8 +175,8 @@ upgrades: ## `make upgrade` for every release
 	for release in $(RELEASES); do $(MAKE) upgrade RELEASED=$$release || exit; done
 
 golden: tools $(QUORATE_RELEASED) ## generate the data directories that the upgrade tests open; run once per release
-	QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/make.py $(RELEASED)
-	QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/make_patterns.py $(RELEASED)
+	for script in make make_patterns make_regions make_interface; do \
+		QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/$$script.py $(RELEASED) || exit; done
 
 $(abspath target)/released/%/target/release/quorate:
 	test -d target/released/$* || { git worktree prune && git worktree add --detach target/released/$* $*; }

@@ -15,7 +15,7 @@ from resp_client import ErrorReply, as_map
 
 pytestmark = needs_helm
 PAGE = (REPOSITORY / "docs" / "operations" / "kubernetes.md").read_text()
-RELEASED_CHART = "e05e00e"
+RELEASED_CHARTS = ["e05e00e", "b60eeed"]
 
 
 @pytest.fixture
@@ -206,9 +206,9 @@ def test_tls_is_turned_on_in_one_step(release, tmp_path):
     assert release.members() == first
 
 
-@pytest.fixture
-def released_chart(tmp_path):
-    archive = subprocess.run(["git", "archive", RELEASED_CHART, CHART.relative_to(REPOSITORY)], cwd=REPOSITORY, capture_output=True)
+@pytest.fixture(params=RELEASED_CHARTS)
+def released_chart(request, tmp_path):
+    archive = subprocess.run(["git", "archive", request.param, CHART.relative_to(REPOSITORY)], cwd=REPOSITORY, capture_output=True)
     if archive.returncode:
         pytest.skip("needs the history of the repository")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
@@ -225,13 +225,14 @@ def test_an_upgrade_of_the_released_chart_changes_nothing_immutable(released_cha
         assert old.keys() | {("Role", "shop-scale"), ("RoleBinding", "shop-scale")} == new.keys()
         before, after = (objects["StatefulSet", "shop"]["spec"] for objects in (old, new))
         assert before | {"template": None} == after | {"template": None}
-        assert after["template"]["spec"]["serviceAccountName"] == "default"
+        assert after["template"]["spec"]["serviceAccountName"] == before["template"]["spec"].get("serviceAccountName", "default")
         assert old["Service", "shop-nodes"]["spec"] == new["Service", "shop-nodes"]["spec"]
         settings = [set(objects["ConfigMap", "shop"]["data"]["quorate.toml"].splitlines()) for objects in (old, new)]
         assert settings[0] <= settings[1]
 
 
-@pytest.mark.skipif(RELEASED_CHART not in os.environ.get("QUORATE_RELEASED", ""), reason="needs the binary of the released chart: `make upgrade`")
+# It needs the binary of the released chart, which `make upgrade` provides.
+@pytest.mark.parametrize("released_chart", [name for name in RELEASED_CHARTS if name in os.environ.get("QUORATE_RELEASED", "")], indirect=True)
 @pytest.mark.extended
 def test_a_release_of_the_released_chart_and_binary_is_upgraded(release, released_chart):
     image, release.image = release.image, os.environ["QUORATE_RELEASED"]
@@ -244,7 +245,9 @@ def test_a_release_of_the_released_chart_and_binary_is_upgraded(release, release
     release.image = image
     release.apply(render("--set", f"{values},image=quorate:new"))
     assert release.members() == first and parameter(release.pods[0], "maxmemory") == str(1 << 31)
-    assert "maxmemory in the configuration of this node was not applied" in str(release.pods[0].warnings())
+    # Later releases record their configuration, so the node knows that it has not changed.
+    if "e05e00e" in os.environ["QUORATE_RELEASED"]:
+        assert "maxmemory in the configuration of this node was not applied" in str(release.pods[0].warnings())
 
 
 @pytest.mark.parametrize("release", [1], indirect=True)

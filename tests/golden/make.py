@@ -114,18 +114,18 @@ def digests(node):
 
 def pack(folder, facts, path):
     (folder / "facts.json").write_text(json.dumps(facts))
+    path.parent.mkdir(parents=True, exist_ok=True)
     left_out = ("LOCK", ".txt")
     # One dictionary for all nodes, whose logs are nearly the same.
     with lzma.open(path, "w", preset=9 | lzma.PRESET_EXTREME) as packed, tarfile.open(fileobj=packed, mode="w") as tar:
         for file in sorted(folder.rglob("*")):
             if file.is_file() and not file.name.endswith(left_out):
                 tar.add(file, file.relative_to(folder))
-    print(f"{path}: {path.stat().st_size} bytes, {len(facts['keys'])} keys, entry {facts['digest'][0]}")
+    print(f"{path}: {path.stat().st_size} bytes")
 
 
 def main():
     target = HERE / sys.argv[1]
-    target.mkdir(exist_ok=True)
     for nodes, count in (("one", 1), ("three", 3)):
         for mode, stop in (("always", lambda node: node.kill()), ("everysec", lambda node: node.terminate())):
             make(f"{nodes}-{mode}", count, mode, stop, target)

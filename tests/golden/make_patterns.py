@@ -1,12 +1,13 @@
 """Makes the archives of a released version (level 6 or later) that tests/upgrade/test_released_patterns.py opens. `make golden` runs it.
 
-    QUORATE_RELEASED=/path/to/that/quorate .venv/bin/python tests/golden/make_patterns.py e05e00e [one|four|spread|xreadgroup|origin ...]
+    QUORATE_RELEASED=/path/to/that/quorate .venv/bin/python tests/golden/make_patterns.py b60eeed [one|four|spread|shared|groups ...]
 
 | in tests/golden/VERSION/ | holds |
 |---|---|
 | patterns.tar.xz | the data directory of a node with one shard; crates/server/tests/released.rs replays it, too |
-| shards/four.tar.xz, shards/spread.tar.xz | the data directories of a cluster with several shards |
-| backups/one.tar.xz, backups/four.tar.xz | two backups and the log around them |
+| shards/four.tar.xz, shards/spread.tar.xz | the data directories of a cluster with one log for each shard |
+| shards/shared.tar.xz, shards/groups.tar.xz | the same with one log for all shards, and with two groups (from cluster version 7) |
+| backups/one.tar.xz, backups/four.tar.xz, backups/shared.tar.xz | two backups and the log around them |
 | poisoned/NAME.tar.xz | a data directory on which e05e00e crashes at every start |
 
 Each has a file `facts.json` with what clients saw and held, and the digest that the released binary had at the last entry.
@@ -27,7 +28,8 @@ from make import HERE, PORT, digests, pack  # isort: skip (it puts tests/ on the
 
 import edge_cases
 import patterns
-from cluster import PATIENCE, Cluster, eventually
+import workflows
+from cluster import PATIENCE, SLOW_ELECTIONS, Cluster, eventually
 from resp_client import as_map
 
 sys.path += [str(HERE.parent / subject) for subject in ("backup", "sharding")]
@@ -40,6 +42,8 @@ LAYOUTS = {
     "one": ("patterns", 1, ["shards=1"]),
     "four": ("shards/four", 3, ["shards=4"]),
     "spread": ("shards/spread", 4, ["shards=5", "shard-placement=spread"]),
+    "shared": ("shards/shared", 3, ["shards=4", "shard-logs=shared"]),
+    "groups": ("shards/groups", 6, ["shards=6", "shard-placement=spread", "shard-groups=2"]),
 }
 # One set for each level at which a test resumes work: in the snapshot, and in the log behind it.
 SETS = {"snapshot": ["snapshot-before", "snapshot-after"], "log": ["log-before", "log-after"]}
@@ -87,13 +91,17 @@ def restore(program, *line):
     return [int(entry), digest]
 
 
+def host_of(subnet, number):
+    """Members know each other by address, so each archive of each release has loopback addresses of its own."""
+    return f"127.{128 + int(sys.argv[1], 16) % 127}.{subnet}.{number}"
+
+
 @contextlib.contextmanager
 def released_cluster(subnet, count, settings):
-    """Members know each other by address, so each archive has loopback addresses of its own."""
-    with tempfile.TemporaryDirectory() as directory, Cluster(directory, [*SETTINGS, *settings]) as cluster:
+    with tempfile.TemporaryDirectory() as directory, Cluster(directory, [*SETTINGS, *SLOW_ELECTIONS, *settings]) as cluster:
         cluster.program, cluster.ports = os.environ["QUORATE_RELEASED"], itertools.repeat(PORT)
         for number in range(1, count + 1):
-            cluster.add(host=f"127.58.{subnet}.{number}").wait_answers()
+            cluster.add(host=host_of(subnet, number)).wait_answers()
         cluster.wait_voters(min(count, 3))
         for line in patterns.USERS:
             eventually(lambda: cluster.nodes[0].call(*line), "the user is created")
@@ -102,30 +110,37 @@ def released_cluster(subnet, count, settings):
 
 def make_layout(name, subnet, target):
     archive, count, settings = LAYOUTS[name]
+    hosts_all = "shard-placement=spread" not in settings
     with released_cluster(subnet, count, settings) as cluster, tempfile.TemporaryDirectory() as saved, contextlib.ExitStack() as running:
         first, last, program, backups = cluster.nodes[0], cluster.nodes[-1], cluster.program, Path(saved) / "backups"
-        eventually(lambda: name == "one" or first.status()["slots-to-move"] == 0, "all shards have their slots")
-        if name == "spread":
-            eventually(lambda: is_spread(first), "each node lacks one shard", timeout=120)
+        eventually(lambda: name == "one" or first.status()["slots-to-move"] == 0, "all shards have their slots", timeout=120)
+        has_workflows = first.status()["level"] >= 7
+        if not hosts_all:
+            eventually(lambda: is_spread(first) if name == "spread" else has_groups(first), "the replicas are placed", timeout=120)
         else:
             backup = [program, "backup", "--addr", f"{first.host}:{PORT}", "--to", backups]
             following = running.enter_context(subprocess.Popen([*backup, "--follow"], stdout=subprocess.DEVNULL))
             running.callback(following.kill)
             eventually(lambda: list(backups.glob("*.quorate.zst")), "the first backup is there")
         held = {each: patterns.fill(first, each) for each in [*SETS["snapshot"], "resumed"]}
+        flows = {each: workflows.fill(first, each) for each in SETS["snapshot"] if has_workflows}
         for node in cluster.nodes:
             node.call("SAVE", timeout=60)
-        if name != "spread":
+        if hosts_all:
             subprocess.run(backup, check=True, stdout=subprocess.DEVNULL)
         held |= {each: patterns.fill(last, each) for each in SETS["log"]}
+        flows |= {each: workflows.fill(last, each) for each in SETS["log"] if has_workflows}
         # The replies to these depend on sessions, leases, producers and tokens that a later version has to read from the snapshot.
         patterns.resume(last, "resumed", held.pop("resumed"), is_recent=True)
         # That set now has keys that expire.
         last.call("DEL", *last.call("KEYS", f"{patterns.PREFIX}resumed:*"))
-        if name != "spread":
+        if hosts_all:
             edge_cases.send(last, is_sharded=name != "one")
-        facts = {**patterns.look(first), "held": held, "hosts": [node.host for node in cluster.nodes], "settings": settings}
-        if name != "spread":
+        facts = {**patterns.look(first), "held": held, "flows": flows, "hosts": [node.host for node in cluster.nodes], "settings": settings}
+        if has_workflows and name == "one":
+            first.call("CONFIG", "SET", *workflows.HISTORY.split("="))
+            facts["history"], facts["settings"] = workflows.write_history(first), [*settings, workflows.HISTORY]
+        if hosts_all:
             cluster.assert_digests_equal()
             facts["digest"] = list(first.digest())
             eventually(lambda: last_entry(backups) >= facts["digest"][0], "the log is saved")
@@ -136,7 +151,7 @@ def make_layout(name, subnet, target):
         for node in cluster.nodes:
             node.begin_kill()
         cluster.close()
-        if name == "spread":
+        if not hosts_all:
             pack(cluster.folder, {**facts, "digest": [None]}, target / f"{archive}.tar.xz")
             return
         pack(cluster.folder, {**facts, "replayed": restore(program, first.folder)}, target / f"{archive}.tar.xz")
@@ -146,6 +161,11 @@ def make_layout(name, subnet, target):
 def is_spread(node):
     holders = [as_map(shard)["nodes"] for shard in node.ask("QUORATE", "SHARDS")][1:]
     return sorted(sum(holders, [])) == sorted([1, 2, 3, 4] * 3)
+
+
+def has_groups(node):
+    groups = {tuple(as_map(shard)["nodes"]) for shard in node.ask("QUORATE", "SHARDS")}
+    return sorted(sum(groups, ())) == [1, 2, 3, 4, 5, 6]
 
 
 def make_poisoned(name, subnet, target):
@@ -178,11 +198,9 @@ def make_poisoned(name, subnet, target):
 
 def main():
     version = sys.argv[1]
-    makers = [(make_layout, name) for name in LAYOUTS]
+    makers = [(make_layout, name) for name in LAYOUTS if version != "e05e00e" or name not in ("shared", "groups")]
     makers += [(make_poisoned, name) for name in ("xreadgroup", "origin") if version == "e05e00e"]
     for subnet, (make, name) in enumerate(makers, 1):
-        for directory in ("shards", "backups", "poisoned"):
-            (HERE / version / directory).mkdir(parents=True, exist_ok=True)
         if name in sys.argv[2:] or not sys.argv[2:]:
             make(name, subnet, HERE / version)
 

@@ -166,7 +166,7 @@ def resume_capture(client, p):
     changes = [as_map(fields) for _, fields in client.call("XSUB", f"{p}changes", "search")[2]]
     # FLUSHDB and SWAPDB of other databases are captured without a key.
     changes = [(each["event"], each["key"], each.get("value")) for each in changes if "key" in each]
-    assert changes == [("del", f"{p}user:1", None), ("set", f"{p}user:3", "Cy")]
+    assert changes == [("del", f"{p}user:1", None), ("set", f"{p}user:3", "Cy")], changes
 
 
 def resume_retries(client, p, held, is_recent):

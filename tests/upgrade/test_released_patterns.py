@@ -17,14 +17,19 @@ GOLDEN = Path(__file__).parent.parent / "golden"
 sys.path.insert(0, str(GOLDEN))
 
 import patterns  # noqa: E402
+import workflows  # noqa: E402
 from make import PORT  # noqa: E402
 from make_patterns import SETTINGS, Origin, restore  # noqa: E402
+
+# Other archives cover the same formats in less time.
+EXTENDED = ["b60eeed-shards-spread", "b60eeed-shards-four", "b60eeed-backups-four", "b60eeed-backups-one", "b60eeed-regions-rejoined"]
 
 
 def each_archive(*globs):
     paths = sorted(path for glob in globs for path in GOLDEN.glob(f"*/{glob}.tar.xz"))
     assert paths, globs
-    return pytest.mark.parametrize("archive", paths, ids=lambda path: "-".join(path.relative_to(GOLDEN).parts).partition(".")[0])
+    names = {path: "-".join(path.relative_to(GOLDEN).parts).partition(".")[0] for path in paths}
+    return pytest.mark.parametrize("archive", [pytest.param(path, id=name, marks=[pytest.mark.extended] * (name in EXTENDED)) for path, name in names.items()])
 
 
 def unpack(archive, directory):
@@ -51,6 +56,9 @@ def resume(node, facts, suffix=""):
     for name, held in facts["held"].items():
         if name.endswith(suffix):
             patterns.resume(node, name, held)
+    for name, held in facts.get("flows", {}).items():
+        if name.endswith(suffix):
+            workflows.resume(node, name, held)
 
 
 def merge_logs(node):
@@ -79,6 +87,8 @@ def test_work_continues_before_and_after_the_level_is_raised(make_cluster, archi
     start(cluster, facts)
     first, last = cluster.nodes[0], cluster.nodes[-1]
     assert_intact(last, facts)
+    if "history" in facts:
+        assert workflows.history(last) == facts["history"]
     resume(first, facts, "before")
     cluster.raise_level()
     if archive.name.startswith("four"):

@@ -17,7 +17,7 @@ import sys
 import time
 
 import pytest
-from cluster import REPOSITORY, Cluster, eventually
+from cluster import ENVIRONMENT, REPOSITORY, Cluster, eventually
 from load import Load
 from resp_client import ErrorReply, as_map
 from variety import contents, send
@@ -53,11 +53,13 @@ def released_level(released, tmp_path_factory):
         return cluster.start(1).nodes[0].status().get("level", 5)
 
 
-@pytest.fixture(params=[1, 4], ids=["one-shard", "four-shards"])
-def shards(request, released_level):
-    if request.param > 1 and released_level < 6:
-        pytest.skip("the released version has no shards")
-    return request.param
+@pytest.fixture(params=[(1, "separate", 5), (4, "separate", 6), (4, "shared", 7)], ids=["one-shard", "four-shards", "shared-log"])
+def shards(request, released_level, monkeypatch):
+    count, logs, since = request.param
+    if released_level < since:
+        pytest.skip("the released version lacks this layout")
+    monkeypatch.setitem(ENVIRONMENT, "QUORATE_SHARD_LOGS", logs)
+    return count
 
 
 def start_released(make_cluster, released, shards, *settings):
@@ -191,7 +193,7 @@ def test_sessions_leases_and_jobs_outlast_the_upgrade(make_cluster, released, re
     Mixture(cluster, None).compare()
     for node in cluster.others(new):
         upgrade(node)
-    eventually(lambda: not script_reaches_internal_command(new), "a cluster of upgraded nodes is protected at level 6")
+    eventually(lambda: not script_reaches_internal_command(new), "a cluster of upgraded nodes is protected before the level is raised")
     cluster.raise_level()
     patterns.resume(old, "raised", held["raised"], is_recent=True)
     Mixture(cluster, None).compare()

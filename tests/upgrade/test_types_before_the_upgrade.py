@@ -14,6 +14,8 @@ def node(make_cluster):
     cluster = make_cluster()
     cluster.program = os.environ.get("QUORATE_RELEASED") or pytest.skip("needs the released binary: `make upgrade`")
     node = cluster.start(1).nodes[0]
+    if node.status().get("level") != 6:
+        pytest.skip("needs the release with cluster version 6: `make upgrade RELEASED=e05e00e`")
     node.terminate()
     node.program = None
     node.restart()

@@ -1,0 +1,82 @@
+"""Regions and recovered clusters of a release continue in this version. golden/make_regions.py made the archives, and describes them."""
+
+import itertools
+
+import pytest
+from cluster import binary, eventually, is_free
+from resp_client import as_map
+from two_regions import regions
+
+from test_released_patterns import PORT, SETTINGS, assert_intact, each_archive, restore, resume, start, unpack  # isort: skip (it extends the path)
+
+import make_regions
+from make_regions import region, replicate
+
+pytestmark = pytest.mark.slow_elections
+
+
+def start_regions(cluster, facts, *settings):
+    cluster.ports = itertools.repeat(PORT)
+    for host, name in zip(facts["hosts"], make_regions.REGIONS):
+        eventually(lambda: is_free(PORT, host), f"{host}:{PORT} is free")
+        cluster.add("--region", name, host=host, join=False, settings=[*make_regions.SETTINGS, *settings])
+    return cluster.nodes
+
+
+def assert_replays(directory, facts):
+    assert restore(binary(), directory, "--before", facts["digest"][0] + 1) == facts["digest"]
+
+
+@each_archive("regions/takeover", "regions/rejoined")
+def test_the_former_primary_follows_and_fails_back(make_cluster, archive):
+    cluster = make_cluster(SETTINGS)
+    facts = unpack(archive, cluster.folder)
+    assert_replays(cluster.folder / "node2", facts)
+    east, west = start_regions(cluster, facts)
+    west.wait_answers()
+    eventually(lambda: regions(east)["east"]["role"] == "standby", "east is the standby")
+    east.wait_answers()
+    assert_intact(east, facts)
+    assert east.call("GET", "unconfirmed") is None
+    assert any(b"only in east" in file.read_bytes() for file in east.folder.glob("lost-writes-*.resp"))
+    resume(west, facts, "before")
+    cluster.raise_level()
+    region(east, "SWITCH", "east")
+    resume(east, facts, "after")
+    cluster.assert_digests_equal()
+
+
+@each_archive("regions/recovered")
+def test_a_recovered_cluster_continues(make_cluster, archive):
+    cluster = make_cluster(SETTINGS)
+    facts = unpack(archive, cluster.folder)
+    assert_replays(cluster.folder / "node1", facts)
+    start(cluster, facts)
+    (node,) = cluster.nodes
+    assert_intact(node, facts)
+    resume(node, facts, "before")
+    cluster.raise_level()
+    resume(node, facts, "after")
+
+
+@each_archive("regions/partition")
+def test_active_regions_merge_and_raise_their_versions_in_turn(make_cluster, archive):
+    cluster = make_cluster(SETTINGS)
+    facts = unpack(archive, cluster.folder)
+    east, west = nodes = start_regions(cluster, facts, make_regions.SECRET)
+    for node in nodes:
+        node.wait_answers()
+    for node in nodes:
+        eventually(lambda: node.call("GET", "views") == b"222" and node.call("LLEN", "visits") == 2, "the regions have merged")
+        assert node.call("GET", "address") == b"west"
+        assert node.call("LRANGE", "visits", 0, -1) == sorted(node.call("HKEYS", "cart")) == [b"east", b"west"]
+    eventually(lambda: "address" in [as_map(row)["key"] for row in east.call("QUORATE", "REGION", "CONFLICTS")], "the conflict is listed")
+    level = east.status()["level"]
+    for node in nodes:
+        eventually(lambda: node.call("QUORATE", "UPGRADE", "NOW") and node.status()["level"] > level, "the version is raised")
+        node.call("INCR", "views")
+    for node in nodes:
+        replicate(node)
+    eventually(lambda: [node.call("GET", "views") for node in nodes] == [b"224"] * 2, "writes of both versions have merged")
+    assert eventually(lambda: west.call("QPOP", "home:mail", 1000), "the home is reachable")[0][2] == b"to Ann"
+    assert west.call("LOCK", "home:other", 1000) > facts["token"]
