@@ -60,7 +60,7 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo build check test test-all programs test-programs lint style clippy doc deny quick unit e2e sharded release-e2e small transfer \
-	upgrade upgrades golden bench tools sim soak storms few-seeds instructions fuzzers fuzz coverage
+	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	cargo build --profile demo --locked -p quorate
@@ -77,7 +77,7 @@ test: ## all tests of the promises; CI runs this
 	@MAKE=$(MAKE) ./tests/phases +tools programs -- +test-programs +style +clippy +deny +few-seeds e2e unit
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, and upgrades
-	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim fuzz sharded release-e2e upgrades
+	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds fuzz sharded release-e2e upgrades
 
 programs: ## the binary and the examples, with assertions and injectable bugs
 	cargo build $(ALL) --bins --examples
@@ -119,6 +119,12 @@ unit: tools ## all Rust tests, including the simulator's
 
 sim: ## SEEDS=N simulation runs on all cores, starting at seed FIRST
 	cargo run --profile sim --locked -p quorate-sim --example simulate -- $(SEEDS) $(FIRST)
+
+operator: ## like sim, with an operator who runs random sequences of runbook procedures
+	QUORATE_SIM_OPERATOR=1 $(MAKE) sim
+
+operator-seeds:
+	$(MAKE) operator SEEDS=300 FIRST=0
 
 soak: ## like sim, with a faster binary that takes longer to build; for thousands of seeds (needs LLVM)
 	LLVM=$(LLVM) ./tests/soak $(SEEDS) $(FIRST)

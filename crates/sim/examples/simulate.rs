@@ -5,7 +5,7 @@
 //! history to standard error, and the summary gives the command that replays it. The exit code is 1 if any run failed. QUORATE_SIM_HISTORY
 //! prints the client history of every run. QUORATE_SIM_SPREAD gives every run nodes that host only some shards. QUORATE_SIM_SHARED
 //! starts every run with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of a standby region instead, or
-//! with the value `active` that of active-active regions.
+//! with the value `active` that of active-active regions. QUORATE_SIM_OPERATOR runs the operator who follows the runbooks.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints a report")]
 #![allow(
@@ -62,12 +62,24 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
+/// Runs a seed, and returns the simulated time and the number of acknowledged requests.
+type Simulation = fn(u64) -> (Duration, usize);
+
+/// The separate simulation that the environment selects, if any, and the command that runs it.
+fn separate_simulation() -> Option<(&'static str, Simulation)> {
+    if std::env::var_os("QUORATE_SIM_OPERATOR").is_some() {
+        return Some(("make operator", simulation::runbooks::run));
+    }
+    Some(match std::env::var_os("QUORATE_SIM_REGIONS")? == "active" {
+        true => ("QUORATE_SIM_REGIONS=active make sim", simulation::active_regions::run),
+        false => ("QUORATE_SIM_REGIONS=1 make sim", simulation::regions::run),
+    })
+}
+
 /// Runs every `step`-th seed in `first..end`, and prints one line for each.
 fn run_seeds(first: u64, end: u64, step: u64) {
     for seed in (first..end).step_by(usize::try_from(step).expect("few cores")) {
-        if let Some(kind) = std::env::var_os("QUORATE_SIM_REGIONS") {
-            let run =
-                if kind == "active" { simulation::active_regions::run } else { simulation::regions::run };
+        if let Some((_, run)) = separate_simulation() {
             match catch_unwind(|| run(seed)) {
                 Ok((time, requests)) => {
                     println!("ok {seed} {} {requests} {requests} 0 0 0", time.as_millis())
@@ -178,9 +190,10 @@ fn run_all(first: u64, end: u64) -> ExitCode {
         }
     }
     sum.print(end - first, since);
+    let command = separate_simulation().map_or("make sim", |(command, _)| command);
     for seed in &sum.failed {
         println!(
-            "seed {seed} failed; replay it with: make sim SEEDS=1 FIRST={seed} (set QUORATE_SIM_LOG=info for the nodes' logs)"
+            "seed {seed} failed; replay it with: {command} SEEDS=1 FIRST={seed} (set QUORATE_SIM_LOG=info for the nodes' logs)"
         );
     }
     let lost = end - first - sum.runs;

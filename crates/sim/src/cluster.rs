@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use quorate_cluster::config::Config;
-use quorate_cluster::{BootstrapMode, Liveness, StartArgs};
+use quorate_cluster::{BootstrapMode, Cluster, Liveness, StartArgs};
 use quorate_env::Env;
 use quorate_keyspace::{Keyspace, TAKEOVER_TERMS, TxnId, level};
 use quorate_replica::{Member, RaftView, Replica, Role, Secret, Stats, Timing};
@@ -26,9 +26,9 @@ use crate::options::Options;
 use crate::world::World;
 
 /// The client port.
-const PORT: u16 = 6379;
+pub(crate) const PORT: u16 = 6379;
 /// The cluster bus port.
-const BUS_PORT: u16 = 16379;
+pub(crate) const BUS_PORT: u16 = 16379;
 /// The cluster secret, unless a node is [given another](SimCluster::set_secret).
 const SECRET: &[u8] = b"the secret of simulated clusters";
 /// The data directory, on each node's own disk.
@@ -156,7 +156,8 @@ impl Machine {
             ..start_args(bus, self.member, join, &config)
         };
         let process = Process { memory: memory::in_use, ..Process::default() };
-        self.main = Some(world.start(self.id, move |env| run(env, args, config, process, place, stop)));
+        self.main =
+            Some(world.start(self.id, move |env| run(env, args, config, process, place, stop, |_| ())));
     }
 }
 
@@ -829,7 +830,12 @@ fn ip(n: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, u8::try_from(n).expect("few nodes")).into()
 }
 
-fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &Config) -> StartArgs {
+pub(crate) fn start_args(
+    bus: SocketAddr,
+    member: Option<u64>,
+    join: Vec<String>,
+    config: &Config,
+) -> StartArgs {
     StartArgs {
         data_dir: Path::new(DATA_DIR).to_path_buf(),
         bus,
@@ -859,21 +865,24 @@ fn start_args(bus: SocketAddr, member: Option<u64>, join: Vec<String>, config: &
 }
 
 /// Runs a node as the server does, but on one thread.
-async fn run(
+pub(crate) async fn run(
     env: Env,
     args: StartArgs,
     config: Config,
     process: Process,
     place: Rc<RefCell<Weak<Node>>>,
     stop: Rc<Notify>,
+    on_started: impl FnOnce(&Rc<Cluster>),
 ) -> io::Result<()> {
     let listen = SocketAddr::new(args.bus.ip(), PORT);
     let (cluster, feed) = quorate_cluster::start(env.clone(), args).await?;
+    let cluster = Rc::new(cluster);
+    on_started(&cluster);
     let executor = cores::executor(config.cores(), env.random.clone());
     let process = Process { io_threads: cores::io_threads(config.cores(), env.random.clone()), ..process };
     let serve_args = ServeArgs {
         env,
-        cluster: cluster.clone(),
+        cluster: Cluster::clone(&cluster),
         feed,
         executor,
         config,

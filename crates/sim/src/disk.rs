@@ -334,6 +334,11 @@ impl DiskFaults {
         self.with(|disk| disk.files.flip_bit(path.as_ref(), offset, bit))
     }
 
+    /// Changes files at once, as another program on the machine would.
+    pub fn apply(&self, ops: &[Op]) -> io::Result<()> {
+        self.with(|disk| ops.iter().try_for_each(|op| disk.files.apply(op)))
+    }
+
     /// The names in a directory, sorted.
     pub fn list(&self, path: impl AsRef<Path>) -> Vec<String> {
         self.with(|disk| disk.files.list(path.as_ref()))

@@ -19,6 +19,7 @@
 //! - `network`, `stream`: simulated TCP, with partitions and slow or lossy links ([`NetworkFaults`]).
 //! - `disk`, `files`: simulated disks, with durability, I/O errors, full disks, bit rot and images of data directories ([`DiskFaults`]).
 //! - `cluster`, `cores`, `memory`: Quorate nodes in a world, run as the server runs them ([`SimCluster`]).
+//! - `host`: one node with its own command line, for simulations in which nodes come and go ([`SimHost`]).
 //! - `client`, `subscriber`, `redirected`: a RESP client ([`SimClient`]), a caching Pub/Sub client ([`Subscriber`]), and a caching client
 //!   with redirected invalidations ([`RedirectingClient`]).
 //! - [`history`], [`checkers`]: checkers for client histories, and one checker per guarantee.
@@ -35,6 +36,7 @@ mod cores;
 mod disk;
 mod files;
 pub mod history;
+mod host;
 pub mod hot_counters;
 mod memory;
 mod network;
@@ -51,6 +53,7 @@ pub use client::{Incoming, SimClient};
 pub use cluster::{Settings, SimCluster};
 pub use disk::DiskFaults;
 pub use files::{DirImage, OpKind};
+pub use host::{CommandLine, SimHost};
 pub use network::NetworkFaults;
 pub use node::{NodeId, Task, current_node};
 pub use options::{DiskProfile, Link, Options};

@@ -699,6 +699,11 @@ impl NetworkFaults {
         self.with(|network, _| network.default_link = link);
     }
 
+    /// Gives a machine without a process another, unused address.
+    pub(crate) fn set_ip(&self, node: NodeId, ip: IpAddr) {
+        self.core.lock().network.host_mut(node).ip = ip;
+    }
+
     /// Resets all connections between two nodes, as a restarting firewall does.
     pub fn break_connections(&self, a: NodeId, b: NodeId) {
         self.with(|network, timeline| network.break_connections(timeline, a, b));

@@ -26,6 +26,7 @@ mod patterns;
 mod proxies;
 mod regions;
 mod repair;
+mod runbooks;
 mod scale_out;
 mod shared_log;
 mod subscribers;

@@ -74,6 +74,10 @@ pub enum Promise {
     Converged,
     /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it, or is listed as a conflict.
     Accounted,
+    /// Fencing tokens grow and no `ONCE` session is issued twice, in any sequence of timelines.
+    TokensGrow,
+    /// A restore has every write that was acknowledged before the time up to which the backups are reported as complete.
+    Restorable,
     /// The cluster serves writes and reads again after the faults end.
     Heals,
     /// No assertion in the production code fails.
@@ -105,6 +109,8 @@ impl fmt::Display for Promise {
             Self::HonestRpo => "honest-rpo",
             Self::Converged => "converged",
             Self::Accounted => "accounted",
+            Self::TokensGrow => "tokens-grow",
+            Self::Restorable => "restorable",
             Self::Heals => "heals",
             Self::Assertions => "assertions",
         })

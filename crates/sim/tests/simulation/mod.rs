@@ -3,7 +3,8 @@
 //! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `subscribers`, `users`.
 //! - Faults and operator actions: `faults`, `damage`, `majority_loss`, `operator`, `growth`.
 //! - Final checks: `verdict`, `types`.
-//! - `regions` and `active_regions` are separate simulations: of a standby region, and of active-active regions.
+//! - `regions`, `active_regions` and `runbooks` are separate simulations: of a standby region, of active-active regions, and of an
+//!   operator who follows the runbooks.
 
 pub(crate) mod active_regions;
 mod bank;
@@ -17,6 +18,7 @@ mod majority_loss;
 mod operator;
 mod pipelines;
 pub(crate) mod regions;
+pub(crate) mod runbooks;
 mod subscribers;
 mod types;
 mod users;

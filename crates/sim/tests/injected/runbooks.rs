@@ -1,0 +1,57 @@
+//! Bugs that the simulated operator finds without a scenario. Each search starts at a seed that has found the bug, and tries later ones
+//! if a change to the nodes has changed that run.
+
+use quorate_inject::Bug;
+use quorate_sim::checkers::{Promise, Violation};
+
+use super::{log_if_asked, run};
+use crate::simulation::runbooks::violations;
+
+const SEEDS_MAX: u64 = 1000;
+
+#[allow(clippy::print_stdout, reason = "reports the seed at which the search should start")]
+fn find(bug: Bug, promise: Promise, first: u64) {
+    log_if_asked();
+    let is_caught =
+        |seed: &u64| run(violations, Some(bug), *seed).iter().any(|found| found.promise == promise);
+    let seed = (first..first + SEEDS_MAX)
+        .find(is_caught)
+        .unwrap_or_else(|| panic!("{promise} does not catch {bug:?}"));
+    println!("{promise} catches {bug:?} with seed {seed}");
+    assert_eq!(run(violations, None, seed), Vec::<Violation>::new(), "seed {seed} without {bug:?}");
+}
+
+#[test]
+fn the_operator_finds_a_lost_log_tail() {
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 0);
+}
+
+#[test]
+fn the_operator_finds_a_takeover_that_does_nothing() {
+    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 0);
+}
+
+#[test]
+fn the_operator_finds_backups_that_stop_after_a_recovery() {
+    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 0);
+}
+
+#[test]
+fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
+    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 0);
+}
+
+#[test]
+fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
+    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 0);
+}
+
+#[test]
+fn the_operator_finds_repeated_tokens() {
+    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 0);
+}
+
+#[test]
+fn the_operator_finds_a_takeover_by_stale_members() {
+    find(Bug::TakeoverTrustsLocalMembers, Promise::HonestRpo, 0);
+}

@@ -1,0 +1,169 @@
+//! The checker `heals`. Once all faults have ended, every member must accept writes, and the backups must catch up.
+//!
+//! The operator does only what the runbooks prescribe: it starts nodes, removes members that have lost their data directory, and
+//! recovers a cluster whose majority needs a damaged node.
+
+use std::time::Duration;
+
+use quorate_replica::RaftView;
+use quorate_sim::checkers::Promise;
+
+use super::history::FENCING_TIME_MAX;
+use super::hosts::name;
+use super::{MS, Operator, SECOND};
+
+/// It covers a lease of the arbiter, and the expiry of a failed takeover.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(45);
+/// How often nodes that have exited are started again.
+const RESTART_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Operator {
+    pub(super) fn heal(&mut self) {
+        self.end_background_faults();
+        let damaged = self.hosts_where(|host| host.is_damaged && !host.is_retired);
+        if self.is_healed
+            && damaged.is_empty()
+            && self.active().iter().all(|n| self.history.latest(*n).is_some() && self.is_serving(*n))
+            || self.history.has_violated(Promise::Heals)
+        {
+            return;
+        }
+        self.note("--- all faults end".to_owned());
+        self.cut_off(&[], true);
+        // Only a start shows whether a node survives its damage.
+        damaged.iter().for_each(|n| self.kill(*n));
+        let mut healed = self.wait_until_healed();
+        if healed.is_none() && damaged.iter().any(|n| self.is_needed_for_majority(*n)) {
+            if !self.recover_directory(&self.active()) {
+                self.restore();
+            }
+            healed = self.wait_until_healed();
+        }
+        match healed {
+            Some((leader, view)) => self.accept_membership(leader, &view),
+            None => {
+                self.history.report(Promise::Heals, &format!("the cluster does not heal{}", self.describe()))
+            }
+        }
+    }
+
+    /// Whether a node does not serve, and removals or a recovery have left it as one of at most two voters.
+    fn is_needed_for_majority(&self, n: usize) -> bool {
+        let needs = |view: RaftView| {
+            view.voters.len() <= 2 && self.id_in(&view, n).is_some_and(|id| view.voters.contains(&id))
+        };
+        !self.has_same_members
+            && !self.is_serving(n)
+            && (self.hosts[n].voters <= 2
+                || self.active().into_iter().filter_map(|host| self.view(host)).any(needs))
+    }
+
+    /// Returns the leader of the healed cluster, and its view.
+    fn wait_until_healed(&mut self) -> Option<(usize, RaftView)> {
+        let (began, mut next_start) = (self.now(), self.now());
+        while self.now() < began + HEAL_TIMEOUT {
+            if self.now() >= next_start {
+                next_start = self.now() + RESTART_INTERVAL;
+                self.active().into_iter().for_each(|n| self.start(n));
+            }
+            self.run_for(250 * MS);
+            let leaders = self
+                .active()
+                .into_iter()
+                .filter_map(|n| Some((n, self.view(n).filter(|view| view.is_leader)?)));
+            let newest =
+                leaders.max_by_key(|(n, view)| (self.history.start_of(self.hosts[*n].timeline), view.term));
+            let Some((leader, view)) = newest.filter(|(n, _)| self.has_written(*n, began)) else { continue };
+            if self.are_others_quiet(leader, &view, began)
+                && !self.remove_lost_member(leader, &view)
+                && self.serves(leader, &view, began)
+            {
+                return Some((leader, view));
+            }
+        }
+        None
+    }
+
+    fn has_written(&self, n: usize, since: Duration) -> bool {
+        let since = since.max(self.now().saturating_sub(2 * SECOND));
+        self.is_serving(n)
+            && self
+                .history
+                .latest(n)
+                .is_some_and(|write| write.sent > since && write.timeline == self.hosts[n].timeline)
+    }
+
+    /// Whether the hosts outside the membership have exited, or `one-writer` has had the time to judge them.
+    fn are_others_quiet(&self, leader: usize, view: &RaftView, began: Duration) -> bool {
+        let is_quiet = |n: usize| n == leader || self.id_in(view, n).is_some() || !self.is_running(n);
+        self.now() > began + 2 * FENCING_TIME_MAX + SECOND || (0..self.hosts.len()).all(is_quiet)
+    }
+
+    /// Removes a member whose data directory is gone, was never completed, or is beyond repair. Returns whether there is one.
+    fn remove_lost_member(&mut self, leader: usize, view: &RaftView) -> bool {
+        let is_lost = |n: &usize| {
+            let host = &self.hosts[*n];
+            (host.is_damaged || host.member.is_none()) && host.error.is_some() && !self.is_running(*n)
+        };
+        let kept = Vec::from_iter(
+            self.active().into_iter().filter(|n| !is_lost(n)).filter_map(|n| self.id_in(view, n)),
+        );
+        let Some(id) = view.members.keys().find(|id| !kept.contains(id)) else { return false };
+        self.expect_removal(&[*id]);
+        self.call(leader, &format!("QUORATE NODE REMOVE {id}"));
+        true
+    }
+
+    fn serves(&self, leader: usize, view: &RaftView, began: Duration) -> bool {
+        let (timeline, region) = (self.hosts[leader].timeline, self.hosts[leader].region);
+        let follows = |n: usize| {
+            let is_trusted = self.hosts[n].sim.with_cluster(&self.world, |cluster| {
+                cluster.groups().iter().all(|log| log.trusts_its_log() && log.view().voters == view.voters)
+            });
+            self.id_in(view, n).is_none_or(|id| {
+                self.hosts[n].timeline == timeline
+                    && self.has_written(n, began)
+                    && is_trusted == Some(true)
+                    && view.members[&id].bus == self.hosts[n].sim.bus().to_string()
+                    && view.members[&id].region == self.hosts[n].region
+                    && self
+                        .view(n)
+                        .is_some_and(|own| own.voters == view.voters && own.members == view.members)
+            })
+        };
+        let has_voters = view.voters.len() >= 3
+            || view.members.values().filter(|member| member.region == region).count() < 3;
+        !view.joint
+            && has_voters
+            && self.active().into_iter().all(follows)
+            && self.backups.have_reached(timeline, began)
+    }
+
+    /// Retires the hosts that are not members.
+    fn accept_membership(&mut self, leader: usize, view: &RaftView) {
+        for n in self.active() {
+            let is_member = self.id_in(view, n).is_some();
+            let host = &mut self.hosts[n];
+            if is_member {
+                (host.may_be_removed, host.is_damaged, host.error, host.voters) =
+                    (false, false, None, view.voters.len());
+                continue;
+            }
+            host.is_retired = true;
+            if !host.may_be_removed {
+                self.history.report(Promise::Heals, &format!("{} is no longer a member", name(n)));
+            }
+            // Such a node might join when it restarts.
+            if host.member.is_none() || host.is_damaged {
+                self.destroy(n);
+            }
+        }
+        (self.primary, self.is_healed, self.has_same_members) = (self.hosts[leader].region, true, true);
+        self.note(format!(
+            "healed: {} leads voters {:?} of {:?}",
+            name(leader),
+            view.voters,
+            view.members.keys()
+        ));
+    }
+}

@@ -1,0 +1,240 @@
+//! The acknowledged writes, and the checkers `no-lost-ack`, `honest-rpo`, `one-writer` and `tokens-grow`.
+//!
+//! The checkers do not use the order that the nodes give their timelines. The *epoch* of a timeline is the time at which it first
+//! appeared, or at which a fork command last reported success on it. The latest epoch is the one that the operator expects to win.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use quorate_sim::checkers::{Promise, Violation};
+
+use super::hosts::name;
+
+/// Of two nodes with different histories, one must stop serving within this time after they can reach each other.
+pub(super) const FENCING_TIME_MAX: Duration = Duration::from_secs(4);
+
+pub(super) type WriteId = u16;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TimelineId {
+    pub(super) cluster: u64,
+    pub(super) term: u64,
+}
+
+impl fmt::Display for TimelineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "timeline {:04x}/{:x}", self.cluster >> 48, self.term)
+    }
+}
+
+/// An acknowledged write.
+pub(super) struct Write {
+    pub(super) id: WriteId,
+    pub(super) host: usize,
+    pub(super) timeline: TimelineId,
+    pub(super) sent: Duration,
+    pub(super) acknowledged: Duration,
+    /// All writes up to and including this one.
+    pub(super) journal: Vec<WriteId>,
+    pub(super) token: i64,
+}
+
+impl Write {
+    /// Whether this write has seen the other one, or is that one.
+    fn follows(&self, other: &Self) -> bool {
+        self.journal.get(other.journal.len() - 1) == Some(&other.id)
+    }
+}
+
+impl fmt::Display for Write {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "write {:04x} ({} at {:?}, {})", self.id, name(self.host), self.acknowledged, self.timeline)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) now: Duration,
+    pub(super) violations: Vec<Violation>,
+    /// The writes in lost-writes files.
+    pub(super) listed: BTreeSet<WriteId>,
+    /// The writes that were on a disk when it was given up or damaged.
+    pub(super) given_up: BTreeSet<WriteId>,
+    /// A recovery or a restore is under way. Its timeline needs the consent of neither the standby nor the arbiter.
+    pub(super) is_forcing: bool,
+    has_arbiter: bool,
+    last_id: WriteId,
+    writes: Vec<Write>,
+    /// The epoch of each write.
+    write_epochs: Vec<Duration>,
+    /// The start of each epoch, oldest first.
+    epochs: Vec<(Duration, TimelineId)>,
+    /// When the last forced timeline appeared.
+    last_forced: Duration,
+    confirmed: BTreeSet<WriteId>,
+    sessions: BTreeSet<String>,
+    /// The last write of each host, as an index of `writes`.
+    latest: BTreeMap<usize, usize>,
+    /// Since when two hosts have had different histories, and could reach each other.
+    rivals: BTreeMap<[usize; 2], Duration>,
+}
+
+impl History {
+    pub(super) fn new(has_arbiter: bool) -> Self {
+        Self { has_arbiter, ..Self::default() }
+    }
+
+    pub(super) fn has_violated(&self, promise: Promise) -> bool {
+        self.violations.iter().any(|violation| violation.promise == promise)
+    }
+
+    pub(super) fn report(&mut self, promise: Promise, what: &str) {
+        if !self.has_violated(promise) {
+            self.violations.push(Violation { promise, what: format!("at {:?}: {what}", self.now) });
+        }
+    }
+
+    pub(super) fn next_id(&mut self) -> WriteId {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn writes(&self) -> &[Write] {
+        &self.writes
+    }
+
+    /// The last write of a host since its last interruption.
+    pub(super) fn latest(&self, host: usize) -> Option<&Write> {
+        self.latest.get(&host).map(|at| &self.writes[*at])
+    }
+
+    /// When a timeline first appeared.
+    pub(super) fn start_of(&self, timeline: TimelineId) -> Option<Duration> {
+        self.epochs.iter().find(|(_, known)| *known == timeline).map(|(start, _)| *start)
+    }
+
+    /// A node is on this timeline.
+    pub(super) fn observe(&mut self, timeline: TimelineId) {
+        if self.start_of(timeline).is_none() {
+            self.begin_epoch(timeline);
+            if self.is_forcing {
+                self.last_forced = self.now;
+            }
+        }
+    }
+
+    /// A fork command has reported success on this timeline.
+    pub(super) fn begin_epoch(&mut self, timeline: TimelineId) {
+        if self.epochs.last().is_none_or(|(_, last)| *last != timeline) {
+            self.epochs.push((self.now, timeline));
+        }
+    }
+
+    /// A host restarts, is paused, or loses a link.
+    pub(super) fn interrupt(&mut self, host: usize) {
+        self.latest.remove(&host);
+        self.rivals.retain(|pair, _| !pair.contains(&host));
+    }
+
+    pub(super) fn confirm(&mut self, id: WriteId) {
+        self.confirmed.insert(id);
+    }
+
+    pub(super) fn record_session(&mut self, session: String) {
+        if let Some(session) = self.sessions.replace(session) {
+            self.report(Promise::TokensGrow, &format!("the ONCE session {session} was issued twice"));
+        }
+    }
+
+    /// Records and checks a write. `reachable` are the hosts that its host can reach.
+    pub(super) fn record(&mut self, write: Write, reachable: &[usize]) {
+        let current =
+            self.epochs.iter().rfind(|(start, timeline)| *timeline == write.timeline && *start <= write.sent);
+        let epoch = current.map(|(start, _)| *start).or(self.start_of(write.timeline)).unwrap_or_default();
+        if write.journal.iter().position(|id| *id == write.id) != Some(write.journal.len() - 1) {
+            self.report(Promise::ExactlyOnce, &format!("{write} was not applied exactly once"));
+        }
+        for at in 0..self.writes.len() {
+            self.check_order(at, &write, epoch);
+        }
+        reachable.iter().for_each(|peer| self.check_rival(&write, *peer));
+        self.latest.insert(write.host, self.writes.len());
+        self.writes.push(write);
+        self.write_epochs.push(epoch);
+    }
+
+    /// Compares a write with one that was acknowledged before it was sent.
+    fn check_order(&mut self, at: usize, write: &Write, epoch: Duration) {
+        let (earlier, earlier_epoch) = (&self.writes[at], self.write_epochs[at]);
+        if earlier.acknowledged > write.sent {
+            return;
+        }
+        let is_lost = !write.follows(earlier);
+        let has_only_takeovers = self.last_forced <= epoch.min(earlier_epoch);
+        let checks = [
+            (Promise::NoLostAck, is_lost && write.timeline == earlier.timeline, "does not see"),
+            (
+                Promise::TokensGrow,
+                epoch >= earlier_epoch && write.token <= earlier.token,
+                "has no greater token than",
+            ),
+            (
+                Promise::OneWriter,
+                epoch < earlier_epoch && self.has_arbiter && has_only_takeovers,
+                "is served despite the arbiter after",
+            ),
+            (
+                Promise::HonestRpo,
+                is_lost
+                    && epoch > earlier_epoch
+                    && has_only_takeovers
+                    && self.confirmed.contains(&earlier.id),
+                "does not see the confirmed",
+            ),
+        ];
+        for (promise, is_violated, relation) in checks {
+            if is_violated && !self.has_violated(promise) {
+                self.report(promise, &format!("{write} {relation} {}", self.writes[at]));
+            }
+        }
+    }
+
+    fn check_rival(&mut self, write: &Write, peer: usize) {
+        let pair = [write.host.min(peer), write.host.max(peer)];
+        let latest = self.latest.get(&peer).map(|at| &self.writes[*at]);
+        let Some(rival) = latest.filter(|other| !write.follows(other) && !other.follows(write)) else {
+            self.rivals.remove(&pair);
+            return;
+        };
+        let since = *self.rivals.entry(pair).or_insert(self.now);
+        if write.sent.min(rival.sent) > since + FENCING_TIME_MAX {
+            let what = format!(
+                "{write} and {rival} are in different histories, and their hosts have reached each other since {since:?}"
+            );
+            self.report(Promise::OneWriter, &what);
+        }
+    }
+
+    /// Checks the writes that the healed cluster lacks. `member` is one of its hosts, and `holder` finds one that has stored a write.
+    pub(super) fn check_lost_writes(&mut self, member: usize, holder: impl Fn(WriteId) -> Option<usize>) {
+        let at = self.latest[&member];
+        let (last, last_epoch) = (&self.writes[at], self.write_epochs[at]);
+        let present = BTreeSet::from_iter(&last.journal);
+        let mut lost = self.writes.iter().zip(&self.write_epochs).filter(|(write, _)| {
+            !present.contains(&write.id)
+                && (write.acknowledged <= last.sent || write.timeline != last.timeline)
+        });
+        let found = lost.find_map(|(write, epoch)| match holder(write.id) {
+            _ if *epoch >= last_epoch => Some(format!("{write} is lost, although no later fork has won")),
+            _ if self.listed.contains(&write.id) => None,
+            Some(host) => Some(format!("{write} is lost and not listed, although {} had it", name(host))),
+            None if self.given_up.contains(&write.id) => None,
+            None => Some(format!("{write} is lost, is not listed, and is on no disk that was given up")),
+        });
+        if present.len() < last.journal.len() {
+            self.report(Promise::ExactlyOnce, "the journal has a write twice");
+        }
+        found.iter().for_each(|what| self.report(Promise::NoLostAck, what));
+    }
+}
