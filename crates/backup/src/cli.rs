@@ -138,6 +138,11 @@ pub struct Restore {
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     pub(crate) keys_to: Option<PathBuf>,
 
+    /// With --data-dir: replace the cluster that has the cluster secret in this file. The new cluster keeps the secret, and old nodes stop
+    /// when they find it at a member's address
+    #[arg(long, value_name = "FILE", requires = "data_dir")]
+    pub(crate) replace: Option<PathBuf>,
+
     /// Restore missing keys into a running cluster through this node. Existing keys are not changed
     #[arg(long, value_name = "HOST:PORT|URL", requires = "pattern", help_heading = "Restoring keys")]
     pub(crate) into: Option<String>,
@@ -189,6 +194,14 @@ pub struct Recover {
     /// With --accept-loss: roll back to just before this command, as listed by --deletions. All later writes are discarded
     #[arg(long, value_name = "ENTRY:COMMAND", requires = "accept_loss", value_parser = parse_point)]
     pub(crate) before: Option<RecoveryPoint>,
+
+    /// With --accept-loss: stop the nodes of the old cluster even if it still serves, or if this directory is a copy
+    #[arg(long, requires = "accept_loss")]
+    pub(crate) replace: bool,
+
+    /// With --accept-loss: create a separate database, which never stops a node of the old cluster. This is the default for a copy
+    #[arg(long, requires = "accept_loss", conflicts_with = "replace")]
+    pub(crate) separate: bool,
 
     /// Confirm --accept-loss with the ID of the node that owns this directory
     #[arg(long, value_name = "N", requires = "accept_loss", value_parser = clap::value_parser!(u64).range(1..))]

@@ -7,9 +7,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use quorate_env::real;
+use quorate_env::{Env, real};
 use quorate_replica::calendar::utc;
 use quorate_replica::recovery::point_in_time::{self, DeletionReport};
+use quorate_replica::recovery::predecessor::{Predecessor, Succession};
 use quorate_replica::recovery::unsafe_recovery::{
     self, ConsistentCut, Inspection, NewCluster, PartialTransaction,
 };
@@ -70,16 +71,49 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         }
         _ => {}
     }
+    let (predecessor, fate) = find_predecessor(&env, command)?;
+    let replaces = predecessor.is_some();
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let new = runtime
-        .block_on(unsafe_recovery::accept_loss(&env, &command.data_dir, command.before))
+        .block_on(unsafe_recovery::accept_loss_replacing(
+            &env,
+            &command.data_dir,
+            command.before,
+            predecessor,
+        ))
         .context("recovery did not finish: it is safe to run the command again")?;
     let text = match command.json {
-        true => serde_json::to_string_pretty(&as_json(&found, &ends, Some(&new)))?,
-        false => describe_shards(&ends) + &describe_result(&found, &new, command),
+        true => {
+            let mut report = as_json(&found, &ends, Some(&new));
+            report["new_cluster"]["replaces"] = json!(replaces);
+            serde_json::to_string_pretty(&report)?
+        }
+        false => describe_shards(&ends) + &describe_result(&found, &new, command) + "\n" + &fate,
     };
     writeln!(io::stdout(), "{text}")?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The cluster that the new one replaces, and a sentence on what happens to the old nodes.
+fn find_predecessor(env: &Env, command: &cli::Recover) -> anyhow::Result<(Option<Predecessor>, String)> {
+    let succession = if command.separate {
+        Succession::Separate("of --separate".to_owned())
+    } else if command.replace {
+        Succession::Replaces(Box::new(Predecessor::named_by_operator(env, &command.data_dir)?))
+    } else {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(Predecessor::find(env, &command.data_dir)).context("nothing was changed")?
+    };
+    let fate = match &succession {
+        Succession::Replaces(_) => {
+            "Nodes of the old cluster stop at their first contact with the new one. Keep clients away from them until then.".to_owned()
+        }
+        Succession::Separate(why) => format!(
+            "It is a separate database, because {why}. Nodes of the old cluster keep serving. To stop them, repeat the command with \
+             --replace, and start the node at the address of an old member."
+        ),
+    };
+    Ok((succession.predecessor(), fate))
 }
 
 /// Prints one line for each mass deletion.
@@ -313,7 +347,7 @@ fn describe_result(found: &Inspection, new: &NewCluster, command: &cli::Recover)
         text,
         "Node {} is the only voter of the new cluster {:016x} (it was {:016x}), with everything up to index {}.\n\
          Start it with `quorate server --data-dir {}` and its own --listen. Other nodes --join it with empty data directories; old \
-         directories are refused. Never start nodes of the old cluster where clients can reach them: they do not know about the new one.",
+         directories are refused.",
         new.node_id,
         new.cluster,
         found.cluster,

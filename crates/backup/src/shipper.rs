@@ -131,7 +131,7 @@ impl Shipper<'_, '_> {
         keep_running: &dyn Fn() -> bool,
     ) -> anyhow::Result<()> {
         self.resume(listing, source.shards()?);
-        // A takeover by a standby region changes the ID, and the caller then starts a new chain.
+        // A new timeline changes the ID, and the caller then starts a new chain.
         while keep_running() && source.cluster()? == self.cluster {
             self.poll_check()?;
             let is_uploaded = self.poll_upload(source)?;

@@ -8,6 +8,7 @@
 //! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
 //! - `regions`: a standby region, with switchover and takeover.
+//! - `timelines`: forks of the history, and the fencing of nodes on earlier timelines.
 //! - `upgrade`: raises the cluster version.
 //! - `hot_keys`: hot-key sampling.
 //! - `monitoring`: answers the console of another node.
@@ -24,6 +25,7 @@ pub(crate) mod placement;
 mod regions;
 pub mod shards;
 mod start;
+mod timelines;
 mod upgrade;
 
 pub use config::NODE_ID_MAX;
@@ -34,7 +36,7 @@ pub use membership::Cluster;
 pub use monitoring::LogVoters;
 pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
 pub use placement::voters::{DRAINED_PREFIX, PlacementPrefs};
-pub use regions::follow::Fenced;
 pub use regions::{RegionStatus, check_region_name};
 pub use start::data_directory::BootstrapMode;
 pub use start::{Keep, StartArgs, start};
+pub use timelines::{Fenced, Superseded};

@@ -28,6 +28,7 @@ use crate::hot_keys::KeySamples;
 use crate::placement::voters::{Candidate, PlacementPrefs, VoterSwap};
 use crate::regions::{Regions, check_region_change};
 use crate::shards::RaftGroups;
+use crate::timelines::Timelines;
 use crate::upgrade::Upgrade;
 
 /// How often the leader checks whether the voters need to change.
@@ -65,6 +66,7 @@ pub(crate) struct Inner {
     pub(crate) upgrade: Upgrade,
     pub(crate) shards: RaftGroups,
     pub(crate) regions: Regions,
+    pub(crate) timelines: Timelines,
     pub(crate) key_samples: KeySamples,
     pub(crate) monitor: crate::monitoring::Monitor,
     pub(crate) sizes: Mutex<crate::placement::replicas::ShardSizes>,
@@ -74,7 +76,7 @@ pub(crate) struct Inner {
 }
 
 impl Cluster {
-    pub(crate) fn new(regions: Regions) -> Self {
+    pub(crate) fn new(regions: Regions, timelines: Timelines) -> Self {
         let inner = Inner {
             consensus: OnceLock::new(),
             replication_factor: AtomicUsize::new(0),
@@ -85,6 +87,7 @@ impl Cluster {
             upgrade: Upgrade::default(),
             shards: RaftGroups::default(),
             regions,
+            timelines,
             key_samples: KeySamples::default(),
             monitor: Default::default(),
             sizes: Mutex::default(),
@@ -355,6 +358,9 @@ impl Inner {
             return Outcome::Refused(format!(
                 "{id} is not a valid node ID: choose a --node-id from 1 to {NODE_ID_MAX}"
             ));
+        }
+        if let Err(why) = self.check_standby_may_grow(&member).await {
+            return Outcome::Failed(why);
         }
         match self.consensus().add_learner(id, member.clone()).await {
             Ok(())
@@ -651,8 +657,13 @@ impl Inner {
             Some(known) if let Err(why) = check_region_change(view, known, &member.region) => {
                 Outcome::Failed(format!("node {id} keeps its addresses: {why}"))
             }
-            Some(_) => {
+            Some(known) => {
                 let _one = self.change_lock.lock().await;
+                if known.role != member.role
+                    && let Err(why) = self.check_standby_may_grow(&member).await
+                {
+                    return Outcome::Failed(why);
+                }
                 match self.consensus().set_member(id, member).await {
                     Ok(()) => Outcome::Done(format!("node {id} has new addresses")),
                     Err(why) => Outcome::Failed(why),
@@ -786,7 +797,10 @@ impl ClusterHandler for Inner {
     }
 
     fn region(&self, request: RegionRequest) -> BoxFuture<'_, RegionResponse> {
-        Box::pin(self.handle_region(request))
+        match self.consensus.get() {
+            Some(_) => Box::pin(self.handle_region(request)),
+            None => Box::pin(async { RegionResponse::Failed("the node is starting".to_owned()) }),
+        }
     }
 
     fn hot_key_samples(&self) -> Vec<HotKeySample> {

@@ -72,7 +72,7 @@ pub use self::command::execute::ReadOutcome;
 pub use self::command::meter::{CallContext, FinishedCommand, Meter};
 pub use self::command::recorded_reply::{RecordedReply, ReplyFormat};
 pub use self::command::reply::{CommandStart, DeferredLength, Mark, Reply};
-pub use self::entry::apply::{Applied, Host, NoHost, Outcome, TAKEOVER_TERMS};
+pub use self::entry::apply::{Applied, Host, NoHost, Outcome};
 pub use self::entry::batch::{self, Element};
 pub use self::entry::jobs::DueCall;
 pub use self::restore::merge::MergeError;
@@ -81,6 +81,7 @@ pub use self::restore::{Restore, RestoreError};
 pub use self::state::changes::RECLAIM_MAX;
 pub use self::state::counters::Usage;
 pub use self::state::evict::{EvictionOrder, EvictionPolicy, Victim, VictimSelector};
+pub use self::state::forks::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at};
 pub use self::state::keyspace::{
     DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, GatewayCursor, Keyspace,
 };

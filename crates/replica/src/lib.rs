@@ -80,7 +80,7 @@ pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::secret::Secret;
-pub use identity::timeline::{Ancestry, Timeline};
+pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
 pub use integrity::Integrity;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
@@ -89,9 +89,9 @@ pub use raft::consensus::{ClusterHandler, Consensus, NOT_LEADING, Outcome, RaftA
 pub use raft::divergence::Diverged;
 pub use raft::forced_membership::SurvivingCopy;
 pub use raft::heartbeat::next_beat;
-pub use raft::regions::TimelineClient;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;
+pub use raft::timelines::TimelineClient;
 pub use replica::apply::script_log::report as report_script_line;
 pub use replica::backup::{Backup, PinnedSnapshot};
 pub use replica::events::{EventSink, OnEvents, PendingMessages};
@@ -112,7 +112,9 @@ pub use transport::messages::CopyStatus;
 pub use transport::messages::HotKeySample;
 pub use transport::messages::LogDoubts;
 pub use transport::messages::{Admin, Probe};
-pub use transport::regions::{RegionRequest, RegionResponse, StandbyReport, TimelineStatus};
+pub use transport::regions::{
+    Announcement, NodeReport, RegionRequest, RegionResponse, StandbyReport, TimelineStatus,
+};
 pub use transport::{
     CalledBy, ClusterSubscribers, CountsByName, Publication, SubscriptionKind, caller, handshake_refusal,
     listen_for_members, listening,

@@ -65,7 +65,9 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|error| {
         // If stderr is closed, the exit code still reports the failure.
         let _ = writeln!(std::io::stderr(), "quorate: {}", without_passwords(&format!("{error:#}")));
-        match is_caused_by::<quorate_cluster::Removed>(&error) {
+        match is_caused_by::<quorate_cluster::Removed>(&error)
+            || is_caused_by::<quorate_cluster::Superseded>(&error)
+        {
             true => ExitCode::from(EXIT_REMOVED),
             false => ExitCode::FAILURE,
         }
@@ -120,7 +122,7 @@ fn remedy_by_restart(error: &anyhow::Error) -> Option<&'static str> {
     if is_caused_by::<quorate_replica::Diverged>(error) {
         return Some("copies the shard from another node");
     }
-    is_caused_by::<quorate_cluster::Fenced>(error).then_some("rejoins the cluster")
+    is_caused_by::<quorate_cluster::Fenced>(error).then_some("rejoins the cluster if it is still a member")
 }
 
 /// Whether an error is an I/O error that wraps an `E`.

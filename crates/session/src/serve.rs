@@ -181,11 +181,15 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         }
     });
     let main = async {
-        // With regions, the operator must reach this node while it has no leader.
-        if cluster.consensus().identity().is_founder()
-            && cluster.consensus().identity().timeline().peers.is_empty()
-        {
-            bootstrap_cluster(&env, &replica, &config).await;
+        let identity = cluster.consensus().identity();
+        if identity.is_founder() && identity.timeline().peers.is_empty() {
+            let (env, replica, config) = (env.clone(), replica.clone(), config.clone());
+            let bootstrap = async move { bootstrap_cluster(&env, &replica, &config).await };
+            // The operator must reach a node that restarts without its majority.
+            match identity.is_new() || cluster.view().voters == [identity.node_id()] {
+                true => bootstrap.await,
+                false => drop(spawn_local(bootstrap)),
+            }
         }
         let sockets = open_listeners(&env, &config, listen).await?;
         tracing::info!(%listen, "ready for clients");

@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_cluster::config::Config;
 use quorate_cluster::{BootstrapMode, Cluster, Liveness, StartArgs};
 use quorate_env::Env;
-use quorate_keyspace::{Keyspace, TAKEOVER_TERMS, TxnId, level};
+use quorate_keyspace::{FORK_TERMS, Keyspace, TxnId, level};
 use quorate_replica::{Member, RaftView, Replica, Role, Secret, Stats, Timing};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
@@ -907,7 +907,7 @@ pub(crate) async fn run(
 
 /// The applied index. Timelines have different entries at the same index, so each gets a range of its own.
 fn place_in_log(keyspace: &Keyspace) -> u64 {
-    keyspace.index() + keyspace.term() / TAKEOVER_TERMS * 1_000_000_000
+    keyspace.index() + keyspace.term() / FORK_TERMS * 1_000_000_000
 }
 
 /// Checks that a shard owns all its keys. Any other key is effectively lost, because no command is routed to it.

@@ -64,7 +64,8 @@ pub(super) fn run(env: &Env, command: &cli::Recover, copies: StoredCopies) -> an
                 .map(|(shard, index)| format!("shard {shard:<4} is kept up to index {index}")),
         );
         lines.extend(partial.iter().map(|tid| format!("MAY BE HALF DONE   transaction {tid}")));
-        lines.push(create_cluster(env, state, into)?);
+        let (predecessor, fate) = super::find_predecessor(env, command)?;
+        lines.extend([create_cluster(env, state, into, predecessor)?, fate]);
         (report["kept"], report["halved"]) = (json!(kept), json!(partial));
     } else {
         lines.push(format!("\n{ADVICE}"));

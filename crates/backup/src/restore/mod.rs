@@ -11,8 +11,11 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use quorate_env::{Env, real, wall_ms};
 use quorate_keyspace::Keyspace;
+use quorate_replica::Secret;
 use quorate_replica::calendar::utc;
 use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Verified};
+use quorate_replica::recovery::predecessor::Predecessor;
+use quorate_replica::recovery::restore::restore_replacing;
 
 use crate::recover::print_deletions;
 use crate::{cli, location};
@@ -40,6 +43,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &command.data_dir {
         quorate_replica::recovery::restore::check_empty(&env, dir)?;
     }
+    let predecessor = command.replace.as_deref().map(cluster_with_secret_in).transpose()?;
     if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
         ensure!(
             !std::path::absolute(path)?.starts_with(std::path::absolute(dir)?),
@@ -51,7 +55,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
             io::stdout(),
             "{found}\n{}\nThe cluster starts without keys. When all nodes have joined and the shards are spread, load the keys: \
              redis-cli --pipe --pipe-timeout 0 < {path}",
-            create_cluster(&env, state, dir)?
+            create_cluster(&env, state, dir, predecessor)?
         )?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -61,10 +65,19 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         None => {
             "Nothing was written. Use --data-dir DIR to restore this state into a new cluster.".to_owned()
         }
-        Some(dir) => create_cluster(&env, state, dir)?,
+        Some(dir) => create_cluster(&env, state, dir, predecessor)?,
     };
     writeln!(io::stdout(), "{found}\n{then}")?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
+    match std::fs::read(file).map_err(|error| error.to_string()).and_then(|bytes| Secret::parse(&bytes)) {
+        Ok(secret) => Ok(Predecessor::with_secret(secret)),
+        Err(why) => {
+            bail!("--replace needs the file cluster-secret of the old cluster: {}: {why}", file.display())
+        }
+    }
 }
 
 fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<RecoverySource> {
@@ -107,9 +120,14 @@ fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
-pub(crate) fn create_cluster(env: &Env, state: Keyspace, dir: &Path) -> anyhow::Result<String> {
+pub(crate) fn create_cluster(
+    env: &Env,
+    state: Keyspace,
+    dir: &Path,
+    predecessor: Option<Predecessor>,
+) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let new = runtime.block_on(quorate_replica::recovery::restore::restore(env, state, dir))?;
+    let new = runtime.block_on(restore_replacing(env, state, dir, predecessor))?;
     Ok(format!(
         "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with `quorate server \
          --data-dir {dir}` and its own --listen. Other nodes --join it with empty data directories and a copy of its \

@@ -7,13 +7,13 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use quorate_env::timeout;
+use quorate_env::{Instant, clock, timeout};
 use quorate_inject::{Bug, is_injected};
 use quorate_replica::{NodeId, RaftView};
 use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::LEASE;
+use super::{LEASE, names};
 use crate::membership::Inner;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,30 +31,51 @@ redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
 return 0";
 
-/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node. Returns 0, or why the claim is refused.
+/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node, and for a forced recovery a suffix
+/// to the region. Returns 0, or why the claim is refused.
 const CLAIM: &str = "\
 if redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1] then return 'this node was removed from the cluster' end
 if redis.call('EXISTS', KEYS[2]) == 1 then return 'the primary region has a lease from the arbiter' end
 local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
-if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
-  return 'the arbiter knows of a later takeover'
+local claimant = ARGV[2] .. (ARGV[6] or '')
+if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and region ~= claimant then
+  return 'the arbiter knows of a later takeover. Start the nodes that made it. If they are lost, restart these nodes without region-arbiter'
 end
 if ARGV[4] ~= '' and not lag then return 'the arbiter has never heard from the primary region' end
 if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region lagged by more than region-loss-max' end
-redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', ARGV[2])
+redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', claimant)
 return 0";
 
-/// Arguments: timeline, region, node.
-const REMOVE: &str = "return redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 1)";
+/// Arguments: timeline, region, node. Returns 0, or why the removal is refused.
+const REMOVE: &str = "\
+local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
+if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
+  return 'the arbiter knows of a later takeover, so this region is no longer the primary'
+end
+redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 1)
+return 0";
+
+/// The result of a script that returns 0 or a reason.
+fn granted(reply: &Value) -> Result<(), String> {
+    match reply.as_int() {
+        Some(0) => Ok(()),
+        _ => Err(reply.as_str().unwrap_or("the reply of the arbiter is not valid").to_owned()),
+    }
+}
+
+fn no_answer(why: String) -> String {
+    format!("the arbiter does not answer: {why}")
+}
 
 impl Inner {
-    /// Called before a node is removed. A standby node that never learns of its removal must not take over.
+    /// Called before a node is removed. A standby node that never learns of its removal must not take over. A region that the
+    /// standby has deposed must not remove it, because it would then need no lease (R197).
     pub(crate) async fn record_removal(&self, view: &RaftView, id: NodeId) -> Result<(), String> {
         if !self.regions.has_arbiter() || !view.is_standby(id) {
             return Ok(());
         }
-        let recorded = self.run_at_arbiter(REMOVE, &[id.to_string()]).await;
-        recorded.map(drop).map_err(|why| format!("the arbiter does not answer: {why}"))
+        let reply = self.run_at_arbiter(REMOVE, &[id.to_string()]).await.map_err(no_answer)?;
+        if is_injected(Bug::RemovalIgnoresTimeline) { Ok(()) } else { granted(&reply) }
     }
 
     /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that prevents it, if there is one.
@@ -80,13 +101,34 @@ impl Inner {
             lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default(),
             self.consensus().identity().node_id().to_string(),
         ];
-        match self
-            .run_at_arbiter(CLAIM, &args)
-            .await
-            .map_err(|why| format!("the arbiter does not answer: {why}"))?
-        {
-            reply if reply.as_int() == Some(0) => Ok(()),
-            reply => Err(reply.as_str().unwrap_or("the reply of the arbiter is not valid").to_owned()),
+        granted(&self.run_at_arbiter(CLAIM, &args).await.map_err(no_answer)?)
+    }
+
+    /// Picks the term of a forced recovery, above `used`. If there is an arbiter and it answers, the recovery claims its record like a
+    /// takeover. The lost nodes of neither region then get a lease or a claim.
+    pub(crate) async fn claim_for_recovery(&self, used: u64) -> Result<u64, String> {
+        let (consensus, began) = (self.consensus(), Instant::now());
+        loop {
+            let term = consensus.fork_term(used);
+            // A leader that serves records the timeline with its next renewal.
+            if !self.regions.has_arbiter()
+                || names(&consensus.view()).len() < 2
+                || consensus.is_current().await
+            {
+                return Ok(term);
+            }
+            let args = [
+                term.to_string(),
+                String::new(),
+                consensus.identity().node_id().to_string(),
+                " recovery".to_owned(),
+            ];
+            match self.run_at_arbiter(CLAIM, &args).await.map_or(Ok(()), |reply| granted(&reply)) {
+                Err(why) if why.contains("has a lease") && began.elapsed() < LEASE + 2 * LEASE_MARGIN => {
+                    clock::sleep(LEASE_MARGIN).await
+                }
+                result => return result.map(|()| term),
+            }
         }
     }
 
@@ -106,7 +148,7 @@ impl Inner {
         encode_command(&mut request, &line.collect::<Vec<_>>());
         let addresses = config.region_arbiter();
         let addresses = addresses.split([' ', ',']).filter(|addr| !addr.is_empty());
-        // Both scripts can be repeated, so every node of the arbiter gets the request.
+        // All scripts can be repeated, so every node of the arbiter gets the request.
         let exchanges: Vec<_> = addresses
             .map(|addr| Box::pin(self.exchange(addr, &request, 1 + usize::from(!password.is_empty()))))
             .collect();

@@ -7,11 +7,9 @@
 //! | `monitor` | the leader's reports, the backlog, and the lease of the primary region |
 //! | `switchover` | makes the standby the primary without loss; removes a region |
 //! | `takeover` | makes the standby the primary when the primary is gone |
-//! | `follow` | finds a later timeline and follows it |
 //! | `arbiter` | the client of the arbiter |
 
 mod arbiter;
-pub(crate) mod follow;
 mod monitor;
 mod switchover;
 mod takeover;
@@ -20,12 +18,12 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use quorate_env::{Env, Instant};
+use quorate_env::{Env, Instant, clock};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::level::behaviour;
 use quorate_replica::{
     Member, NodeId, Outcome, RaftView, RegionRequest, RegionResponse, Role, StandbyReport,
 };
-use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::membership::{Cluster, Inner};
@@ -34,6 +32,8 @@ use crate::membership::{Cluster, Inner};
 const LEASE: Duration = Duration::from_secs(10);
 /// A takeover that has not started its timeline within this time gives up, so that promises and claims can expire.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that joins the standby region waits until the others there have stored the latest membership.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest name of a region.
 const NAME_BYTES_MAX: usize = 63;
 
@@ -73,10 +73,6 @@ pub(crate) struct Regions {
     heard: Mutex<Heard>,
     /// Held during a takeover that this node performs.
     takeover_lock: tokio::sync::Mutex<()>,
-    /// Notified when this node has promised a takeover.
-    promised: Notify,
-    /// Notified when this node is fenced.
-    fenced: Notify,
 }
 
 /// What this node has last heard from other nodes.
@@ -91,16 +87,16 @@ struct Heard {
 impl Regions {
     pub(crate) fn new(env: Env, config: Config) -> Self {
         let heard = Heard { report: None, report_at: Instant::now(), promised_at: Instant::now() };
-        let (takeover_lock, promised, fenced) = Default::default();
-        Self { env, config, heard: Mutex::new(heard), takeover_lock, promised, fenced }
+        Self { env, config, heard: Mutex::new(heard), takeover_lock: Default::default() }
     }
 
     fn heard(&self) -> std::sync::MutexGuard<'_, Heard> {
         self.heard.lock().expect("not poisoned")
     }
 
-    fn has_region(&self) -> bool {
-        !self.config.region().is_empty()
+    /// Whether the attempt that this node has last promised has certainly ended.
+    pub(crate) fn has_promise_expired(&self) -> bool {
+        self.heard().promised_at.elapsed() > 2 * ATTEMPT_TIMEOUT
     }
 
     fn has_arbiter(&self) -> bool {
@@ -126,7 +122,7 @@ pub fn check_region_name(name: &str) -> Result<(), String> {
 }
 
 /// The names of the members' regions.
-fn names(view: &RaftView) -> BTreeSet<&str> {
+pub(crate) fn names(view: &RaftView) -> BTreeSet<&str> {
     view.members.values().map(|member| &*member.region).filter(|name| !name.is_empty()).collect()
 }
 
@@ -154,6 +150,9 @@ impl Inner {
         let result = match request {
             RegionRequest::Report(report) => return self.receive_report(report),
             RegionRequest::Status => return RegionResponse::Status(self.timeline_status().await),
+            RegionRequest::Announce(other) => {
+                return RegionResponse::Node(Box::new(self.handle_announcement(&other).await));
+            }
             RegionRequest::Promise(term) => {
                 return self.promise(term).await.map_or_else(RegionResponse::Failed, RegionResponse::Status);
             }
@@ -162,6 +161,35 @@ impl Inner {
             RegionRequest::TakeOver { is_automatic } => self.take_over_here(is_automatic).await,
         };
         result.map_or_else(RegionResponse::Failed, |()| RegionResponse::Done)
+    }
+
+    /// On the leader: checks that `member` may become a data node of its region (R197).
+    ///
+    /// A majority of the standby's data nodes confirms writes, and a majority takes over. As in a single-server membership change of Raft,
+    /// the two overlap only if each node is added after a majority has stored the previous change.
+    pub(crate) async fn check_standby_may_grow(&self, member: &Member) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            let (view, index) = (self.consensus().view(), self.consensus().membership_index());
+            let nodes = data_nodes(&view, &member.region);
+            let grows = member.role == Role::Data && standby_name(&view) == Some(&member.region);
+            let lacking = Vec::from_iter(nodes.iter().filter(|id| view.matched.get(id) < Some(&index)));
+            // Every majority of two nodes includes the first one.
+            if !grows
+                || nodes.len() < 2
+                || lacking.len() * 2 < nodes.len()
+                || is_injected(Bug::TakeoverTrustsLocalMembers)
+            {
+                return Ok(());
+            }
+            if began.elapsed() > MEMBERSHIP_TIMEOUT {
+                return Err(format!(
+                    "the standby region gets another data node once a majority of its data nodes has caught up: wait for the nodes \
+                     {lacking:?}, or remove those that are lost with QUORATE NODE REMOVE"
+                ));
+            }
+            clock::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Why a node cannot join with its region, if it cannot.
@@ -199,14 +227,13 @@ pub(crate) fn check_region_change(view: &RaftView, known: &Member, region: &str)
 }
 
 impl Cluster {
-    /// Starts the tasks that concern regions. `hints` are the bus addresses of `--join`.
-    pub(crate) fn spawn_region_tasks(&self, hints: Vec<String>) {
+    /// Starts the tasks that concern regions.
+    pub(crate) fn spawn_region_tasks(&self) {
         if self.inner.regions.has_arbiter() {
             self.consensus().set_region_lease(Some(Instant::now()));
             tokio::spawn(self.clone().take_over_when_silent());
         }
         tokio::spawn(self.clone().monitor_regions());
-        tokio::spawn(self.clone().follow_timelines(hints));
     }
 
     /// Whether the members are in two regions.

@@ -69,6 +69,10 @@ impl Cluster {
     /// # Errors
     /// A message for the operator.
     pub async fn remove_region(&self, region: &str) -> Result<String, String> {
+        // A stale log could miss members of the region, or a switchover to it. A leader without a lease has the latest log too.
+        if !self.consensus().is_current().await && !self.consensus().view().is_leader {
+            return Err("nothing was changed: this node does not reach a leader that serves".to_owned());
+        }
         let view = self.consensus().view();
         check_known(&view, region)?;
         if standby_name(&view) != Some(region) {

@@ -1,61 +1,55 @@
 //! A takeover: the standby region starts a new timeline from the most recent log that a majority of its data nodes has (R158).
 //!
-//! 1. The node with that log picks a term that no other node can pick. With an arbiter, it claims the arbiter's record.
+//! 1. The node with that log picks the term of the timeline. With an arbiter, it claims the arbiter's record.
 //! 2. A majority promises the term. Each of these nodes durably detaches from the old timeline, and then reports its log again.
-//! 3. The node appends a membership in which its region has the voters. The others [follow](super::follow) and elect a leader.
+//! 3. The node appends a membership in which its region has the voters. The others [follow](crate::timelines) and elect a leader.
 //!
 //! As in Paxos, a later attempt gets promises from a majority too, so it keeps whatever an earlier one has committed.
 
+use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::TAKEOVER_TERMS;
-use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, TimelineStatus};
+use quorate_replica::{NodeId, NodeReport, RaftView, RegionRequest, RegionResponse, Role, TimelineStatus};
 
 use super::switchover::check_known;
 use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, names};
-use crate::config::NODE_ID_MAX;
 use crate::membership::{Cluster, Inner};
+use crate::timelines::survey::Survey;
 
 /// Without an arbiter, the primary region counts as gone when its leader has sent no report for this long.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 /// The timeout of a request to a node of the same region.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(750);
+/// How long the command waits for nodes of the other region, which are expected to be silent.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the election on the new timeline may take.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
 const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const HEARS_LEADER: &str =
+    "still hears from a leader: use QUORATE REGION SWITCH while the primary region works";
 
-/// Each node has its own terms within a block of [`TAKEOVER_TERMS`].
-const TERMS_PER_NODE: u64 = TAKEOVER_TERMS / (NODE_ID_MAX + 1);
-
-/// The node that has picked the term of a takeover.
-pub(super) fn proposer_of(term: u64) -> NodeId {
-    term % TAKEOVER_TERMS / TERMS_PER_NODE
-}
-
-/// The nodes of this region that have answered.
-struct Survey {
-    view: RaftView,
-    answers: Vec<(NodeId, TimelineStatus)>,
-}
-
-impl Survey {
-    /// The node with the most recent log.
-    fn best(&self, me: NodeId) -> NodeId {
-        let best = self.answers.iter().max_by_key(|(id, status)| (status.last, std::cmp::Reverse(*id)));
-        best.filter(|_| !is_injected(Bug::TakeoverTakesAnyLog)).map_or(me, |(id, _)| *id)
-    }
+/// The data nodes of `region` that are in the survey, with their reports. The logs of other nodes may list more of them than the local one.
+fn reachable_data_nodes<'a>(survey: &'a Survey, region: &str) -> Vec<(NodeId, &'a NodeReport)> {
+    let others = survey.reports().filter(|_| !is_injected(Bug::TakeoverTrustsLocalMembers));
+    // Each node speaks only for itself, so that an outdated log does not bring back a removed node.
+    let later = others
+        .filter(|it| it.last > survey.own.last)
+        .flat_map(|it| it.members.iter().filter(|(_, member)| it.is_of(member)));
+    let nodes =
+        survey.own.members.iter().chain(later).filter(|(_, it)| it.region == region && it.role == Role::Data);
+    nodes.filter_map(|(id, member)| Some((*id, survey.report_of(member)?))).collect()
 }
 
 impl Inner {
-    pub(super) async fn timeline_status(&self) -> TimelineStatus {
+    pub(super) async fn timeline_status(&self) -> Box<TimelineStatus> {
         let last = self.consensus().last_entry().await;
         let silent_ms = self.regions.heard().report_at.elapsed().as_millis() as u64;
-        TimelineStatus { timeline: self.consensus().identity().timeline(), last, silent_ms }
+        Box::new(TimelineStatus { timeline: self.consensus().identity().timeline(), last, silent_ms })
     }
 
     /// How long the primary region must have been silent before a takeover.
@@ -64,7 +58,7 @@ impl Inner {
     }
 
     /// Detaches this node from its timeline for the takeover with this term.
-    pub(super) async fn promise(&self, term: u64) -> Result<TimelineStatus, String> {
+    pub(super) async fn promise(&self, term: u64) -> Result<Box<TimelineStatus>, String> {
         {
             let (mut heard, identity) = (self.regions.heard(), self.consensus().identity());
             if heard.report_at.elapsed() < self.silence_min() {
@@ -76,85 +70,97 @@ impl Inner {
             }
             identity.update_timeline(|own| own.promised = term).map_err(|error| error.to_string())?;
             heard.promised_at = Instant::now();
-            self.regions.promised.notify_one();
+            self.timelines.changed.notify_one();
         }
         Ok(self.timeline_status().await)
     }
 
     /// Sends a request to the data nodes of this node's region. Fails unless a majority answers with its status.
-    async fn survey(&self, request: RegionRequest) -> Result<Survey, String> {
-        let (consensus, view) = (self.consensus(), self.consensus().view());
-        let region =
-            &view.members.get(&consensus.identity().node_id()).ok_or("this node is not a member yet")?.region;
-        let (nodes, client) = (data_nodes(&view, region), consensus.timeline_client());
+    async fn ask_region(
+        &self,
+        survey: &Survey,
+        request: RegionRequest,
+    ) -> Result<Vec<(NodeId, Box<TimelineStatus>)>, String> {
+        let (view, region) = (self.consensus().view(), self.own_region());
+        let (nodes, client) = (data_nodes(&view, &region), self.consensus().timeline_client());
+        let report_of = |id: NodeId| survey.report_of(&view.members[&id]);
         let ask = async |id: NodeId| match client
-            .call(&view.members[&id].bus, request.clone(), REQUEST_TIMEOUT)
+            .call(&report_of(id)?.announcement.bus, request.clone(), REQUEST_TIMEOUT)
             .await
         {
             Ok(RegionResponse::Status(status)) => Some((id, status)),
             _ => None,
         };
         let answers: Vec<_> = join_all(nodes.iter().copied().map(ask)).await.into_iter().flatten().collect();
+        // A node that may have lost entries does not prove that no other node has them. If all nodes answer, the longest log wins.
+        let counts = |id: &NodeId| {
+            answers.len() == nodes.len() || report_of(*id).is_some_and(|it| !it.may_lack_entries)
+        };
+        let counted = Vec::from_iter(answers.iter().map(|(id, _)| *id).filter(counts));
         // An earlier takeover may already have committed entries on a subset of the region.
         let voters: Vec<NodeId> = view.voters.iter().copied().filter(|id| nodes.contains(id)).collect();
-        let has_majority =
-            |of: &[NodeId]| answers.iter().filter(|(id, _)| of.contains(id)).count() * 2 > of.len();
+        let has_majority = |of: &[NodeId]| counted.iter().filter(|id| of.contains(id)).count() * 2 > of.len();
         if !has_majority(&nodes) || !voters.is_empty() && !has_majority(&voters) {
+            let detail = if counted.len() < answers.len() { " with a complete log" } else { "" };
             return Err(format!(
-                "only {} of the {} data nodes of {region} take part, and a majority is needed",
-                answers.len(),
+                "only {} of the {} data nodes of {region} take part{detail}, and a majority is needed. Start the others, or see QUORATE RECOVER",
+                counted.len(),
                 nodes.len()
             ));
         }
-        Ok(Survey { view, answers })
+        Ok(answers)
     }
 
-    /// Surveys the region, and checks that none of its nodes hears from a leader.
-    async fn survey_silence(&self) -> Result<Survey, String> {
-        let survey = self.survey(RegionRequest::Status).await?;
-        let is_recent = |(_, status): &&(NodeId, TimelineStatus)| {
-            u128::from(status.silent_ms) < self.silence_min().as_millis()
-        };
-        match survey.answers.iter().find(is_recent) {
-            Some((id, _)) => Err(format!(
-                "node {id} still hears from a leader: use QUORATE REGION SWITCH while the primary region works"
-            )),
-            None => Ok(survey),
-        }
+    fn own_region(&self) -> String {
+        self.consensus()
+            .view()
+            .members
+            .remove(&self.consensus().identity().node_id())
+            .unwrap_or_default()
+            .region
+    }
+
+    /// Surveys this node's region. The other one is probably silent, and waiting for it would delay the takeover.
+    async fn survey_own_region(&self) -> Survey {
+        let region = self.own_region();
+        self.survey(REQUEST_TIMEOUT, |member| member.region != region).await
     }
 
     /// Performs the takeover from this node's log.
     pub(super) async fn take_over_here(&self, is_automatic: bool) -> Result<(), String> {
         let _one = self.regions.takeover_lock.try_lock().map_err(|_| "a takeover is already under way")?;
         let (began, me) = (Instant::now(), self.consensus().identity().node_id());
-        let Survey { view, answers } = self.survey_silence().await?;
+        let survey = self.survey_own_region().await;
+        let answers = self.ask_region(&survey, RegionRequest::Status).await?;
+        if let Some((id, _)) =
+            answers.iter().find(|(_, status)| u128::from(status.silent_ms) < self.silence_min().as_millis())
+        {
+            return Err(format!("node {id} {HEARS_LEADER}"));
+        }
         if self.consensus().log().shards().len() > 1 {
             return Err("a takeover needs a cluster with one log: use QUORATE RECOVER".to_owned());
         }
-        let used = answers
-            .iter()
-            .map(|(_, status)| status.timeline.promised.max(status.last.0))
-            .fold(view.term, u64::max);
-        let term = (used / TAKEOVER_TERMS + 1) * TAKEOVER_TERMS + me * TERMS_PER_NODE;
+        let term = self.consensus().fork_term(survey.highest_term());
         if self.regions.has_arbiter() {
             self.claim_at_arbiter(term, is_automatic).await?;
         }
-        let promised = self.survey(RegionRequest::Promise(term)).await?;
-        let last_of =
-            |node: NodeId| promised.answers.iter().find(|(id, _)| *id == node).map(|(_, status)| status.last);
-        if last_of(me) != last_of(promised.best(me)) || began.elapsed() > ATTEMPT_TIMEOUT {
+        let promised = self.ask_region(&survey, RegionRequest::Promise(term)).await?;
+        let own = promised.iter().find(|(id, _)| *id == me).map(|(_, status)| status.last);
+        let is_behind = promised.iter().any(|(_, status)| Some(status.last) > own)
+            && !is_injected(Bug::TakeoverTakesAnyLog);
+        let view = self.consensus().view();
+        if is_behind || view.members != survey.own.members || began.elapsed() > ATTEMPT_TIMEOUT {
             return Err("the attempt was too slow, or another node has a more recent log".to_owned());
         }
-        let voters = data_nodes(&view, &view.members[&me].region)
-            .into_iter()
-            .map(|id| (id, view.members[&id].clone()));
+        let voters =
+            data_nodes(&view, &self.own_region()).into_iter().map(|id| (id, view.members[&id].clone()));
         tracing::warn!(term, is_automatic, "takeover: this region becomes the primary");
         self.consensus().start_timeline(term, voters.collect()).await
     }
 
     fn has_unfinished_takeover(&self) -> bool {
         let timeline = self.consensus().identity().timeline();
-        timeline.is_detached() || timeline.term > 0 && !timeline.is_committed
+        timeline.is_detached() || !timeline.is_final()
     }
 
     /// Whether the other region has voters, or this node's last takeover is unfinished. A rewound log still lists the former voters.
@@ -167,14 +173,20 @@ impl Inner {
     }
 
     /// One attempt at a takeover, on the node with the most recent log.
-    async fn attempt_takeover(&self, is_automatic: bool) -> Result<(), String> {
-        let survey = self.survey_silence().await?;
-        let best = &survey.view.members[&survey.best(self.consensus().identity().node_id())];
-        let request = RegionRequest::TakeOver { is_automatic };
-        match self.consensus().timeline_client().call(&best.bus, request, 2 * ATTEMPT_TIMEOUT).await {
+    async fn attempt_takeover(&self, survey: &Survey, is_automatic: bool) -> Result<(), String> {
+        survey.check_member()?;
+        if let Some(report) = survey.reports().find(|report| report.has_leader) {
+            return Err(format!("the node at {} {HEARS_LEADER}", report.announcement.bus));
+        }
+        let nodes = reachable_data_nodes(survey, &self.own_region());
+        let best = nodes.into_iter().max_by_key(|(id, report)| (report.last, std::cmp::Reverse(*id)));
+        let best =
+            best.filter(|_| !is_injected(Bug::TakeoverTakesAnyLog)).map_or(&survey.own, |(_, report)| report);
+        let (bus, request) = (&best.announcement.bus, RegionRequest::TakeOver { is_automatic });
+        match self.consensus().timeline_client().call(bus, request, 2 * ATTEMPT_TIMEOUT).await {
             Ok(RegionResponse::Failed(why)) => Err(why),
             Ok(_) => self.until_elected().await,
-            Err(error) => Err(format!("the node at {} does not answer: {error}", best.addr)),
+            Err(error) => Err(format!("the node at {bus} does not answer: {error}")),
         }
     }
 
@@ -204,15 +216,73 @@ impl Cluster {
                 "this node is in {region}: send the command to the other region, and name the region that is lost"
             ));
         }
-        while self.inner.may_take_over(&self.consensus().view()) {
-            match self.inner.attempt_takeover(false).await {
-                // The arbiter's lease may outlast that of the standby.
-                Err(why) if began.elapsed() > self.inner.silence_min() + 2 * SILENCE_MIN => return Err(why),
-                Err(_) => clock::sleep(RETRY_INTERVAL).await,
-                Ok(()) => break,
+        let (inner, before) = (&self.inner, self.consensus().identity().timeline().term);
+        while inner.may_take_over(&view) || !is_injected(Bug::TakeoverTrustsLocalRole) {
+            // The arbiter's lease may outlast that of the standby.
+            let is_last = began.elapsed() > inner.silence_min() + 2 * SILENCE_MIN;
+            let survey = inner.survey(SURVEY_TIMEOUT, |_| false).await;
+            let is_serving = self.consensus().is_current().await;
+            let has_voters = !inner.may_take_over(&self.consensus().view());
+            if has_voters && is_serving {
+                if self.consensus().identity().timeline().term == before {
+                    self.confirm_primary(&survey, region).await?;
+                }
+                break;
             }
+            // A region that has the voters may be about to elect a leader.
+            if !has_voters || is_last {
+                match inner.attempt_takeover(&survey, false).await {
+                    Ok(()) => break,
+                    Err(why) if is_last => return Err(why),
+                    Err(_) => {}
+                }
+            }
+            clock::sleep(RETRY_INTERVAL).await;
         }
         Ok(format!("{own} is the primary region"))
+    }
+
+    /// Makes sure that this serving region stays the primary. The `other` one may have taken over without its knowledge (R197).
+    async fn confirm_primary(&self, survey: &Survey, other: &str) -> Result<(), String> {
+        survey.check_member()?;
+        let view = self.consensus().view();
+        let follows = |id: &NodeId| {
+            let timeline = survey.report_of(&view.members[id]).map(NodeReport::timeline);
+            timeline.is_some_and(|it| it.term == survey.own.timeline().term && !it.is_detached())
+        };
+        // With an arbiter, the lease proves that there was no takeover.
+        if self.inner.regions.has_arbiter() || data_nodes(&view, other).iter().all(follows) {
+            return Ok(());
+        }
+        self.fork(survey, &[]).await?;
+        self.until_fork_completes().await
+    }
+
+    /// Ends this node's promise if the attempt has ended without starting its timeline.
+    pub(crate) async fn expire_promise(&self) -> io::Result<()> {
+        let (identity, view) = (self.consensus().identity(), self.consensus().view());
+        let own = identity.timeline();
+        let has_expired = own.promised > own.term && self.inner.regions.has_promise_expired();
+        let warning = "it has promised a takeover that is not finished: run QUORATE REGION TAKEOVER again";
+        self.set_process_warning("takeover", has_expired.then(|| warning.to_owned()));
+        if !has_expired {
+            return Ok(());
+        }
+        let survey = self.inner.survey_own_region().await;
+        let is_not_later = |id: &&NodeId| {
+            survey.report_of(&view.members[id]).is_some_and(|it| it.timeline().term <= own.term)
+        };
+        let nodes = data_nodes(&view, &self.inner.own_region());
+        let mut proposers = nodes.iter().filter(|id| own.is_promised_to(**id)).peekable();
+        let has_failed = proposers.peek().is_some()
+            && proposers.all(|id| is_not_later(&id))
+            && nodes.iter().filter(is_not_later).count() * 2 > nodes.len();
+        identity.update_timeline(|now| {
+            if has_failed && (now.term, now.promised, now.is_fenced) == (own.term, own.promised, false) {
+                tracing::warn!("a takeover has failed: this node follows the primary region again");
+                now.promised = now.term;
+            }
+        })
     }
 
     /// With an arbiter: takes over once the leader has been silent for a whole lease. Runs as long as the node.
@@ -238,7 +308,7 @@ impl Cluster {
             {
                 Some("this region lagged by more than region-loss-max".to_owned())
             } else {
-                inner.attempt_takeover(true).await.err()
+                inner.attempt_takeover(&inner.survey_own_region().await, true).await.err()
             };
             let warning = failure
                 .map(|why| format!("the primary region is silent, but this one has not taken over: {why}"));

@@ -57,9 +57,10 @@ impl Cluster {
         }
         let voters = survivors.iter().max_by_key(|copy| copy.last)?.voters.clone();
         let of = |id: &NodeId| survivors.iter().find(|copy| copy.node == *id);
-        let can_elect = voters
-            .iter()
-            .all(|set| set.iter().filter_map(of).filter(|copy| copy.is_trusted).count() * 2 > set.len());
+        let can_elect = survivors.iter().any(|copy| log.identity().may_lead_after(copy.last.0))
+            && voters
+                .iter()
+                .all(|set| set.iter().filter_map(of).filter(|copy| copy.is_trusted).count() * 2 > set.len());
         let mut missing: Vec<_> = voters.into_iter().flatten().filter(|id| of(id).is_none()).collect();
         missing.sort_unstable();
         missing.dedup();

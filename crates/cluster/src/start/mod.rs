@@ -25,7 +25,8 @@ use quorate_replica::{
 use crate::config::Config;
 use crate::membership::Cluster;
 use crate::regions::Regions;
-use crate::regions::follow::follow_at_start;
+use crate::timelines::Timelines;
+use crate::timelines::startup::StartingNode;
 use bootstrap::Bootstrap;
 use data_directory::BootstrapMode;
 
@@ -111,14 +112,20 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     let bootstraps_cluster =
         join_or_bootstrap(&env, &identity, &secret, &args, &member, early.as_mut()).await?;
     data_directory::check_not_copied(&env, &identity, &args, &member)?;
-    follow_at_start(&env, &identity, &secret, &args.join, !member.region.is_empty()).await?;
+    let timelines = Timelines::new(member.bus.clone(), args.join.clone());
+    let starting = StartingNode { env: &env, identity: &identity, secret: &secret, timelines: &timelines };
+    starting.follow(member.region.is_empty().then_some(args.timing.election.1)).await?;
     let mut repair = Repair::new(&env, &identity, &secret, args.bus, &args.join);
-    let (log, doubts) = open_log(&mut repair, &args, &identity).await?;
+    let (log, doubts) = tokio::select! {
+        biased;
+        opened = open_log(&mut repair, &args, &identity) => opened?,
+        fenced = starting.fenced() => return Err(fenced),
+    };
     let bus = match early.or(repair.into_listener()) {
         Some(bus) => bus,
         None => listen().await?,
     };
-    let cluster = Cluster::new(Regions::new(env.clone(), args.config));
+    let cluster = Cluster::new(Regions::new(env.clone(), args.config), timelines);
     let start = RaftArgs {
         env,
         dir: args.data_dir.join("snapshots"),
@@ -131,7 +138,8 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     };
     let (consensus, feed) = Consensus::start(start, cluster.handler()).await?;
     cluster.attach(consensus.clone());
-    cluster.spawn_region_tasks(args.join.clone());
+    cluster.spawn_region_tasks();
+    tokio::spawn(cluster.clone().follow_timelines());
     if bootstraps_cluster && !identity.is_initialized() {
         consensus.bootstrap(member.clone()).await?;
     }

@@ -27,11 +27,6 @@ use crate::state::txn_locks::TxnId;
 /// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;
 
-/// A takeover by a standby region raises the Raft term to the next multiple of this.
-pub const TAKEOVER_TERMS: u64 = 1 << 26;
-/// A takeover skips the fencing tokens of 30 days, which the former primary region may still issue while it is cut off (R157).
-pub(crate) const TAKEOVER_TOKENS: u64 = 30 * 86_400 * 1_000_000;
-
 /// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its commands.
 const EXEC_NO_CLAIM: CommandError = CommandError::fixed(
     "EXECABORT Transaction discarded because of: NOCLAIM a token in it is not valid, or not any more",
@@ -393,12 +388,7 @@ impl Keyspace {
         if self.level().supports_once && self.meta.timed_term != entry_term {
             // Workers could not acknowledge jobs while there was no leader (R67). A new cluster has no jobs.
             let stood_still_ms = self.meta.time_ms - before_ms;
-            if entry_term / TAKEOVER_TERMS > self.meta.timed_term / TAKEOVER_TERMS
-                && self.level().supports_regions
-                && !is_injected(Bug::TakeoverReusesTokens)
-            {
-                self.meta.last_token = self.meta.last_token.max(self.meta.time_ms * 1000) + TAKEOVER_TOKENS;
-            }
+            self.skip_tokens_after_fork(entry_term);
             self.meta.timed_term = entry_term;
             if is_injected(Bug::FailoverLosesCacheLeases) {
                 self.meta.leases = Default::default();

@@ -6,7 +6,7 @@ use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
-use crate::entry::apply::TAKEOVER_TOKENS;
+use crate::state::forks::TAKEOVER_TOKENS;
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{Changeset, Header, parse_body};

@@ -11,6 +11,7 @@
 //! | `change_capture` | change data capture into streams and queues |
 //! | `cache_leases` | the leases of GETLEASE |
 //! | `timers`, `job_counts`, `due_calls` | timers of queues and streams; jobs with CALL for each user; due jobs that need other shards |
+//! | `forks` | the terms and the fencing tokens of a new timeline |
 //! | `once_sessions` | stored replies for idempotent retries (ONCE) |
 //! | `shared_locks` | the prepared commands of pipelines over several logs |
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
@@ -42,6 +43,7 @@ pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;
 pub(crate) mod evict;
+pub(crate) mod forks;
 pub(crate) mod history;
 pub(crate) mod hll_cache;
 pub(crate) mod job_counts;

@@ -6,7 +6,7 @@
 //! - `credentials`: what a node presents in a handshake.
 //! - `secret`: the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
-//! - `timeline`: which takeover of a region the node has followed.
+//! - `timeline`: which fork of the history the node follows.
 
 pub(crate) mod credentials;
 pub(crate) mod secret;
@@ -70,7 +70,7 @@ pub(crate) struct IdentityFile {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) witness: bool,
     #[serde(default, skip_serializing_if = "Timeline::is_first")]
-    timeline: Timeline,
+    pub(crate) timeline: Timeline,
 }
 
 /// Where a data directory was stored, and the bus address of its node.
@@ -197,7 +197,6 @@ fn is_older(run: RunId, newest: RunId) -> bool {
 impl Identity {
     /// Reads or creates the identity of a data directory, and increments its start count. Blocks; call it only at startup.
     pub fn open(env: &Env, dir: &Path) -> io::Result<Arc<Self>> {
-        let path = Self::path(dir);
         let found = Self::stored_in(env, dir)?;
         let new = found.is_none();
         let mut stored = found.unwrap_or_else(|| IdentityFile {
@@ -206,11 +205,23 @@ impl Identity {
             ..IdentityFile::default()
         });
         stored.start += 1;
+        let identity = Self::of_file(env, dir, stored, new);
+        let is_damaged = !new && !has_valid_checksum(&env.disk.read(&identity.path, 0, FILE_BYTES_MAX)?);
+        identity.save()?;
+        if is_damaged {
+            identity.integrity.repaired(identity.path.display(), "its checksum has corrected one byte");
+        }
+        identity.repair_secret()?;
+        Ok(Arc::new(identity))
+    }
+
+    /// The identity with this file. Writes nothing.
+    pub(crate) fn of_file(env: &Env, dir: &Path, stored: IdentityFile, new: bool) -> Self {
         let nonce = env.random.next_u64();
         let distrusted = Arc::<Notify>::default();
-        let identity = Self {
+        Self {
             env: env.clone(),
-            path,
+            path: Self::path(dir),
             nonce,
             new,
             shard: ShardId(0),
@@ -226,14 +237,7 @@ impl Identity {
             copied: Arc::default(),
             recovering: Arc::default(),
             integrity: Arc::default(),
-        };
-        let is_damaged = !new && !has_valid_checksum(&env.disk.read(&identity.path, 0, FILE_BYTES_MAX)?);
-        identity.save()?;
-        if is_damaged {
-            identity.integrity.repaired(identity.path.display(), "its checksum has corrected one byte");
         }
-        identity.repair_secret()?;
-        Ok(Arc::new(identity))
     }
 
     /// The same node's identity for another shard.
@@ -310,7 +314,7 @@ impl Identity {
         env: &Env,
         dir: &Path,
         (node_id, incarnation): (NodeId, u64),
-        cluster: u64,
+        (cluster, timeline): (u64, Timeline),
         secret: &Secret,
     ) -> io::Result<()> {
         secret.store(env, dir)?;
@@ -323,7 +327,7 @@ impl Identity {
             initialized: true,
             ..IdentityFile::default()
         };
-        IdentityFile { secret, ..member }.save(env, &Self::path(dir))
+        IdentityFile { secret, timeline, ..member }.save(env, &Self::path(dir))
     }
 
     /// The data directory.
@@ -543,8 +547,6 @@ impl Identity {
             s.node_id = node_id;
             s.cluster = cluster;
             s.place = None;
-            // A recovered cluster has no standby region (R154).
-            s.timeline = Timeline::default();
             self.bus_cluster.store(s.bus_cluster(), Ordering::SeqCst);
         }
         self.save()

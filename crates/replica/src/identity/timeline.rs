@@ -1,42 +1,112 @@
-//! Timelines. A takeover by a standby region starts a new timeline, whose log may lack the end of the earlier one.
+//! Timelines. A takeover, a forced recovery and a restore each fork the history: the new log may lack the end of the earlier one (R194).
 //!
-//! Only nodes on the same timeline exchange Raft messages. So the former primary region can neither overwrite the new log nor raise its term.
+//! Only nodes on the same timeline exchange Raft messages. So the old members can neither overwrite the new log nor raise its term.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::TAKEOVER_TERMS;
+use quorate_keyspace::level::behaviour;
+use quorate_keyspace::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at};
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, IdentityFile};
+use crate::types::{Member, NodeId};
+
+/// Nodes that fork in the same second pick terms that are this far apart.
+const TERMS_PER_NODE: u64 = 1024;
+/// A timeline remembers this many inherited terms. A node whose log ends before them is copied anew.
+const ANCESTRY_MAX: usize = 256;
+/// A timeline remembers this many former addresses, clusters and timelines.
+const LINEAGE_MAX: usize = 64;
+/// As a predecessor: any cluster that has the same secret, and that expects one of its members at this node's address.
+pub(crate) const ANY_CLUSTER: u64 = 0;
 
 /// The part of the log that a timeline has inherited: each term with its last index, oldest first.
 pub type Ancestry = Vec<(u64, u64)>;
 
+/// The term with which `node` starts a timeline now. It exceeds `used`, and the term of every fork that was made at least a second earlier.
+pub(crate) fn fork_term(used: u64, now_ms: u64, node: NodeId, level: u16) -> u64 {
+    let block = if behaviour(level).forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
+    fork_term_at(now_ms).max((used / block + 1) * block) + node * TERMS_PER_NODE % FORK_TERMS
+}
+
+/// Where a timeline comes from. It is empty for the takeovers of release b60eeed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lineage {
+    /// The term in which `quorate recover` or `quorate restore` has created this cluster, or 0.
+    pub created: u64,
+    /// The IDs of the clusters that this one has replaced.
+    pub predecessors: Vec<u64>,
+    /// The earlier timelines whose nodes keep their logs when they move to this one.
+    pub continues: Vec<u64>,
+    /// The incarnations of the members that the fork has kept.
+    pub members: Vec<u64>,
+    /// The bus addresses at which nodes of earlier timelines may return.
+    pub addresses: Vec<String>,
+}
+
 /// The timeline of a node, as its identity file stores it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
-    /// The term of the takeover that started it, or 0 for the first timeline.
+    /// The term of the fork that started it, or 0 for the first timeline of a cluster.
     pub term: u64,
-    /// Empty for the first timeline.
+    /// What it has inherited of log 0.
     pub ancestry: Ancestry,
-    /// Whether this node knows that the entry of the takeover is committed.
+    /// Whether this node knows that the fork is final. That of a takeover is final once its entry is committed.
     pub is_committed: bool,
     /// The highest term of a takeover in which this node has agreed to take part.
     pub promised: u64,
-    /// Whether this node knows of a later timeline, and must rewind its log to follow it.
+    /// Whether this node knows of a later timeline, which it cannot follow with its log.
     pub is_fenced: bool,
-    /// The bus addresses of the other members, while there are two regions or after a takeover.
+    /// The bus addresses of the other members, while there are two regions or after a fork.
     pub peers: Vec<String>,
+    /// See the type.
+    #[serde(default)]
+    pub lineage: Lineage,
+    /// This node votes only for logs that end in this term or a later one. `None` stands for `term`.
+    #[serde(default)]
+    pub election_floor: Option<u64>,
+    /// If a later timeline has no place for this node: the ancestry of that timeline.
+    #[serde(default)]
+    pub superseded_by: Option<Ancestry>,
+}
+
+/// What a node does about a later timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transition {
+    /// It changes the timeline and keeps its logs.
+    Continue,
+    /// It drops the entries that the timeline lacks, if it has any.
+    Rewind,
+    /// It is no member there, and never serves again.
+    Stop,
+}
+
+/// Appends the items that the list lacks, and drops the oldest ones beyond the limit.
+pub(crate) fn remember<T: PartialEq>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {
+    for item in items {
+        list.retain(|known| *known != item);
+        list.push(item);
+    }
+    list.drain(..list.len().saturating_sub(LINEAGE_MAX));
 }
 
 impl Timeline {
-    /// The number of the timeline, for the operator. A takeover that was repeated skips numbers.
+    /// The number of the timeline, for the operator: how many forks have led to it.
     #[must_use]
     pub fn number(&self) -> u64 {
-        self.term / TAKEOVER_TERMS
+        let terms = self.ancestry.iter().map(|(term, _)| *term).chain([self.rank()]);
+        BTreeSet::from_iter(terms.map(|term| term / FORK_TERMS).filter(|second| *second > 0)).len() as u64
+    }
+
+    /// Orders the timelines of a cluster and of its predecessors: the term of the last fork.
+    #[must_use]
+    pub fn rank(&self) -> u64 {
+        self.term.max(self.lineage.created)
     }
 
     /// Whether the node exchanges no Raft messages, because it is between two timelines.
@@ -45,10 +115,73 @@ impl Timeline {
         self.is_fenced || self.promised > self.term
     }
 
+    /// Whether no takeover is under way to start this timeline.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        self.term == 0 || self.is_committed
+    }
+
+    /// Whether `node` may have picked the term that this node has promised.
+    #[must_use]
+    pub fn is_promised_to(&self, node: NodeId) -> bool {
+        self.promised % FORK_TERMS == node * TERMS_PER_NODE % FORK_TERMS
+    }
+
+    /// The ancestry of a fork from a log of this timeline that has these terms.
+    pub(crate) fn ancestry_with(&self, terms: Ancestry) -> Ancestry {
+        let mut ancestry = self.ancestry.clone();
+        ancestry.retain(|(term, _)| terms.first().is_none_or(|(first, _)| term < first));
+        ancestry.extend(terms);
+        ancestry.split_off(ancestry.len().saturating_sub(ANCESTRY_MAX))
+    }
+
+    /// The timeline that starts with `term`. It keeps the `members` that are not `lost`, and fences the others.
+    #[must_use]
+    pub fn fork(
+        &self,
+        term: u64,
+        ancestry: Ancestry,
+        members: &BTreeMap<NodeId, Member>,
+        lost: &[NodeId],
+    ) -> Self {
+        let kept = members.iter().filter(|(id, _)| !lost.contains(id)).map(|(_, member)| member.incarnation);
+        let mut lineage = Lineage { members: kept.collect(), continues: Vec::new(), ..self.lineage.clone() };
+        remember(&mut lineage.addresses, members.values().map(|member| member.bus.clone()));
+        Self { term, ancestry, promised: term, lineage, ..Self::default() }
+    }
+
+    /// Makes this fork one that the nodes of `parent` join with their logs as they are.
+    #[must_use]
+    pub fn continuing(mut self, parent: &Self) -> Self {
+        remember(&mut self.lineage.continues, parent.lineage.continues.iter().copied().chain([parent.term]));
+        Self { is_committed: true, ..self }
+    }
+
+    /// Makes this fork the first timeline of a new cluster, which replaces the given ones.
+    pub(crate) fn replacing(mut self, clusters: impl IntoIterator<Item = u64>) -> Self {
+        remember(&mut self.lineage.predecessors, clusters);
+        self.lineage.created = self.term;
+        Self { term: 0, promised: 0, ..self }
+    }
+
     /// Moves to a later timeline, which ends any promise.
     pub(crate) fn follow(&mut self, later: &Self) {
-        let peers = std::mem::take(&mut self.peers);
-        *self = Self { promised: later.term, is_fenced: false, peers, ..later.clone() };
+        let (promised, peers) = (later.term, std::mem::take(&mut self.peers));
+        *self = Self {
+            promised,
+            peers,
+            is_fenced: false,
+            election_floor: None,
+            superseded_by: None,
+            ..later.clone()
+        };
+    }
+
+    /// Makes the transition [`Transition::Continue`].
+    pub fn continue_on(&mut self, later: &Self) {
+        let floor = self.election_floor.unwrap_or(self.term);
+        self.follow(later);
+        self.election_floor = Some(floor);
     }
 
     pub(super) fn is_first(&self) -> bool {
@@ -77,9 +210,60 @@ impl IdentityFile {
     pub(super) fn bus_cluster(&self) -> u64 {
         self.cluster ^ if self.timeline.is_detached() { self.incarnation } else { self.timeline.term }
     }
+
+    /// Whether the node last ran on other files than those with this fingerprint.
+    pub(crate) fn ran_on_other_files(&self, file: &str) -> bool {
+        self.place
+            .as_ref()
+            .is_some_and(|place| place.file != file && !place.file.is_empty() && !file.is_empty())
+    }
+
+    /// See [`Identity::transition_to`].
+    fn transition_to(
+        &self,
+        cluster: u64,
+        other: &Timeline,
+        is_at_member_address: bool,
+    ) -> Option<Transition> {
+        let (own, lineage) = (&self.timeline, &other.lineage);
+        if cluster != self.cluster {
+            let is_ours =
+                |id: &u64| *id == self.cluster || *id != ANY_CLUSTER && own.lineage.predecessors.contains(id);
+            let is_related = lineage.predecessors.iter().chain([&cluster]).any(is_ours)
+                || is_at_member_address && lineage.predecessors.contains(&ANY_CLUSTER);
+            return (is_related && other.rank() > own.rank() && other.is_final()).then_some(Transition::Stop);
+        }
+        if other.term <= own.term || !other.is_committed && other.term != own.promised {
+            None
+        } else if !lineage.members.is_empty() && !lineage.members.contains(&self.incarnation) {
+            Some(Transition::Stop)
+        } else if lineage.continues.contains(&own.term) && !own.is_fenced {
+            Some(Transition::Continue)
+        } else {
+            Some(Transition::Rewind)
+        }
+    }
 }
 
 impl Identity {
+    /// What this node must do about a node of `cluster` that is on the timeline `other`. `None` unless that supersedes its own.
+    pub fn transition_to(
+        &self,
+        cluster: u64,
+        other: &Timeline,
+        is_at_member_address: bool,
+    ) -> Option<Transition> {
+        self.stored().transition_to(cluster, other, is_at_member_address)
+    }
+
+    /// Durably moves the data directory of a stopped node to a new cluster. Blocks.
+    pub(crate) fn move_to_cluster(&self, cluster: u64, timeline: Timeline) -> io::Result<()> {
+        let stored = &mut *self.stored();
+        (stored.cluster, stored.timeline, stored.place) = (cluster, timeline, None);
+        self.bus_cluster.store(stored.bus_cluster(), Ordering::SeqCst);
+        stored.save(&self.env, &self.path)
+    }
+
     /// This node's timeline.
     pub fn timeline(&self) -> Timeline {
         self.stored().timeline.clone()
@@ -101,7 +285,9 @@ impl Identity {
     /// The cluster ID in the names of backups. It differs for each timeline, because their logs do not continue each other.
     pub fn backup_cluster(&self) -> String {
         let stored = self.stored();
-        format!("{:016x}", stored.cluster ^ stored.timeline.term.reverse_bits())
+        let earlier =
+            stored.timeline.lineage.continues.first().filter(|_| is_injected(Bug::RecoveryKeepsBackupChain));
+        format!("{:016x}", stored.cluster ^ earlier.unwrap_or(&stored.timeline.term).reverse_bits())
     }
 
     /// The cluster ID that handshakes compare. It differs for each timeline, and no other node has that of a detached node.
@@ -115,7 +301,63 @@ impl Identity {
     }
 
     /// Whether a log that ends in this term may be elected. Until it has the entry of the takeover, it lists the former voters (R160).
-    pub(crate) fn may_lead_after(&self, last_term: u64) -> bool {
-        last_term >= self.stored().timeline.term || is_injected(Bug::FencedRegionElects)
+    pub fn may_lead_after(&self, last_term: u64) -> bool {
+        let timeline = &self.stored().timeline;
+        !self.is_shard_zero()
+            || last_term >= timeline.election_floor.unwrap_or(timeline.term)
+            || is_injected(Bug::FencedRegionElects)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    #[test]
+    fn a_later_fork_has_a_higher_term_without_knowing_the_earlier_ones() {
+        let first = fork_term(7, NOW_MS, 4095, 8);
+        let second = fork_term(first + 3, NOW_MS + 1000, 65_535, 8);
+        let unaware = fork_term(7, NOW_MS + 2000, 1, 8);
+        assert!(first < second && second < unaware && unaware < 1 << 53);
+        assert!(fork_term(unaware, 0, 1, 8) > unaware, "a clock that is behind");
+        assert!(fork_term(first, NOW_MS, 1, 7) / TAKEOVER_TERMS > first / TAKEOVER_TERMS);
+    }
+
+    #[test]
+    fn each_kind_of_fork_has_its_transition() {
+        let members = BTreeMap::from([1, 2].map(|id| (id, Member { incarnation: id, ..Member::default() })));
+        let node = |cluster, timeline: &Timeline| IdentityFile {
+            cluster,
+            incarnation: 1,
+            timeline: timeline.clone(),
+            ..IdentityFile::default()
+        };
+        let first = Timeline::default();
+        let fork = |term, lost: &[NodeId]| first.fork(term, Vec::new(), &members, lost);
+        let takeover = Timeline { is_committed: true, ..fork(10, &[]) };
+        let (recovered, restored) = (fork(20, &[]).replacing([7]), fork(20, &[]).replacing([ANY_CLUSTER]));
+        for (own, cluster, other, is_at_member_address, transition) in [
+            (node(7, &first), 7, fork(10, &[]), true, None),
+            (node(7, &first), 7, takeover.clone(), true, Some(Transition::Rewind)),
+            (node(7, &takeover), 7, first.clone(), true, None),
+            (node(7, &first), 7, fork(20, &[2]).continuing(&first), true, Some(Transition::Continue)),
+            (node(7, &first), 7, fork(20, &[1]).continuing(&first), true, Some(Transition::Stop)),
+            (node(7, &takeover), 7, fork(20, &[]).continuing(&first), true, Some(Transition::Rewind)),
+            (node(7, &takeover), 9, recovered.clone(), false, Some(Transition::Stop)),
+            (node(9, &recovered), 7, takeover.clone(), true, None),
+            (node(9, &recovered), 11, fork(30, &[]).replacing([7]), false, Some(Transition::Stop)),
+            (node(7, &first), 9, fork(20, &[]).replacing([]), true, None),
+            (node(7, &first), 9, restored.clone(), true, Some(Transition::Stop)),
+            (node(7, &first), 9, restored.clone(), false, None),
+            (node(9, &restored), 11, fork(30, &[]).replacing([ANY_CLUSTER]), false, None),
+        ] {
+            assert_eq!(
+                own.transition_to(cluster, &other, is_at_member_address),
+                transition,
+                "{own:?} {other:?}"
+            );
+        }
     }
 }

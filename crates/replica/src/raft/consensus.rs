@@ -910,7 +910,7 @@ impl Consensus {
         let dialer =
             Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) };
         let request = Request::Join(JoinRequest { id, member, pace, newest: 0 });
-        crate::transport::join_rpc(&dialer, bus, request).await.map(Outcome::from_response)
+        crate::transport::join_rpc(&dialer, bus, |_| request).await.map(Outcome::from_response)
     }
 
     /// Adds a learner.

@@ -1,7 +1,7 @@
 //! Forces new voters on a running shard that has lost its majority (R145).
 //!
-//! The most recent surviving copy gets a membership entry as if a leader of a much later term had sent it. That copy then wins an ordinary
-//! election, and the other survivors follow it.
+//! The most recent surviving copy gets a membership entry in the term of the new timeline, as if a leader had sent it. That copy then
+//! wins an ordinary election, and the other survivors follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +16,6 @@ use super::recovering_voter::{LogTrust, log_status};
 use crate::transport::messages::{ForcedVoters, Request, Response};
 use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, term_of};
 
-/// The new term exceeds those of the survivors by this much, because the lost voters may have held elections of their own.
-const TERM_MARGIN: u64 = 1024;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,7 +72,7 @@ impl Consensus {
         voters: BTreeMap<NodeId, Member>,
         lost: Vec<NodeId>,
     ) -> Result<(), String> {
-        let term = survivors.iter().map(|copy| copy.term).max().unwrap_or(0) + TERM_MARGIN;
+        let term = survivors.iter().map(|copy| copy.term + 1).fold(self.identity.timeline().term, u64::max);
         let seen = survivors.iter().map(|copy| copy.seen).max().unwrap_or(0);
         let request = ForcedVoters { after: best.last, term, seen, voters, lost };
         if best.node == self.identity.node_id() {

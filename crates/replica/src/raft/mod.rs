@@ -12,7 +12,8 @@
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
 //! | `forced_membership` | forces new voters after the loss of a majority |
-//! | `regions` | the lease of the primary region, the backlog of the standby, and the log entry of a takeover |
+//! | `regions` | the lease of the primary region, and the backlog of the standby |
+//! | `timelines` | requests to nodes on other timelines, and the log entry of a takeover |
 //! | `divergence` | compares digests with the other replicas |
 //! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
@@ -42,6 +43,7 @@ pub(crate) mod shard_bootstrap;
 pub(crate) mod shard_group;
 pub(crate) mod shard_hosts;
 pub(crate) mod state_machine;
+pub(crate) mod timelines;
 pub(crate) mod witness;
 
 use crate::types::TypeConfig;

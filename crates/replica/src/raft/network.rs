@@ -394,7 +394,7 @@ async fn pump<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let Connection { mut reader, mut writer, run } = connection;
+    let Connection { mut reader, mut writer, run, max_level } = connection;
     // Commit-only requests are merged into the next message. The response to that message is valid for them too, because the follower sent
     // it after they were created.
     let mut outstanding: VecDeque<InFlight> = VecDeque::new();
@@ -464,7 +464,7 @@ where
             .await;
         }
     }
-    Ok(Some(Connection { reader, writer, run }))
+    Ok(Some(Connection { reader, writer, run, max_level }))
 }
 
 /// Delivers the response to a message and to the requests merged into it. Returns false to end the stream.

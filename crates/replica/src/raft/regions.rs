@@ -1,31 +1,24 @@
 //! What a standby region needs from Raft. Its nodes are learners; `quorate_cluster` decides when they become the voters.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_env::{Env, Instant, timeout};
+use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::parse_header;
 use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
-use super::forced_membership::force;
 use crate::codec::EntryKind;
-use crate::identity::Identity;
-use crate::identity::secret::Secret;
-use crate::identity::timeline::{Ancestry, Timeline};
-use crate::transport::messages::{ForcedVoters, Request, Response};
+use crate::identity::timeline::Ancestry;
+use crate::transport::messages::{Request, Response};
 use crate::transport::regions::{RegionRequest, RegionResponse};
-use crate::transport::{Dialer, Keyring, join_rpc};
-use crate::types::{Member, NodeId, term_of};
+use crate::types::NodeId;
 
-/// A timeline remembers this many inherited terms. A node whose log ends before them is copied anew.
-const ANCESTRY_MAX: usize = 256;
 /// The search for an entry with a timestamp gives up after this many entries without one.
-const BLANK_ENTRIES_MAX: u64 = 64;
+pub(super) const BLANK_ENTRIES_MAX: u64 = 64;
 
 /// Until when the leader may serve, if the cluster has an arbiter (R176).
 #[derive(Clone)]
@@ -75,7 +68,7 @@ pub(crate) fn common_index(terms: &Ancestry, ancestry: &Ancestry) -> Option<u64>
     terms.iter().rev().find_map(common)
 }
 
-fn region_response(response: Response) -> io::Result<RegionResponse> {
+pub(super) fn region_response(response: Response) -> io::Result<RegionResponse> {
     match response {
         Response::Region(response) => Ok(response),
         Response::Refused(why) => Err(io::Error::other(why)),
@@ -83,36 +76,7 @@ fn region_response(response: Response) -> io::Result<RegionResponse> {
     }
 }
 
-/// Sends requests to members on any timeline, also before Raft runs.
-#[derive(Clone)]
-pub struct TimelineClient(Dialer);
-
-impl TimelineClient {
-    /// A client for a node that is starting.
-    #[must_use]
-    pub fn new(env: &Env, identity: &Arc<Identity>, secret: &Secret) -> Self {
-        Self(Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) })
-    }
-
-    /// Sends a request to a bus address, on a connection of its own.
-    pub async fn call(
-        &self,
-        bus: &str,
-        request: RegionRequest,
-        limit: Duration,
-    ) -> io::Result<RegionResponse> {
-        let answer = timeout(limit, join_rpc(&self.0, bus, Request::Region(request))).await;
-        region_response(answer.map_err(|_| io::ErrorKind::TimedOut)??)
-    }
-}
-
 impl Consensus {
-    /// The client for members on any timeline.
-    #[must_use]
-    pub fn timeline_client(&self) -> TimelineClient {
-        TimelineClient(self.peers.dialer.clone())
-    }
-
     /// Sends a request to a member on this node's timeline.
     pub async fn region_call(
         &self,
@@ -146,59 +110,6 @@ impl Consensus {
             }
         }
         if from + BLANK_ENTRIES_MAX <= to { Err(io::ErrorKind::NotFound.into()) } else { Ok(None) }
-    }
-
-    /// The term and the index of the last entry, after the appends that Raft has already received.
-    pub async fn last_entry(&self) -> (u64, u64) {
-        let last = self.raft.with_raft_state(|state| state.log_ids.last().copied()).await;
-        last.ok().flatten().map_or((0, 0), |id| (term_of(&id), id.index))
-    }
-
-    /// Whether this node has the entry of the takeover that started its timeline, if there was one.
-    #[must_use]
-    pub fn may_campaign(&self) -> bool {
-        self.identity.may_lead_after(self.log.state(self.shard()).last.map_or(0, |(_, term)| term))
-    }
-
-    /// Starts the timeline `term` from this node's log, with these voters. All other members remain as learners.
-    ///
-    /// # Errors
-    /// If this node has promised a later takeover, or on an I/O error.
-    pub async fn start_timeline(&self, term: u64, voters: BTreeMap<NodeId, Member>) -> Result<(), String> {
-        let after = self.last_entry().await;
-        let (terms, old) = (terms_of(&self.log), self.identity.timeline());
-        if old.promised != term || old.is_fenced || terms.last() != Some(&after) {
-            return Err("another takeover has started, or the log has changed meanwhile".to_owned());
-        }
-        let mut ancestry = old.ancestry;
-        ancestry.retain(|(term, _)| *term < terms[0].0);
-        ancestry.extend(terms);
-        ancestry.drain(..ancestry.len().saturating_sub(ANCESTRY_MAX));
-        let started = |timeline: &mut Timeline| {
-            (timeline.term, timeline.ancestry, timeline.is_committed) = (term, ancestry, false)
-        };
-        self.identity.update_timeline(started).map_err(|error| error.to_string())?;
-        force(&self.raft, &self.trust, ForcedVoters { after, term, seen: after.1, voters, lost: Vec::new() })
-            .await
-    }
-
-    /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart and rewind: it has entries that
-    /// the timeline lacks, or it may be leading.
-    pub async fn follow_timeline(&self, later: &Timeline) -> io::Result<bool> {
-        // No entry of the old timeline may arrive after the comparison.
-        self.identity.update_timeline(|own| own.promised = own.promised.max(later.term))?;
-        let promised = self.identity.timeline().promised;
-        let (last, terms) = (self.last_entry().await, terms_of(&self.log));
-        let is_prefix = terms.is_empty() || common_index(&terms, &later.ancestry) == Some(last.1);
-        let can_follow = is_prefix && !self.view().voters.contains(&self.identity.node_id());
-        let has_new_promise = self.identity.timeline().promised != promised;
-        if has_new_promise || !can_follow {
-            return self.identity.update_timeline(|own| own.is_fenced = !has_new_promise).map(|()| false);
-        }
-        self.identity.update_timeline(|own| own.follow(later))?;
-        // It has acknowledged nothing on this timeline.
-        self.trust.mark_trusted();
-        Ok(true)
     }
 }
 

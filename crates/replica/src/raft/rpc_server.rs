@@ -40,6 +40,7 @@ use crate::transport::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter, r
 use crate::transport::handshake::{self, AuthenticatedCaller};
 use crate::transport::identify::{DISCOVERY_TIMEOUT, IDENTIFY_TIMEOUT, send};
 use crate::transport::messages::{Probe, ReadIndex, Request, Response, SnapshotHeader};
+use crate::transport::regions::RegionRequest;
 use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
@@ -270,7 +271,9 @@ impl RpcServer {
         if hello.cluster != self.identity.bus_cluster() {
             let why = match self.identity.timeline().peers.is_empty() {
                 true => "the caller belongs to another cluster",
-                false => "the caller belongs to another cluster, or a takeover separates it from this node",
+                false => {
+                    "the caller belongs to another cluster, or a takeover or a recovery separates it from this node"
+                }
             };
             return Err(why.to_owned().into());
         }
@@ -315,9 +318,9 @@ impl RpcServer {
                     let id = m.get(..8).ok_or(io::ErrorKind::InvalidData)?;
                     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
                     let (mut request, rest) = decode_first::<Request>(&m[8..])?;
-                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or ask about a takeover.
+                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or ask about timelines.
                     let needs_identity = match &request {
-                        Request::Join(_) => false,
+                        Request::Join(_) | Request::Region(RegionRequest::Announce(_)) => false,
                         Request::Region(r) => !r.crosses_timelines() || from.cluster != self.identity.cluster(),
                         _ => true,
                     };

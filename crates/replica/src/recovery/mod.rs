@@ -3,12 +3,14 @@
 //! - [`repair`]: repairs a damaged log or snapshot from other nodes, at startup.
 //! - [`restore`]: creates the data directory of a new cluster from a restored keyspace.
 //! - [`point_in_time`]: point-in-time recovery, the search for mass deletions, and backup verification.
+//! - [`predecessor`]: whether a new cluster replaces the one that its data comes from.
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
 //! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub(crate) mod data_directory;
 pub mod point_in_time;
+pub mod predecessor;
 pub mod repair;
 pub mod restore;
 pub mod rewind;

@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use quorate_env::Env;
+use quorate_env::{Env, wall_ms};
 use quorate_keyspace::Keyspace;
 use quorate_log::{Log, Options, ShardId};
 
+use super::predecessor::Predecessor;
 use super::unsafe_recovery::{NewCluster, SEGMENT_BYTES, append_only_voter, close_trusted, only_voter};
 use crate::durable::durable;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
 use crate::identity::start_records::START_PREFIX;
+use crate::identity::timeline::fork_term;
 use crate::snapshot::{READ_BYTES, SnapshotStore};
 use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id};
 
@@ -51,7 +53,17 @@ pub(crate) fn unused_node_id(state: &Keyspace) -> NodeId {
 ///
 /// # Errors
 /// If the directory is not empty, or on an I/O error.
-pub async fn restore(env: &Env, mut state: Keyspace, dir: &Path) -> io::Result<NewCluster> {
+pub async fn restore(env: &Env, state: Keyspace, dir: &Path) -> io::Result<NewCluster> {
+    restore_replacing(env, state, dir, None).await
+}
+
+/// Like [`restore`]. The new cluster fences the nodes of its `predecessor`.
+pub async fn restore_replacing(
+    env: &Env,
+    mut state: Keyspace,
+    dir: &Path,
+    predecessor: Option<Predecessor>,
+) -> io::Result<NewCluster> {
     check_empty(env, dir)?;
     // The backup location belongs to the old cluster, and two clusters must not share one.
     state.remove_setting("config.backup-to");
@@ -83,9 +95,12 @@ pub async fn restore(env: &Env, mut state: Keyspace, dir: &Path) -> io::Result<N
     }
     writer.finish_chunks().await?;
     durable(|done| log.reset(SHARD, (last.1, last.0), done)).await?;
-    let last = append_only_voter(&log, SHARD, (id, incarnation), &alone, last).await?;
+    let predecessor = predecessor.unwrap_or_default();
+    let term = fork_term(last.0.max(predecessor.last_fork()), wall_ms(), id, state.level().level);
+    let last = append_only_voter(&log, SHARD, (id, incarnation), &alone, (term, last.1)).await?;
     close_trusted(&log).await?;
     let cluster = env.random.next_u64() | 1;
-    Identity::create_member(env, dir, (id, incarnation), cluster, &Secret::generate(&*env.random))?;
+    let secret = predecessor.secret.clone().unwrap_or_else(|| Secret::generate(&*env.random));
+    Identity::create_member(env, dir, (id, incarnation), (cluster, predecessor.successor(term)), &secret)?;
     Ok(NewCluster { cluster, node_id: id, last, cut: None })
 }

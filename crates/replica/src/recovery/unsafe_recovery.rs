@@ -24,17 +24,21 @@ use std::path::{Path, PathBuf};
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
-use quorate_env::Env;
+use quorate_env::{Env, wall_ms};
 use quorate_keyspace::{INITIAL_VOTERS_PREFIX, Keyspace, TxnId};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 
 use super::data_directory::{shard_count, snapshot_dir, snapshots_of};
 use super::point_in_time::shards::merge_error;
 use super::point_in_time::{self, RecoveryPoint, RecoveryTarget};
+use super::predecessor::Predecessor;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
+use crate::identity::timeline::fork_term;
 use crate::identity::{Identity, IdentityFile};
+use crate::raft::regions::terms_of;
 use crate::raft::shard_bootstrap::init_log;
+use crate::raft::timelines::logged_level;
 use crate::snapshot::SnapshotStore;
 use crate::transport::messages::LogDoubts;
 use crate::types::{Entry, Member, Membership, NodeId, Role, Vote, log_id, term_of};
@@ -229,8 +233,18 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
 /// directory. It is safe to interrupt and repeat this.
 ///
 /// # Errors
-/// As for [`inspect`], or if a log does not reach back to a snapshot, to its beginning, or to `point`.
+/// As for [`inspect`] and [`Predecessor::find`], or if a log does not reach back to a snapshot, to its beginning, or to `point`.
 pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io::Result<NewCluster> {
+    accept_loss_replacing(env, dir, point, Predecessor::find(env, dir).await?.predecessor()).await
+}
+
+/// Like [`accept_loss`], for a caller that has decided which cluster the new one replaces.
+pub async fn accept_loss_replacing(
+    env: &Env,
+    dir: &Path,
+    point: Option<RecoveryPoint>,
+    predecessor: Option<Predecessor>,
+) -> io::Result<NewCluster> {
     // Run all checks before changing anything.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
@@ -238,7 +252,10 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) ->
     // The new cluster ID is neither 0 nor the old ID.
     let cluster = std::iter::repeat_with(|| env.random.next_u64() | 1).find(|c| *c != before.cluster);
     let cluster = cluster.expect("the iterator is infinite");
-    identity.adopt(before.node_id, cluster, identity.is_founder())?;
+    let (old, predecessor) = (identity.timeline(), predecessor.unwrap_or_default());
+    let term = next_fork_term(env, dir, old.rank().max(old.promised), before.node_id)?;
+    // The new timeline has no peers, so a recovered cluster has no standby region (R154).
+    identity.move_to_cluster(cluster, predecessor.successor(term))?;
 
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
     let (log, recovery) = Log::open(env.disk.clone(), &dir.join("log"), options).map_err(io::Error::other)?;
@@ -252,6 +269,7 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) ->
     for point in others.filter(|end| point.is_none_or(|point| point.shard != end.shard)).chain(point) {
         point_in_time::roll_back(env, dir, &log, point).await?;
     }
+    identity.update_timeline(|new| new.ancestry = old.ancestry_with(terms_of(&log)))?;
     let me = (before.node_id, identity.incarnation());
     for shard in (ends.named + 1..shard_count(&log)).map(ShardId) {
         clear_shard(env, dir, &log, shard, me.0).await?;
@@ -259,11 +277,20 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) ->
     for shard in (1..=ends.named).map(ShardId) {
         // A shard that was about to be created would wait for its old founders.
         init_log(&log, shard, only_voter(me.0, &Membership::default(), me.1)?).await?;
-        force_only_voter(env, dir, &log, shard, me).await?;
+        force_only_voter(env, dir, &log, shard, me, term).await?;
     }
-    let last = force_only_voter(env, dir, &log, SHARD, me).await?;
+    let last = force_only_voter(env, dir, &log, SHARD, me, term).await?;
     close_trusted(&log).await?;
     Ok(NewCluster { cluster, node_id: me.0, last, cut })
+}
+
+/// The term of a timeline that starts from this directory now. It exceeds `used`.
+fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Result<u64> {
+    let log = point_in_time::open_log_read_only(env, dir)?;
+    for shard in (0..shard_count(&log)).map(ShardId) {
+        used = used.max(ShardData::read(env, dir, &log, shard)?.map_or(0, |data| data.term()));
+    }
+    Ok(fork_term(used, wall_ms(), id, logged_level(&log)))
 }
 
 /// Makes a node the only voter of a shard, after the last entry that its directory has.
@@ -273,13 +300,14 @@ async fn force_only_voter(
     log: &Log,
     shard: ShardId,
     me: (NodeId, u64),
+    term: u64,
 ) -> io::Result<(u64, u64)> {
     let data = ShardData::read(env, dir, log, shard)?.ok_or_else(|| refused(dir, NO_DATA))?;
     if log.state(shard).last.is_none_or(|(index, _)| index < data.last.1) {
         // A snapshot beyond the end of the log replaces the whole log.
         durable(|done| log.reset(shard, (data.last.1, data.last.0), done)).await?;
     }
-    append_only_voter(log, shard, me, &data.membership, (data.term(), data.last.1)).await
+    append_only_voter(log, shard, me, &data.membership, (term, data.last.1)).await
 }
 
 /// Empties a shard that was created after the recovery point. It can be created again with other founders.
@@ -291,8 +319,8 @@ async fn clear_shard(env: &Env, dir: &Path, log: &Log, shard: ShardId, id: NodeI
     durable(|done| log.truncate(shard, 0, done)).await
 }
 
-/// Appends a membership in which the given node is the only voter. `index` is the last index, and `term` the greatest term that the
-/// directory has seen. Returns the term and index of the new entry.
+/// Appends a membership in which the given node is the only voter. `index` is the last index, and `term` that of the new timeline.
+/// Returns the term and index of the new entry.
 pub(crate) async fn append_only_voter(
     log: &Log,
     shard: ShardId,
@@ -300,7 +328,7 @@ pub(crate) async fn append_only_voter(
     old: &Membership,
     (term, index): (u64, u64),
 ) -> io::Result<(u64, u64)> {
-    let (term, index) = (term + 1, index + 1);
+    let index = index + 1;
     let entry = Entry::new(log_id(term, index), EntryPayload::Membership(only_voter(id, old, incarnation)?));
     durable(|done| log.save_vote(shard, v5::encode(&Vote::new(term, id)), done)).await?;
     durable(|done| log.append(shard, vec![encode_entry(&entry)], done)).await?;

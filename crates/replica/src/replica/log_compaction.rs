@@ -322,13 +322,14 @@ impl Replica {
     /// Returns durable, applied entries after the one with this index and term, in the format of the log archive. The result is empty if
     /// there are none yet, and `None` if this node's log does not continue from that entry.
     pub async fn log_after(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
-        let (applied, executor) = {
+        let (applied, applied_term, executor) = {
             let mut inner = self.shared.inner.borrow_mut();
             inner.growth.archiver_position = Some((index, Instant::now()));
-            (inner.keyspace.index(), inner.options.executor.clone())
+            (inner.keyspace.index(), inner.keyspace.term(), inner.options.executor.clone())
         };
         if applied <= index {
-            return Ok(Some(Vec::new()));
+            // Terms never decrease within a log, so a log that is past that term never gets that entry.
+            return Ok((applied_term <= term || is_injected(Bug::RecoveryKeepsBackupChain)).then(Vec::new));
         }
         if self.is_non_hosting() {
             return self.remote_log_after(index, term).await;

@@ -67,11 +67,13 @@ async fn read_hello(mut stream: Stream, at: SocketAddr, time: Duration) -> Optio
     Some(called)
 }
 
-/// Parses the prefix that the `Hello` of all protocol versions shares. Ignores joining nodes, which have no cluster yet.
+/// Parses the prefix that the `Hello` of all protocol versions shares. Ignores joining nodes, which have no cluster yet, and
+/// announcements of a timeline, which also go to the addresses of former members.
 fn parse(first: &[u8], at: SocketAddr) -> Option<CalledBy> {
     type Beginning = (u64, u16, u64, NodeId, NodeId);
-    let ((magic, _version, cluster, from, to), _) = postcard::take_from_bytes::<Beginning>(first).ok()?;
-    (magic == MAGIC && cluster != 0).then_some(CalledBy { from, at, to })
+    let ((magic, _version, cluster, from, to), rest) = postcard::take_from_bytes::<Beginning>(first).ok()?;
+    let is_announcement = rest.starts_with(&encode(&super::Class::Join));
+    (magic == MAGIC && cluster != 0 && !is_announcement).then_some(CalledBy { from, at, to })
 }
 
 #[cfg(test)]

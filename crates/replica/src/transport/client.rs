@@ -54,6 +54,8 @@ pub(crate) struct Connection {
     pub(crate) writer: MessageWriter<WriteHalf<Stream>>,
     /// The peer's run.
     pub(crate) run: RunId,
+    /// The highest cluster version that the peer supports.
+    pub(crate) max_level: u16,
 }
 
 /// Opens connections with this node's identity and secrets.
@@ -124,6 +126,7 @@ impl Dialer {
             reader: MessageReader::new(r, MESSAGE_BYTES_MAX),
             writer: MessageWriter::new(w).guarded_by(timeline),
             run: it.run(),
+            max_level: extension.map_or(quorate_keyspace::level::OLDEST, |extension| extension.newest),
         })
     }
 }
@@ -642,7 +645,12 @@ async fn run_connection(
 }
 
 /// Sends one request, on a dedicated connection, to a node whose ID is unknown.
-pub(crate) async fn join_rpc(dialer: &Dialer, addr: &str, request: Request) -> io::Result<Response> {
+/// `request_for` gets the highest cluster version that the peer supports.
+pub(crate) async fn join_rpc(
+    dialer: &Dialer,
+    addr: &str,
+    request_for: impl FnOnce(u16) -> Request,
+) -> io::Result<Response> {
     let mut c = match dialer.dial(0, addr, Class::Join).await {
         Err(error) if Denied::is(&error) => {
             return Ok(Response::Refused(format!("refused by {addr}: {error}")));
@@ -650,7 +658,7 @@ pub(crate) async fn join_rpc(dialer: &Dialer, addr: &str, request: Request) -> i
         connection => connection?,
     };
     // The only request on this connection has ID 1.
-    c.writer.push(&[&1u64.to_le_bytes(), &encode(&request)]);
+    c.writer.push(&[&1u64.to_le_bytes(), &encode(&request_for(c.max_level))]);
     c.writer.flush().await?;
     let m =
         timeout(Duration::from_secs(30), c.reader.next()).await.map_err(|_| io::ErrorKind::TimedOut)??;

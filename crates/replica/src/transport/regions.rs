@@ -1,8 +1,11 @@
-//! The messages that concern regions. Since cluster version 7.
+//! The messages that concern regions and timelines. Since cluster version 7.
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
-use crate::identity::timeline::Timeline;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::identity::timeline::{Ancestry, Timeline};
+use crate::types::{Member, NodeId};
 
 /// What the leader knows of the standby region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,12 +39,78 @@ impl StandbyReport {
 /// What a node tells the members of all timelines about itself.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TimelineStatus {
-    /// Its timeline.
+    /// Its timeline, with only the fields that release b60eeed has.
+    #[serde(serialize_with = "write_released_fields", deserialize_with = "read_released_fields")]
     pub timeline: Timeline,
     /// The term and the index of its last entry.
     pub last: (u64, u64),
     /// The time since it last got a report of the leader, or else since it started.
     pub silent_ms: u64,
+}
+
+fn write_released_fields<S: Serializer>(it: &Timeline, serializer: S) -> Result<S::Ok, S::Error> {
+    (it.term, &it.ancestry, it.is_committed, it.promised, it.is_fenced, &it.peers).serialize(serializer)
+}
+
+fn read_released_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timeline, D::Error> {
+    let (term, ancestry, is_committed, promised, is_fenced, peers) = Deserialize::deserialize(deserializer)?;
+    Ok(Timeline { term, ancestry, is_committed, promised, is_fenced, peers, ..Timeline::default() })
+}
+
+/// A node's timeline, as it announces it to the nodes of any cluster that has its secret.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Announcement {
+    /// Its cluster ID.
+    pub cluster: u64,
+    /// Its bus address. Empty if it does not listen.
+    pub bus: String,
+    /// Its timeline.
+    pub timeline: Timeline,
+}
+
+/// What emergency commands need to know of a node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Its timeline.
+    pub announcement: Announcement,
+    /// The term and the index of its last entry in log 0.
+    pub last: (u64, u64),
+    /// The ID of its data directory. For a node of release b60eeed, this and the following fields are empty.
+    pub incarnation: u64,
+    /// The highest term that it has seen in any log.
+    pub term: u64,
+    /// What a fork from its log 0 would inherit.
+    pub ancestry: Ancestry,
+    /// The members in its log.
+    pub members: BTreeMap<NodeId, Member>,
+    /// Whether it has just completed a linearizable read of log 0.
+    pub has_leader: bool,
+    /// Whether its log may lack entries that it has fsynced and acknowledged.
+    pub may_lack_entries: bool,
+}
+
+impl NodeReport {
+    /// The node's timeline.
+    #[must_use]
+    pub fn timeline(&self) -> &Timeline {
+        &self.announcement.timeline
+    }
+
+    /// Whether the node runs release b60eeed.
+    #[must_use]
+    pub fn is_older_release(&self) -> bool {
+        self.incarnation == 0
+    }
+
+    /// Whether it is the report of this member.
+    #[must_use]
+    pub fn is_of(&self, member: &Member) -> bool {
+        if self.is_older_release() {
+            self.announcement.bus == member.bus
+        } else {
+            self.incarnation == member.incarnation
+        }
+    }
 }
 
 /// A request about regions.
@@ -62,6 +131,8 @@ pub enum RegionRequest {
         /// Whether no operator has asked for it.
         is_automatic: bool,
     },
+    /// Announces the caller's timeline, and requests a [`NodeReport`]. Sent only to binaries that support cluster version 8.
+    Announce(Box<Announcement>),
 }
 
 impl RegionRequest {
@@ -82,9 +153,11 @@ pub enum RegionResponse {
         has_arbiter: bool,
     },
     /// The node's status, also after a promise.
-    Status(TimelineStatus),
+    Status(Box<TimelineStatus>),
     /// The request has succeeded.
     Done,
     /// The request has failed. The text gives the cause and the remedy.
     Failed(String),
+    /// The node's report, after it has acted on the announcement.
+    Node(Box<NodeReport>),
 }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs};
+use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
 use quorate_env::sleep;
 use quorate_replica::{Admin, Outcome, Secret};
 
@@ -145,9 +145,9 @@ impl Lifecycle {
         cluster.skip_drain();
     }
 
-    /// Records the removal if `error`, which stops the node, is [`Removed`].
+    /// Records the removal if `error`, which stops the node, is [`Removed`] or [`Superseded`].
     pub(crate) fn record_exit(&self, error: &io::Error) {
-        if error.get_ref().is_some_and(|inner| inner.is::<Removed>()) {
+        if error.get_ref().is_some_and(|inner| inner.is::<Removed>() || inner.is::<Superseded>()) {
             self.mark_removed();
         }
     }

@@ -77,6 +77,7 @@ fn describe(log: &LostLog, reply: &mut Reply<'_>) {
 
 /// Every step can be repeated, so running the command again completes an interrupted recovery.
 async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, CommandError> {
+    node.cluster.begin_recovery(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))?;
     let force = async || {
         node.cluster.force_lost_logs(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))
     };
@@ -98,6 +99,7 @@ async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, C
         );
     }
     retry(async || quorate_txn::read_barrier(gateway, 0..node.shards.all().len()).await).await?;
+    retry(async || node.cluster.until_fork_completes().await.map_err(CommandError::new)).await?;
     for id in lost {
         retry(async || {
             if !node.cluster.view().members.contains_key(id) {

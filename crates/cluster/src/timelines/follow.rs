@@ -1,0 +1,220 @@
+//! A node announces its timeline to the members that it misses, and to the addresses of former members. Each answers with its own, so
+//! one connection in either direction is enough to fence the node with the earlier timeline (R160, R194).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock, wall_ms};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::fork_term_at;
+use quorate_replica::{Announcement, Identity, Lineage, NodeReport, RaftView, Timeline, Transition};
+use tokio::task::JoinSet;
+
+use super::{Fenced, INTERVAL, REQUEST_TIMEOUT};
+use crate::membership::{Cluster, Inner};
+use crate::regions::names;
+
+/// How often a node asks during a takeover.
+const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
+/// A former member's address that refuses the handshake may belong to another cluster by now, so it is tried only this often.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
+/// For this long after a fork, the nodes call the addresses of former members.
+const FORMER_MEMBERS_MS: u64 = 30 * 86_400_000;
+const UNLISTED_MAX: usize = 64;
+
+/// The addresses at which nodes of earlier timelines may return.
+pub(super) fn former_addresses(own: &Timeline) -> impl Iterator<Item = String> {
+    let is_recent = own.rank() >= fork_term_at(wall_ms().saturating_sub(FORMER_MEMBERS_MS));
+    own.lineage.addresses.iter().filter(move |_| is_recent).cloned()
+}
+
+/// What a node needs to know of itself in order to choose a [`Transition`].
+pub(super) struct OwnLog {
+    pub(super) is_empty: bool,
+    pub(super) has_several: bool,
+}
+
+/// Chooses the transition to another node's timeline, if that is a later one.
+pub(super) fn choose(
+    identity: &Identity,
+    log: &OwnLog,
+    other: &Announcement,
+    is_member_address: bool,
+) -> Option<Transition> {
+    match identity.transition_to(other.cluster, &other.timeline, is_member_address)? {
+        // A node that has just joined is no member of any fork, and has nothing to drop.
+        _ if log.is_empty && other.cluster == identity.cluster() => Some(Transition::Rewind),
+        // The ancestry of a timeline covers only log 0.
+        Transition::Rewind if log.has_several => Some(Transition::Stop),
+        Transition::Stop if is_injected(Bug::RecoveryFencesNobody) => None,
+        transition => Some(transition),
+    }
+}
+
+/// Lets a node that has joined a recovered or restored cluster learn which clusters that one has replaced.
+pub(super) fn learn_lineage(identity: &Identity, other: &Announcement) -> io::Result<()> {
+    let is_same_cluster = other.cluster == identity.cluster();
+    identity.update_timeline(|own| {
+        if is_same_cluster && own.term == other.timeline.term && own.lineage == Lineage::default() {
+            (own.lineage, own.ancestry) = (other.timeline.lineage.clone(), other.timeline.ancestry.clone());
+        }
+    })
+}
+
+/// Durably makes the transition [`Transition::Stop`].
+pub(super) fn stop_for_good(identity: &Identity, later: &Announcement) -> io::Result<()> {
+    tracing::error!("the node at {} is on a later timeline, of which this node is no member", later.bus);
+    identity.update_timeline(|own| {
+        (own.is_fenced, own.superseded_by) = (true, Some(later.timeline.ancestry.clone()))
+    })
+}
+
+impl Inner {
+    /// Acts on a caller's announcement, and returns this node's report.
+    pub(crate) async fn handle_announcement(&self, other: &Announcement) -> NodeReport {
+        if other.cluster == self.consensus().identity().cluster()
+            && !other.bus.is_empty()
+            && !self.is_member_address(&other.bus)
+        {
+            let mut unlisted = self.timelines.unlisted.lock().expect("not poisoned");
+            unlisted.retain(|bus| *bus != other.bus);
+            unlisted.push_front(other.bus.clone());
+            unlisted.truncate(UNLISTED_MAX);
+        }
+        self.observe(other).await;
+        self.own_report().await
+    }
+
+    pub(super) async fn own_report(&self) -> NodeReport {
+        let mut report = self.consensus().node_report().await;
+        report.term = self.shards.open().iter().map(|log| log.view().term).fold(report.term, u64::max);
+        report.announcement.bus.clone_from(&self.timelines.bus);
+        report
+    }
+
+    /// Exchanges timelines with the node at `bus`, and returns its report.
+    pub(super) async fn announce_to(&self, bus: &str, limit: Duration) -> io::Result<NodeReport> {
+        let report = self.consensus().timeline_client().announce(&self.timelines.bus, bus, limit).await?;
+        self.observe(&report.announcement).await;
+        Ok(report)
+    }
+
+    fn is_member_address(&self, bus: &str) -> bool {
+        self.consensus().view().members.values().any(|member| member.bus == bus)
+    }
+
+    /// Follows the other node's timeline if it is a later one, or fences this node.
+    async fn observe(&self, other: &Announcement) {
+        let _one = self.timelines.transition.lock().await;
+        if let Err(error) = self.follow(other).await {
+            // This node must not serve beside the other one, whatever its disk does.
+            tracing::error!(%error, "cannot store the timeline of this node");
+            if other.timeline.rank() > self.consensus().identity().timeline().rank() {
+                self.timelines.fenced.notify_one();
+            }
+        }
+        if self.consensus().identity().timeline().is_fenced {
+            self.timelines.fenced.notify_one();
+        }
+    }
+
+    async fn follow(&self, other: &Announcement) -> io::Result<()> {
+        let (consensus, identity, later) = (self.consensus(), self.consensus().identity(), &other.timeline);
+        let own = identity.timeline();
+        if own.is_fenced || later.rank() < own.promised && !self.regions.has_promise_expired() {
+            return Ok(());
+        }
+        let log = OwnLog {
+            is_empty: consensus.view().members.is_empty(),
+            has_several: consensus.log().shards().len() > 1,
+        };
+        match choose(identity, &log, other, self.is_member_address(&other.bus)) {
+            None => return learn_lineage(identity, other),
+            Some(Transition::Stop) => return stop_for_good(identity, other),
+            Some(Transition::Continue) => identity.update_timeline(|own| own.continue_on(later))?,
+            Some(Transition::Rewind) if consensus.follow_timeline(later).await? => {}
+            Some(Transition::Rewind) => {
+                // After its restart this node must find that timeline, whose nodes its own log may not list.
+                let peers =
+                    own.peers.iter().chain(&later.peers).chain([&other.bus]).filter(|bus| !bus.is_empty());
+                return identity
+                    .update_timeline(|own| own.peers = Vec::from_iter(BTreeSet::from_iter(peers.cloned())));
+            }
+        }
+        tracing::warn!(timeline = later.number(), "following a later timeline");
+        self.timelines.changed.notify_one();
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// Returns when this node is fenced.
+    pub async fn fenced(&self) -> Fenced {
+        self.inner.timelines.fenced.notified().await;
+        Fenced
+    }
+
+    /// Runs as long as the node.
+    pub(crate) async fn follow_timelines(self) {
+        // When each address may be called again. `None` while a call is in flight.
+        let (mut calls, mut due) = (JoinSet::new(), BTreeMap::<String, Option<Instant>>::new());
+        loop {
+            let view = self.consensus().view();
+            if let Err(error) = self.record_progress(&view).and(self.expire_promise().await) {
+                tracing::error!(%error, "cannot store the timeline of this node");
+            }
+            let own = self.consensus().identity().timeline();
+            while let Some(call) = calls.try_join_next() {
+                due.extend(call);
+            }
+            due.retain(|_, due| due.is_none_or(|at| at > Instant::now()));
+            for bus in self.addresses_to_call(&own, &view) {
+                due.entry(bus.clone()).or_insert_with(|| {
+                    calls.spawn(self.clone().call(bus));
+                    None
+                });
+            }
+            self.elect_on_timeline(&own).await;
+            let pause = if own.is_detached() || !own.is_final() { TAKEOVER_INTERVAL } else { INTERVAL };
+            let _early = clock::timeout(pause, self.inner.timelines.changed.notified()).await;
+        }
+    }
+
+    /// Exchanges timelines with a node. Returns its address, and when it may be called again.
+    async fn call(self, bus: String) -> (String, Option<Instant>) {
+        let answer = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
+        let is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
+        let is_stranger =
+            is_refused && !self.inner.is_member_address(&bus) && !self.inner.timelines.hints.contains(&bus);
+        (bus, Some(Instant::now() + if is_stranger { REFUSED_INTERVAL } else { Duration::ZERO }))
+    }
+
+    fn addresses_to_call(&self, own: &Timeline, view: &RaftView) -> BTreeSet<String> {
+        let members = view.members.values().map(|member| member.bus.clone());
+        let mut addresses = BTreeSet::from_iter(former_addresses(own).chain(members));
+        if self.can_serve_reads() && !own.is_detached() {
+            for up in self.liveness().members.values().filter(|member| member.is_up()) {
+                addresses.remove(&up.member.bus);
+            }
+        } else {
+            addresses.extend(own.peers.iter().chain(&self.inner.timelines.hints).cloned());
+        }
+        addresses.remove(&self.inner.timelines.bus);
+        addresses
+    }
+
+    /// Stores the addresses of the members, and that the entry of a takeover is committed.
+    fn record_progress(&self, view: &RaftView) -> io::Result<()> {
+        let (consensus, me) = (self.consensus(), self.node_id());
+        let committed_term = consensus.log().term_of(consensus.shard(), view.committed).unwrap_or(0);
+        consensus.identity().update_timeline(|own| {
+            own.is_committed |= own.term > 0 && committed_term >= own.term;
+            if !view.members.is_empty() && !own.is_fenced {
+                let is_needed = own.term > 0 || names(view).len() > 1;
+                let others = view.members.iter().filter(|(id, _)| **id != me && is_needed);
+                own.peers = others.map(|(_, member)| member.bus.clone()).collect();
+            }
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! Before Raft starts, a node asks the other members for their timeline. So a node that returns after a fork serves nothing if it can
+//! reach the new timeline. This is also the only time at which a node can rewind its log.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use quorate_env::{Env, clock};
+use quorate_replica::recovery::rewind::rewind;
+use quorate_replica::{Announcement, Identity, Secret, TimelineClient, Transition};
+
+use super::follow::{OwnLog, choose, former_addresses, learn_lineage, stop_for_good};
+use super::{Fenced, INTERVAL, REQUEST_TIMEOUT, Superseded, Timelines};
+
+/// A node that has not started Raft.
+pub(crate) struct StartingNode<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) identity: &'a Arc<Identity>,
+    pub(crate) secret: &'a Secret,
+    pub(crate) timelines: &'a Timelines,
+}
+
+impl StartingNode<'_> {
+    /// Moves this node to a later timeline, if it finds one. A node that knows that it is fenced waits for that timeline.
+    ///
+    /// A silent member delays the start by `limit`, or without that by the timeout for a distant region.
+    pub(crate) async fn follow(&self, limit: Option<Duration>) -> io::Result<()> {
+        let (identity, own) = (self.identity, self.identity.timeline());
+        if own.is_fenced && own.superseded_by.is_none() {
+            tracing::warn!("{Fenced}: it starts as soon as a node of that timeline answers");
+        }
+        let limit = limit.filter(|_| !own.is_fenced && identity.is_initialized()).unwrap_or(REQUEST_TIMEOUT);
+        while identity.timeline().superseded_by.is_none() {
+            match self.find_later(limit).await? {
+                Some((later, Transition::Continue)) => {
+                    return identity.update_timeline(|own| own.continue_on(&later.timeline));
+                }
+                Some((later, Transition::Rewind)) => {
+                    return rewind(self.env, identity, &later.timeline).await;
+                }
+                Some((later, Transition::Stop)) => stop_for_good(identity, &later)?,
+                None if own.is_fenced => clock::sleep(INTERVAL).await,
+                None => return Ok(()),
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, Superseded(identity.node_id())))
+    }
+
+    /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the earlier one for ever.
+    pub(crate) async fn fenced(&self) -> io::Error {
+        loop {
+            clock::sleep(REQUEST_TIMEOUT).await;
+            if let Ok(Some(_)) = self.find_later(REQUEST_TIMEOUT).await {
+                return io::Error::other(Fenced);
+            }
+        }
+    }
+
+    /// Asks the known nodes once, and returns the first later timeline.
+    async fn find_later(&self, limit: Duration) -> io::Result<Option<(Announcement, Transition)>> {
+        let Self { env, identity, secret, timelines: Timelines { bus, hints, .. } } = *self;
+        let (client, own) = (TimelineClient::new(env, identity, secret), identity.timeline());
+        let has_several = !env.disk.list(&identity.dir().join("shards"))?.is_empty();
+        let (members, log) =
+            (client.recorded_peers(), OwnLog { is_empty: !identity.is_initialized(), has_several });
+        // A node without recorded members may have joined and got no entry yet. It decides once its log is open.
+        let uses_hints = !members.is_empty() || own.is_fenced || log.is_empty && !identity.is_founder();
+        let mut addresses = members.clone();
+        addresses.extend(former_addresses(&own).chain(hints.iter().filter(|_| uses_hints).cloned()));
+        addresses.remove(bus);
+        let mut pending =
+            FuturesUnordered::from_iter(addresses.iter().map(|to| client.announce(bus, to, limit)));
+        while let Some(answer) = pending.next().await {
+            let Ok(other) = answer.map(|report| report.announcement) else { continue };
+            match choose(identity, &log, &other, members.contains(&other.bus)) {
+                Some(transition) if other.timeline.rank() >= own.promised || own.is_fenced => {
+                    return Ok(Some((other, transition)));
+                }
+                None if log.is_empty && other.cluster == identity.cluster() => {
+                    return learn_lineage(identity, &other).map(|()| None);
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+}

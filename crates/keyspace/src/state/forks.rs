@@ -1,0 +1,55 @@
+//! The Raft terms and the fencing tokens of a new timeline (R157, R195).
+//!
+//! Two forks of one history may know nothing of each other, so no counter can order them. The term of a fork therefore encodes its time,
+//! and the tokens follow from the term. Both stay below 2^53 until the year 2088.
+
+use quorate_inject::{Bug, is_injected};
+
+use super::keyspace::Keyspace;
+
+/// Each second has this many terms.
+pub const FORK_TERMS: u64 = 1 << 22;
+/// At cluster version 7, the fencing tokens advance when the term reaches the next multiple of this.
+pub const TAKEOVER_TERMS: u64 = 1 << 26;
+/// A fork skips at least the fencing tokens of 30 days, which the old timeline may still issue while it is cut off.
+pub(crate) const TAKEOVER_TOKENS: u64 = 30 * 86_400 * 1_000_000;
+/// The start of 2020, in Unix milliseconds.
+const EPOCH_MS: u64 = 1_577_836_800_000;
+/// Tokens that are further ahead of the log time than this did not come from a fork with a correct clock.
+const SKEW_MS_MAX: u64 = 60_000;
+
+/// The first term of a fork at this Unix time.
+#[must_use]
+pub fn fork_term_at(time_ms: u64) -> u64 {
+    (time_ms.saturating_sub(EPOCH_MS) / 1000).min(u32::MAX.into()) * FORK_TERMS
+}
+
+/// The least token of a term. It grows twice as fast with the time of the fork as any timeline issues tokens.
+fn first_token_of(term: u64) -> u64 {
+    EPOCH_MS * 1000 + TAKEOVER_TOKENS + term / 2
+}
+
+impl Keyspace {
+    /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
+    pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
+        let level = self.level();
+        let block = if level.forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
+        if term / block <= self.meta.timed_term / block
+            || !level.supports_regions
+            || is_injected(Bug::TakeoverReusesTokens)
+        {
+            return;
+        }
+        let (time_ms, first) = (self.meta.time_ms, first_token_of(term));
+        let last = self.meta.last_token.max(time_ms * 1000);
+        let follows_term = level.forks_by_timeline && !is_injected(Bug::ForkRepeatsTokens);
+        let are_clocks_right = first >= time_ms * 1000 + TAKEOVER_TOKENS
+            && last < first_token_of(fork_term_at(time_ms + SKEW_MS_MAX));
+        self.meta.last_token = match (follows_term, are_clocks_right) {
+            // `last` exceeds `first` if this shard has already got tokens of the new timeline from another one.
+            (true, true) => first.max(last + FORK_TERMS / 8),
+            (true, false) => first.max(last + TAKEOVER_TOKENS),
+            (false, _) => last + TAKEOVER_TOKENS,
+        };
+    }
+}

@@ -1,0 +1,200 @@
+//! What a change of timeline needs from Raft. `quorate_cluster` decides when to make one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+use quorate_env::{Env, timeout};
+use quorate_keyspace::batch::parse_header;
+use quorate_keyspace::level;
+use quorate_log::{Log, ShardId};
+
+use super::consensus::Consensus;
+use super::forced_membership::force;
+use super::regions::{BLANK_ENTRIES_MAX, common_index, region_response, terms_of};
+use super::repair_source::PEERS_FILE;
+use crate::codec::EntryKind;
+use crate::identity::Identity;
+use crate::identity::secret::Secret;
+use crate::identity::timeline::{Timeline, fork_term};
+use crate::transport::messages::{ForcedVoters, LogDoubts, Request};
+use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionResponse};
+use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
+use crate::types::{Member, NodeId, Vote, term_of};
+
+/// A node reports a leader for this long after a linearizable read. An idle node makes four of them per second.
+const READ_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The cluster version of the last batch in a log, which a node without a leader has not applied. The oldest version if there is none.
+pub(crate) fn logged_level(log: &Log) -> u16 {
+    let last = log.state(ShardId(0)).last.map_or(0, |(index, _)| index);
+    let level_at = |index: u64| {
+        let entry = log.read(ShardId(0), index..index + 1, 1).ok()?.pop()?;
+        let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8)?;
+        Some(header.semantics).filter(|level| level::is_known(*level))
+    };
+    (1..=last).rev().take(BLANK_ENTRIES_MAX as usize).find_map(level_at).unwrap_or(level::OLDEST)
+}
+
+/// Sends requests to members on any timeline, also before Raft runs.
+#[derive(Clone)]
+pub struct TimelineClient(Dialer);
+
+impl TimelineClient {
+    /// A client for a node that is starting.
+    #[must_use]
+    pub fn new(env: &Env, identity: &Arc<Identity>, secret: &Secret) -> Self {
+        Self(Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) })
+    }
+
+    /// The bus addresses of the other members, as the data directory records them. Blocks.
+    #[must_use]
+    pub fn recorded_peers(&self) -> BTreeSet<String> {
+        let Dialer { env, identity, .. } = &self.0;
+        let file = env.disk.read(&identity.dir().join(PEERS_FILE), 0, JOIN_BYTES_MAX).unwrap_or_default();
+        String::from_utf8_lossy(&file).lines().map(str::to_owned).chain(identity.timeline().peers).collect()
+    }
+
+    /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's report.
+    pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
+        let (cluster, timeline) = (self.0.identity.cluster(), self.0.identity.timeline());
+        let request =
+            RegionRequest::Announce(Box::new(Announcement { cluster, bus: own.to_owned(), timeline }));
+        // The handshake shows which request the node understands.
+        let request_for = |newest: u16| {
+            let is_known = level::behaviour(newest.clamp(level::OLDEST, level::NEWEST)).forks_by_timeline;
+            if is_known { request } else { RegionRequest::Status }
+        };
+        let response = self.call_with(bus, request_for, limit).await?;
+        let mut report = match response {
+            RegionResponse::Node(report) => *report,
+            RegionResponse::Status(status) => {
+                let announcement =
+                    Announcement { cluster, timeline: status.timeline, ..Announcement::default() };
+                NodeReport { announcement, last: status.last, ..NodeReport::default() }
+            }
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        bus.clone_into(&mut report.announcement.bus);
+        Ok(report)
+    }
+
+    /// Sends a request to a bus address, on a connection of its own.
+    pub async fn call(
+        &self,
+        bus: &str,
+        request: RegionRequest,
+        limit: Duration,
+    ) -> io::Result<RegionResponse> {
+        self.call_with(bus, |_| request, limit).await
+    }
+
+    async fn call_with(
+        &self,
+        bus: &str,
+        request_for: impl FnOnce(u16) -> RegionRequest,
+        limit: Duration,
+    ) -> io::Result<RegionResponse> {
+        let answer =
+            timeout(limit, join_rpc(&self.0, bus, |newest| Request::Region(request_for(newest)))).await;
+        region_response(answer.map_err(|_| io::ErrorKind::TimedOut)??)
+    }
+}
+
+impl Consensus {
+    /// The client for members on any timeline.
+    #[must_use]
+    pub fn timeline_client(&self) -> TimelineClient {
+        TimelineClient(self.peers.dialer.clone())
+    }
+
+    /// The term and the index of the last entry, after the appends that Raft has already received.
+    pub async fn last_entry(&self) -> (u64, u64) {
+        let last = self.raft.with_raft_state(|state| state.log_ids.last().copied()).await;
+        last.ok().flatten().map_or((0, 0), |id| (term_of(&id), id.index))
+    }
+
+    /// Whether this node has the entry of the takeover that started its timeline, if there was one.
+    #[must_use]
+    pub fn may_campaign(&self) -> bool {
+        self.identity.may_lead_after(self.log.state(self.shard()).last.map_or(0, |(_, term)| term))
+    }
+
+    /// The bus addresses of the other members, including those that peer discovery has found.
+    #[must_use]
+    pub fn peer_addresses(&self) -> BTreeSet<String> {
+        self.peers.candidate_addrs()
+    }
+
+    /// This node's report on log 0.
+    pub async fn node_report(&self) -> NodeReport {
+        let last = self.last_entry().await;
+        let (view, timeline) = (self.own_view(), self.identity.timeline());
+        NodeReport {
+            last,
+            incarnation: self.identity.incarnation(),
+            term: view.term,
+            ancestry: timeline.ancestry_with(terms_of(&self.log)),
+            members: view.members,
+            has_leader: self.read_age().is_some_and(|age| age < READ_AGE_MAX),
+            may_lack_entries: !LogDoubts { unsynced: false, vote: false, ..self.trust.doubts() }.is_trusted(),
+            announcement: Announcement { cluster: self.identity.cluster(), bus: String::new(), timeline },
+        }
+    }
+
+    /// The term for a timeline that this node starts now. `used` is the highest term that it has heard of.
+    #[must_use]
+    pub fn fork_term(&self, used: u64) -> u64 {
+        fork_term(
+            used,
+            self.clock.now_ms(),
+            self.identity.node_id(),
+            self.level().max(logged_level(&self.log)),
+        )
+    }
+
+    /// Causes an election in a term above `term`, as a heartbeat from a leader of that term would. No entry is lost.
+    pub async fn skip_to_term(&self, term: u64) {
+        let vote = Vote::new_committed(term, 0);
+        let heartbeat =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let _is_stopping = self.raft.append_entries(heartbeat).await;
+    }
+
+    /// Starts the timeline `term` from this node's log, with these voters. All other members remain as learners.
+    ///
+    /// # Errors
+    /// If this node has promised a later takeover, or on an I/O error.
+    pub async fn start_timeline(&self, term: u64, voters: BTreeMap<NodeId, Member>) -> Result<(), String> {
+        let after = self.last_entry().await;
+        let (terms, old) = (terms_of(&self.log), self.identity.timeline());
+        if old.promised != term || old.is_fenced || terms.last() != Some(&after) {
+            return Err("another takeover has started, or the log has changed meanwhile".to_owned());
+        }
+        let new = old.fork(term, old.ancestry_with(terms), &self.own_view().members, &[]);
+        self.identity.update_timeline(|own| own.follow(&new)).map_err(|error| error.to_string())?;
+        force(&self.raft, &self.trust, ForcedVoters { after, term, seen: after.1, voters, lost: Vec::new() })
+            .await
+    }
+
+    /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart and rewind: it has entries that
+    /// the timeline lacks, or it may be leading.
+    pub async fn follow_timeline(&self, later: &Timeline) -> io::Result<bool> {
+        // No entry of the old timeline may arrive after the comparison.
+        self.identity.update_timeline(|own| own.promised = own.promised.max(later.term))?;
+        let promised = self.identity.timeline().promised;
+        let (last, terms) = (self.last_entry().await, terms_of(&self.log));
+        let is_prefix = terms.is_empty() || common_index(&terms, &later.ancestry) == Some(last.1);
+        let can_follow = is_prefix && !self.view().voters.contains(&self.identity.node_id());
+        let has_new_promise = self.identity.timeline().promised != promised;
+        if has_new_promise || !can_follow {
+            return self.identity.update_timeline(|own| own.is_fenced = !has_new_promise).map(|()| false);
+        }
+        self.identity.update_timeline(|own| own.follow(later))?;
+        // It has acknowledged nothing on this timeline.
+        self.trust.mark_trusted();
+        Ok(true)
+    }
+}
