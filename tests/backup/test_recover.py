@@ -3,11 +3,9 @@
 import json
 import shutil
 import subprocess
-import time
 
 import pytest
-from cluster import PATIENCE, SHARDS, Node, binary, eventually
-from resp_client import ErrorReply
+from cluster import PATIENCE, SHARDS, Node, binary
 from test_shards import grow
 
 ENTRIES = 120
@@ -127,13 +125,9 @@ def test_one_folder_of_three_becomes_a_cluster_that_others_join(stopped):
     assert survivor.call("SET", "after", "1") == "OK"
 
     old.launch()
-    refusal = "another cluster"
-    eventually(lambda: refusal in survivor.log() and refusal in old.log(), "the old member is refused")
-    time.sleep(1)
+    old.dies_with = 3
+    assert old.process.wait(PATIENCE) == 3 and "continued without it" in old.log()
     assert set(survivor.roles()) == {1} and survivor.call("GET", "after") == b"1"
-    with pytest.raises(ErrorReply, match="LOADING"):
-        old.call("GET", "after")
-    old.kill()
     shutil.rmtree(old.folder)
     stopped.nodes.remove(old)
     stopped.nodes.remove(lost)

@@ -30,6 +30,7 @@ mod runbooks;
 mod scale_out;
 mod shared_log;
 mod subscribers;
+mod timelines;
 mod upgrades;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -188,6 +189,11 @@ fn bugs_of_regions_are_caught() {
         Bug::BacklogPurged => Promise::Heals,
         _ => Promise::HonestRpo,
     });
+}
+
+#[test]
+fn bugs_of_timelines_are_caught() {
+    prove(timelines::SCENARIOS, |_| Promise::HonestRpo);
 }
 
 #[test]

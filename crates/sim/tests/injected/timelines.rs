@@ -1,0 +1,87 @@
+//! Emergency commands at nodes whose view of the cluster is stale (R197).
+
+use quorate_inject::Bug;
+use quorate_resp::Value;
+use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::{Settings, SimCluster};
+
+use super::lab::SECOND;
+
+/// Sends commands on one connection, and returns the last reply.
+fn call(c: &mut SimCluster, node: usize, lines: &[&str]) -> Option<Value> {
+    let mut client = c.connect(node);
+    let mut reply = None;
+    for line in lines {
+        reply = c.call(&mut client, &Vec::from_iter(line.split(' ').map(str::as_bytes)), 30 * SECOND).ok();
+    }
+    reply
+}
+
+fn refusal(c: &mut SimCluster, node: usize, line: &str) -> String {
+    let reply = call(c, node, &[line]);
+    reply.as_ref().and_then(Value::as_error).unwrap_or_else(|| panic!("{line}: {reply:?}")).to_owned()
+}
+
+fn start(c: &mut SimCluster, nodes: impl IntoIterator<Item = usize>) {
+    for n in nodes {
+        c.start(n);
+        c.run_for(2 * SECOND);
+    }
+}
+
+fn cut(c: &mut SimCluster, a: &[usize], b: &[usize]) {
+    let [a, b] = [a, b].map(|nodes| Vec::from_iter(nodes.iter().map(|n| c.machine(*n))));
+    c.world().network().partition(&a, &b);
+}
+
+/// The standby region grows while its first node is away. That node then takes over alone.
+fn standby_grows_without_its_first_node(seed: u64) -> Vec<Violation> {
+    let mut c = SimCluster::down(seed, 6, Settings { learners: 3, has_standby: true, ..Settings::default() });
+    start(&mut c, 1..=4);
+    c.crash(4);
+    start(&mut c, [5, 6]);
+    let is_confirmed =
+        call(&mut c, 1, &["SET order paid", "QUORATE REGION WAIT 1 1000"]) == Some(Value::Int(1));
+    [1, 2, 3, 5, 6].into_iter().for_each(|n| c.crash(n));
+    start(&mut c, [4]);
+    call(&mut c, 4, &["QUORATE REGION TAKEOVER east"]);
+    c.run_for(SECOND);
+    let is_lost = is_confirmed && call(&mut c, 4, &["EXISTS order"]) == Some(Value::Int(0));
+    Vec::from_iter(
+        is_lost
+            .then(|| Violation { promise: Promise::HonestRpo, what: "a confirmed write is lost".to_owned() }),
+    )
+}
+
+/// The bug that each scenario is for.
+pub(crate) const SCENARIOS: &[super::Scenario] =
+    &[(Bug::TakeoverTrustsLocalMembers, standby_grows_without_its_first_node, 1)];
+
+#[test]
+fn a_recovery_is_refused_while_a_reachable_node_has_a_leader() {
+    let mut c = SimCluster::with(0, 5, Settings::default().with("replication-factor", "5"));
+    let leader = c.leader().expect("there is a leader");
+    let others = Vec::from_iter(c.numbers().filter(|n| *n != leader));
+    let hidden = [leader, others[2], others[3]];
+    cut(&mut c, &others[..1], &hidden);
+    c.run_for(SECOND);
+    let ids = hidden.map(|n| c.member_id(n).expect("it is a member").to_string()).join(" ");
+    let why = refusal(&mut c, others[0], &format!("QUORATE RECOVER ACCEPT-LOSS {ids}"));
+    assert!(why.contains("nothing was changed") && why.contains("has a leader"), "{why}");
+}
+
+#[test]
+fn a_recovery_is_refused_at_a_node_that_lacks_members() {
+    let mut c = SimCluster::down(0, 4, Settings { learners: 1, ..Settings::default() });
+    start(&mut c, 1..=3);
+    c.crash(3);
+    start(&mut c, [4]);
+    call(&mut c, 4, &["SET order paid"]);
+    [1, 2].into_iter().for_each(|n| c.crash(n));
+    start(&mut c, [3]);
+    let why = refusal(&mut c, 3, "QUORATE RECOVER ACCEPT-LOSS 1 2");
+    assert!(why.contains("lacks the latest membership"), "{why}");
+    let reply = call(&mut c, 4, &["QUORATE RECOVER ACCEPT-LOSS 1 2"]);
+    c.run_for(SECOND);
+    assert_eq!(call(&mut c, 3, &["EXISTS order"]), Some(Value::Int(1)), "{reply:?}");
+}
