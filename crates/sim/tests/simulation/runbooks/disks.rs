@@ -71,6 +71,17 @@ impl Operator {
         self.hosts[n].has_stored.clear();
     }
 
+    /// Kills a node, and gives its host an empty disk.
+    pub(super) fn lose_disk(&mut self, n: usize) {
+        self.kill(n);
+        self.give_up_disk(n);
+        self.disk(n).clear(DATA).expect("no process uses the data directory");
+        self.note(format!("{} loses its disk", name(n)));
+        let host = &mut self.hosts[n];
+        (host.member, host.known, host.is_damaged) = Default::default();
+        (host.may_be_removed, self.has_same_members) = (true, false);
+    }
+
     /// Reviews the lost-writes files of a host, and deletes them.
     pub(super) fn delete_lost_writes(&mut self, n: usize) {
         self.scan_disk(n);

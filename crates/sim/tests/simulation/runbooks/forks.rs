@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_env::Env;
+use quorate_replica::Secret;
+use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::{restore, unsafe_recovery};
 use quorate_sim::checkers::Promise;
 
@@ -178,10 +180,33 @@ impl Operator {
         self.hosts_where(|host| !host.is_destroyed).into_iter().for_each(|n| self.destroy(n));
         self.wait(500..2000);
         let n = self.add_host(self.primary);
+        self.restore_on(n, &chain, None);
+    }
+
+    /// Restores at the address of a member, with the old secret. The new cluster must fence the other members.
+    pub(super) fn restore_in_place(&mut self) {
+        self.heal();
+        // A node that was given up earlier may not know that address.
+        self.hosts_where(|host| host.is_retired && !host.is_destroyed)
+            .into_iter()
+            .for_each(|n| self.destroy(n));
+        let (Some(n), Some(chain)) = (self.pick(&self.active()), self.backups.chains().pop()) else { return };
+        let secret = self.secret_of(n);
+        self.lose_disk(n);
+        self.lose(&Vec::from_iter(self.active().into_iter().filter(|host| *host != n)));
+        self.restore_on(n, &chain, secret.as_ref());
+        self.heal();
+    }
+
+    /// Runs `quorate restore`, and sometimes again, which must be refused. Then starts the node.
+    fn restore_on(&mut self, n: usize, chain: &str, replaced: Option<&Secret>) {
         self.note(format!("{}> quorate restore --cluster {chain}", name(n)));
         for is_first in [true, false].into_iter().take(self.rng.usize(1..=2)) {
-            let state = self.backups.load(&chain);
-            let tool = async move |env: Env| restore::restore(&env, state?, Path::new(DATA)).await;
+            let (state, predecessor) =
+                (self.backups.load(chain), replaced.cloned().map(Predecessor::with_secret));
+            let tool = async move |env: Env| {
+                restore::restore_replacing(&env, state?, Path::new(DATA), predecessor).await
+            };
             if self.run_tool(n, TOOL_TIMEOUT, tool).is_some() != is_first {
                 let what = if is_first { "fails" } else { "overwrites a data directory" };
                 self.history.report(Promise::Restorable, &format!("the restore of chain {chain} {what}"));

@@ -114,6 +114,11 @@ impl History {
         self.epochs.iter().find(|(_, known)| *known == timeline).map(|(start, _)| *start)
     }
 
+    /// The time since the last fork.
+    pub(super) fn epoch_age(&self) -> Duration {
+        self.now - self.epochs.last().map_or(Duration::ZERO, |(start, _)| *start)
+    }
+
     /// A node is on this timeline.
     pub(super) fn observe(&mut self, timeline: TimelineId) {
         if self.start_of(timeline).is_none() {

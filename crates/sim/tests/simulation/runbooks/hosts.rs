@@ -13,7 +13,7 @@ use super::clients::Client;
 use super::history::{TimelineId, WriteId};
 use super::{MS, Operator, SECOND};
 
-/// A wall clock is wrong by less than this. Two forks are further apart than twice that.
+/// A wall clock is wrong by less than this.
 const CLOCK_ERROR_MS_MAX: i64 = 150;
 
 pub(super) struct Host {
@@ -84,10 +84,14 @@ impl Operator {
         n
     }
 
+    pub(super) fn secret_of(&self, n: usize) -> Option<Secret> {
+        let stored = || Secret::parse(&self.disk(n).read("data/cluster-secret").ok()?).ok();
+        self.hosts[n].line.secret.clone().or_else(stored)
+    }
+
     /// Starts a node with an empty data directory, `--join`, and a copy of the cluster secret.
     pub(super) fn start_joining(&mut self, n: usize, through: usize) {
-        let stored = || Secret::parse(&self.disk(through).read("data/cluster-secret").ok()?).ok();
-        let secret = self.hosts[through].line.secret.clone().or_else(stored);
+        let secret = self.secret_of(through);
         self.hosts[through].line.secret.clone_from(&secret);
         let join = vec![self.hosts[through].sim.bus().to_string()];
         let line = &mut self.hosts[n].line;

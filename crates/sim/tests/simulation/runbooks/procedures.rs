@@ -1,21 +1,24 @@
 //! Draws a procedure, and runs those that do not start a timeline.
 
+use std::time::Duration;
+
 use quorate_cluster::BootstrapMode;
 use quorate_resp::Value;
 use quorate_sim::checkers::Promise;
 
-use super::super::DATA;
 use super::hosts::name;
 use super::{EAST, Operator, SECOND, WEST, other};
 
 /// How often the operator tries a command that must succeed.
 const ATTEMPTS_MAX: usize = 6;
+/// Forks that know nothing of each other are ordered by the second of their wall clocks.
+const FORK_INTERVAL_MIN: Duration = Duration::from_millis(1500);
 const REGION_NODES_MAX: usize = 4;
 
 /// The name, the weight with one region and with two, and the steps.
 type Procedure = (&'static str, [usize; 2], fn(&mut Operator));
 
-const PROCEDURES: [Procedure; 14] = [
+const PROCEDURES: [Procedure; 15] = [
     ("restart after an outage", [5, 2], Operator::restart_after_outage),
     ("replace a disk", [2, 1], Operator::replace_disk),
     ("add nodes", [2, 3], Operator::add_nodes),
@@ -28,12 +31,14 @@ const PROCEDURES: [Procedure; 14] = [
     ("take over", [0, 9], Operator::take_over),
     ("QUORATE RECOVER", [5, 2], Operator::recover_online),
     ("quorate recover", [2, 1], Operator::recover_offline),
-    ("restore", [2, 1], Operator::restore),
+    ("restore", [1, 1], Operator::restore),
+    ("restore --replace", [1, 1], Operator::restore_in_place),
     ("an emergency command without an emergency", [1, 2], Operator::false_alarm),
 ];
 
 impl Operator {
     pub(super) fn run_procedure(&mut self) {
+        self.run_for(FORK_INTERVAL_MIN.saturating_sub(self.history.epoch_age()));
         let column = usize::from(!self.region(EAST).is_empty() && !self.region(WEST).is_empty());
         let weighted =
             PROCEDURES.iter().flat_map(|procedure| std::iter::repeat_n(procedure, procedure.1[column]));
@@ -115,14 +120,8 @@ impl Operator {
         let spare =
             self.hosts_where(|host| !host.is_retired && (host.voters >= 3 || host.region != self.primary));
         let Some(n) = self.pick(&spare) else { return };
-        let Some((id, _)) = self.hosts[n].member.take() else { return };
-        self.kill(n);
-        self.give_up_disk(n);
-        self.disk(n).clear(DATA).expect("no process uses the data directory");
-        self.note(format!("{} loses its disk", name(n)));
-        let host = &mut self.hosts[n];
-        (host.may_be_removed, host.timeline, self.has_same_members) = (true, Default::default(), false);
-        host.known.clear();
+        let Some((id, _)) = self.hosts[n].member else { return };
+        self.lose_disk(n);
         if self.one_in(3) {
             // The service manager starts the node before the operator arrives. It must not create a second cluster.
             (self.hosts[n].line.join, self.hosts[n].line.bootstrap_mode) =
