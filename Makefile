@@ -43,7 +43,7 @@ PYTHON_SOURCES := \
 	tests/configuration/test_redis_files.py tests/deploy/*.py tests/golden/*.py tests/injected_bugs.py tests/layers.py tests/links.py \
 	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py tests/patterns/programs/*.py \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
-	tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
+	tests/raft/test_missing_files.py tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
 	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py

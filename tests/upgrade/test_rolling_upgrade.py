@@ -251,3 +251,23 @@ def test_both_programs_take_turns_on_one_folder(make_cluster, released, mode):
         node.restart()
         assert contents(node) == before, f"turn {turn}"
     assert [node.call("STRLEN", f"turn{turn}") for turn in range(6)] == [300_000] * 6
+
+
+def test_a_lost_tail_is_detected_after_a_rollback_and_a_second_upgrade(make_cluster, released):
+    """The released program leaves the watermark outdated, which must neither count as damage nor stay unused (R193)."""
+    cluster = make_cluster(["segment-size=1mb"])
+    cluster.program = released
+    node = cluster.start(1).nodes[0]
+    for count, program in enumerate([None, released, None], 1):
+        node.call("SET", "filler", "x" * 700_000)
+        assert node.call("INCR", "n") == count
+        node.kill()
+        node.program = program
+        node.restart()
+    assert (node.call("INCR", "n"), "may lack acknowledged writes" in node.log()) == (4, False)
+    node.kill()
+    newest = max(node.folder.glob("log/*.log"))
+    newest.unlink()
+    node.launch()
+    node.dies_with = node.process.wait(60)
+    assert f"the log is damaged: {newest}" in node.log()

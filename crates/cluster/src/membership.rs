@@ -60,7 +60,7 @@ pub(crate) struct Inner {
     replication_factor: AtomicUsize,
     /// Serializes membership changes.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
-    everysec: Arc<AtomicBool>,
+    everysec: AtomicBool,
     health: Health,
     failure_detector: FailureDetector,
     pub(crate) upgrade: Upgrade,
@@ -81,7 +81,7 @@ impl Cluster {
             consensus: OnceLock::new(),
             replication_factor: AtomicUsize::new(0),
             change_lock: tokio::sync::Mutex::new(()),
-            everysec: Arc::default(),
+            everysec: AtomicBool::default(),
             health: Health::default(),
             failure_detector: FailureDetector::default(),
             upgrade: Upgrade::default(),
@@ -121,10 +121,6 @@ impl Cluster {
 
     pub(crate) fn handler(&self) -> Arc<dyn ClusterHandler> {
         self.inner.clone()
-    }
-
-    pub(crate) fn everysec(&self) -> Arc<AtomicBool> {
-        self.inner.everysec.clone()
     }
 
     /// Sets this node's fsync policy (R8). Called when the replicated setting changes.

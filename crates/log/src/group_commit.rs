@@ -13,6 +13,7 @@ use crate::record::{GROUP_BYTES, GroupMark, HEADER_BYTES, Record, RecordType};
 use crate::run_file::{CleanEnd, RunFile};
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId};
 use crate::votes::{self, VotePages};
+use crate::watermark::Watermark;
 
 /// A group accepts no more records beyond this size, which bounds the latency of its completions.
 pub(crate) const GROUP_BYTES_MAX: u64 = 16 << 20;
@@ -32,6 +33,8 @@ pub(crate) struct Group {
     pub(crate) end: u64,
     pub(crate) records: Vec<Record>,
     pub(crate) votes: VotePages,
+    /// The number of shards with a vote after this group, if it has votes.
+    pub(crate) voted_shards: Option<u32>,
     /// Forces an fsync in every durability mode.
     pub(crate) sync: bool,
     /// A group with a control operation accepts nothing further.
@@ -53,6 +56,8 @@ pub(crate) enum ControlOp {
     ClearSuspicion,
     /// Discards the log from the corruption onward.
     Discard,
+    /// Writes the control files again from memory.
+    RewriteControlFiles,
     /// Shuts down cleanly.
     Close,
 }
@@ -69,6 +74,11 @@ pub(crate) struct Writer {
     pub(crate) unsynced: bool,
     /// The segment file is recycled.
     pub(crate) is_recycled: bool,
+    pub(crate) watermark: Watermark,
+    /// The `watermark` file, once this run has replaced it. Until the run's first segment, the old file is the evidence of a lost tail.
+    pub(crate) watermark_path: Option<Arc<Path>>,
+    /// Files that the disk queue may still have open from an earlier log of this process, although they were replaced since.
+    pub(crate) stale_handles: Vec<Arc<Path>>,
 }
 
 /// The log state that a group needs at submission.
@@ -81,8 +91,8 @@ pub(crate) struct SubmitContext {
     pub(crate) prepared: Option<(u64, bool)>,
     /// The contents of the `run` file after the group's control operation.
     pub(crate) run: Option<RunFile>,
-    /// The operations that zero unused vote slots.
-    pub(crate) clear_votes: Vec<Op>,
+    /// The operations of the control operation on the `votes` file.
+    pub(crate) vote_ops: Vec<Op>,
 }
 
 /// The disk operations of a group.
@@ -96,7 +106,14 @@ pub(crate) struct GroupOps {
 impl Writer {
     /// Turns a group into disk operations and advances the write position past it.
     pub(crate) fn build(&mut self, group: &mut Group, context: &mut SubmitContext) -> GroupOps {
-        let mut built = GroupOps { ops: votes::save_ops(&self.dir, &group.votes), ..GroupOps::default() };
+        let mut built = GroupOps::default();
+        built.ops.extend(self.stale_handles.drain(..).map(|path| Op::Close { path }));
+        if group.control == Some(ControlOp::RewriteControlFiles) {
+            built.ops.append(&mut context.vote_ops);
+            built.ops.extend(self.watermark.replace_ops(&self.dir));
+            self.replace_run(context, &mut built);
+        }
+        built.ops.extend(votes::save_ops(&self.dir, &group.votes));
         // These must be durable before anything that relies on them is written.
         if let Some(
             ControlOp::Discard
@@ -104,7 +121,7 @@ impl Writer {
             | ControlOp::SetDurability(Durability::EverySecond),
         ) = group.control
         {
-            built.ops.append(&mut context.clear_votes);
+            built.ops.append(&mut context.vote_ops);
             self.replace_run(context, &mut built);
         }
         let mut headers = Buffers::with_capacity((group.records.len() + 2) * HEADER_BYTES);
@@ -126,12 +143,41 @@ impl Writer {
         if context.sync && (group.sync || !is_injected(Bug::SkipFsync)) {
             self.sync(&mut built);
         }
+        self.advance_watermark(group, context.durable, &mut built);
         match group.control {
             Some(ControlOp::SetDurability(Durability::Always)) => self.replace_run(context, &mut built),
             Some(ControlOp::Close) => self.close(context, &mut built),
             _ => {}
         }
         built
+    }
+
+    /// Records the new end of the log. This follows the group's write and fsync, so that the record never claims too much (R193).
+    fn advance_watermark(&mut self, group: &Group, durable: u64, built: &mut GroupOps) {
+        let old = self.watermark;
+        let new = Watermark {
+            segment: self.segment.id.number,
+            file_bytes: if group.control == Some(ControlOp::Close) { 0 } else { self.segment_bytes },
+            written: self.end,
+            durable: if self.unsynced { durable.max(self.segment.start) } else { self.end },
+            votes: group.voted_shards.unwrap_or(old.votes),
+            ..old
+        };
+        self.watermark = new;
+        match &self.watermark_path {
+            Some(path) if new != old => {
+                built.ops.push(new.write_op(path));
+                // Which files exist changes rarely, and must be known after a power loss too.
+                if (new.segment, new.file_bytes, new.votes) != (old.segment, old.file_bytes, old.votes) {
+                    built.ops.push(Op::Sync { path: path.clone() });
+                }
+            }
+            None if self.segment.id.run == new.run => {
+                built.ops.extend(new.replace_ops(&self.dir));
+                self.watermark_path = Some(Watermark::path(&self.dir));
+            }
+            _ => {}
+        }
     }
 
     fn write_records(&mut self, group: &Group, durable: u64, out: &mut Buffers) {

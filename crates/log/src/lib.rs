@@ -3,15 +3,16 @@
 //! [`Log`] is the interface: append, read, truncate, purge, save a vote. [`Log::open`] runs crash recovery and returns a [`Recovery`],
 //! which tells a replica whether it may vote and acknowledge.
 //!
-//! On disk, a log is a directory with segments (`00000000000000000001.log`, …), the latest votes (`votes`) and state that one run of the
-//! node leaves for the next (`run`). An LSN (log sequence number) is a byte position in the stream of records across all segments.
+//! On disk, a log is a directory with segments (`00000000000000000001.log`, …), the latest votes (`votes`), state that one run of the
+//! node leaves for the next (`run`) and a second record of the log's end (`watermark`). The last three are the *control files*.
+//! An LSN (log sequence number) is a byte position in the stream of records across all segments.
 //!
 //! The modules, from the bottom up:
 //!
 //! - `entry`, `options`, `report`: the public types.
 //! - `record`: the record format, chained by checksums.
 //! - `segment`: the append-only files and their recycling.
-//! - `votes`, `run_file`: the files `votes` and `run`.
+//! - `replace`, `votes`, `run_file`, `watermark`: the control files.
 //! - `group_commit`: one write and one fsync for the records of all shards.
 //! - `shard`: the in-memory index and entry cache of one shard.
 //! - `state`: all in-memory state, under one lock. LSNs are assigned here.
@@ -28,6 +29,7 @@ mod read;
 mod record;
 mod recover;
 mod repair;
+mod replace;
 mod report;
 mod run_file;
 mod scan;
@@ -36,11 +38,12 @@ mod segment;
 mod shard;
 mod state;
 mod votes;
+mod watermark;
 
 pub use entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, SHARDS_MAX, ShardId, ShardState};
 pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
-pub use scrub::SegmentCheck;
+pub use scrub::{ControlFileCheck, SegmentCheck};
 pub use votes::VOTE_BYTES_MAX;

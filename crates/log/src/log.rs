@@ -16,13 +16,14 @@ use crate::read::IncrementalRead;
 use crate::record::{Record, RecordType};
 use crate::recover::{Recovered, recover};
 use crate::report::{OpenError, Recovery, Stats};
-use crate::scrub::SegmentCheck;
-use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, spare_number};
+use crate::scrub::{ControlFileCheck, SegmentCheck};
+use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, path_of, spare_number};
 use crate::shard::Shard;
 use crate::state::{
     InFlightGroup, LogState, NextGroup, Outcome, Removals, SPARES_MAX, purged_error, segment_of_in,
 };
 use crate::votes::{VOTE_BYTES_MAX, Votes};
+use crate::watermark::{Watermark, boot_hash};
 
 /// The write-ahead log of a node, shared by all its shards. Clones refer to the same log.
 ///
@@ -56,6 +57,9 @@ impl PendingRead {
             // The segment may have been purged since the read began.
             match shared.state().shards.get(&self.shard).and_then(Shard::purged) {
                 Some((purged, _)) if self.from <= purged => purged_error(self.shard, self.from, purged),
+                _ if error.kind() == io::ErrorKind::NotFound => {
+                    io::Error::new(io::ErrorKind::InvalidData, error)
+                }
                 _ => error,
             }
         })
@@ -87,6 +91,16 @@ impl Log {
         Self::open_unless(disk, dir, options, |report| report.corruption().is_some())
     }
 
+    /// Like [`Log::open_if_intact`], but a missing log is only reported, as [`Recovery::fresh`]. If it were created, the next start would
+    /// take it for complete (R193).
+    pub fn open_existing(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+    ) -> Result<(Log, Recovery), OpenError> {
+        Self::open_unless(disk, dir, options, |report| report.fresh || report.corruption().is_some())
+    }
+
     fn open_unless(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -99,6 +113,10 @@ impl Log {
         let report = recovered.report.clone();
         if only_inspects(&report) {
             return Ok((Log::closed(disk, dir, options, recovered), report));
+        }
+        // The `run` file is about to declare the watermark valid.
+        if recovered.needs_first_watermark {
+            disk.run(Watermark::default().replace_ops(dir)).map_err(at)?;
         }
         // Persist the loss suspicion before a write can destroy its evidence, and the run number before any segment uses it.
         disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
@@ -168,7 +186,10 @@ impl Log {
         Ok(Log::new(disk, state))
     }
 
-    fn new(disk: Arc<dyn Disk>, state: LogState) -> Log {
+    fn new(disk: Arc<dyn Disk>, mut state: LogState) -> Log {
+        if let Some(writer) = &mut state.writer {
+            writer.stale_handles = vec![Votes::path(&state.dir).into(), Watermark::path(&state.dir)];
+        }
         Log {
             shared: Arc::new(Shared {
                 disk,
@@ -284,7 +305,7 @@ impl Log {
     /// not cached are read from disk and verified, which blocks.
     ///
     /// Fails with `NotFound` if the range starts at a purged entry, and with `InvalidData`, naming the file and offset, if an entry is
-    /// corrupt.
+    /// corrupt or its file is missing.
     pub fn read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut reading = self.begin_read(shard, range, max_bytes)?;
         loop {
@@ -316,26 +337,27 @@ impl Log {
         self.shared.state().shards.get(&shard)?.term_of(index)
     }
 
-    /// Fsyncs everything written so far in the background, without blocking appends. This is the periodic fsync of
-    /// [`Durability::EverySecond`]. Does nothing while the previous one is still running.
+    /// Fsyncs everything written so far in the background, without blocking appends. Call it every second. Under
+    /// [`Durability::Always`] only the watermark needs it. Does nothing while the previous one is still running.
     pub fn sync_written(&self) {
         let shared = self.shared.clone();
-        let Some((path, upto)) = shared.state().begin_sync() else { return };
+        let Some((ops, sync)) = shared.state().begin_sync() else { return };
         let begun = Instant::now();
         let done = {
             let shared = shared.clone();
             move |result: io::Result<()>| {
                 {
                     let mut state = shared.state();
-                    state.stats.disk_time += begun.elapsed();
-                    state.finish_sync(upto, outcome(result));
+                    if sync.syncs_segment {
+                        state.stats.disk_time += begun.elapsed();
+                    }
+                    state.finish_sync(sync, outcome(result));
                 }
+                shared.submit();
                 shared.remove_obsolete_segments();
                 shared.run_completions();
             }
         };
-        // This queue uses its own file descriptor, because the kernel reports a writeback error once per descriptor.
-        let ops = vec![Op::Sync { path: path.clone() }, Op::Close { path }];
         shared.disk.submit(Queue::LogSync, ops, Box::new(done));
     }
 
@@ -377,6 +399,21 @@ impl Log {
         written.map(|(segment, end)| SegmentCheck::new(segment.clone(), end.min(state.durable))).collect()
     }
 
+    /// A check of each control file.
+    pub fn control_file_checks(&self) -> Vec<ControlFileCheck> {
+        ControlFileCheck::all(&self.shared.state())
+    }
+
+    /// Writes the control files again from memory, because one is missing or damaged.
+    pub fn rewrite_control_files(&self, done: Completion) {
+        self.request(|state| state.control(ControlOp::RewriteControlFiles, done));
+    }
+
+    /// Whether the log accepts appends: it is neither closed, failed nor corrupt.
+    pub fn is_writable(&self) -> bool {
+        self.shared.state().check_writable().is_ok()
+    }
+
     /// Whether this file is a segment of the log.
     pub fn has_segment(&self, path: &Path) -> bool {
         self.shared.state().segments.iter().any(|segment| *segment.path == *path)
@@ -416,10 +453,31 @@ impl Shared {
         self.state.lock().expect("nothing panics while holding the log's lock")
     }
 
+    /// Whether a file that is about to be reused was deleted or shortened. Using it would stop the log, and with it a node whose memory may
+    /// have the only copy of the data.
+    fn is_lost(&self, path: &Path, bytes: u64) -> bool {
+        self.disk.len(path).is_ok_and(|len| len.is_none_or(|len| len < bytes))
+    }
+
+    /// Creates the directory again if it was deleted.
+    fn restore_dir(&self, dir: &Path) {
+        if self.is_lost(dir, 0) {
+            let _next_operation_fails = self.disk.create_dir(dir);
+        }
+    }
+
     /// Submits the next group, unless one is in flight.
     fn submit(self: &Arc<Self>) {
         loop {
-            let Some(NextGroup { writer, group, context }) = self.state().take_next_group() else { return };
+            let Some(NextGroup { writer, group, mut context }) = self.state().take_next_group() else {
+                return;
+            };
+            if group.roll.is_some() || group.control.is_some() {
+                self.restore_dir(&writer.dir);
+                context.prepared.take_if(|(number, _)| {
+                    self.is_lost(&path_of(&writer.dir, *number), writer.segment_bytes)
+                });
+            }
             let (built, submitted) = build(writer, group, context);
             if built.ops.is_empty() {
                 self.state().finish_group(submitted, Ok(()));
@@ -448,16 +506,19 @@ impl Shared {
     }
 
     /// Preallocates the next segment on a background queue, because that can take as long as many appends.
-    fn preallocate_segment(self: &Arc<Self>, id: SegmentId, spare: Option<PathBuf>) {
+    fn preallocate_segment(self: &Arc<Self>, id: SegmentId, mut spare: Option<PathBuf>) {
         let (dir, segment_bytes) = {
             let state = self.state();
             (state.dir.clone(), state.options.segment_bytes)
         };
+        self.restore_dir(&dir);
+        let lost = spare.take_if(|spare| self.is_lost(spare, segment_bytes));
         let is_recycled = spare.is_some();
         let mut ops = match spare {
             Some(spare) => recycle_ops(&dir, id, spare),
             None => create_ops(&dir, id, segment_bytes),
         };
+        ops.extend(lost.map(|path| Op::Remove { path }));
         // From now on `Queue::Log` writes this file.
         ops.push(Op::Close { path: id.path(&dir).into() });
         let shared = self.clone();
@@ -471,11 +532,13 @@ impl Shared {
 
     /// Removes obsolete segments on a background queue, because that can be slow.
     fn remove_obsolete_segments(self: &Arc<Self>) {
-        let removals = self.state().take_removals();
+        let mut removals = self.state().take_removals();
         if removals.is_empty() {
             return;
         }
         let dir = self.state().dir.clone();
+        self.restore_dir(&dir);
+        removals.spares.retain(|(segment, _)| !self.is_lost(segment, 0));
         let ops = removal_ops(&dir, &removals);
         let shared = self.clone();
         let done = move |result: io::Result<()>| {
@@ -574,6 +637,14 @@ fn state_from_recovery(dir: &Path, options: Options, recovered: Recovered) -> Lo
         chain: recovered.chain,
         unsynced: false,
         is_recycled: false,
+        watermark: Watermark {
+            run: state.run.number,
+            votes: state.votes.shards(),
+            boot: boot_hash(&state.run.boot_id),
+            ..Watermark::default()
+        },
+        watermark_path: None,
+        stale_handles: Vec::new(),
     });
     state
 }

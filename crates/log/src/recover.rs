@@ -5,7 +5,8 @@
 //! record that fails verification.
 //!
 //! That record is corruption if it is known to have been durable, and otherwise the torn tail of a crash. The evidence comes from group
-//! records before and after it, the start records of later segments, and the clean-shutdown marker.
+//! records before and after it, the start records of later segments, the clean-shutdown marker, and the watermark, which
+//! also reveals a tail that is missing altogether (R193).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,7 +17,7 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{SHARDS_MAX, ShardId};
 use crate::options::Durability;
-use crate::record::{GROUP_BYTES, Header, RecordType, StartMark};
+use crate::record::{GROUP_BYTES, HEADER_BYTES, Header, RecordType, StartMark};
 use crate::report::{Damage, OpenError, Recovery};
 use crate::run_file::{self, CleanEnd, RUN_FILE_BYTES_MAX, RunFile, Suspicion};
 use crate::scan::{Extent, Reader, Scanned, Stop, TailSearch, read_full, read_start, scan, search_tail};
@@ -26,6 +27,7 @@ use crate::segment::{
 use crate::shard::{Location, Shard};
 use crate::state::apply_change;
 use crate::votes::{self, Votes};
+use crate::watermark::{Watermark, boot_hash};
 
 /// How much of the tail is rewritten at once.
 const REWRITE_BYTES: u64 = 8 << 20;
@@ -50,6 +52,8 @@ pub(crate) struct Recovered {
     pub(crate) votes: Votes,
     /// The operations that repair both copies of each vote.
     pub(crate) vote_repair: Vec<Op>,
+    /// The last run kept no watermark.
+    pub(crate) needs_first_watermark: bool,
     pub(crate) report: Recovery,
 }
 
@@ -66,27 +70,38 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
     let mut log = LogScan::read(disk, dir, &found, last_run.as_ref()).map_err(at(dir))?;
     log.check_gaps(dir);
     log.check_against_last_run(dir, last_run.as_ref());
+    let boot_id = run_file::truncated(&disk.boot_id()).to_owned();
+    // After a rollback to a release that does not maintain the watermark, the file is out of date.
+    let watermark = match &last_run {
+        Some(run) if !run.has_watermark => None,
+        _ => Watermark::read(disk, dir, boot_hash(&boot_id)).map_err(at(&Watermark::path(dir)))?,
+    };
+    let has_watermark = last_run.as_ref().map_or(watermark.is_some(), |run| run.has_watermark);
+    let is_tail_doubtful = log.check_tail(dir, watermark, last_run.as_ref(), &boot_id);
+    if let (None, Some(file), true) = (&last_run, found.last(), log.segments.is_empty()) {
+        log.segment_is_missing(dir, file.number);
+    }
+    let (watermark, below_durable) = (watermark.unwrap_or_default(), log.is_corrupt());
     let newest = log.newest.max(log.newest_durable());
     log.drop_empty_tail();
 
-    let boot_id = run_file::truncated(&disk.boot_id()).to_owned();
     // The first start records a segment in the `run` file only after the log is fully created.
     let never_opened = last_run.as_ref().map_or(found.is_empty(), |run| run.newest_segment == 0);
-    let fresh = never_opened && log.shards.is_empty();
+    let fresh = never_opened && log.shards.is_empty() && !below_durable;
     let clean = last_run.as_ref().is_some_and(|run| run.clean.is_some());
     // Without a `run` file nothing is known about the last run, so assume the worst.
     let os_crashed = !fresh && !clean && last_run.as_ref().is_none_or(|run| run.boot_id != boot_id);
     let last_durability = last_run.as_ref().map_or(Durability::EverySecond, |run| run.durability);
     let mut suspicion = last_run.as_ref().map_or(Suspicion::default(), |run| run.suspicion);
-    suspicion.last_group_damaged |= log.last_group_damaged && !fresh;
-    suspicion.torn_by_crash |= log.last_group_damaged && os_crashed;
+    suspicion.last_group_damaged |= (log.last_group_damaged || is_tail_doubtful) && !fresh;
+    suspicion.torn_by_crash |= log.last_group_damaged && os_crashed || is_tail_doubtful && !fresh;
     suspicion.unsynced_lost |= os_crashed && last_durability == Durability::EverySecond;
+    let votes_are_gone = votes_are_gone || votes.votes.shards() < log.least_votes(&watermark);
     suspicion.vote_lost |= votes.lost || votes_are_gone && !fresh;
 
-    let below_durable = log.damage.as_ref().is_some_and(|damage| damage.below_durable);
     let past_runs = found.iter().filter_map(SegmentFile::run).chain(last_run.as_ref().map(|run| run.number));
     let run = RunFile {
-        number: past_runs.max().unwrap_or(0) + 1,
+        number: past_runs.fold(watermark.run, u64::max) + 1,
         newest_segment: newest,
         // Keep the last run's weaker mode until its tail is fsynced, because a crash can still lose that tail.
         durability: if last_durability == Durability::EverySecond && !fresh {
@@ -98,6 +113,7 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
         // A corrupt log must remember its clean shutdown, or the next start would mistake the corruption for a torn tail.
         clean: last_run.as_ref().and_then(|run| run.clean).filter(|_| below_durable),
         boot_id,
+        has_watermark: true,
     };
     let durable = if clean { log.end } else { log.durable.min(log.end) };
     let report = Recovery {
@@ -128,7 +144,8 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
             .filter(|name| is_spare(name))
             .map(|name| dir.join(name))
             .collect(),
-        next_number: found.iter().map(|f| f.number).max().unwrap_or(0).max(run.newest_segment) + 1,
+        next_number: found.iter().map(|f| f.number).fold(watermark.segment, u64::max).max(run.newest_segment)
+            + 1,
         shards: log.shards,
         segments: log.segments,
         end: log.end,
@@ -136,6 +153,7 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
         run,
         votes: votes.votes,
         vote_repair: votes.repair,
+        needs_first_watermark: !has_watermark,
         report,
     })
 }
@@ -363,7 +381,7 @@ impl LogScan {
 
     /// Drops a last segment that has no records, so that restarts without writes do not accumulate files.
     fn drop_empty_tail(&mut self) {
-        let damaged = self.damage.as_ref().is_some_and(|damage| damage.below_durable);
+        let damaged = self.is_corrupt();
         if let Some(last) = self.segments.back()
             && (last.first, damaged) == (self.end, false)
             && self.segments.len() > 1
@@ -452,14 +470,92 @@ impl LogScan {
         }
     }
 
+    fn is_corrupt(&self) -> bool {
+        self.damage.as_ref().is_some_and(|damage| damage.below_durable)
+    }
+
+    /// Reports a segment as missing, unless corruption was found already.
+    fn segment_is_missing(&mut self, dir: &Path, number: u64) {
+        if !self.is_corrupt() {
+            let (file, reason) = (path_of(dir, number), "the file is missing or empty".to_owned());
+            self.damage = Some(Damage { file, offset: 0, reason, below_durable: true });
+        }
+    }
+
+    /// Reports the end of the log as corruption. What looked like a torn tail keeps its position, for a repair in place.
+    fn tail_is_lost(&mut self, reason: &str) {
+        self.damaged_at_end(reason);
+        self.damage.iter_mut().for_each(|damage| damage.below_durable = true);
+    }
+
+    /// Whether the log ends with a damaged group or with its file, instead of with unused space.
+    fn ends_abruptly(&self) -> bool {
+        let fills_file = |last: &Segment| last.offset(self.end) + HEADER_BYTES as u64 > last.file_bytes;
+        self.last_group_damaged || self.segments.back().is_some_and(fills_file)
+    }
+
+    /// Reports corruption if the log has lost its tail (R193). Returns true if that cannot be decided, for lack of a watermark.
+    fn check_tail(
+        &mut self,
+        dir: &Path,
+        watermark: Option<Watermark>,
+        last_run: Option<&RunFile>,
+        boot_id: &str,
+    ) -> bool {
+        if self.is_corrupt()
+            || last_run.is_some_and(|run| run.clean.is_some())
+            || is_injected(Bug::LostTailIsTrusted)
+            || is_injected(Bug::CorruptionTreatedAsTornTail)
+        {
+            return false;
+        }
+        match (watermark, last_run) {
+            (Some(watermark), _) if watermark != Watermark::default() => {
+                self.check_watermark(dir, &watermark, boot_hash(boot_id));
+                false
+            }
+            (None, Some(run)) if run.has_watermark => {
+                if self.ends_abruptly() && run.boot_id == boot_id && !run.suspicion.torn_by_crash {
+                    self.tail_is_lost("the log ends abruptly, and the file `watermark` is lost too");
+                }
+                !self.is_corrupt()
+            }
+            _ => self.ends_abruptly(),
+        }
+    }
+
+    fn check_watermark(&mut self, dir: &Path, watermark: &Watermark, boot: u32) {
+        let Some(last) = self.segments.back() else { return self.segment_is_missing(dir, watermark.segment) };
+        // A later run has checked this watermark, and has ended before it could replace it.
+        if last.id.run > watermark.run {
+            return;
+        }
+        let is_shortened = last.id.number == watermark.segment && last.file_bytes < watermark.file_bytes;
+        let missing = watermark.required_end(boot).saturating_sub(self.end);
+        if missing > 0 && last.id.number < watermark.segment && self.damage.is_none() {
+            self.segment_is_missing(dir, watermark.segment);
+        } else if missing > 0 {
+            self.tail_is_lost(&format!("the last {missing} bytes of the log are missing"));
+        } else if boot != watermark.boot && is_shortened && self.ends_abruptly() {
+            self.tail_is_lost("the file is shorter than it was");
+        }
+    }
+
+    /// The number of shards that must have a vote. Without a watermark, an entry of any term proves that there was one.
+    fn least_votes(&self, watermark: &Watermark) -> u32 {
+        if *watermark != Watermark::default() {
+            return watermark.votes;
+        }
+        let has_term = |shard: &Shard| shard.last().is_some_and(|(_, term)| term > 0);
+        u32::from(self.is_corrupt() || self.shards.values().any(has_term))
+    }
+
     /// Checks the end of the log against the last run's `run` file.
     fn check_against_last_run(&mut self, dir: &Path, last_run: Option<&RunFile>) {
         let found = self.segments.back().map_or(0, |segment| segment.id.number);
         let newest = last_run.map_or(0, |run| run.newest_segment);
-        let intact = self.damage.as_ref().is_none_or(|damage| !damage.below_durable);
-        if intact && found < newest {
-            let (file, reason) = (path_of(dir, newest), "the file is missing or empty".to_owned());
-            self.damage = Some(Damage { file, offset: 0, reason, below_durable: true });
+        if found < newest {
+            self.segment_is_missing(dir, newest);
         }
         let clean = last_run.and_then(|run| run.clean);
         let Some(CleanEnd { segment, lsn, chain }) = clean else { return };

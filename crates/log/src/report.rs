@@ -79,8 +79,8 @@ pub struct Recovery {
     pub damage: Option<Damage>,
     /// The last group commit is incomplete or damaged, and it is unknown whether it was acknowledged (R6).
     pub last_group_damaged: bool,
-    /// The last group was found damaged after an operating system crash. A mere process kill loses nothing acknowledged, because those
-    /// writes had reached the operating system.
+    /// The tail may lack acknowledged entries: the watermark is lost, or the last group is damaged and there is no exact watermark, as after
+    /// an operating system crash. After a mere process kill the watermark decides between a harmless torn tail and corruption (R193).
     pub torn_by_crash: bool,
     /// The operating system crashed under [`Durability::EverySecond`], so acknowledged entries may be lost (R8).
     pub unsynced_lost: bool,

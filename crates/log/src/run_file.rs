@@ -1,19 +1,20 @@
 //! The `run` file: state that one run of the node leaves for the next, like PostgreSQL's control file.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_env::Op;
 
 use crate::options::Durability;
+use crate::replace::replace_ops;
 use crate::segment::FORMAT;
 
 const NAME: &str = "run";
-const NEW_NAME: &str = "run.new";
 const MAGIC: [u8; 8] = *b"QUORRUN\n";
 const FIXED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 1 + 1 + 2 + 24 + 2;
 const BOOT_ID_BYTES_MAX: usize = 1024;
+/// A flag beside the bits of [`Suspicion`]. Releases without a watermark ignore it, and clear it when they start.
+const HAS_WATERMARK: u8 = 1 << 7;
 
 /// The maximum size of the file.
 pub(crate) const RUN_FILE_BYTES_MAX: usize = FIXED_BYTES + BOOT_ID_BYTES_MAX;
@@ -34,7 +35,7 @@ pub(crate) struct Suspicion {
     pub(crate) unsynced_lost: bool,
     pub(crate) vote_lost: bool,
     pub(crate) discarded: bool,
-    /// The last group was found damaged after an operating system crash.
+    /// No watermark proves that the tail is complete. See [`Recovery::torn_by_crash`](crate::Recovery::torn_by_crash).
     pub(crate) torn_by_crash: bool,
 }
 
@@ -70,6 +71,8 @@ pub(crate) struct RunFile {
     /// Set by a clean shutdown, cleared by the next start.
     pub(crate) clean: Option<CleanEnd>,
     pub(crate) boot_id: String,
+    /// The run maintains the `watermark` file. Otherwise that file is absent or out of date.
+    pub(crate) has_watermark: bool,
 }
 
 impl RunFile {
@@ -79,15 +82,12 @@ impl RunFile {
 
     /// The operations that replace the file atomically and durably.
     pub(crate) fn replace_ops(&self, dir: &Path) -> Vec<Op> {
-        let new: Arc<Path> = dir.join(NEW_NAME).into();
-        vec![
-            Op::Create { path: new.to_path_buf(), len: 0 },
-            Op::Write { path: new.clone(), offset: 0, bufs: vec![self.encode()] },
-            Op::Sync { path: new.clone() },
-            Op::Close { path: new.clone() },
-            Op::Rename { from: new.to_path_buf(), to: RunFile::path(dir) },
-            Op::SyncDir { path: dir.to_path_buf() },
-        ]
+        replace_ops(dir, NAME, self.encode())
+    }
+
+    /// The size of the file.
+    pub(crate) fn bytes(&self) -> usize {
+        FIXED_BYTES + truncated(&self.boot_id).len()
     }
 
     fn encode(&self) -> Bytes {
@@ -103,7 +103,7 @@ impl RunFile {
             Durability::Always => 0,
             Durability::EverySecond => 1,
         });
-        out.put_u8(self.suspicion.bits());
+        out.put_u8(self.suspicion.bits() | if self.has_watermark { HAS_WATERMARK } else { 0 });
         out.put_u16_le(u16::from(self.clean.is_some()));
         out.put_u64_le(end.segment);
         out.put_u64_le(end.lsn);
@@ -131,7 +131,8 @@ impl RunFile {
         }
         let (number, newest_segment) = (rest.get_u64_le(), rest.get_u64_le());
         let durability = if rest.get_u8() == 0 { Durability::Always } else { Durability::EverySecond };
-        let suspicion = Suspicion::from_bits(rest.get_u8());
+        let flags = rest.get_u8();
+        let suspicion = Suspicion::from_bits(flags);
         let is_clean = rest.get_u16_le() != 0;
         let (segment, lsn, chain) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le() as u32);
         let clean = is_clean.then_some(CleanEnd { segment, lsn, chain });
@@ -144,6 +145,7 @@ impl RunFile {
             suspicion,
             clean,
             boot_id: boot_id.to_owned(),
+            has_watermark: flags & HAS_WATERMARK != 0,
         }))
     }
 }
@@ -175,6 +177,7 @@ mod tests {
             suspicion: Suspicion { unsynced_lost: true, ..Suspicion::default() },
             clean: Some(CleanEnd { segment: 9, lsn: 1234, chain: u32::MAX }),
             boot_id: "a boot".to_owned(),
+            has_watermark: true,
         };
         let bytes = run.encode();
         assert_eq!(RunFile::decode(&bytes), Ok(Some(run)));

@@ -1,10 +1,69 @@
-//! Verifies the segments of an open log piece by piece, for scrubbing.
+//! Verifies the files of an open log, for scrubbing.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::record::{HEADER_BYTES, Header};
+use crate::run_file::RunFile;
 use crate::segment::{DecodedHeader, SEGMENT_HEADER_BYTES, Segment, SegmentId};
+use crate::state::LogState;
+use crate::votes::{self, Votes};
+use crate::watermark::{self, Watermark};
+
+/// Checks one of the files `run`, `votes` and `watermark`. The caller reads the file.
+pub struct ControlFileCheck {
+    path: Arc<Path>,
+    bytes: usize,
+    kind: ControlFile,
+}
+
+enum ControlFile {
+    Run,
+    Votes { shards: u32 },
+    Watermark,
+}
+
+impl ControlFileCheck {
+    /// The checks of a writable log.
+    pub(crate) fn all(state: &LogState) -> Vec<Self> {
+        let Some(mark) = state.watermark.filter(|_| state.check_writable().is_ok()) else {
+            return Vec::new();
+        };
+        let (dir, shards) = (&state.dir, state.votes.shards());
+        let mut checks = vec![
+            Self { path: RunFile::path(dir).into(), bytes: state.run.bytes(), kind: ControlFile::Run },
+            Self { path: Watermark::path(dir), bytes: watermark::FILE_BYTES, kind: ControlFile::Watermark },
+        ];
+        // The file is shorter while a shard's first vote is being saved.
+        if mark.votes == shards {
+            let kind = ControlFile::Votes { shards };
+            checks.push(Self { path: Votes::path(dir).into(), bytes: state.votes.bytes(), kind });
+        }
+        checks
+    }
+
+    /// The file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// How many bytes of the file are to be checked.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether these bytes are intact.
+    #[must_use]
+    pub fn check(&self, file: &[u8]) -> bool {
+        match self.kind {
+            ControlFile::Run => matches!(RunFile::decode(file), Ok(Some(_))),
+            ControlFile::Votes { shards } => votes::intact_slots(file) >= shards as usize,
+            ControlFile::Watermark => !Watermark::copies(file).contains(&None),
+        }
+    }
+}
 
 /// Checks the durable part of one segment against its checksums. The caller reads the file.
 pub struct SegmentCheck {
@@ -34,6 +93,12 @@ impl SegmentCheck {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The least size of the file, including its preallocated space.
+    #[must_use]
+    pub fn file_bytes(&self) -> u64 {
+        self.bytes.max(self.segment.file_bytes)
     }
 
     /// Checks the next bytes of the file. Returns false at a wrong checksum.

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_env::Completion;
+use quorate_env::{Completion, Op};
 use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{Entry, IndexTerm, SHARDS_MAX, ShardId};
@@ -19,6 +18,7 @@ use crate::run_file::{RunFile, Suspicion};
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, spare_path};
 use crate::shard::{Location, Shard};
 use crate::votes::Votes;
+use crate::watermark::Watermark;
 
 /// The memory overhead of a cached entry, in addition to its payload.
 const CACHED_ENTRY_BYTES: u64 = 64;
@@ -48,6 +48,10 @@ pub(crate) struct LogState {
     pub(crate) written: u64,
     /// The LSN up to which the log has been fsynced.
     pub(crate) durable: u64,
+    /// The watermark of the last completed group, once this run writes one.
+    pub(crate) watermark: Option<Watermark>,
+    /// The LSN up to which the `watermark` file is durable.
+    checkpointed: u64,
     /// The segment under a background fsync. Its file must not be renamed or removed meanwhile.
     syncing: Option<SegmentId>,
     /// The next segment is being preallocated in the background.
@@ -106,6 +110,15 @@ impl Removals {
     }
 }
 
+/// A background fsync in progress.
+#[derive(Clone, Copy)]
+pub(crate) struct BackgroundSync {
+    /// The LSN that it makes durable.
+    upto: u64,
+    /// It covers a segment, and not only the watermark.
+    pub(crate) syncs_segment: bool,
+}
+
 /// A group in flight.
 pub(crate) struct InFlightGroup {
     pub(crate) writer: Writer,
@@ -147,6 +160,8 @@ impl LogState {
             end: 0,
             written: 0,
             durable: 0,
+            watermark: None,
+            checkpointed: 0,
             syncing: None,
             preparing: false,
             prepared: None,
@@ -286,7 +301,10 @@ impl LogState {
         }
         let (slot, page) = self.votes.set(shard, vote);
         self.stats.votes += 1;
-        self.open_group().votes.insert(slot, page);
+        let shards = self.votes.shards();
+        let group = self.open_group();
+        group.votes.insert(slot, page);
+        group.voted_shards = Some(shards);
         self.complete_with_group(done);
     }
 
@@ -306,7 +324,10 @@ impl LogState {
             ControlOp::Discard if self.damage.take().is_none() => return self.complete_with_group(done),
             ControlOp::Discard => self.roll(),
             ControlOp::Close => self.closed = true,
-            ControlOp::SetDurability(_) | ControlOp::ClearSuspicion => {}
+            ControlOp::RewriteControlFiles if self.damage.is_some() => {
+                return self.complete_now(done, self.check_writable());
+            }
+            ControlOp::SetDurability(_) | ControlOp::ClearSuspicion | ControlOp::RewriteControlFiles => {}
         }
         let group = self.open_group();
         group.sync = true;
@@ -442,20 +463,21 @@ impl LogState {
         let sync = group.sync || self.options.durability == Durability::Always;
         let prepared = if uses_prepared(group) { self.prepared.take() } else { None };
         let mut context =
-            SubmitContext { durable: self.durable, sync, prepared, run: None, clear_votes: Vec::new() };
+            SubmitContext { durable: self.durable, sync, prepared, run: None, vote_ops: Vec::new() };
         let Some(control) = group.control else { return context };
         let mut run = self.run.clone();
         match control {
             ControlOp::SetDurability(durability) => run.durability = durability,
             ControlOp::ClearSuspicion => {
                 run.suspicion = Suspicion::default();
-                context.clear_votes = self.votes.clear_free_slots(&self.dir);
+                context.vote_ops = self.votes.clear_free_slots(&self.dir);
             }
             ControlOp::Discard => {
                 run.suspicion.discarded = true;
                 run.durability = self.options.durability;
                 run.clean = None;
             }
+            ControlOp::RewriteControlFiles => context.vote_ops = self.votes.replace_ops(&self.dir),
             // A corrupt log does not shut down cleanly. Its `run` file stays unchanged.
             ControlOp::Close if self.damage.is_some() => return context,
             ControlOp::Close => {}
@@ -480,13 +502,14 @@ impl LogState {
         self.stats.bytes_written += bytes;
         self.stats.bytes_pending -= bytes;
         self.written = writer.end;
+        self.watermark = writer.watermark_path.is_some().then_some(writer.watermark);
         if !writer.unsynced {
             self.durable = writer.end;
         }
         match control {
             Some(ControlOp::SetDurability(durability)) => self.options.durability = durability,
             Some(ControlOp::Discard) => self.keeps_orphans = false,
-            Some(ControlOp::ClearSuspicion | ControlOp::Close) | None => {}
+            Some(ControlOp::ClearSuspicion | ControlOp::RewriteControlFiles | ControlOp::Close) | None => {}
         }
         if let Some(run) = run {
             self.run = run;
@@ -496,23 +519,43 @@ impl LogState {
         self.evict();
     }
 
-    /// Starts a background fsync. Returns the file and the LSN that the fsync will make durable.
-    pub(crate) fn begin_sync(&mut self) -> Option<(Arc<Path>, u64)> {
-        if self.syncing.is_some() || self.written <= self.durable || self.check_writable().is_err() {
+    /// Starts a background fsync of the newest segment, if necessary, and then of the watermark.
+    pub(crate) fn begin_sync(&mut self) -> Option<(Vec<Op>, BackgroundSync)> {
+        let mut watermark = self.watermark?;
+        if self.options.durability == Durability::Always {
+            watermark.written = self.durable;
+        }
+        if self.syncing.is_some() || watermark.written <= self.checkpointed || self.check_writable().is_err()
+        {
             return None;
         }
         // Older segments were fsynced before this one was started.
-        let segment = &self.segments[self.segment_of(self.written - 1)];
-        self.syncing = Some(segment.id);
-        Some((segment.path.clone(), self.written))
+        let Segment { id, path, .. } = &self.segments[self.segment_of(self.written - 1)];
+        self.syncing = Some(*id);
+        let sync =
+            BackgroundSync { upto: watermark.written, syncs_segment: watermark.written > self.durable };
+        let mut ops = Vec::new();
+        if sync.syncs_segment {
+            // The queue uses its own file descriptor, because the kernel reports a writeback error once per descriptor.
+            ops.extend([Op::Sync { path: path.clone() }, Op::Close { path: path.clone() }]);
+        }
+        ops.extend(watermark.checkpoint_ops(&self.dir));
+        Some((ops, sync))
     }
 
-    pub(crate) fn finish_sync(&mut self, upto: u64, outcome: Outcome) {
+    pub(crate) fn finish_sync(
+        &mut self,
+        BackgroundSync { upto, syncs_segment }: BackgroundSync,
+        outcome: Outcome,
+    ) {
         self.syncing = None;
-        if let Err(error) = outcome {
-            return self.fail(error);
+        match outcome {
+            Ok(()) => self.checkpointed = upto,
+            // The scrubber replaces a deleted file. Until then the writer fsyncs, which has the file open.
+            Err((io::ErrorKind::NotFound, _)) => return self.sync(Box::new(|_| ())),
+            Err(error) => return self.fail(error),
         }
-        self.stats.fsyncs += 1;
+        self.stats.fsyncs += u64::from(syncs_segment);
         let upto = if is_injected(Bug::SyncCoversLaterWrites) { self.written } else { upto };
         self.durable = self.durable.max(upto);
     }

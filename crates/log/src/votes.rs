@@ -12,6 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_env::{Disk, Op};
 
 use crate::entry::{SHARDS_MAX, ShardId};
+use crate::replace::replace_ops;
 
 /// The longest vote, in bytes.
 pub const VOTE_BYTES_MAX: usize = 256;
@@ -78,6 +79,26 @@ impl Votes {
             self.count += 1;
             self.count - 1
         })
+    }
+
+    /// The number of shards with a vote.
+    pub(crate) fn shards(&self) -> u32 {
+        u32::try_from(self.saved.len()).expect("shards are limited")
+    }
+
+    /// The size of the file up to the last slot in use.
+    pub(crate) fn bytes(&self) -> usize {
+        self.saved.values().map(|saved| offset(saved.slot + 1, 0) as usize).max().unwrap_or(0)
+    }
+
+    /// The operations that replace the file by the votes in memory.
+    pub(crate) fn replace_ops(&self, dir: &Path) -> Vec<Op> {
+        let mut file = vec![0; self.bytes()];
+        for (shard, Saved { slot, sequence, vote }) in &self.saved {
+            let copies = encode(*shard, *sequence, vote).repeat(2);
+            file[offset(*slot, 0) as usize..][..copies.len()].copy_from_slice(&copies);
+        }
+        replace_ops(dir, NAME, file.into())
     }
 
     pub(crate) fn has_room_for(&self, shard: ShardId) -> bool {
@@ -157,6 +178,12 @@ impl Votes {
     }
 }
 
+/// The number of slots in the contents of the file whose copies are both intact.
+pub(crate) fn intact_slots(file: &[u8]) -> usize {
+    let is_intact = |slot: &&[u8]| slot.chunks(PAGE_BYTES).all(|page| decode(page).is_some());
+    file.chunks_exact(SLOT_BYTES as usize).filter(is_intact).count()
+}
+
 fn sequence(vote: &Option<(ShardId, u64, Bytes)>) -> Option<u64> {
     vote.as_ref().map(|(_, sequence, _)| *sequence)
 }
@@ -187,11 +214,11 @@ fn encode(shard: ShardId, sequence: u64, vote: &[u8]) -> Bytes {
     page.freeze()
 }
 
-fn decode(page: &Bytes) -> Option<(ShardId, u64, Bytes)> {
+fn decode(page: &[u8]) -> Option<(ShardId, u64, Bytes)> {
     if page.len() != PAGE_BYTES {
         return None;
     }
-    let mut fields = &page[..];
+    let mut fields = page;
     let (magic, crc) = (fields.get_u32_le(), fields.get_u32_le());
     let shard = ShardId(fields.get_u32_le());
     let len = fields.get_u32_le() as usize;
@@ -212,7 +239,7 @@ mod tests {
         for bit in (0..256).chain(PAGE_BYTES * 8 - 64..PAGE_BYTES * 8) {
             let mut damaged = page.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode(&damaged.into()), None, "bit {bit}");
+            assert_eq!(decode(&damaged), None, "bit {bit}");
         }
     }
 }

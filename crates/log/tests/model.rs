@@ -292,7 +292,7 @@ impl World {
         let mut lost_power = false;
         for _ in 0..2 {
             if self.rng.percent(30) {
-                self.disk.stop_after(self.rng.below(30));
+                self.disk.stop_after(self.rng.below(36));
             }
             let opened = Log::open(self.disk.clone(), Path::new(DIR), self.options.clone());
             let stopped = self.disk.has_stopped();
@@ -337,6 +337,7 @@ impl World {
             !recovery.vote_lost && !recovery.discarded && !recovery.clean && !recovery.fresh,
             "{recovery:?}"
         );
+        assert!(power || self.suspect || !recovery.torn_by_crash, "a kill leaves no doubt: {recovery:?}");
         if at_once && completed.relaxed {
             assert!(recovery.unsynced_lost, "{recovery:?}");
         }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use common::{Rng, TestDisk};
-use quorate_env::Completion;
+use quorate_env::{Completion, Disk, Op};
 use quorate_log::{Durability, Entry, Log, Options, Recovery, ShardId, VOTE_BYTES_MAX};
 
 const S: ShardId = ShardId(7);
@@ -60,6 +60,15 @@ fn ok() -> Completion {
 
 fn segments(disk: &TestDisk) -> Vec<PathBuf> {
     disk.files().into_iter().filter(|file| file.extension().is_some_and(|e| e == "log")).collect()
+}
+
+/// Appends an entry as if the process ended between its write and its completion.
+fn append_unacknowledged(disk: &TestDisk, log: &Log, entry: Entry) {
+    let path = dir().join("watermark");
+    let before = disk.content(&path);
+    log.append(S, vec![entry], ok());
+    disk.run(vec![Op::Sync { path: path.as_path().into() }]).unwrap();
+    disk.overwrite(&path, 0, &before);
 }
 
 /// The file and offset of a payload.
@@ -116,9 +125,11 @@ fn an_append_is_complete_only_after_the_fsync_and_in_every_second_mode_before_it
         let disk = TestDisk::manual();
         let (log, _) = open_with(&disk, options(1 << 20, durability));
         let outcomes = Outcomes::default();
+        log.sync(ok());
+        disk.settle();
         log.append(S, vec![entry(0, 10)], outcomes.done(0));
-        disk.step(&mut Rng(0));
-        assert_eq!(outcomes.take().is_empty(), durability == Durability::Always, "after the write");
+        assert!(disk.step_of(0) && disk.step_of(0));
+        assert_eq!(outcomes.take().is_empty(), durability == Durability::Always, "after two operations");
         disk.settle();
         let synced = log.stats().fsyncs;
         log.append(S, vec![entry(1, 10)], outcomes.done(1));
@@ -145,7 +156,7 @@ fn appends_do_not_wait_for_the_sync_of_each_second() {
     log.sync_written();
     log.sync_written();
     log.append(S, vec![entry(1, 10)], outcomes.done(1));
-    assert!(disk.step_of(0));
+    assert!(disk.step_of(0) && disk.step_of(0), "the segment and the watermark");
     assert_eq!(outcomes.take(), [(1, Ok(()))], "written while the disk syncs");
     disk.settle();
     assert_eq!(log.stats().fsyncs - synced, 1, "one at a time");
@@ -270,7 +281,7 @@ fn a_damaged_last_group_is_cut_and_the_suspicion_stays_until_trusted() {
     let disk = TestDisk::inline();
     let (log, _) = open(&disk);
     log.append(S, vec![entry(0, 100)], ok());
-    log.append(S, vec![entry(1, 100)], ok());
+    append_unacknowledged(&disk, &log, entry(1, 100));
     disk.kill(&mut Rng(0));
     let (file, at) = find(&disk, &[2; 100]);
     disk.flip(&file, at * 8);
@@ -292,7 +303,7 @@ fn a_group_torn_by_an_os_crash_stays_suspect_across_process_restarts() {
         let disk = TestDisk::inline();
         let (log, _) = open(&disk);
         log.append(S, vec![entry(0, 100)], ok());
-        log.append(S, vec![entry(1, 100)], ok());
+        append_unacknowledged(&disk, &log, entry(1, 100));
         if by_the_system {
             disk.crash(&mut Rng(0))
         } else {
@@ -317,7 +328,7 @@ fn a_read_only_open_matches_the_next_start_and_changes_nothing() {
     log.append(S, vec![entry(0, 100)], ok());
     log.sync(ok());
     log.append(S, vec![entry(1, 100)], ok());
-    log.append(S, vec![entry(2, 100)], ok());
+    append_unacknowledged(&disk, &log, entry(2, 100));
     disk.kill(&mut Rng(0));
     let (file, at) = find(&disk, &[3; 100]);
     disk.flip(&file, at * 8);
@@ -358,7 +369,7 @@ fn out_of_order_writes_behind_the_end_are_a_tail() {
     let disk = TestDisk::inline();
     let (log, _) = open_with(&disk, options(1 << 20, Durability::EverySecond));
     for index in 0..6 {
-        log.append(S, vec![entry(index, 2000)], ok());
+        append_unacknowledged(&disk, &log, entry(index, 2000));
     }
     disk.kill(&mut Rng(0));
     // The third entry's pages never reached the disk, what follows did.
@@ -531,7 +542,7 @@ fn a_payload_that_imitates_the_log_proves_nothing() {
     let copy = disk.content(&file)[HEADER_PAGE as usize..][..600].to_vec();
     // A client stores the log's own bytes, and the crash tears exactly that group.
     let imitation = Entry { payload: copy.into(), ..entry(3, 0) };
-    log.append(S, vec![imitation.clone()], ok());
+    append_unacknowledged(&disk, &log, imitation.clone());
     disk.kill(&mut Rng(0));
     let content = disk.content(&file);
     let start = content.windows(600).rposition(|window| window == imitation.payload).unwrap();
@@ -729,7 +740,7 @@ fn a_torn_write_in_a_recycled_segment_is_detected() {
     let file =
         segments(&disk).into_iter().rfind(|file| disk.content(file)[HEADER_PAGE as usize] != 0).unwrap();
     let before = disk.content(&file);
-    log.append(S, vec![entry(103, 1000)], ok());
+    append_unacknowledged(&disk, &log, entry(103, 1000));
     let (_, at) = find(&disk, &entry(103, 1000).payload);
     let sector = (at as usize - 120) / 512 * 512;
     disk.overwrite(&file, sector as u64, &before[sector..sector + 512]);

@@ -13,6 +13,7 @@
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
+//! | `missing_files` | finds deleted and shortened files, and rewrites the control files |
 //! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
 //! | `backup` | streams a backup |
 //! | `full_digest` | computes a digest of all contents |
@@ -27,6 +28,7 @@ pub(crate) mod events;
 pub(crate) mod executor;
 pub(crate) mod full_digest;
 pub(crate) mod log_compaction;
+mod missing_files;
 pub(crate) mod non_hosting;
 pub(crate) mod parallel;
 mod prepared;

@@ -5,7 +5,9 @@
 //! even under `everysec`. Otherwise a power failure could bring back truncated entries that contradict the snapshot.
 //!
 //! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one, and `transfer` receives one.
+//! `expected` remembers which one must exist.
 
+mod expected;
 pub(crate) mod load;
 mod read;
 mod transfer;
@@ -68,6 +70,7 @@ pub(crate) struct SnapshotStore {
     /// The last index that the standby region has; the maximum without one.
     standby_index: Arc<AtomicU64>,
     partial: transfer::PartialSlot,
+    expected: expected::Expected,
 }
 
 /// The files that must not be deleted, with their pin counts.
@@ -123,6 +126,7 @@ impl SnapshotStore {
             pinned: Pinned::default(),
             standby_index: Arc::new(u64::MAX.into()),
             partial: Arc::default(),
+            expected: expected::Expected::default(),
         })
     }
 
@@ -206,7 +210,7 @@ impl SnapshotStore {
                 );
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
             }
-            _ => Ok(newest),
+            _ => Ok(newest.inspect(|(meta, file)| self.expect(meta, file))),
         }
     }
 
@@ -285,7 +289,9 @@ impl SnapshotStore {
             }),
         );
         rx.await.map_err(|_| io::Error::other("the disk was closed"))??;
-        Ok(SnapshotFile { path, bytes: file.bytes })
+        let file = SnapshotFile { path, bytes: file.bytes };
+        self.expect(meta, &file);
+        Ok(file)
     }
 
     /// File names sort by index, which never decreases.
@@ -330,6 +336,10 @@ impl SnapshotStore {
             failed: Arc::default(),
             finished: false,
         };
+        // A failed snapshot stops the node, so a deleted directory is created again.
+        if matches!(self.env.disk.len(&self.dir), Ok(None)) {
+            let _next_operation_fails = self.env.disk.create_dir(&self.dir);
+        }
         writer.run(vec![Op::Create { path: tmp.to_path_buf(), len: 0 }], 0, None);
         writer
     }

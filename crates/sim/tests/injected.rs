@@ -21,6 +21,7 @@ mod leases;
 mod locks;
 mod logs;
 mod migration;
+mod missing_files;
 mod non_hosting;
 mod patterns;
 mod proxies;
@@ -146,6 +147,14 @@ fn bugs_of_shards_in_one_log_are_caught() {
 fn bugs_of_io_threads_are_caught() {
     prove(io_threads::SCENARIOS, |bug| {
         if bug == Bug::ReturnedWritesRepeat { Promise::ExactlyOnce } else { Promise::Linearizable }
+    });
+}
+
+#[test]
+fn bugs_of_missing_files_are_caught() {
+    prove(missing_files::SCENARIOS, |bug| match bug {
+        Bug::LostTailIsTrusted => Promise::NoLostAck,
+        _ => Promise::Heals,
     });
 }
 

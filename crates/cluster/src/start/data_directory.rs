@@ -56,14 +56,21 @@ pub(crate) fn check_existing(env: &Env, args: &StartArgs) -> io::Result<()> {
     )))
 }
 
-/// Refuses a directory that has a log but no identity, because the file was lost or a restore was interrupted. Runs before anything is
+/// Refuses a directory that has data but no identity, because the file was lost or a restore was interrupted. Runs before anything is
 /// written.
 pub(crate) fn check_identity_exists(env: &Env, dir: &Path) -> io::Result<()> {
-    if !Identity::is_missing(env, dir)? || env.disk.list(&dir.join("log"))?.is_empty() {
+    if !Identity::is_missing(env, dir)? {
         return Ok(());
     }
+    let data = if !env.disk.list(&dir.join("log"))?.is_empty() {
+        "a log"
+    } else if env.disk.list(&dir.join("snapshots"))?.iter().any(|name| name.ends_with(".snap")) {
+        "a snapshot"
+    } else {
+        return Ok(());
+    };
     Err(refused(format!(
-        "{} holds a log and no identity. If a restore was interrupted, empty the directory and restore again. If the file \
+        "{} holds {data} and no identity. If a restore was interrupted, empty the directory and restore again. If the file \
          `identity` was lost, put it back; otherwise remove the node from its cluster (QUORATE NODE REMOVE), empty the directory and \
          start it with --join",
         dir.display()

@@ -10,7 +10,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_env::{Env, Listener, LocalBoxFuture, clock};
@@ -148,7 +147,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     tokio::spawn(cluster.clone().run_failure_detector());
     tokio::spawn(consensus.discover_peers(member.bus.clone(), args.join));
     tokio::spawn(readdress(cluster.clone(), member, args.keep));
-    tokio::spawn(sync_every_second(log, cluster.everysec()));
+    tokio::spawn(sync_every_second(log));
     Ok((cluster, feed))
 }
 
@@ -312,7 +311,13 @@ async fn open_log(
         return Err(data_loss_error(args, &format!("the log is damaged: {damage}")));
     }
     if recovery.fresh && identity.is_initialized() {
-        return Err(data_loss_error(args, "the data directory has an identity and no log"));
+        return Err(data_loss_error(
+            args,
+            &format!(
+                "the data directory has an identity and no log in {}",
+                args.data_dir.join("log").display()
+            ),
+        ));
     }
     let doubts = LogDoubts::of(&recovery);
     identity.set_recovery(!doubts.is_trusted(), recovery.last_group_damaged);
@@ -358,12 +363,10 @@ async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
     }
 }
 
-/// Fsyncs the log once per second under `appendfsync everysec` (R8).
-async fn sync_every_second(log: Log, everysec: Arc<AtomicBool>) {
+/// Fsyncs the log once per second under `appendfsync everysec` (R8), and its watermark in every mode (R193).
+async fn sync_every_second(log: Log) {
     loop {
         clock::sleep(Duration::from_secs(1)).await;
-        if everysec.load(Ordering::Relaxed) {
-            log.sync_written();
-        }
+        log.sync_written();
     }
 }

@@ -462,7 +462,7 @@ impl Disk for TestDisk {
         let mut more =
             if is_next && ops.iter().all(|op| matches!(op, Op::Write { .. })) { ops.len() } else { 0 };
         self.submit(queue, ops, done);
-        while more > 0 && self.step_of(0) {
+        while more > 0 && !self.state().queues[0].is_empty() && self.step_of(0) {
             more -= 1;
         }
     }

@@ -4,11 +4,13 @@
 //! identified by a start counter and a random nonce.
 //!
 //! - `credentials`: what a node presents in a handshake.
+//! - `scrub`: rewrites a damaged identity file while the node runs.
 //! - `secret`: the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
 //! - `timeline`: which fork of the history the node follows.
 
 pub(crate) mod credentials;
+mod scrub;
 pub(crate) mod secret;
 pub(crate) mod start_records;
 pub(crate) mod timeline;
@@ -20,7 +22,6 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_env::{Env, Instant, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::level;
@@ -343,12 +344,13 @@ impl Identity {
     /// Reads the identity file of a data directory, if it exists. Blocks.
     pub(crate) fn stored_in(env: &Env, dir: &Path) -> io::Result<Option<IdentityFile>> {
         let path = Self::path(dir);
-        let bytes = match env.disk.len(&path)? {
-            Some(n) if n as usize > FILE_BYTES_MAX => return Err(damaged(&path, "it is too large")),
-            Some(n) => env.disk.read(&path, 0, n as usize)?,
-            None => Bytes::new(),
-        };
-        (!bytes.is_empty()).then(|| parse(&path, &bytes)).transpose()
+        match env.disk.len(&path)? {
+            None => Ok(None),
+            // The file is replaced atomically, so no crash leaves it empty (R193).
+            Some(0) => Err(damaged(&path, "it is empty")),
+            Some(n) if n as usize > FILE_BYTES_MAX => Err(damaged(&path, "it is too large")),
+            Some(n) => parse(&path, &env.disk.read(&path, 0, n as usize)?).map(Some),
+        }
     }
 
     /// Whether the data directory had no identity before this start.

@@ -530,7 +530,15 @@ async fn transfer_snapshot(
         behaviour(peers.identity().max_level_of(to).min(peers.identity().max_level())).scales_out;
     c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes }), if can_resume { &[1] } else { &[] }]);
     let read = |offset| match &contents {
-        SnapshotContents::File(file) => store.read_raw(file, offset),
+        SnapshotContents::File(file) => {
+            let read = store.read_raw(file, offset);
+            if !read.as_ref().is_ok_and(|chunk| !chunk.is_empty())
+                && store.expected_file().is_some_and(|(newest, _)| newest.path == file.path)
+            {
+                peers.identity().integrity().suspect();
+            }
+            read
+        }
         SnapshotContents::MetadataOnly => Ok(metadata_only.clone()),
     };
     let (mut offset, mut verifier) = (0, Verifier::default());

@@ -164,6 +164,7 @@ impl Replica {
             inner.stats.snapshots += 1;
             inner.last_snapshot_ms = self.shared.consensus.clock().now_ms();
             inner.growth.last_snapshot_bytes = file.bytes;
+            inner.snapshots.expect(&meta, file);
             inner.snapshots.remove_old();
         }
         let done = result.is_ok();
@@ -435,7 +436,7 @@ impl Inner {
         if self.non_hosting.is_some() {
             // The request predates the switch to non-hosting. openraft ignores a snapshot that is not newer.
             let newest =
-                self.snapshots.newest().and_then(|newest| Ok(newest.ok_or(io::ErrorKind::NotFound)?));
+                self.snapshots.current().and_then(|newest| Ok(newest.ok_or(io::ErrorKind::NotFound)?));
             let _ = ack.send(newest.map(|(meta, snapshot)| Snapshot { meta, snapshot }));
             return;
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
 use tokio::sync::oneshot;
 
 use super::Replica;
@@ -21,14 +22,14 @@ const READ_BYTES: usize = 256 << 10;
 pub enum DamagedFile {
     /// A segment of the node's log.
     Segment(Arc<Path>),
-    /// The newest snapshot of a shard, and the number of snapshots that the replica had written when it was read.
+    /// The newest snapshot of a shard, and its generation when it was read.
     Snapshot(Arc<Path>, u64),
 }
 
 impl std::fmt::Display for DamagedFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (Self::Segment(path) | Self::Snapshot(path, _)) = self;
-        write!(f, "{} does not match its checksums", path.display())
+        write!(f, "{} is missing or does not match its checksums", path.display())
     }
 }
 
@@ -46,7 +47,7 @@ impl Replica {
                 length as usize,
                 Box::new(|read| drop(tx.send(read))),
             );
-            let Ok(Ok(read)) = rx.await else { return false };
+            let Ok(Ok(read)) = rx.await else { return is_injected(Bug::ScrubberSkipsMissingFiles) };
             consensus.identity.integrity().count_scrubbed(read.len());
             if read.len() as u64 != length || !check(&read) {
                 return false;
@@ -73,12 +74,11 @@ impl Replica {
 
     /// Verifies this shard's newest snapshot.
     pub async fn scrub_snapshot(&self, rate: u64) -> Option<DamagedFile> {
-        let (snapshots, written) = (&self.consensus().snapshots, self.stats().snapshots);
-        let file = snapshots.newest_file().ok()??;
+        let (file, generation) = self.consensus().snapshots.expected_file()?;
         let mut verifier = Verifier::default();
         let is_intact =
             self.verify(&file.path, file.bytes, rate, |bytes| verifier.check(bytes).is_ok()).await;
-        let damaged = DamagedFile::Snapshot(file.path, written);
+        let damaged = DamagedFile::Snapshot(file.path, generation);
         (!(is_intact && verifier.finish().is_ok() || self.is_replaced(&damaged))).then_some(damaged)
     }
 
@@ -87,10 +87,8 @@ impl Replica {
     pub fn is_replaced(&self, damaged: &DamagedFile) -> bool {
         match damaged {
             DamagedFile::Segment(path) => !self.consensus().log().has_segment(path),
-            // A snapshot at the same index has the same name.
-            DamagedFile::Snapshot(path, written) => {
-                let newest = self.consensus().snapshots.newest_file().ok().flatten();
-                self.stats().snapshots > *written || newest.is_none_or(|newest| newest.path != *path)
+            DamagedFile::Snapshot(_, generation) => {
+                self.consensus().snapshots.expected_file().is_none_or(|(_, newest)| newest > *generation)
             }
         }
     }
@@ -102,6 +100,10 @@ impl Replica {
             return;
         }
         let DamagedFile::Segment(path) = damaged else {
+            if self.is_non_hosting() {
+                let snapshots = consensus.snapshots.clone();
+                tokio::task::spawn_local(async move { snapshots.rewrite_metadata_only().await });
+            }
             let _retried_later = self.snapshot();
             return;
         };

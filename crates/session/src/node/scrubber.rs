@@ -9,29 +9,46 @@ use quorate_replica::{DamagedFile, Replica};
 use super::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the node looks for deleted and shortened files.
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The topic of the node's warning.
 const WARNING: &str = "damaged file";
 
-/// Scrubs once per `scrub-interval`, and whenever a read has met damage.
+/// Scrubs once per `scrub-interval`, and whenever a read has met damage. In between, it only checks that no file is missing (R193).
 pub(crate) async fn run(node: Rc<Node>) {
     let integrity = node.replica.consensus().identity().integrity().clone();
     // Startup has verified all files.
-    let mut last = Instant::now();
+    let (mut last, mut last_presence) = (Instant::now(), Instant::now());
     loop {
         clock::sleep(POLL_INTERVAL).await;
         let (interval, rate) = (node.config.scrub_interval(), node.config.scrub_rate());
         let is_due = interval > Duration::ZERO && last.elapsed() >= interval;
-        if !node.is_ready() || !(integrity.take_suspicion() || is_due) {
+        if !node.is_ready() {
             continue;
         }
-        last = Instant::now();
+        let verifies = integrity.take_suspicion() || is_due;
+        if verifies {
+            last = Instant::now();
+        } else if last_presence.elapsed() < PRESENCE_INTERVAL {
+            continue;
+        }
+        last_presence = Instant::now();
+        let failure = node.replica.scrub_control_files(verifies).await.err();
+        let warning = failure.as_ref().map(|error| format!("the data directory cannot be checked: {error}"));
+        node.cluster.set_process_warning(WARNING, warning);
+        if failure.is_some() {
+            continue;
+        }
         for shard in 0..node.shards.opened().len() {
             let replica = node.shards.opened()[shard].clone();
-            if let Some(damaged) = replica.scrub_snapshot(rate).await {
+            let damaged =
+                if verifies { replica.scrub_snapshot(rate).await } else { replica.missing_snapshot().await };
+            if let Some(damaged) = damaged {
                 replace(&node, &damaged, || &replica).await;
             }
         }
-        if let Some(damaged) = node.replica.scrub_log(rate).await {
+        let damaged = if verifies { node.replica.scrub_log(rate).await } else { None };
+        if let Some(damaged) = damaged.or(node.replica.missing_segment().await) {
             let oldest = || node.replica.consensus().log().stats().held_by;
             let holder = || {
                 oldest().and_then(|shard| node.shards.opened().get(shard.0 as usize)).unwrap_or(&node.replica)

@@ -26,7 +26,7 @@ pub(super) fn disk(lab: &mut Lab, n: usize) -> DiskFaults {
 }
 
 /// The file of a node's log that has `text`, and the offset of its end.
-fn find(disk: &DiskFaults, text: &str) -> (String, usize) {
+pub(super) fn find(disk: &DiskFaults, text: &str) -> (String, usize) {
     let found = disk.list("data/log").into_iter().find_map(|name| {
         let path = format!("data/log/{name}");
         let at = disk.read(&path).ok()?.windows(text.len()).position(|window| window == text.as_bytes())?;
@@ -43,7 +43,7 @@ pub(super) fn damage(lab: &mut Lab, n: usize, key: &str, count: usize) {
 }
 
 /// Writes the keys `u:a` to `u:j`, each in its own entry.
-fn write_keys(lab: &mut Lab, node: usize) {
+pub(super) fn write_keys(lab: &mut Lab, node: usize) {
     let line = lab.connect(node);
     ('a'..='j').for_each(|name| assert!(lab.write(line, &format!("u:{name}"))));
     lab.run_for(100 * MS);

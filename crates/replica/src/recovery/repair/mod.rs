@@ -8,9 +8,10 @@
 //! - A lost snapshot is replaced by one that covers at least as much as the node has acknowledged (R142).
 //!
 //! A node that waits for a good copy serves its own intact data meanwhile, so all nodes can be damaged at once. This file repairs the log.
-//! `snapshots` repairs the snapshots, and `peers` talks to the other nodes.
+//! `snapshots` repairs the snapshots, `peers` talks to the other nodes, and `quarantine` keeps what a repair drops.
 
 mod peers;
+mod quarantine;
 mod snapshots;
 
 use std::cell::RefCell;
@@ -19,19 +20,15 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_env::{Env, Listener, LocalBoxFuture, Op};
+use quorate_env::{Env, Listener, LocalBoxFuture};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
 
 use crate::durable::durable;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
-use crate::snapshot::READ_BYTES;
 use crate::transport::repair::RepairRequest;
 use peers::RepairPeers;
-
-/// The directory that keeps the last damaged file which a repair has dropped.
-const QUARANTINE_DIR: &str = "quarantine";
 
 /// Opens the log of a starting node, and repairs its data directory if necessary.
 pub struct Repair {
@@ -65,7 +62,7 @@ impl Repair {
     pub fn open_log(&mut self, options: Options) -> LocalBoxFuture<'_, io::Result<(Log, Recovery)>> {
         Box::pin(async move {
             let (log, recovery) = self.repair_log(options).await?;
-            if recovery.corruption().is_none() {
+            if log.is_writable() {
                 for shard in snapshots::shards(&self.env, self.identity.dir(), &log)? {
                     self.repair_snapshots(&log, shard, recovery.discarded).await?;
                 }
@@ -76,9 +73,9 @@ impl Repair {
 
     async fn repair_log(&mut self, options: Options) -> io::Result<(Log, Recovery)> {
         let (disk, dir) = (self.env.disk.clone(), self.identity.dir().join("log"));
+        let open = if self.identity.is_initialized() { Log::open_existing } else { Log::open_if_intact };
         loop {
-            let (log, recovery) =
-                Log::open_if_intact(disk.clone(), &dir, options.clone()).map_err(io::Error::other)?;
+            let (log, recovery) = open(disk.clone(), &dir, options.clone()).map_err(io::Error::other)?;
             let Some(damage) = recovery.corruption().cloned() else { return Ok((log, recovery)) };
             let entry = match damage.remedy(&*disk)? {
                 Some(Remedy::Correct(patch)) => {
@@ -110,8 +107,12 @@ impl Repair {
 
     /// Cuts the log at the damage.
     async fn discard(&self, dir: &Path, options: Options, damage: &Damage) -> io::Result<(Log, Recovery)> {
-        if let Err(error) = self.copy_to_quarantine(&damage.file) {
-            tracing::info!(%error, "no copy of the damaged file is kept");
+        let (disk, reserve) = (&*self.env.disk, 2 * options.segment_bytes);
+        // The other nodes have every committed entry (R141), so a full disk need not prevent the repair.
+        if let Err(error) =
+            quarantine::keep_cut_segments(disk, self.identity.dir(), &damage.file, reserve).await
+        {
+            tracing::warn!(%error, "only the other nodes keep the entries that are cut off the log");
         }
         let (log, recovery) = Log::open(self.env.disk.clone(), dir, options).map_err(io::Error::other)?;
         durable(|done| log.discard_damaged(done)).await?;
@@ -119,32 +120,6 @@ impl Repair {
             .integrity()
             .repaired(damage, "the log was cut there, and the leader sends the rest again");
         Ok((log, Recovery { damage: None, discarded: !is_injected(Bug::DiscardedLogIsTrusted), ..recovery }))
-    }
-
-    /// Empties the quarantine directory, and returns the path that `file` gets in it.
-    fn quarantine_path(&self, file: &Path) -> io::Result<Arc<Path>> {
-        let (disk, dir) = (&self.env.disk, self.identity.dir().join(QUARANTINE_DIR));
-        disk.create_dir(&dir)?;
-        disk.run(disk.list(&dir)?.iter().map(|name| Op::Remove { path: dir.join(name) }).collect())?;
-        Ok(dir.join(file.file_name().ok_or(io::ErrorKind::InvalidInput)?).into())
-    }
-
-    fn copy_to_quarantine(&self, file: &Path) -> io::Result<()> {
-        let disk = &self.env.disk;
-        let (length, path) = (disk.len(file)?.ok_or(io::ErrorKind::NotFound)?, self.quarantine_path(file)?);
-        let copy = || {
-            disk.run(vec![Op::Create { path: path.to_path_buf(), len: 0 }])?;
-            (0..length).step_by(READ_BYTES).try_for_each(|offset| {
-                let write = Op::Write {
-                    path: path.clone(),
-                    offset,
-                    bufs: vec![disk.read(file, offset, READ_BYTES)?],
-                };
-                disk.run(vec![write, Op::Close { path: path.clone() }])
-            })
-        };
-        // On a full disk, the space is better used for the log.
-        copy().inspect_err(|_| drop(disk.run(vec![Op::Remove { path: path.to_path_buf() }])))
     }
 }
 

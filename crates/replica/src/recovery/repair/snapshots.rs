@@ -8,8 +8,8 @@ use quorate_env::{Env, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{IndexTerm, Log, ShardId};
 
-use super::Repair;
 use super::peers::Client;
+use super::{Repair, quarantine};
 use crate::durable::durable;
 use crate::recovery::data_directory::{snapshot_dir, snapshots_of};
 use crate::snapshot::load::load_as;
@@ -129,9 +129,7 @@ impl Repair {
     }
 
     fn move_to_quarantine(&self, file: &Path) -> io::Result<()> {
-        let (to, dir) = (self.quarantine_path(file)?, file.parent().unwrap_or(file));
-        let rename = Op::Rename { from: file.to_path_buf(), to: to.to_path_buf() };
-        self.env.disk.run(vec![rename, Op::SyncDir { path: dir.to_path_buf() }])
+        quarantine::move_snapshot(&*self.env.disk, self.identity.dir(), file)
     }
 }
 

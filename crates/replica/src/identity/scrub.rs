@@ -1,0 +1,36 @@
+//! Scrubbing of the identity file, which a running node can write again from memory (R193).
+
+use std::io;
+
+use super::{FILE_BYTES_MAX, Identity, has_valid_checksum, parse};
+
+impl Identity {
+    /// Writes the identity file again if it is missing or damaged. Blocks.
+    ///
+    /// # Errors
+    /// Also if another process has taken the data directory over. This node must then repair nothing in it.
+    pub(crate) fn scrub(&self) -> io::Result<()> {
+        let (disk, dir) = (&self.env.disk, self.dir());
+        match disk.read(&self.path, 0, FILE_BYTES_MAX) {
+            Ok(bytes) if has_valid_checksum(&bytes) => {
+                let found = parse(&self.path, &bytes)?;
+                if (found.incarnation, found.start) == (self.incarnation(), self.start()) {
+                    return Ok(());
+                }
+                return Err(io::Error::other(format!(
+                    "another process has replaced {}",
+                    self.path.display()
+                )));
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        disk.create_dir(dir)?;
+        // The lock file may be gone too.
+        let _held_already = disk.lock(dir);
+        self.save()?;
+        let damage = format_args!("{} is missing or damaged", self.path.display());
+        self.integrity.repaired(damage, "it was written again from memory");
+        Ok(())
+    }
+}
