@@ -21,8 +21,8 @@ import workflows  # noqa: E402
 from make import PORT  # noqa: E402
 from make_patterns import SETTINGS, Origin, restore  # noqa: E402
 
-# Other archives cover the same formats in less time.
-EXTENDED = ["b60eeed-shards-spread", "b60eeed-shards-four", "b60eeed-backups-four", "b60eeed-backups-one", "b60eeed-regions-rejoined"]
+# These take long, or have the same formats as other archives.
+EXTENDED = ["b60eeed-shards-spread", "b60eeed-shards-four", "b60eeed-shards-groups", "b60eeed-backups-one", "b60eeed-regions-rejoined"]
 
 
 def each_archive(*globs):

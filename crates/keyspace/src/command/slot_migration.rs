@@ -13,7 +13,7 @@ use super::permissions::stored::take_users;
 use super::reply::Reply;
 use super::two_phase_commit::number;
 use crate::state::cache_leases::CacheLease;
-use crate::state::change_capture::Capture;
+use crate::state::change_capture::{self, Capture};
 use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions::SessionUpdate;
@@ -83,7 +83,9 @@ impl Keyspace {
         let mut line: Vec<&[u8]> = vec![b"\0bootstrap", &self.meta.hash_key, &self.meta.cluster_id];
         line.extend([SHARD.as_bytes(), number.as_bytes()]);
         let common = self.meta.metadata.iter().filter(|(name, _)| is_common(name.as_bytes()));
-        line.extend(common.flat_map(|(name, value)| [name.as_bytes(), value]));
+        let (captures, settings): (Vec<_>, Vec<_>) =
+            common.partition(|(name, _)| name.starts_with(change_capture::PREFIX));
+        line.extend(settings.into_iter().flat_map(|(name, value)| [name.as_bytes(), value]));
         put_step(&mut steps, 0, self.meta.last_token, 0, &line);
         if !is_injected(Bug::NewShardWithoutUsers) {
             put_users(&self.meta.users, &mut |piece| put(&mut steps, 0, &[b"\0users", piece]));
@@ -93,6 +95,10 @@ impl Keyspace {
             put(&mut steps, 0, &[b"FUNCTION", b"LOAD", &library.code]);
         }
         steps.extend(slot_map.step());
+        // Captures come last. A shard ends a capture whose user it lacks, or whose missing stream it believes to own.
+        for (name, value) in captures {
+            put(&mut steps, 0, &[b"\0directory.set", name.as_bytes(), value]);
+        }
         steps
     }
 

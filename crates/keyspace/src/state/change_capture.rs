@@ -25,7 +25,7 @@ use super::keyspace::{Expiry, Keyspace, Meta};
 use super::users::NODE_USER;
 
 /// The prefix of the replicated settings that define captures.
-const PREFIX: &str = "capture.";
+pub(crate) const PREFIX: &str = "capture.";
 /// Larger values are not recorded. A subscriber that needs one reads the key.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Events that do not change a value.
