@@ -8,6 +8,7 @@ import threading
 
 import pytest
 import redis
+from backups import ship
 from cluster import eventually
 from load import Load
 from resp_client import ErrorReply, as_map
@@ -121,6 +122,77 @@ def test_the_directories_of_a_spread_cluster_make_a_new_one(six, make_cluster):
     node = anew.add(join=False)
     node.wait_answers()
     assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
+
+
+def keys_outside(node, log):
+    logs = {row["shard"]: row["log"] for row in rows(node)}
+    with node.connect() as connection:
+        shards = connection.pipeline([("QUORATE", "SLOTS", "OF", key) for key in KEYS])
+    return sorted(key.encode() for key, shard in zip(KEYS, shards) if logs[shard] != log)
+
+
+def test_the_directories_of_one_group_make_a_new_cluster_without_the_other(six, make_cluster):
+    first = six.nodes[0]
+    shards = json.loads(quorate("status", "--addr", f"127.0.0.1:{first.port}", "--json"))["shards"]
+    assert all(shard["leader"] in shard["nodes"] for shard in shards)
+    hosts, kept = groups(first), {log: keys_outside(first, log) for log in (1, 2)}
+    first.call("ACL", "SETUSER", "app", "on")
+    first.call("MSET", *(word for key in KEYS for word in (key, "last")))
+    assert set(first.call("MGET", *KEYS)) == {b"last"}
+    six.close()
+    for log in (1, 2):
+        folders, anew = [six.node(n).folder for n in hosts[3 - log]], make_cluster()
+        recover = ["recover", "--data-dir", *folders, "--accept-loss", "--into", anew.folder / "node1"]
+        assert "--yes" in quorate("restore", *folders, code=1) and "--yes" in quorate(*recover, code=1)
+        (lost,) = json.loads(quorate(*recover, "--yes", "--json"))["lost"]
+        assert lost["shard"] == log and lost["slots"]
+        node = anew.add(join=False)
+        node.wait_answers()
+        assert sorted(node.call("KEYS", "*")) == kept[log] and set(node.call("MGET", *kept[log])) == {b"last"}
+        assert b"app" in node.call("ACL", "USERS")
+
+
+@pytest.mark.extended
+def test_a_new_node_gives_up_a_lost_group_and_backups_continue(six, tmp_path):
+    log, _, _ = losable(six)
+    hosts, kept = groups(six.nodes[0]), keys_outside(six.nodes[0], log)
+    node = six.node(hosts[3 - log][0])
+    (tmp_path / "backups").mkdir()
+    node.call("CONFIG", "SET", "backup-to", tmp_path / "backups")
+    ship(*six.nodes)
+    for number in hosts[log]:
+        six.node(number).kill()
+    six.leader()
+    new = six.add("--join", f"127.0.0.1:{node.port}", "--cluster-secret-file", str(six.secret_file()), join=False)
+    (report,) = eventually(lambda: new.call("QUORATE", "RECOVER"), "the new node has opened the logs")
+    assert as_map(report)["copies"] == [] and as_map(report)["lost-slots"]
+    (report,) = new.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *hosts[log], timeout=90)
+    assert as_map(report)["lost-slots"] and sorted(node.call("KEYS", "*")) == kept
+    node.call("MSET", *(word for n in range(20) for word in (n, n)))
+    ship(*six.running)
+    chain = node.call("QUORATE", "BACKUP", "CLUSTER").decode()
+    assert f"{len(kept) + 20} keys" in quorate("restore", tmp_path / "backups", "--cluster", chain, "--verify")
+
+
+@pytest.mark.extended
+def test_a_cluster_that_had_groups_gets_a_standby_as_the_refusal_says(make_cluster, tmp_path):
+    old, new = make_cluster(["shards=2"]), make_cluster()
+    old.environment["QUORATE_SHARD_LOGS"] = new.environment["QUORATE_SHARD_LOGS"] = None
+    node = old.add("--region", "east")
+    node.wait_answers()
+    node.call("MSET", *(word for key in KEYS for word in (key, key)))
+    node.call("CONFIG", "SET", "shard-placement", "spread", "shard-groups", 2)
+    eventually(lambda: sorted(groups(node)) == [1, 2], "there are two groups")
+    refused = old.add("--region", "west")
+    refused.dies_with = refused.process.wait(60)
+    assert "quorate restore" in refused.log()
+    node.call("CONFIG", "SET", "shard-logs", "shared", "shard-placement", "everywhere")
+    quorate("backup", "--addr", f"127.0.0.1:{node.port}", "--to", tmp_path / "backups")
+    quorate("restore", tmp_path / "backups", "--data-dir", new.folder / "node1")
+    new.add("--region", "east", join=False).wait_answers()
+    shutil.copy(new.folder / "node1" / "cluster-secret", new.folder)
+    new.add("--region", "west").wait_answers()
+    assert new.nodes[1].call("EXISTS", *KEYS) == len(KEYS)
 
 
 def pipe(node, commands):

@@ -207,7 +207,7 @@ pub struct Recover {
     #[arg(long, value_name = "N", requires = "accept_loss", value_parser = clap::value_parser!(u64).range(1..))]
     pub node_id: Option<u64>,
 
-    /// Confirm --accept-loss without checking the node ID
+    /// Confirm --accept-loss without checking the node ID, and even if a shard has no copy
     #[arg(long, requires = "accept_loss", conflicts_with = "node_id")]
     pub yes: bool,
 

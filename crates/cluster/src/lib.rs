@@ -36,7 +36,7 @@ pub use membership::Cluster;
 pub use monitoring::LogVoters;
 pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
 pub use placement::voters::{DRAINED_PREFIX, PlacementPrefs};
-pub use regions::{RegionStatus, check_region_name};
+pub use regions::{ONE_LOG_BY_RESTORE, RegionStatus, check_region_name};
 pub use start::data_directory::BootstrapMode;
 pub use start::{Keep, StartArgs, start};
 pub use timelines::{Fenced, Superseded};

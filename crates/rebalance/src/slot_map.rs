@@ -186,7 +186,8 @@ pub async fn resync_shards(node: &Rc<Gateway>) -> Result<(), CommandError> {
         if !node.shards.is_newest(&slot_map) || slot_map.count() != count {
             return Err(CONFLICT);
         }
-        let steps = node.replica.with_keyspace(|k| k.resync_steps(&slot_map));
+        // Another node may have heard of one more change from a leader that is lost.
+        let steps = node.replica.with_keyspace(|k| k.resync_steps(&slot_map.after_lost_change()));
         writes.extend((0..count).map(|shard| (shard, steps.clone())));
         Ok(())
     };

@@ -238,6 +238,8 @@ async fn migrate_chunk(
     let moved = Layout::change(node, &shards, Some(slots), move |node, layout, steps, remote_reads| {
         remote_reads.check(node, [from, to])?;
         check_unchanged(&before, layout)?;
+        // During a forced recovery, shard 0 may lack the last chunk.
+        node.shards.is_newest(&layout.slot_map).then_some(()).ok_or(CONFLICT)?;
         let all = node.shards.opened();
         let chunk =
             all[from].with_keyspace(|from| remote_reads.with(node, to, |to| cut(from, to, &layout.slot_map)));

@@ -358,8 +358,13 @@ impl SnapshotStore {
 /// Builds the metadata-only snapshot file for a witness or a non-hosting node.
 pub(crate) fn metadata_only(meta: &SnapshotMeta) -> Bytes {
     let entry = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
-    let mut file = BytesMut::from(&MAGIC[..]);
-    for chunk in [&v5::encode(meta)[..], &ShardMetadata::default().into_snapshot(entry, WITNESS_LEVEL), &[]] {
+    file_of(meta, &ShardMetadata::default().into_snapshot(entry, WITNESS_LEVEL))
+}
+
+/// Builds the snapshot file of a state without keys.
+pub(crate) fn file_of(meta: &SnapshotMeta, state: &[u8]) -> Bytes {
+    let (mut file, meta) = (BytesMut::from(&MAGIC[..]), v5::encode(meta));
+    for chunk in [&meta[..]].into_iter().chain(state.chunks(READ_BYTES)).chain([&[][..]]) {
         put_chunk(&mut file, chunk);
     }
     file.freeze()

@@ -20,6 +20,7 @@ mod lab;
 mod leases;
 mod locks;
 mod logs;
+mod lost_group;
 mod migration;
 mod missing_files;
 mod non_hosting;
@@ -172,6 +173,11 @@ fn bugs_of_non_hosting_nodes_are_caught() {
     prove(non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
     });
+}
+
+#[test]
+fn bugs_of_lost_groups_are_caught() {
+    prove(lost_group::SCENARIOS, |_| Promise::Heals);
 }
 
 #[test]

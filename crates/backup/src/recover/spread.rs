@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use quorate_env::Env;
 use quorate_replica::recovery::point_in_time::{
-    self, RecoverySource, RecoveryTarget, StoredCopies, StoredCopy,
+    self, MergedCopies, RecoverySource, RecoveryTarget, StoredCopies, StoredCopy,
 };
 use quorate_replica::recovery::restore::check_empty;
 use serde_json::json;
@@ -17,7 +17,8 @@ use crate::restore::create_cluster;
 
 const ADVICE: &str = "A copy lacks every write that other nodes acknowledged after its last entry. What to do:
 - If nodes of the cluster still run, use QUORATE RECOVER there. The other shards keep serving.
-- Otherwise name all surviving directories, and add --accept-loss --into NEW. NEW becomes the first node of a new cluster.";
+- Otherwise name all surviving directories, and add --accept-loss --into NEW. NEW becomes the first node of a new cluster.
+- If no copy of a shard has survived, also add --yes. The new cluster lacks the keys of that shard.";
 
 /// The copies in a directory, if its node does not host all shards.
 pub(super) fn if_incomplete(env: &Env, dir: &Path) -> Option<StoredCopies> {
@@ -54,18 +55,26 @@ pub(super) fn run(env: &Env, command: &cli::Recover, copies: StoredCopies) -> an
     if command.accept_loss {
         let into = command.into.as_deref().context("nothing was changed: the cluster is spread. Name all surviving directories, and an empty one with --into")?;
         check_empty(env, into)?;
-        let (state, kept, partial) =
+        let MergedCopies { state, kept, partial, lost } =
             copies.merge(env, command.before.map_or(RecoveryTarget::Newest, RecoveryTarget::Before))?;
+        if let Some((shard, slots)) = lost.first().filter(|_| !command.yes) {
+            bail!(
+                "nothing was changed: no directory has a copy of shard {shard} (slots {slots}). Add the directory of a node that hosted it, \
+                 or confirm with --yes that the keys of every shard without a copy are lost"
+            );
+        }
         let partial: Vec<_> =
             partial.iter().map(|tid| format!("{}.{}.{}", tid.node, tid.start, tid.n)).collect();
-        lines.extend(
-            kept.iter()
-                .enumerate()
-                .map(|(shard, index)| format!("shard {shard:<4} is kept up to index {index}")),
-        );
+        lines.extend(kept.iter().enumerate().map(|(shard, index)| {
+            match lost.iter().find(|(lost, _)| *lost == shard) {
+                Some((_, slots)) => format!("shard {shard:<4} IS LOST with the keys of slots {slots}"),
+                None => format!("shard {shard:<4} is kept up to index {index}"),
+            }
+        }));
         lines.extend(partial.iter().map(|tid| format!("MAY BE HALF DONE   transaction {tid}")));
         let (predecessor, fate) = super::find_predecessor(env, command)?;
         lines.extend([create_cluster(env, state, into, predecessor)?, fate]);
+        report["lost"] = lost.iter().map(|(shard, slots)| json!({"shard": shard, "slots": slots})).collect();
         (report["kept"], report["halved"]) = (json!(kept), json!(partial));
     } else {
         lines.push(format!("\n{ADVICE}"));

@@ -207,7 +207,8 @@ impl Inner {
                 return Some(Outcome::Failed("the cluster's nodes have no region yet: restart each of them with --region".to_owned()));
             }
             _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
-            _ if self.consensus().log().shards().len() > 1 || self.regions.config.wants_several_logs() => {
+            _ if self.consensus().log().shards().len() > 1 => format!("a standby region needs {ONE_LOG_BY_RESTORE}"),
+            _ if self.regions.config.wants_several_logs() => {
                 "a standby region needs a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
             }
             _ => return None,
@@ -215,6 +216,10 @@ impl Inner {
         Some(Outcome::Refused(why))
     }
 }
+
+/// What regions need of a cluster that has had several logs.
+pub const ONE_LOG_BY_RESTORE: &str = "a cluster with one log, and this one has several, which stay open after a merge: set shard-logs shared \
+    and shard-placement everywhere, stop the clients, run `quorate backup`, and continue with the new cluster that `quorate restore` creates";
 
 /// Checks that a member may get this region. It can only get the one that the other members already have.
 pub(crate) fn check_region_change(view: &RaftView, known: &Member, region: &str) -> Result<(), String> {

@@ -1,8 +1,10 @@
-//! Finds the logs that have lost their majority, and continues each from its most recent surviving copy (R145).
+//! Finds the logs that have lost their majority, and continues each from its most recent surviving copy (R145). A log without a
+//! copy first gets an empty one (R200).
 
 use futures_util::future::join_all;
 use quorate_env::clock;
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::Keyspace;
 use quorate_replica::{Consensus, NodeId, SurvivingCopy};
 
 use crate::membership::Cluster;
@@ -21,6 +23,12 @@ pub struct LostLog {
 }
 
 impl LostLog {
+    /// Whether a reachable node has its keys.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.copies.iter().any(|copy| copy.has_data)
+    }
+
     /// The highest index that a reachable node has heard of. The missing voters may have committed later entries.
     #[must_use]
     pub fn seen(&self) -> u64 {
@@ -50,6 +58,10 @@ impl Cluster {
         copies.retain(|copy| {
             copy.voters.iter().any(|set| !set.is_empty()) && (copy.has_data || view.is_witness(copy.node))
         });
+        // Only a leader makes a node drop its copy. Then a node that has just the founders has joined later, and has no copy.
+        if survivors.iter().any(|copy| !copy.has_data && !view.is_witness(copy.node)) {
+            copies.retain(|copy| copy.last.1 > 0);
+        }
         if !is_injected(Bug::RecoveryTakesAnyCopy) {
             copies.sort_by_key(|copy| {
                 std::cmp::Reverse((copy.last, copy.has_data, !view.is_standby(copy.node)))
@@ -68,6 +80,7 @@ impl Cluster {
     }
 
     /// Continues every lost log without the `lost` nodes, and returns those logs. Changes nothing unless all of them can continue.
+    /// A log without [data](LostLog::has_data) continues only in a second call, after [`Self::give_up_log`].
     ///
     /// # Errors
     /// A message for the operator.
@@ -86,13 +99,25 @@ impl Cluster {
                     "nothing was changed: node {id} does not respond. Start it, or name it as lost"
                 ));
             }
-            if !copies.iter().any(|copy| copy.has_data) {
+            if !copies.iter().any(|copy| copy.has_data && !copy.is_loading)
+                && let Some(SurvivingCopy { node, .. }) = survivors.iter().find(|copy| copy.is_loading)
+            {
                 return Err(format!(
-                    "nothing was changed: no reachable node has a copy of log {log}. Start one of its nodes, or restore a backup"
+                    "nothing was changed: node {node} is loading a snapshot of log {log}. Run the command again"
+                ));
+            }
+            if !copies.iter().any(|copy| copy.has_data) && (*log == 0 || self.is_witness()) {
+                let otherwise = if *log == 0 {
+                    "restore a backup"
+                } else {
+                    "give up its slots at a node that is no witness"
+                };
+                return Err(format!(
+                    "nothing was changed: no reachable node has a copy of log {log}. Start one of its nodes, or {otherwise}"
                 ));
             }
         }
-        for LostLog { log, copies, survivors, .. } in &logs {
+        for LostLog { log, copies, survivors, .. } in logs.iter().filter(|log| log.has_data()) {
             // If a witness has the most entries, it passes them to a node with data.
             let voters = copies.iter().take(1).chain(copies.iter().find(|copy| copy.has_data));
             let voters =
@@ -106,5 +131,18 @@ impl Cluster {
             })?;
         }
         Ok(logs)
+    }
+
+    /// Gives this node the `empty` state as its copy of a log that no survivor has.
+    ///
+    /// # Errors
+    /// A message for the operator.
+    pub async fn give_up_log(&self, log: &LostLog, lost: &[NodeId], empty: Keyspace) -> Result<(), String> {
+        let (consensus, members) = (&self.groups()[log.log], self.view().members);
+        let ids = if log.missing.is_empty() { lost } else { &log.missing };
+        let voters = ids.iter().map(|id| (*id, members.get(id).cloned().unwrap_or_default())).collect();
+        let installed = consensus.install_empty_copy(empty, &log.survivors, voters).await;
+        installed
+            .map_err(|why| format!("log {} cannot continue empty: {why}. Run the command again", log.log))
     }
 }

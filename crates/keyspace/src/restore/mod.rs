@@ -1,9 +1,10 @@
 //! Rebuilds a keyspace from a snapshot. The bytes are untrusted, and may arrive in chunks of any size.
 //!
 //! `txn_locks` parses the two-phase commit state, `merge` combines the states of several shards, and `reload` implements DEBUG RELOAD.
-//! `outline` and `key_chunks` serve a restore that has one log in memory at a time.
+//! `outline` and `key_chunks` serve a restore that has one log in memory at a time. `lost_shard` replaces a shard without a copy.
 
 pub(crate) mod key_chunks;
+mod lost_shard;
 pub(crate) mod merge;
 mod outline;
 pub(crate) mod reload;

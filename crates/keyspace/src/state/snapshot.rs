@@ -216,7 +216,8 @@ impl Keyspace {
     }
 
     /// The whole snapshot of a small state.
-    pub(crate) fn into_snapshot(mut self) -> Vec<u8> {
+    #[must_use]
+    pub fn into_snapshot(mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.snapshot_begin();
         while !self.snapshot_slice(&mut bytes, usize::MAX) {}

@@ -34,7 +34,9 @@ pub struct SurvivingCopy {
     pub seen: u64,
     /// The voters in its log; two sets during a change.
     pub voters: Vec<BTreeSet<NodeId>>,
-    term: u64,
+    /// Whether it is loading a snapshot, which may change `has_data`.
+    pub is_loading: bool,
+    pub(super) term: u64,
 }
 
 impl Consensus {
@@ -60,6 +62,7 @@ impl Consensus {
             is_trusted: log.doubts.is_trusted(),
             seen: self.probe(node).await.ok()?.applied.max(last.1),
             voters: log.voters,
+            is_loading: copy.is_loading,
             term: log.term,
         })
     }

@@ -12,6 +12,7 @@
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
 //! | `forced_membership` | forces new voters after the loss of a majority |
+//! | `empty_copy` | replaces a shard whose copies are all lost |
 //! | `regions` | the lease of the primary region, and the backlog of the standby |
 //! | `timelines` | requests to nodes on other timelines, and the log entry of a takeover |
 //! | `divergence` | compares digests with the other replicas |
@@ -23,6 +24,7 @@
 
 pub(crate) mod consensus;
 pub(crate) mod divergence;
+mod empty_copy;
 pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;

@@ -15,7 +15,7 @@ use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
-use quorate_keyspace::{BlockedId, CommandError, Reply};
+use quorate_keyspace::{BlockedId, CommandError, GatewayCursor, Reply};
 
 use super::blocked_clients::DiscardingClient;
 use super::command_buffer::{self, CommandBuffer, CopyPacer};
@@ -781,6 +781,19 @@ impl Outbox {
         {
             lost.extend(self.in_flight.pop_front().map(|b| (b, Failure::Unknown)));
         }
+        self.release(&lost);
+        lost
+    }
+
+    /// Starts a new epoch if the log, whose last batch of this node is `last`, has lost batches that were applied (R145). Apply would skip
+    /// all later batches of the old epoch.
+    pub(crate) fn restart_after_gap(&mut self, last: GatewayCursor) -> Vec<(Batch, Failure)> {
+        let applied = self.in_flight.front().map_or(self.next_seq, |batch| batch.seq) - 1;
+        if applied == 0 || (last.start, last.epoch, last.seq) >= (self.start, self.epoch, applied) {
+            return Vec::new();
+        }
+        (self.epoch, self.next_seq) = (self.epoch + 1, 1);
+        let lost: Vec<_> = self.in_flight.drain(..).map(|batch| (batch, Failure::Unknown)).collect();
         self.release(&lost);
         lost
     }

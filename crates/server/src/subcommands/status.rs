@@ -84,9 +84,9 @@ pub(crate) fn run(command: &Status) -> anyhow::Result<ExitCode> {
         // No member is reachable at its announced address.
         report.shards = shards;
     }
-    if let Some(first) = report.shards.first_mut() {
+    for shard in report.shards.iter_mut().filter(|shard| shard.log == 0) {
         // The node that was queried first may have had stale information.
-        first.leader = report.leader;
+        shard.leader = report.leader;
     }
     let text = match command.json {
         true => serde_json::to_string_pretty(&report)?,

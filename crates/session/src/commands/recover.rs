@@ -2,12 +2,13 @@
 //! stores the keys of a restore.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::shards::quorum_loss::LostLog;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::{CommandError, INITIAL_VOTERS_PREFIX, Keyspace, Reply};
+use quorate_keyspace::{CommandError, INITIAL_VOTERS_PREFIX, Keyspace, Reply, SlotMap};
 use quorate_replica::{Admin, NodeId, Outcome};
 
 use super::count;
@@ -21,11 +22,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
+    let mut slot_map = node.shards.slot_map();
     let outcome = match &args[2..] {
         [] => Ok(node.cluster.lost_logs().await),
         [word, ids @ ..] if word.eq_ignore_ascii_case(b"accept-loss") => {
             match ids.iter().map(|id| count(id)).collect::<Result<Vec<_>, _>>() {
-                Ok(ids) => accept_loss(&node, &ids).await,
+                Ok(ids) => accept_loss(&node, &ids, &mut slot_map).await,
                 Err(_) => Err(USAGE),
             }
         }
@@ -34,7 +36,7 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     connection.reply(&mut |reply| match &outcome {
         Ok(logs) => {
             reply.array(logs.len());
-            logs.iter().for_each(|log| describe(log, reply));
+            logs.iter().for_each(|log| describe(log, &slot_map, reply));
         }
         Err(error) => reply.error(error),
     });
@@ -49,8 +51,8 @@ pub(super) async fn load(Task { node, connection, args, .. }: Task) {
     });
 }
 
-fn describe(log: &LostLog, reply: &mut Reply<'_>) {
-    reply.map(3);
+fn describe(log: &LostLog, slot_map: &SlotMap, reply: &mut Reply<'_>) {
+    reply.map(4);
     reply.bulk(b"log");
     reply.count(log.log);
     reply.bulk(b"missing-voters");
@@ -73,10 +75,17 @@ fn describe(log: &LostLog, reply: &mut Reply<'_>) {
             reply.int(number as i64);
         }
     }
+    reply.bulk(b"lost-slots");
+    reply.bulk(if log.has_data() { String::new() } else { slot_map.slots_text(log.log) }.as_bytes());
 }
 
-/// Every step can be repeated, so running the command again completes an interrupted recovery.
-async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, CommandError> {
+/// Every step can be repeated, so running the command again completes an interrupted recovery. Sets `slot_map` to the map
+/// by which slots were given up.
+async fn accept_loss(
+    node: &Rc<Node>,
+    lost: &[NodeId],
+    slot_map: &mut Arc<SlotMap>,
+) -> Result<Vec<LostLog>, CommandError> {
     node.cluster.begin_recovery(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))?;
     let force = async || {
         node.cluster.force_lost_logs(lost).await.map_err(|why| CommandError::new(format!("ERR {why}")))
@@ -97,6 +106,13 @@ async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, C
             })
             .await?,
         );
+    }
+    // Both surveys list a log that was open and has no copy.
+    logs.sort_by_key(|log| log.log);
+    logs.dedup_by_key(|log| log.log);
+    if !logs.iter().all(LostLog::has_data) {
+        *slot_map = give_up_slots(node, &logs, lost).await?;
+        retry(async || force().await?.iter().all(LostLog::has_data).then_some(()).ok_or(NOT_OPEN)).await?;
     }
     retry(async || quorate_txn::read_barrier(gateway, 0..node.shards.all().len()).await).await?;
     retry(async || node.cluster.until_fork_completes().await.map_err(CommandError::new)).await?;
@@ -121,6 +137,33 @@ async fn accept_loss(node: &Rc<Node>, lost: &[NodeId]) -> Result<Vec<LostLog>, C
         }
     }
     Ok(logs)
+}
+
+/// Gives this node an empty copy of each log that has none (R200). Returns the slot map of those copies.
+async fn give_up_slots(node: &Node, logs: &[LostLog], lost: &[NodeId]) -> Result<Arc<SlotMap>, CommandError> {
+    let without_copy = || logs.iter().filter(|log| !log.has_data());
+    // The target of a migration learns before log 0 that slots have left the lost log.
+    let others = || (0..node.shards.all().len()).filter(|n| without_copy().all(|log| log.log != *n));
+    retry(async || {
+        node.shards.is_newest(&node.shards.slot_map()).then_some(()).ok_or(NOT_OPEN)?;
+        quorate_txn::read_barrier(&node.gateway, others()).await
+    })
+    .await?;
+    let slot_map = node.shards.slot_map();
+    for log in without_copy() {
+        let empty = node.replica.with_keyspace(|k| k.empty_shard(log.log, &slot_map));
+        let slots = slot_map.slots_text(log.log);
+        tracing::warn!(
+            log = log.log,
+            slots,
+            "forced recovery: the log has no copy, and continues without its keys"
+        );
+        node.cluster
+            .give_up_log(log, lost, empty)
+            .await
+            .map_err(|why| CommandError::new(format!("ERR {why}")))?;
+    }
+    Ok(slot_map)
 }
 
 async fn retry<T>(step: impl AsyncFn() -> Result<T, CommandError>) -> Result<T, CommandError> {

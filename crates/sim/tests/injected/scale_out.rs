@@ -29,14 +29,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// A spread cluster in which logs 1 and 2 have no node in common.
-struct Scene {
-    lab: Lab,
+pub(super) struct Scene {
+    pub(super) lab: Lab,
     /// The nodes of each log, its leader first.
-    hosts: Vec<Vec<usize>>,
+    pub(super) hosts: Vec<Vec<usize>>,
 }
 
 impl Scene {
-    fn new(seed: u64, nodes: usize, settings: Settings) -> Self {
+    pub(super) fn new(seed: u64, nodes: usize, settings: Settings) -> Self {
         let settings = Settings { learners: nodes - 3, ..settings }.with("shard-placement", "spread");
         let mut lab = Lab::new(seed, nodes, settings.with("shards", "3"));
         let is_placed = |c: &SimCluster| {
@@ -56,7 +56,7 @@ impl Scene {
         Self { lab, hosts }
     }
 
-    fn ask(&mut self, node: usize, command: &str) -> Option<Value> {
+    pub(super) fn ask(&mut self, node: usize, command: &str) -> Option<Value> {
         let line = self.lab.connect(node);
         ask(&mut self.lab, line, command)
     }
@@ -94,7 +94,7 @@ impl Scene {
     }
 }
 
-fn violation(holds: bool, promise: Promise, what: String) -> Vec<Violation> {
+pub(super) fn violation(holds: bool, promise: Promise, what: String) -> Vec<Violation> {
     (!holds).then_some(Violation { promise, what }).into_iter().collect()
 }
 

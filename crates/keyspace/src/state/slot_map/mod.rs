@@ -213,6 +213,19 @@ impl SlotMap {
         next
     }
 
+    /// The same assignment, with a higher epoch than a change that only lost log entries have committed.
+    #[must_use]
+    pub fn after_lost_change(&self) -> Self {
+        self.next(&[]).next(&[])
+    }
+
+    /// The slot ranges of a shard for display: `0-99,200-299`.
+    #[must_use]
+    pub fn slots_text(&self, shard: usize) -> String {
+        let ranges = self.ranges().filter(|(_, owner)| *owner == shard);
+        Vec::from_iter(ranges.map(|(slots, _)| format!("{}-{}", slots.start, slots.end - 1))).join(",")
+    }
+
     /// The next map, in which these shards gain or lose keys.
     fn next(&self, changed: &[usize]) -> Self {
         let mut next = Self { epoch: self.epoch + 1, ..self.clone() };

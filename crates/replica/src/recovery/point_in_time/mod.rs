@@ -40,7 +40,7 @@ use shards::{ClusterReplay, Outlining, ReplayOutcome};
 pub use deletions::{DeletionReport, MassDeletion};
 pub use outline::{NewScratchFile, ScratchFile};
 pub use replay::Replay;
-pub use spread::{StoredCopies, StoredCopy};
+pub use spread::{MergedCopies, StoredCopies, StoredCopy};
 pub use verify::{Gap, Verified, verify};
 
 /// How many bytes of log are read at once.

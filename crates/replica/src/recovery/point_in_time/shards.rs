@@ -41,6 +41,8 @@ pub(crate) struct ClusterReplay {
     pub(super) replays: Vec<Replay>,
     /// Shards created after the base backup whose first entries cannot be read. That is an error only if another shard needs them.
     unreadable_new: BTreeSet<usize>,
+    /// Shards without a copy. Their replays are empty, and no entry waits for them (R200).
+    pub(super) lost: BTreeSet<u64>,
     /// If the replays are outlines: how to start the real ones.
     reopen: Option<Open>,
 }
@@ -61,7 +63,7 @@ impl ClusterReplay {
         };
         let mut replays: Vec<_> = (0..count).map(start).collect::<io::Result<_>>()?;
         let unreadable_new = (born..count).filter(|shard| replays[*shard].peek(0).is_err()).collect();
-        Ok(Self { replays, unreadable_new, reopen: outlining.map(|_| open) })
+        Ok(Self { replays, unreadable_new, lost: BTreeSet::new(), reopen: outlining.map(|_| open) })
     }
 
     /// Starts with the oldest states in the data directory of a stopped node.
@@ -186,6 +188,9 @@ impl ClusterReplay {
         steps: Option<&[u8]>,
         is_early: bool,
     ) -> io::Result<bool> {
+        if self.lost.contains(&shard) {
+            return Ok(false);
+        }
         let Some(replay) = self.replays.get_mut(shard as usize) else { return Ok(true) };
         Ok(match will_lock(replay, tid, time_ms)? {
             Some(true) => true,
@@ -204,6 +209,9 @@ impl ClusterReplay {
         time_ms: u64,
         is_early: bool,
     ) -> io::Result<bool> {
+        if self.lost.contains(&coordinator) {
+            return Ok(false);
+        }
         let Some(replay) = self.replays.get(coordinator as usize) else { return Ok(true) };
         let (knows, may_have_forgotten) =
             (replay.keyspace.commit_record(tid).is_some(), is_early && replay.base_ms >= time_ms);
@@ -211,6 +219,9 @@ impl ClusterReplay {
     }
 
     fn lacks_participant_commit(&mut self, shard: u64, tid: TxnId, time_ms: u64) -> io::Result<bool> {
+        if self.lost.contains(&shard) {
+            return Ok(false);
+        }
         let Some(replay) = self.replays.get_mut(shard as usize) else { return Ok(true) };
         let is_before = replay.keyspace.is_locked_by(tid) || replay.keyspace.time_ms() < time_ms;
         Ok(is_before || will_lock(replay, tid, time_ms)? == Some(true))
@@ -323,6 +334,7 @@ impl ClusterReplay {
                 doubts.extend(lacking.map(|(other, _)| (tid, *other as usize)));
             }
         }
+        doubts.retain(|(_, shard)| !self.lost.contains(&(*shard as u64)));
         doubts
     }
 

@@ -1,5 +1,6 @@
 //! Recovery from the data directories of a spread cluster. Each shard comes from the directory with its most recent copy.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -8,9 +9,10 @@ use quorate_env::Env;
 use quorate_keyspace::{Keyspace, TxnId};
 use quorate_log::{Log, ShardId};
 
-use super::replay::Replay;
+use super::replay::{Replay, Source};
 use super::shards::{ClusterReplay, Outlining};
 use super::{RecoveryTarget, open_log_read_only, reach, refused};
+use crate::backup::Base;
 use crate::identity::Identity;
 use crate::recovery::data_directory::{shard_count, snapshots_of};
 use crate::snapshot::load::load_as;
@@ -30,6 +32,18 @@ pub struct StoredCopy {
 
 /// The copies of each shard in some data directories, the most recent one first.
 pub struct StoredCopies(pub Vec<Vec<StoredCopy>>);
+
+/// The result of [`StoredCopies::merge`].
+pub struct MergedCopies {
+    /// The state of the new cluster.
+    pub state: Keyspace,
+    /// The last index that is kept of each shard.
+    pub kept: Vec<u64>,
+    /// The transactions that may be applied in part.
+    pub partial: BTreeSet<TxnId>,
+    /// The shards without a copy, each with its slot ranges as text.
+    pub lost: Vec<(usize, String)>,
+}
 
 /// The last entry of a shard, if the directory has the shard's data.
 fn last_entry(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Option<(u64, u64)>> {
@@ -69,25 +83,55 @@ impl StoredCopies {
         Ok(Self(shards))
     }
 
+    /// Starts the replays. Fails unless every shard has a copy.
     pub(super) fn replay(&self, env: &Env, outlining: Outlining<'_>) -> io::Result<ClusterReplay> {
+        match self.0.iter().position(Vec::is_empty) {
+            Some(shard @ 1..) => refused(format!(
+                "no directory has a copy of shard {shard}: add the directory of a node that hosted it. If all of them are lost, \
+                 `quorate recover --accept-loss --yes --into NEW` continues without its keys"
+            )),
+            _ => self.replay_survivors(env, outlining),
+        }
+    }
+
+    fn replay_survivors(&self, env: &Env, outlining: Outlining<'_>) -> io::Result<ClusterReplay> {
+        if self.0.first().is_none_or(Vec::is_empty) {
+            return refused("none of the directories has data of shard 0".to_owned());
+        }
         let (env, copies) = (env.clone(), self.0.clone());
         let open = move |shard: usize| match copies[shard].first() {
             Some(StoredCopy { dir, log, .. }) => Replay::of_log(&env, dir, log, ShardId(shard as u32)),
-            None => refused(format!(
-                "no directory has a copy of shard {shard}: add the directory of a node that hosted it"
-            )),
+            None => Ok(Replay::from_base(Base::of(Keyspace::new(1)), Source::Ended)),
         };
-        if self.0.is_empty() {
-            return refused("none of the directories has data".to_owned());
-        }
-        ClusterReplay::open(self.0.len(), self.0.len(), Rc::new(open), outlining)
+        let mut shards = ClusterReplay::open(self.0.len(), self.0.len(), Rc::new(open), outlining)?;
+        shards.lost =
+            (0..).zip(&self.0).filter(|(_, copies)| copies.is_empty()).map(|(shard, _)| shard).collect();
+        Ok(shards)
     }
 
-    /// Merges all shards at `moment`. Also returns the last index that is kept of each, and the transactions that may be applied in part.
-    pub fn merge(&self, env: &Env, moment: RecoveryTarget) -> io::Result<(Keyspace, Vec<u64>, Vec<TxnId>)> {
-        let shards = reach(self.replay(env, None)?, moment)?;
+    /// Merges all shards at `moment`. A shard without a copy contributes no keys (R200).
+    pub fn merge(&self, env: &Env, moment: RecoveryTarget) -> io::Result<MergedCopies> {
+        let mut shards = reach(self.replay_survivors(env, None)?, moment)?;
         let kept = shards.states().map(Keyspace::index).collect();
-        let partial = shards.partial_transactions().into_iter().map(|(tid, _)| tid).collect();
-        Ok((shards.merge()?, kept, partial))
+        let mut partial: BTreeSet<_> =
+            shards.partial_transactions().into_iter().map(|(tid, _)| tid).collect();
+        // These transactions are aborted, although other participants may have committed them.
+        let mut in_doubt = BTreeSet::new();
+        for (shard, state) in shards.states().enumerate() {
+            for (tid, _) in state.stale_locks(u64::MAX).iter().filter(|(_, of)| shards.lost.contains(of)) {
+                partial.insert(*tid);
+                in_doubt.insert(shard);
+            }
+        }
+        shards.resolve_locks(|_, _, _| {});
+        let newest = shards.states().filter_map(Keyspace::slot_map).max_by_key(|slot_map| slot_map.epoch());
+        let slot_map = newest.cloned().unwrap_or_default();
+        in_doubt.into_iter().for_each(|shard| shards.replays[shard].keyspace.adopt_slot_map(&slot_map));
+        let mut lost = Vec::new();
+        for shard in shards.lost.iter().map(|shard| *shard as usize) {
+            shards.replays[shard].keyspace = shards.replays[0].keyspace.empty_shard(shard, &slot_map);
+            lost.push((shard, slot_map.slots_text(shard)));
+        }
+        Ok(MergedCopies { state: shards.merge()?, kept, partial, lost })
     }
 }

@@ -214,6 +214,9 @@ impl Inner {
     /// of all other skipped commands are lost (R14).
     pub(super) fn reconcile(&mut self, last: Option<GatewayCursor>, waiters: &[BlockedId]) {
         last.into_iter().for_each(|last| self.fail_lost_replies(last));
+        for (batch, failure) in self.outbox.restart_after_gap(last.unwrap_or_default()) {
+            self.fail_batch(batch, failure);
+        }
         self.blocked.reconcile(waiters, self.keyspace.index());
     }
 
