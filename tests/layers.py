@@ -11,7 +11,7 @@ CRATES = Path(__file__).resolve().parent.parent / "crates"
 LAYERS = {
     "admin": ["auth history status traces", "metrics", "dashboard", "http"],
     "cluster": ["config failure_detector placement", "health hot_keys membership monitoring regions shards timelines upgrade", "disk_space start"],
-    "keyspace": ["state", "command", "entry", "psync restore", "regions"],
+    "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],
     "replica": [
         "calendar client disk_space durable histogram integrity runtime trace",
         "types",

@@ -22,6 +22,7 @@
 //! | `entry` | the format of a log entry ([`batch`]), and how an entry is applied |
 //! | `restore` | loading a snapshot; merging the snapshots of several shards |
 //! | [`psync`] | full sync and command stream for a Redis replica. The other modules call it only to record changes |
+//! | [`lost_writes`] | the commands that repeat the effects of entries that a rewind drops |
 //! | [`regions`] | active-active regions: effects, their exchange, and the placement of keys. The other modules call it only through hooks |
 //!
 //! Value types are in `quorate-data`, and Lua is in `quorate-script`.
@@ -54,6 +55,7 @@ extern crate self as quorate_keyspace;
 pub mod command;
 
 mod entry;
+pub mod lost_writes;
 pub mod psync;
 pub mod regions;
 mod restore;

@@ -37,6 +37,7 @@ mod keys;
 mod leases;
 mod lists;
 mod locks;
+mod lost_writes;
 mod member_expiry;
 mod memory;
 mod newer_options;

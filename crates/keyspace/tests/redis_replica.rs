@@ -20,7 +20,7 @@ impl Host for Replies {
     }
 }
 
-fn apply(keyspace: &mut Keyspace, time_ms: u64, db: usize, line: &[impl AsRef<[u8]>]) -> String {
+pub(crate) fn apply(keyspace: &mut Keyspace, time_ms: u64, db: usize, line: &[impl AsRef<[u8]>]) -> String {
     let (mut batch, mut replies, index) = (BatchBuilder::new(), Replies(Vec::new()), keyspace.index() + 1);
     batch.command(db, &line.iter().map(AsRef::as_ref).collect::<Vec<_>>());
     let first =
@@ -34,7 +34,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, db: usize, line: &[impl AsRef<[u
     replies.0.escape_ascii().to_string()
 }
 
-fn run(keyspace: &mut Keyspace, time_ms: u64, lines: &str) {
+pub(crate) fn run(keyspace: &mut Keyspace, time_ms: u64, lines: &str) {
     for line in lines.split("; ") {
         let reply = apply(keyspace, time_ms, 0, &line.split(' ').collect::<Vec<_>>());
         assert!(!reply.starts_with('-'), "{line}: {reply}");
@@ -56,7 +56,7 @@ fn told(merge: &mut Merge, shards: &mut [Keyspace]) -> Vec<Line> {
     lines.filter(|line| !matches!(&line[0][..], b"MULTI" | b"EXEC")).collect()
 }
 
-fn text(lines: &[Line]) -> String {
+pub(crate) fn text(lines: &[Line]) -> String {
     let lines = lines.iter().filter(|line| line[0] != b"SELECT");
     lines.map(|line| line.join(&b' ').escape_ascii().to_string()).collect::<Vec<_>>().join("; ")
 }
@@ -73,7 +73,7 @@ fn replay(replica: &mut Keyspace, db: &mut usize, lines: &[Line], story: &dyn Fn
 }
 
 /// The contents at `time_ms`, as far as Redis can represent them.
-fn contents(keyspace: &Keyspace, time_ms: u64) -> BTreeSet<String> {
+pub(crate) fn contents(keyspace: &Keyspace, time_ms: u64) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for db in 0..keyspace.databases() {
         let read = |words: &[&[u8]]| {

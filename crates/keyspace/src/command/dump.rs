@@ -48,7 +48,7 @@ impl Keyspace {
         }
     }
 
-    fn whole_payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
+    pub(crate) fn whole_payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
         match value {
             Value::Queue(queue) => {
                 rdb::dump_queue(queue, |user| self.users().by_number(user).map(|user| &**user.name()))

@@ -66,13 +66,13 @@ impl KeyWriter<'_> {
     }
 
     /// Writes a command that Redis 7.2 lacks, so that only servers that have it execute it.
-    pub(super) fn line_if_known(&mut self, name: &str, behind_key: &[&[u8]]) {
+    pub(crate) fn line_if_known(&mut self, name: &str, behind_key: &[&[u8]]) {
         let head: [&[u8]; 5] = [b"EVAL", IF_KNOWN, b"0", name.as_bytes(), self.key];
         self.journal.line(self.db, &[&head, behind_key].concat());
     }
 
     /// Writes the changes of the named members, and the removal of expired ones. Returns false if other members have changed too.
-    pub(super) fn members(
+    pub(crate) fn members(
         &mut self,
         named: &[&[u8]],
         old: &Value,
@@ -105,6 +105,8 @@ impl KeyWriter<'_> {
                 self.line(add, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 // HSET removes the TTL of a field. SADD and ZADD keep that of a member.
                 replica_ms = replica_ms.filter(|_| add != "HSET");
+                // At the target of lost writes the member may have expired, and has then just been added without its TTL.
+                replica_ms = replica_ms.filter(|_| changes_ttl || self.journal.deferred.is_none());
             }
             match new.expiry_of(name) {
                 same if same == replica_ms => {}

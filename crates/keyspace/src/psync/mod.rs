@@ -12,7 +12,7 @@
 pub(crate) mod full_sync;
 pub(crate) mod member_ttl;
 mod merge;
-mod streams;
+pub(crate) mod streams;
 pub(crate) mod translate;
 
 pub use full_sync::{LEFT_OUT, RdbFile, Slice};

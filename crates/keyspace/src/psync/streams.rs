@@ -11,7 +11,7 @@ use super::translate::KeyWriter;
 
 /// Writes the commands that turn `old` into `new`. `name` and `args` are those of the original command, and narrow the search. Returns
 /// false if no commands can do it.
-pub(super) fn difference(
+pub(crate) fn difference(
     key_writer: &mut KeyWriter<'_>,
     name: &str,
     args: &[&[u8]],
@@ -63,7 +63,11 @@ fn removed(key_writer: &mut KeyWriter<'_>, args: &[&[u8]], old: &Stream, new: &S
     let front = ids_from(new, StreamId::MIN).next();
     let trimmed = ids_from(old, StreamId::MIN).take_while(|id| front.is_none_or(|front| *id < front)).count();
     let deleted = gone - trimmed;
-    if trimmed > 0 {
+    // The target of lost writes may have later entries, which a length would count.
+    let first_kept = front.or(new.last_id().next()).filter(|_| key_writer.journal.deferred.is_some());
+    if let Some(id) = first_kept.filter(|_| trimmed > 0) {
+        key_writer.line("XTRIM", &[b"MINID", id.to_string().as_bytes()]);
+    } else if trimmed > 0 {
         key_writer.line("XTRIM", &[b"MAXLEN", (new.len() + deleted).to_string().as_bytes()]);
     }
     let Some(front) = front.filter(|_| deleted > 0) else { return false };

@@ -26,7 +26,7 @@ use crate::state::table::Record;
 
 /// How the effect of a command is translated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Translation {
+pub(crate) enum Translation {
     /// Sent verbatim: Redis has it with all its options, and it changes each key that its effect depends on.
     Verbatim,
     /// Sent verbatim if the replica has the same source keys: it computes a key from others, without floating-point arithmetic.
@@ -53,7 +53,7 @@ enum Translation {
 }
 
 impl Translation {
-    fn of(name: &str) -> Self {
+    pub(crate) fn of(name: &str) -> Self {
         match name {
             "append" | "setrange" | "setbit" | "bitfield" | "incr" | "incrby" | "decr" | "decrby"
             | "pfadd" | "lpush" | "rpush" | "lpushx" | "rpushx" | "lpop" | "rpop" | "linsert" | "lset"
@@ -120,8 +120,9 @@ impl WriteCtx<'_> {
         if let Some(history) = &mut self.keyspace.scans.history {
             history.begin_command(self.keyspace.caller, self.args);
         }
-        let mut call = |ctx: &mut Self| match ctx.keyspace.scans.journal {
+        let mut call = |ctx: &mut Self| match &ctx.keyspace.scans.journal {
             None => handler(ctx, reply),
+            Some(journal) if journal.deferred.is_some() => ctx.call_lost(handler, reply),
             Some(_) => ctx.call_journaled(handler, reply),
         };
         let result =
@@ -176,7 +177,12 @@ impl Keyspace {
 
     /// Translates the changes that were made outside of commands.
     pub(crate) fn flush_journal(&mut self) {
-        if self.scans.journal.as_ref().is_some_and(|journal| !journal.touched.is_empty()) {
+        let Some(journal) = self.scans.journal.as_ref().filter(|journal| !journal.touched.is_empty()) else {
+            return;
+        };
+        if journal.deferred.is_some() {
+            self.put_implicit_changes();
+        } else {
             self.put_touched(&mut Cause {
                 name: "",
                 translation: Translation::Members,
@@ -236,20 +242,23 @@ impl Keyspace {
 }
 
 /// Writes the commands for one key to the journal.
-pub(super) struct KeyWriter<'a> {
-    pub(super) journal: &'a mut Journal,
-    pub(super) db: usize,
-    pub(super) key: &'a [u8],
+pub(crate) struct KeyWriter<'a> {
+    pub(crate) journal: &'a mut Journal,
+    pub(crate) db: usize,
+    pub(crate) key: &'a [u8],
 }
 
 impl KeyWriter<'_> {
     /// `name` may be two words.
-    pub(super) fn line(&mut self, name: &str, behind_key: &[&[u8]]) {
+    pub(crate) fn line(&mut self, name: &str, behind_key: &[&[u8]]) {
+        if self.journal.deferred.is_some() && self.line_for_changed_stream(name, behind_key) {
+            return;
+        }
         let words = name.split(' ').map(str::as_bytes).chain([self.key]).chain(behind_key.iter().copied());
         self.journal.line(self.db, &words.collect::<Vec<_>>());
     }
 
-    fn whole(&mut self, record: &Record) {
+    pub(crate) fn whole(&mut self, record: &Record) {
         let (expiry, mut scratch) = (record.expire_at_ms().to_string(), [0; I64_TEXT_BYTES_MAX]);
         match &record.value {
             Value::String(string) if record.expire_at_ms() == 0 => {

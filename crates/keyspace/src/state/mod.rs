@@ -20,7 +20,7 @@
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
-//! | `psync_journal` | the changes recorded for Redis replicas |
+//! | `psync_journal`, `deferred_effects` | the changes recorded for Redis replicas and for lost-writes files |
 //! | `regions` | the state of an active-active region |
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
@@ -39,6 +39,7 @@ pub(crate) mod changes;
 pub(crate) mod contents;
 pub(crate) mod counters;
 pub(crate) mod database;
+pub(crate) mod deferred_effects;
 pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;

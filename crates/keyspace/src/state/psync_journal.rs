@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_data::value::Value;
 use quorate_resp::encode_command;
 
+use super::deferred_effects::DeferredEffects;
 use super::snapshot_scan::SnapshotScan;
 use super::table::Record;
 use super::txn_locks::TxnId;
@@ -60,6 +61,8 @@ pub(crate) struct Journal {
     pub(crate) is_incomplete: bool,
     /// New commands are appended to the last event, which is a cross-shard transaction.
     pub(crate) in_txn: bool,
+    /// Set if the journal records lost writes. It is then emptied after each entry, and does not overflow.
+    pub(crate) deferred: Option<DeferredEffects>,
     /// The rollback mark of the current element: the number of events, and the marks of the scans.
     mark: (usize, Vec<(usize, usize)>),
 }
@@ -116,7 +119,7 @@ impl Journal {
 
     /// Whether the journal has overflowed and dropped changes.
     pub(crate) fn has_overflowed(&self) -> bool {
-        self.bytes > PENDING_BYTES_MAX
+        self.bytes > PENDING_BYTES_MAX && self.deferred.is_none()
     }
 
     pub(super) fn begin_undo(&mut self) {

@@ -46,6 +46,18 @@ impl Queue {
         out
     }
 
+    /// The numbers of the jobs that were added, changed or removed since `old`.
+    #[must_use]
+    pub fn changed_jobs(&self, old: &Self) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        old.jobs.diff(
+            &self.jobs,
+            |a, b| a.number.cmp(&b.number),
+            |old, new| numbers.extend(old.or(new).filter(|_| old != new).map(|job| job.number)),
+        );
+        numbers
+    }
+
     /// Applies the result of [`Self::delta_from`].
     ///
     /// # Errors

@@ -20,6 +20,13 @@ pub struct Rate {
     period_ms: u64,
 }
 
+/// The arguments of RATE in QSET.
+impl std::fmt::Display for Rate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.count, self.period_ms)
+    }
+}
+
 impl Rate {
     /// The longest period: 366 days.
     pub const PERIOD_MS_MAX: u64 = 366 * 24 * 3600 * 1000;

@@ -47,6 +47,13 @@ impl Call<'_> {
 impl Keyspace {
     /// Executes a due job in its shard and records the result. Returns its cost in script steps.
     pub(super) fn call_due_job(&mut self, db: usize, key: &[u8], job: &Job, seed: u64) -> u64 {
+        self.set_running_job(Some((db, key, job.number)));
+        let steps = self.call_and_record(db, key, job, seed);
+        self.set_running_job(None);
+        steps
+    }
+
+    fn call_and_record(&mut self, db: usize, key: &[u8], job: &Job, seed: u64) -> u64 {
         let now_ms = self.time_ms();
         if job.state == State::Running {
             // Its command has moved its own queue, so the result could not be recorded.

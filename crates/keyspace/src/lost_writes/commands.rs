@@ -1,0 +1,171 @@
+//! Decides how the effect of each command is repeated.
+
+use quorate_data::error::CommandError;
+use quorate_data::random::Random;
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::encode_command;
+
+use super::Effects;
+use crate::command::context::WriteCtx;
+use crate::command::reply::Reply;
+use crate::command::routing::{is_script, unwrap_once};
+use crate::command::{WriteFn, named};
+use crate::entry::batch::{Element, Step};
+use crate::psync::translate::Translation;
+use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
+use crate::state::renames::RENAMES_PREFIX;
+use crate::state::users::PASSWORD_SETTING;
+
+/// How the changes of keys are repeated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeat {
+    /// Not at all: no command has made them, and the target makes them itself.
+    Implicit,
+    /// By the same command.
+    Verbatim,
+    /// By the same command, which gives a key another name or database.
+    Rename,
+    /// By naming the elements that it has removed or moved, because the target may have others in their place.
+    Elements,
+    /// By the new values of the members that it names.
+    Members,
+    /// By the new TTL.
+    Expiry,
+    /// By the change of a stream.
+    Stream,
+    /// By the new value.
+    Value,
+}
+
+impl Repeat {
+    fn of(name: &str) -> Self {
+        match name {
+            "once" => Self::Implicit,
+            "rename" | "renamenx" | "move" => Self::Rename,
+            "lpop" | "rpop" | "lmove" | "rpoplpush" | "zpopmin" | "zpopmax" | "zremrangebyrank" => {
+                Self::Elements
+            }
+            "zadd" | "zincrby" | "geoadd" | "incrbyfloat" | "hincrbyfloat" | "pfmerge" | "xcfgset" => {
+                Self::Verbatim
+            }
+            "smove" => Self::Members,
+            _ if name.starts_with('x') => Self::Stream,
+            _ => match Translation::of(name) {
+                Translation::Verbatim => Self::Verbatim,
+                Translation::NonBlocking(_)
+                | Translation::Pop
+                | Translation::Ranks
+                | Translation::Pick
+                | Translation::MoveRange => Self::Elements,
+                Translation::Members => Self::Members,
+                Translation::Expiry => Self::Expiry,
+                Translation::Silent => Self::Implicit,
+                Translation::Derived | Translation::Store | Translation::WholeValue => Self::Value,
+            },
+        }
+    }
+}
+
+/// The command that has changed keys.
+pub(super) struct Cause<'a> {
+    pub(super) name: &'static str,
+    pub(super) repeat: Repeat,
+    pub(super) db: usize,
+    pub(super) args: &'a [&'a [u8]],
+    pub(super) random: Random,
+}
+
+impl WriteCtx<'_> {
+    /// Calls the handler of a lost write, and records its effect.
+    pub(crate) fn call_lost(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        let (command, db, args) = (named(self.args), self.db(), self.args);
+        let name = command.map_or("", |command| command.name);
+        // The commands that a script calls are recorded one by one.
+        let is_implicit =
+            command.is_some_and(is_script) || matches!(args[0], b"\0reclaim" | b"\0leave" | b"\0arrive");
+        let repeat = if is_implicit { Repeat::Implicit } else { Repeat::of(name) };
+        if let Some(journal) = self.keyspace.journal() {
+            // A string that is shared is copied whole for each change.
+            journal.keeps_values = !matches!(name, "append" | "setrange" | "setbit" | "bitfield");
+        }
+        if name == "swapdb" || name.starts_with("flush") {
+            self.keyspace.put_all_deferred();
+        } else if repeat == Repeat::Rename {
+            self.keyspace
+                .with_journal(|keyspace, journal| keyspace.put_deferred(journal, &(db, args[1].into())));
+        }
+        let mut cause = Cause { name, repeat, db, args, random: self.random() };
+        let result = handler(self, reply);
+        self.keyspace.with_journal(|keyspace, journal| {
+            if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
+                journal.touched.clear();
+            }
+            keyspace.put_changes(journal, &mut cause);
+            if result.is_ok() && !journal.deferred().in_inherited_job {
+                if matches!(name, "acl|setuser" | "acl|deluser" | "script|load" | "script|flush") {
+                    journal.line(db, args);
+                }
+                settings_of(args).for_each(|line| journal.line(db, &line));
+            }
+        });
+        result
+    }
+}
+
+impl Keyspace {
+    /// Records the changes that were made outside of commands.
+    pub(crate) fn put_implicit_changes(&mut self) {
+        let mut cause =
+            Cause { name: "", repeat: Repeat::Implicit, db: 0, args: &[], random: Random::new(0) };
+        self.with_journal(|keyspace, journal| keyspace.put_changes(journal, &mut cause));
+    }
+}
+
+/// The client commands for the parameters that an internal command sets.
+fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
+    let pairs = if args[0] == b"\0directory.set" { args[1..].as_chunks::<2>().0 } else { &[] };
+    pairs.iter().filter_map(|&[name, value]| -> Option<Vec<&[u8]>> {
+        if name == PASSWORD_SETTING.as_bytes() {
+            // The log has only the hash of the password.
+            return Some(vec![
+                b"ACL",
+                b"SETUSER",
+                b"default",
+                b"resetpass",
+                if value.is_empty() { b"nopass" } else { value },
+            ]);
+        }
+        let is_fixed = name == DATABASES_SETTING.as_bytes() || name.starts_with(RENAMES_PREFIX.as_bytes());
+        Some(vec![b"CONFIG", b"SET", name.strip_prefix(b"config.").filter(|_| !is_fixed)?, value])
+    })
+}
+
+/// The commands of an element as the client has sent them, for when the state before it is unknown. Those that need a session or a
+/// token of the lost timeline are left out, because they would abort their transaction.
+#[must_use]
+pub fn untranslated(element: &Element<'_>) -> Effects {
+    let mut effects = Effects::new();
+    let mut add = |db: usize, args: &[&[u8]]| {
+        let args = unwrap_once(args);
+        let name = named(args).map_or("", |command| command.name);
+        let needs_token = matches!(
+            name,
+            "once" | "lock" | "extend" | "release" | "qpop" | "qack" | "qcomplete" | "qprogress"
+        );
+        let own = (args[0].first() != Some(&0) && !needs_token).then(|| args.to_vec());
+        for line in settings_of(args).chain(own) {
+            let mut bytes = Vec::new();
+            encode_command(&mut bytes, &line);
+            effects.push((db, bytes));
+        }
+    };
+    match element {
+        Element::Command { db, args, .. } => add(*db, args),
+        Element::Transaction { steps, .. } => steps.iter().for_each(|step| {
+            if let Step::Command { db, args } = step {
+                add(*db, args);
+            }
+        }),
+    }
+    effects
+}

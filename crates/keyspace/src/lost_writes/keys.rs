@@ -1,0 +1,310 @@
+//! Repeats the changes of keys.
+//!
+//! Expiry times are absolute, and many have passed when the file is replayed. A change of a key that has expired must not create it again,
+//! and a key whose TTL was extended must return although its first TTL has ended.
+
+use quorate_data::number::I64_TEXT_BYTES_MAX;
+use quorate_data::rdb::Version;
+use quorate_data::types::list::End;
+use quorate_data::types::sample::sample;
+use quorate_data::types::stream::Stream;
+use quorate_data::value::Value;
+
+use super::commands::{Cause, Repeat};
+use super::fits_script;
+use crate::psync::streams;
+use crate::psync::translate::{KeyWriter, removed_range, takes_first};
+use crate::state::deferred_effects::DbKey;
+use crate::state::keyspace::{Keyspace, is_past};
+use crate::state::psync_journal::{Journal, OldKey};
+use crate::state::table::Record;
+
+/// The default limit of an argument. A larger value is computed again by its command.
+const PAYLOAD_BYTES_MAX: usize = 512 << 20;
+
+/// Adds an entry with its ID, or with a new one if the stream has later entries.
+const XADD: &[u8] = b"if type(redis.pcall('XADD', KEYS[1], unpack(ARGV))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, 2)) end";
+/// Keeps a lock held until the time that its holder was promised, unless another client has it.
+const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
+    if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 then redis.call('LOCK', KEYS[1], ms) end";
+
+impl KeyWriter<'_> {
+    /// Writes a stream command so that it also works after later entries. Returns false for a command that needs no change.
+    pub(crate) fn line_for_changed_stream(&mut self, name: &str, behind_key: &[&[u8]]) -> bool {
+        match name {
+            "XADD" if fits_script(behind_key) => self.script(XADD, behind_key),
+            "XSETID" => self.line_if_known(name, behind_key),
+            _ => return false,
+        }
+        true
+    }
+
+    pub(super) fn script(&mut self, source: &[u8], args: &[&[u8]]) {
+        let head: [&[u8]; 4] = [b"EVAL", source, b"1", self.key];
+        self.journal.line(self.db, &[&head, args].concat());
+    }
+
+    pub(super) fn expire_at(&mut self, ms: u64) {
+        if ms > 0 {
+            self.line("PEXPIREAT", &[ms.to_string().as_bytes()]);
+        }
+    }
+}
+
+/// One key before and after a command.
+struct Change<'a> {
+    at: &'a DbKey,
+    old: &'a OldKey,
+    new: Option<&'a Record>,
+}
+
+impl Change<'_> {
+    fn writer<'a>(&'a self, journal: &'a mut Journal) -> KeyWriter<'a> {
+        KeyWriter { journal, db: self.at.0, key: &self.at.1 }
+    }
+
+    fn values(&self) -> (Option<&Value>, Option<&Value>) {
+        (self.old.value.as_ref(), self.new.map(|record| &record.value))
+    }
+}
+
+impl Keyspace {
+    fn record_at(&self, (db, key): &DbKey) -> Option<&Record> {
+        self.databases.get(*db)?.table.get(self.hash(key), key)
+    }
+
+    pub(super) fn payload_of(&self, value: &Value) -> Vec<u8> {
+        self.whole_payload(value, Version::default(), self.time_ms())
+    }
+
+    /// Translates the keys that have changed since the last call.
+    pub(super) fn put_changes(&self, journal: &mut Journal, cause: &mut Cause<'_>) {
+        let mut touched = std::mem::take(&mut journal.touched);
+        journal.keeps_values = true;
+        for (at, old) in touched.iter_mut().filter(|(_, old)| is_past(old.expiry_ms, self.time_ms())) {
+            if journal.deferred().ttls.remove(at) {
+                journal.line(at.0, &[b"DEL", &at.1]);
+            }
+            journal.deferred().queues.remove(at);
+            *old = OldKey::default();
+        }
+        let mut changes =
+            Vec::from_iter(touched.iter().map(|(at, old)| Change { at, old, new: self.record_at(at) }));
+        changes.retain(|change| {
+            (change.old.existed || change.new.is_some()) && !self.defer(journal, cause, change)
+        });
+        if changes.is_empty() || journal.deferred().in_inherited_job {
+            return;
+        }
+        let has_member_ttls = changes[0].old.value.as_ref().is_some_and(|old| old.expirations().is_some());
+        if cause.repeat == Repeat::Verbatim && has_member_ttls {
+            cause.repeat = Repeat::Members;
+        }
+        match cause.repeat {
+            Repeat::Implicit => {}
+            Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
+            Repeat::Rename => self.put_rename(journal, cause, &changes),
+            Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, change)),
+            Repeat::Verbatim => {
+                match cause.name {
+                    // These fail if the key has expired.
+                    "lset" | "xcfgset" if changes[0].old.expiry_ms > 0 => {
+                        changes[0].writer(journal).line_if_known(cause.name, &cause.args[2..])
+                    }
+                    _ => journal.line(cause.db, cause.args),
+                }
+                changes.iter().for_each(|change| keep_expired(journal, change));
+            }
+            Repeat::Elements | Repeat::Members | Repeat::Stream => {
+                let source =
+                    changes.iter().find(|change| *change.at.1 == *cause.args[1]).unwrap_or(&changes[0]);
+                for change in &changes {
+                    match self.put_delta(&mut change.writer(journal), cause, change, source) {
+                        true => keep_expired(journal, change),
+                        false => self.put_value(journal, cause, change),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Handles the change of a lock or within a queue. Returns false for any other change.
+    fn defer(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) -> bool {
+        let is_moved = cause.repeat == Repeat::Rename || cause.name == "restore";
+        match change.values() {
+            (_, Some(Value::Lock(_))) => _ = journal.deferred().locks.insert(change.at.clone()),
+            (Some(Value::Lock(lock)), None) => {
+                journal.deferred().locks.remove(change.at);
+                change.writer(journal).line_if_known("RELEASE", &[lock.token().to_string().as_bytes()]);
+            }
+            (old, Some(Value::Queue(new))) if !is_moved => {
+                if self.capture_at(change.at.0, &change.at.1).is_none() {
+                    journal.deferred().queue_changed(change.at, cause.name, old, new);
+                }
+                return cause.repeat != Repeat::Expiry;
+            }
+            _ => {
+                journal.deferred().queues.remove(change.at);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Writes the deferred effects on one key.
+    pub(super) fn put_deferred(&self, journal: &mut Journal, at: &DbKey) {
+        let deferred = journal.deferred();
+        let (queue, has_ttl, is_lock) =
+            (deferred.queues.remove(at), deferred.ttls.remove(at), deferred.locks.remove(at));
+        let (Some(record), now_ms) = (self.record_at(at), deferred.now_ms) else { return };
+        let (mut out, until_ms) = (KeyWriter { journal, db: at.0, key: &at.1 }, record.expire_at_ms());
+        match (&record.value, queue) {
+            (Value::Lock(lock), _) if is_lock && until_ms > now_ms => {
+                out.script(HOLD, &[lock.token().to_string().as_bytes(), until_ms.to_string().as_bytes()]);
+            }
+            (Value::Queue(new), Some(changed)) => {
+                self.put_queue(&mut out, changed, new);
+                out.expire_at(until_ms);
+            }
+            _ if has_ttl => out.expire_at(until_ms),
+            _ => {}
+        }
+    }
+
+    fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
+        journal.deferred().ttls.remove(change.at);
+        let mut out = change.writer(journal);
+        match change.new {
+            None => out.line("DEL", &[]),
+            Some(record) if matches!(record.value, Value::String(_)) => out.whole(record),
+            Some(record) => {
+                let (payload, expiry) = (self.payload_of(&record.value), record.expire_at_ms().to_string());
+                match payload.len() <= PAYLOAD_BYTES_MAX {
+                    true => out.line("RESTORE", &[expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"]),
+                    false => journal.line(cause.db, cause.args),
+                }
+            }
+        }
+    }
+
+    /// Creates a key, without a TTL, unless the target has it.
+    fn put_if_missing(&self, out: &mut KeyWriter<'_>, value: &Value) {
+        if let Value::String(string) = value {
+            return out.line("SET", &[string.bytes(&mut [0; I64_TEXT_BYTES_MAX]), b"NX"]);
+        }
+        let payload = self.payload_of(value);
+        if fits_script(&[&payload]) {
+            out.line_if_known("RESTORE", &[b"0", &payload]);
+        } else if payload.len() <= PAYLOAD_BYTES_MAX {
+            out.line("RESTORE", &[b"0", &payload]);
+        }
+    }
+
+    fn put_expiry(&self, journal: &mut Journal, change: &Change<'_>) {
+        let Some(record) = change.new else {
+            journal.deferred().ttls.remove(change.at);
+            return change.writer(journal).line("DEL", &[]);
+        };
+        let (old_ms, new_ms) = (change.old.expiry_ms, record.expire_at_ms());
+        if journal.deferred().ttls.contains(change.at) {
+            return;
+        }
+        if old_ms == 0 || (1..=old_ms).contains(&new_ms) {
+            return change.writer(journal).expire_at(new_ms);
+        }
+        // The jobs of a queue must not be added again afterwards.
+        self.put_deferred(journal, change.at);
+        journal.deferred().ttls.insert(change.at.clone());
+        let mut out = change.writer(journal);
+        self.put_if_missing(&mut out, &record.value);
+        out.line("PERSIST", &[]);
+    }
+
+    fn put_rename(&self, journal: &mut Journal, cause: &Cause<'_>, changes: &[Change<'_>]) {
+        let Some((to, record)) = changes.iter().find_map(|change| Some((change, change.new?))) else {
+            return;
+        };
+        if record.expire_at_ms() > 0 {
+            self.put_if_missing(&mut KeyWriter { journal, db: cause.db, key: cause.args[1] }, &record.value);
+        }
+        journal.deferred().ttls.remove(to.at);
+        journal.line(cause.db, cause.args);
+        to.writer(journal).expire_at(record.expire_at_ms());
+    }
+
+    /// Writes the change within a value. `source` is the key that elements were taken from. Returns false if the whole value is needed.
+    fn put_delta(
+        &self,
+        out: &mut KeyWriter<'_>,
+        cause: &mut Cause<'_>,
+        change: &Change<'_>,
+        source: &Change<'_>,
+    ) -> bool {
+        let (old, new) = change.values();
+        let empty = match old.or(new) {
+            Some(Value::List(_)) => Value::List(Default::default()),
+            Some(Value::Hash(_)) => Value::Hash(Default::default()),
+            Some(Value::Set(_)) => Value::Set(Default::default()),
+            Some(Value::SortedSet(_)) => Value::SortedSet(Default::default()),
+            Some(Value::Stream(_)) => Value::Stream(Box::new(Stream::new())),
+            _ => return false,
+        };
+        let (old, new, rules) = (old.unwrap_or(&empty), new.unwrap_or(&empty), &self.settings.rules);
+        match (old, new) {
+            (_, Value::Stream(stream)) if !change.old.existed && stream.is_empty() => {
+                self.put_if_missing(out, new)
+            }
+            (Value::Stream(old), Value::Stream(new)) => {
+                return streams::difference(out, cause.name, cause.args, old, new);
+            }
+            (Value::List(old), Value::List(new)) => {
+                let (from, to) = list_ends(cause);
+                // The push comes first, so that a list that is rotated keeps its TTL.
+                if let Some(to) = to.filter(|_| out.key == cause.args[2]) {
+                    out.line(if to == End::Front { "LPUSH" } else { "RPUSH" }, new.peek(to).as_slice());
+                }
+                let count =
+                    if to.is_some() { usize::from(change.at == source.at) } else { old.len() - new.len() };
+                let (first, side) = if from == End::Front { (0, "1") } else { (old.len() - count, "-1") };
+                old.range(first, count).for_each(|element| out.line("LREM", &[side.as_bytes(), element]));
+            }
+            (Value::Set(before), Value::Set(after)) if cause.repeat == Repeat::Elements => {
+                let picked = sample(&mut cause.random, before.len(), before.len() - after.len());
+                let mut scratch = [0; I64_TEXT_BYTES_MAX];
+                let mut names =
+                    Vec::from_iter(before.at(&picked).map(|member| member.bytes(&mut scratch).to_vec()));
+                if names.iter().any(|name| after.contains(rules, name)) {
+                    names = before.iter().map(|member| member.bytes(&mut scratch).to_vec()).collect();
+                }
+                return out.members(&Vec::from_iter(names.iter().map(Vec::as_slice)), old, new, rules);
+            }
+            _ if cause.repeat == Repeat::Elements => {
+                let (before, after) = source.values();
+                return out.members(&removed_range(before, after), old, new, rules);
+            }
+            _ => return out.members(cause.args, old, new, rules),
+        }
+        true
+    }
+}
+
+/// Removes a key again that a change has created at the target, because it had expired there.
+fn keep_expired(journal: &mut Journal, change: &Change<'_>) {
+    let ttls = &mut journal.deferred().ttls;
+    match change.new.map(Record::expire_at_ms) {
+        None => _ = ttls.remove(change.at),
+        Some(ms) if ms == 0 || ttls.contains(change.at) => {}
+        Some(ms) => change.writer(journal).line("PEXPIREAT", &[ms.to_string().as_bytes(), b"NX"]),
+    }
+}
+
+/// The end of a list that a command pops from, and the one that it pushes to.
+fn list_ends(cause: &Cause<'_>) -> (End, Option<End>) {
+    let end = |is_front| if is_front { End::Front } else { End::Back };
+    let named = |at: usize| end(cause.args[at].eq_ignore_ascii_case(b"left"));
+    match cause.name {
+        "lmove" | "blmove" => (named(3), Some(named(4))),
+        "rpoplpush" | "brpoplpush" => (End::Back, Some(End::Front)),
+        name => (end(name == "lpop" || takes_first(name, cause.args)), None),
+    }
+}

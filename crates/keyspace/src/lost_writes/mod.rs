@@ -1,0 +1,114 @@
+//! Translates log entries that a rewind drops into commands that repeat their effects on another timeline (R196).
+//!
+//! It uses the journal of [`crate::psync`]. Unlike a Redis replica, the target has received other writes meanwhile, and its clock has
+//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, change data capture, and
+//! the jobs with CALL that it has too.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `commands` | which commands are repeated as they are, and which by their result |
+//! | `keys` | the change of one key and its TTL; locks |
+//! | `queues` | the net change of a job queue |
+
+mod commands;
+mod keys;
+mod queues;
+
+use crate::entry::apply::{Host, Outcome};
+use crate::state::deferred_effects::DeferredEffects;
+use crate::state::keyspace::Keyspace;
+use crate::state::psync_journal::{Journal, JournalEvent};
+
+pub use commands::untranslated;
+
+/// The most arguments of a command in a script, and the most bytes that a script is given.
+const SCRIPT_ARGS_MAX: usize = 7000;
+const SCRIPT_BYTES_MAX: usize = 8 << 20;
+
+/// The commands that repeat one write or transaction: each in RESP, with its database.
+pub type Effects = Vec<(usize, Vec<u8>)>;
+
+/// A keyspace that reports the effects of the entries that it applies.
+pub struct LostWrites(Keyspace);
+
+/// The length of the journal before each element of a batch.
+struct Boundaries(Vec<usize>);
+
+impl Host for Boundaries {
+    fn before(&mut self, _: usize, keyspace: &Keyspace) {
+        self.0.extend(keyspace.scans.journal.as_ref().map(|journal| journal.events.len()));
+    }
+}
+
+impl LostWrites {
+    /// Starts from the last state that both timelines share. `now_ms` is the current Unix time.
+    #[must_use]
+    pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
+        let journal = keyspace.scans.journal.insert(Box::default());
+        journal.deferred = Some(DeferredEffects { now_ms, ..DeferredEffects::default() });
+        journal.keeps_values = true;
+        Self(keyspace)
+    }
+
+    /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.
+    pub fn apply(&mut self, index: u64, term: u64, batch: Option<&[u8]>) -> Option<Vec<Effects>> {
+        let mut boundaries = Boundaries(Vec::new());
+        match batch.map(|batch| self.0.apply(index, term, batch, &mut boundaries).outcome) {
+            Some(Outcome::Unsupported) => return None,
+            Some(_) => {}
+            None => self.0.apply_blank(index, term),
+        }
+        let mut events = std::mem::take(&mut self.0.journal()?.events);
+        let starts = boundaries.0.into_iter().rev().chain([0]);
+        let mut writes = Vec::from_iter(starts.map(|at| commands_of(events.split_off(at.min(events.len())))));
+        writes.retain(|effects| !effects.is_empty());
+        writes.reverse();
+        Some(writes)
+    }
+
+    /// The effects that follow those of all entries.
+    #[must_use]
+    pub fn finish(mut self) -> Vec<Effects> {
+        self.0.put_all_deferred();
+        let events = self.0.scans.journal.take().map(|journal| journal.events).unwrap_or_default();
+        commands_of(events).into_iter().map(|command| vec![command]).collect()
+    }
+}
+
+fn commands_of(events: Vec<JournalEvent>) -> Effects {
+    let lines = events.into_iter().flat_map(|event| match event {
+        JournalEvent::Command(line) => vec![line],
+        JournalEvent::Commit(.., lines) | JournalEvent::ParticipantCommit(_, lines) => lines,
+        JournalEvent::Locked(_) => Vec::new(),
+    });
+    lines.map(|line| (line.db, line.bytes)).collect()
+}
+
+fn fits_script(args: &[&[u8]]) -> bool {
+    args.len() <= SCRIPT_ARGS_MAX && args.iter().map(|arg| arg.len()).sum::<usize>() <= SCRIPT_BYTES_MAX
+}
+
+impl Journal {
+    fn deferred(&mut self) -> &mut DeferredEffects {
+        self.deferred.as_mut().expect("the journal records lost writes")
+    }
+}
+
+impl Keyspace {
+    /// Runs `f` with the journal, which is detached meanwhile.
+    fn with_journal(&mut self, f: impl FnOnce(&Self, &mut Journal)) {
+        if let Some(mut journal) = self.scans.journal.take() {
+            f(self, &mut journal);
+            self.scans.journal = Some(journal);
+        }
+    }
+
+    fn put_all_deferred(&mut self) {
+        self.with_journal(|keyspace, journal| {
+            let DeferredEffects { ttls, locks, queues, .. } = journal.deferred();
+            for at in Vec::from_iter(queues.keys().chain(&*ttls).chain(&*locks).cloned()) {
+                keyspace.put_deferred(journal, &at);
+            }
+        });
+    }
+}

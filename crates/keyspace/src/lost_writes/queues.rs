@@ -1,0 +1,206 @@
+//! Repeats the net change of a job queue, because the tokens of its claims are not valid at the target.
+//!
+//! A queue that is unchanged at the target is replaced. Any other gets the unfinished jobs that were added, and loses those that were
+//! completed or cancelled.
+
+use quorate_data::types::queue::{Job, Queue, Settings, Task};
+use quorate_data::value::Value;
+use quorate_script::Sha;
+
+use super::SCRIPT_BYTES_MAX;
+use crate::psync::translate::KeyWriter;
+use crate::state::deferred_effects::{ChangedQueue, DbKey, DeferredEffects};
+use crate::state::keyspace::Keyspace;
+
+/// The arguments are the SHA-1 of the old payload, the new payload, and commands, each after the number of its words.
+const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
+    return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
+    local at = 3 while ARGV[at] do redis.call(unpack(ARGV, at + 1, at + ARGV[at])) at = at + ARGV[at] + 1 end";
+/// The most commands that the script is given.
+const MERGED_MAX: usize = 10_000;
+
+/// The words of a command.
+struct Line(Vec<Vec<u8>>);
+
+impl Line {
+    fn of(words: &[&[u8]]) -> Self {
+        Self(words.iter().map(|word| word.to_vec()).collect())
+    }
+
+    /// Adds an option unless its value is empty.
+    fn option(&mut self, name: &str, value: &[u8]) {
+        if !value.is_empty() {
+            self.0.extend([name.into(), value.into()]);
+        }
+    }
+
+    /// Adds an option unless its value is 0.
+    fn number(&mut self, name: &str, value: u64) {
+        if value > 0 {
+            self.option(name, value.to_string().as_bytes());
+        }
+    }
+
+    fn task(&mut self, keyword: Option<&str>, task: &Task) {
+        self.0.extend(keyword.map(Into::into));
+        self.0.push(task.text.to_vec());
+        self.0.extend(task.caller.map(|_| "CALL".into()));
+        self.option("GROUP", &task.group);
+    }
+
+    fn words(&self) -> Vec<&[u8]> {
+        self.0.iter().map(Vec::as_slice).collect()
+    }
+}
+
+impl DeferredEffects {
+    pub(super) fn queue_changed(&mut self, at: &DbKey, command: &str, old: Option<&Value>, new: &Queue) {
+        let old = old.and_then(|old| old.as_queue().ok());
+        let changed = self
+            .queues
+            .entry(at.clone())
+            .or_insert_with(|| ChangedQueue { base: old.cloned(), ..ChangedQueue::default() });
+        changed.is_processed |= command != "qadd";
+        if !self.in_inherited_job {
+            changed.jobs.extend(new.changed_jobs(old.unwrap_or(&Queue::default())));
+        }
+    }
+}
+
+impl Keyspace {
+    /// Notes that the job with this database, queue and number starts or, with `None`, that it has ended.
+    pub(crate) fn set_running_job(&mut self, job: Option<(usize, &[u8], u64)>) {
+        let Some(deferred) = self.journal().and_then(|journal| journal.deferred.as_mut()) else { return };
+        deferred.in_inherited_job = job.is_some_and(|(db, key, number)| {
+            deferred.queues.get(&(db, key.into())).is_none_or(|changed| {
+                !changed.jobs.contains(&number)
+                    && changed.base.as_ref().is_none_or(|base| !base.settings().is_paused)
+            })
+        });
+    }
+
+    pub(super) fn put_queue(&self, out: &mut KeyWriter<'_>, changed: ChangedQueue, new: &Queue) {
+        let (empty, now_ms) = (Queue::default(), out.journal.deferred().now_ms);
+        let base = changed.base.as_ref().unwrap_or(&empty);
+        let mut lines = settings(out.key, base.settings(), new.settings());
+        if lines.is_empty() && changed.jobs.is_empty() && changed.base.is_some() {
+            return;
+        }
+        for number in &changed.jobs {
+            lines.extend(merge(out.key, base.job(*number), new.job(*number), new, now_ms));
+        }
+        // QADD cannot name an owner or an absolute time.
+        let is_plain = |job: &Job| job.task.caller.is_none() && job.due_ms <= now_ms && job.after.is_empty();
+        let is_exact =
+            !changed.is_processed && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
+        if !is_exact && lines.len() <= MERGED_MAX {
+            let payload = |queue: Queue| self.payload_of(&Value::Queue(Box::new(queue)));
+            let old = changed.base.map(payload).unwrap_or_default();
+            let mut args = Line(vec![Sha::of(&old).to_string().into(), payload(new.clone())]);
+            for line in &lines {
+                args.0.push(line.0.len().to_string().into());
+                args.0.extend_from_slice(&line.0);
+            }
+            if args.0.iter().map(Vec::len).sum::<usize>().max(old.len()) <= SCRIPT_BYTES_MAX {
+                return out.script(REPLACE_OR_MERGE, &args.words());
+            }
+        }
+        lines.iter().for_each(|line| out.journal.line(out.db, &line.words()));
+    }
+}
+
+/// The commands for the settings that differ.
+fn settings(key: &[u8], old: Settings, new: Settings) -> Vec<Line> {
+    let options = |settings: Settings| {
+        let Settings {
+            tries,
+            backoff_ms,
+            limit,
+            group_limit,
+            max_len,
+            keep,
+            retain_ms,
+            rate,
+            group_rate,
+            is_paused: _,
+        } = settings;
+        let [rate, group_rate] =
+            [rate, group_rate].map(|rate| rate.map_or_else(|| "0 0".to_owned(), |rate| rate.to_string()));
+        format!(
+            "TRIES {tries},BACKOFF {backoff_ms},LIMIT {limit},GROUPLIMIT {group_limit},MAXLEN {max_len},KEEP {keep},RETAIN {retain_ms},\
+             RATE {rate},GROUPRATE {group_rate}"
+        )
+    };
+    let (before, after, mut lines) = (options(old), options(new), Vec::new());
+    for (_, option) in before.split(',').zip(after.split(',')).filter(|(before, after)| before != after) {
+        let mut line = Line::of(&[b"QSET", key]);
+        line.0.extend(option.split(' ').map(Into::into));
+        lines.push(line);
+    }
+    if old.is_paused != new.is_paused {
+        lines.push(Line::of(&[b"QJOB", if new.is_paused { b"PAUSE" } else { b"RESUME" }, key, b"*"]));
+    }
+    lines
+}
+
+/// The command that changes one job in a queue that has had other changes too.
+fn merge(key: &[u8], old: Option<&Job>, new: Option<&Job>, queue: &Queue, now_ms: u64) -> Option<Line> {
+    let qjob = |verb: &[u8], job: &Job| Some(Line::of(&[b"QJOB", verb, key, &job.id()]));
+    match (old, new.filter(|job| !job.is_finished())) {
+        // The target continues it, and a cancellation would compensate its steps.
+        (Some(old), _) if old.saga.is_some() => None,
+        (Some(old), None) if old.is_finished() || new.is_some_and(Job::is_dead_letter) => None,
+        (Some(old), None) => qjob(b"CANCEL", old),
+        (Some(old), Some(_)) if old.is_dead_letter() => qjob(b"RETRY", old),
+        (Some(old), Some(new)) if new.is_cancelled => qjob(b"CANCEL", old),
+        (Some(old), Some(new)) => ((&old.task, &old.schedule) != (&new.task, &new.schedule)).then(|| {
+            let mut line = add(key, new, queue, now_ms);
+            line.0.push("REPLACE".into());
+            line
+        }),
+        // A dead-letter job gets new attempts, so that it is not lost.
+        (None, unfinished) => {
+            unfinished.or(new.filter(|job| job.is_dead_letter())).map(|job| add(key, job, queue, now_ms))
+        }
+    }
+}
+
+/// The command that adds a job, or the remaining steps of a saga.
+fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
+    if let Some(saga) = &job.saga {
+        let mut line = Line::of(&[b"QSAGA", key, &job.name]);
+        if saga.is_compensating {
+            let left = saga.steps[..=saga.at].iter().rev().filter_map(|step| step.compensation.as_ref());
+            left.for_each(|task| line.task(Some("STEP"), task));
+            return line;
+        }
+        for step in &saga.steps[saga.at..] {
+            line.task(Some("STEP"), &step.task);
+            line.number("WITHIN", step.within_ms);
+            step.compensation.iter().for_each(|task| line.task(Some("UNDO"), task));
+        }
+        return line;
+    }
+    let mut line = Line::of(&[b"QADD", key]);
+    line.task(None, &job.task);
+    line.option("ID", &job.name);
+    line.number("PRIORITY", job.head_start_ms / 1000);
+    line.number("WITHIN", job.within_ms);
+    for other in job.after.iter().filter_map(|number| queue.job(*number)) {
+        line.option(
+            "AFTER",
+            &if other.name.is_empty() { other.number.to_string().into_bytes() } else { other.name.to_vec() },
+        );
+    }
+    let fields =
+        Vec::from_iter(job.schedule.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()));
+    match fields.split_at(fields.len().min(5)) {
+        ([], _) => line.number("DELAY", job.due_ms.saturating_sub(now_ms)),
+        ([period], _) => line.option("EVERY", period),
+        (cron, zone) => {
+            line.option("CRON", &cron.join(&b' '));
+            line.option("TZ", &zone.concat());
+        }
+    }
+    line
+}

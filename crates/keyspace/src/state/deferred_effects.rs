@@ -1,0 +1,33 @@
+//! The effects that a lost-writes file gets only at its end; see [`crate::lost_writes`]. Not replicated state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_data::types::queue::Queue;
+
+/// A database and a key.
+pub(crate) type DbKey = (usize, Box<[u8]>);
+
+/// A queue that has changed.
+#[derive(Debug, Default)]
+pub(crate) struct ChangedQueue {
+    /// The queue before its first change, if it existed.
+    pub(crate) base: Option<Queue>,
+    /// The numbers of the jobs that lost writes have added or changed.
+    pub(crate) jobs: BTreeSet<u64>,
+    /// Whether something other than QADD has changed it.
+    pub(crate) is_processed: bool,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct DeferredEffects {
+    /// When the file is written, in Unix milliseconds.
+    pub(crate) now_ms: u64,
+    /// The keys whose TTL was extended. They have none during the replay.
+    pub(crate) ttls: BTreeSet<DbKey>,
+    /// The locks that were acquired or extended.
+    pub(crate) locks: BTreeSet<DbKey>,
+    pub(crate) queues: BTreeMap<DbKey, ChangedQueue>,
+    /// A job is running that the surviving timeline has too, and executes itself.
+    pub(crate) in_inherited_job: bool,
+}

@@ -1,0 +1,213 @@
+//! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other writes (R196).
+
+use quorate_inject::{Bug, inject};
+use quorate_keyspace::Keyspace;
+use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
+use quorate_keyspace::lost_writes::LostWrites;
+use quorate_resp::{Decoder, Limits};
+
+use crate::families::lines::{Line, Lines};
+use crate::redis_replica::{apply, contents, text};
+use crate::replica::START_MS;
+
+/// The time between the last lost write and the replay.
+const OUTAGE_MS: u64 = 60_000;
+
+/// Splits commands at "; " and words at spaces. `_` is a space within a word.
+fn parse(lines: &str) -> Vec<Line> {
+    let words = |line: &str| line.split(' ').map(|word| word.replace('_', " ").into_bytes()).collect();
+    lines.split("; ").filter(|line| !line.is_empty()).map(words).collect()
+}
+
+/// The two timelines after the replay.
+struct Fork {
+    lost: Keyspace,
+    target: Keyspace,
+    file: Vec<Line>,
+    now_ms: u64,
+}
+
+impl Fork {
+    /// Each lost command takes 10 ms. `$` stands for the last token in a reply.
+    fn new(shared: &[Line], lost_lines: &[Line], newer: &[Line]) -> Self {
+        let mut token = Vec::new();
+        let mut run = |keyspace: &mut Keyspace, time_ms: u64, line: &Line| {
+            let is_token = |word: &Vec<u8>| word == b"$" && !line[0][0].eq_ignore_ascii_case(&b'x');
+            let line =
+                Line::from_iter(line.iter().map(|word| if is_token(word) { &token } else { word }).cloned());
+            let reply = apply(keyspace, time_ms, 0, &line);
+            if let Some(found) =
+                reply.split([':', '\\']).find(|word| word.len() >= 16 && word.parse::<u64>().is_ok())
+            {
+                token = found.into();
+            }
+            line
+        };
+        let [mut lost, mut target, base] = [(); 3].map(|()| {
+            let mut keyspace = Keyspace::new(16);
+            shared.iter().for_each(|line| drop(run(&mut keyspace, START_MS, line)));
+            keyspace
+        });
+        let now_ms = START_MS + 10 * lost_lines.len() as u64 + OUTAGE_MS;
+        let (mut recorder, mut writes) = (LostWrites::new(base, now_ms), Vec::new());
+        for (time_ms, line) in (START_MS..).step_by(10).zip(lost_lines) {
+            let (line, index, mut batch) = (run(&mut lost, time_ms, line), lost.index(), BatchBuilder::new());
+            batch.command(0, &Vec::from_iter(line.iter().map(Vec::as_slice)));
+            let first = Header {
+                semantics: SEMANTICS,
+                term: 1,
+                gateway_node: 1,
+                gateway_start: 1,
+                ..Header::default()
+            };
+            let payload = batch.finish(&Header { time_ms, seed: index, gateway_seq: index, ..first });
+            writes.extend(recorder.apply(index, 1, Some(&payload)).unwrap());
+        }
+        newer.iter().for_each(|line| drop(run(&mut target, now_ms, line)));
+        let mut file = Vec::new();
+        for (db, bytes) in writes.into_iter().chain(recorder.finish()).flatten() {
+            let mut decoder = Decoder::new(Limits::default());
+            decoder.feed(&bytes);
+            let line = Line::from_iter(decoder.next().unwrap().unwrap().iter().map(<[u8]>::to_vec));
+            // A session executes CONFIG.
+            let reply =
+                if line[0] == b"CONFIG" { String::new() } else { apply(&mut target, now_ms, db, &line) };
+            file.push(line);
+            assert!(!reply.starts_with('-'), "{reply}: {}\nof {}", text(&file), text(lost_lines));
+        }
+        Self { lost, target, file, now_ms }
+    }
+
+    fn of(shared: &str, lost: &str, newer: &str) -> Self {
+        Self::new(&parse(shared), &parse(lost), &parse(newer))
+    }
+
+    /// The keys in which the timelines differ.
+    fn differences(&mut self) -> Vec<String> {
+        let [lost, target] = [&mut self.lost, &mut self.target].map(|keyspace| {
+            apply(keyspace, self.now_ms, 0, &["PING"]);
+            contents(keyspace, self.now_ms)
+        });
+        lost.symmetric_difference(&target).cloned().collect()
+    }
+
+    /// The values in the target's reply.
+    fn read(&mut self, line: &str) -> String {
+        let reply = apply(&mut self.target, self.now_ms, 0, &parse(line)[0]);
+        Vec::from_iter(reply.split_terminator("\\r\\n").filter(|word| !word.starts_with(['*', '$'])))
+            .join(" ")
+    }
+}
+
+#[test]
+fn random_commands_of_every_family_are_repeated() {
+    let seeds = if std::env::var_os("QUORATE_LONG").is_some() { 2000 } else { 40 };
+    for seed in 0..seeds {
+        let mut lines = Lines::new(seed);
+        let all = (0..200).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl"));
+        let all = Vec::from_iter(all);
+        let mut fork = Fork::new(&all[..120], &all[120..], &[]);
+        assert_eq!(
+            fork.differences(),
+            [""; 0],
+            "seed {seed}: {}\nfile: {}",
+            text(&all[120..]),
+            text(&fork.file)
+        );
+    }
+}
+
+#[test]
+fn simple_writes_stay_recognizable() {
+    for (lost, file) in [
+        ("SET a 1; INCR a; RPUSH l x; ZADD z 1 m; DEL missing", "SET a 1; INCR a; RPUSH l x; ZADD z 1 m"),
+        ("ONCE; ONCE $ 1 INCR a; ONCE $ 1 INCR a", "INCR a"),
+        ("EVAL redis.call('HSET','h','f',1) 0", "HSET h f 1"),
+        ("BLMOVE a b LEFT LEFT 0; RPUSH a job", "RPUSH a job; LREM a 1 job; LPUSH b job"),
+        ("SET a 1 PX 5; PING; PING", "SET a 1 PXAT 1700000000005"),
+        ("QADD q ann ID hello", "QADD q ann ID hello"),
+        (
+            "ACL SETUSER ann on; \0directory.set config.maxmemory 1000 other 1",
+            "ACL SETUSER ann on; CONFIG SET maxmemory 1000",
+        ),
+    ] {
+        assert_eq!(text(&Fork::of("", lost, "").file), file);
+    }
+}
+
+#[test]
+fn newer_writes_survive() {
+    for (shared, lost, newer, read, expected) in [
+        ("RPUSH l a", "LPOP l", "LPOP l; RPUSH l b", "LRANGE l 0 -1", "b"),
+        ("SADD s a", "SPOP s", "SADD s b", "SMEMBERS s", "b"),
+        ("ZADD z 2 a", "ZPOPMIN z", "ZADD z 1 b", "ZRANGE z 0 -1", "b"),
+        ("", "HSETEX h FIELDS 1 a 1", "HSET h b 2", "HLEN h", ":2"),
+        ("SET k old PX 5", "PING; PING; PING", "SET k new", "GET k", "new"),
+        ("XADD x * a 1", "XADD x MAXLEN 1 * b 2", "XADD x * c 3", "XLEN x", ":2"),
+        ("LOCK k 1000", "RELEASE k $", "LOCK k 1000", "EXISTS k", ":1"),
+    ] {
+        assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn keys_expire_as_they_would_have() {
+    for lost in [
+        "INCR k",
+        "PERSIST k",
+        "PEXPIRE k 2000; INCR k; PEXPIRE k 900000; INCR k",
+        "PEXPIRE k 900000; RENAME k other; SWAPDB 0 1",
+        "RENAME k other; PERSIST other",
+        "RPUSH l a b; PEXPIRE l 100; LSET l 0 c; RPUSH l d; PEXPIRE l 900000; LMOVE l m LEFT LEFT",
+        "SET n 1 PX 15; PEXPIRE n 15; PING; PING; INCR n",
+    ] {
+        assert_eq!(Fork::of("SET k 5 PX 1000", lost, "").differences(), [""; 0], "{lost}");
+    }
+}
+
+#[test]
+fn locks_are_held_as_long_as_was_promised() {
+    for (shared, lost, ttl) in [
+        ("LOCK k 600000", "RELEASE k $", ":-2"),
+        ("", "LOCK k 600000; RELEASE k $", ":-2"),
+        ("", "LOCK k 600000", ":540"),
+        ("LOCK k 100000", "EXTEND k $ 600000", ":540"),
+    ] {
+        assert_eq!(Fork::of(shared, lost, "").read("TTL k"), ttl, "{lost}");
+    }
+}
+
+#[test]
+fn a_queue_is_replaced_if_it_is_unchanged_and_merged_otherwise() {
+    let lost = "QPOP q 1000; QCOMPLETE q $ result; QSAGA q saga STEP one UNDO back STEP two; QPOP q 1000; QACK q $; \
+                QADD q b ID b DELAY 900000; QADD q c ID c CRON 0_3_*_*_* TZ Europe/Berlin; QADD q d ID d AFTER b; QSET q TRIES 3 RATE 5 10";
+    let mut fork = Fork::of("QADD q a ID a", lost, "");
+    assert_eq!(fork.target.dump_whole(0, b"q"), fork.lost.dump_whole(0, b"q"));
+    assert!(fork.read("QINFO q ID a").contains("done"));
+
+    let mut fork = Fork::of("QADD q a ID a", lost, "QADD q newer ID newer");
+    let has = ["a", "b", "c", "d", "newer"].map(|id| !fork.read(&format!("QINFO q ID {id}")).is_empty());
+    assert_eq!(has, [false, true, true, true, true]);
+    assert!(fork.read("QPOP q 1000 COUNT 9").contains(" two "));
+}
+
+#[test]
+fn a_job_with_call_runs_once() {
+    for (shared, lost) in [
+        ("QADD q INCR_n CALL DELAY 15", "PING; PING; PING; PING"),
+        ("", "QADD q INCR_n CALL; PING; PING"),
+        ("", "QADD q INCR_n CALL DELAY 5000"),
+    ] {
+        let mut fork = Fork::of(shared, lost, "PING");
+        fork.read("PING");
+        assert_eq!(fork.read("GET n"), "1", "{lost}");
+    }
+}
+
+#[test]
+fn an_omitted_effect_is_noticed() {
+    for bug in [None, Some(Bug::LostWritesOmitEffects)] {
+        let _injected = inject(bug);
+        assert_eq!(Fork::of("SADD s a b c d", "SPOP s 2", "").differences().is_empty(), bug.is_none());
+    }
+}
