@@ -1,6 +1,7 @@
 """`quorate torture` keeps its own promises: it attacks, it finds nothing where nothing is, and it sees what is broken."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -143,6 +144,21 @@ def test_two_regions_keep_their_promises(tmp_path):
     assert (code, broken(report)) == (0, set()), report["verdicts"]
     assert {"as-of", "prefix", "one-writer", "honest-rpo"} <= set(verdicts(report)) and report["acknowledged"] > 50
     assert any("takeover" in event for event in report["events"]), report["events"]
+
+
+@pytest.mark.extended
+def test_a_standby_takes_over_by_itself_between_disk_faults(tmp_path):
+    if os.geteuid() != 0 or not os.access("/dev/fuse", os.W_OK):
+        pytest.skip("disk faults need root and FUSE")
+    options = ["--regions", "2", "--arbiter", "--faults", "power-loss,disk-full,damage", "--seconds", "60", "--clients", "6", "--seed", "1"]
+    code, report = result(torture(tmp_path / "run", *options))
+    assert (code, broken(report)) == (0, set()), report["verdicts"]
+    assert report["node_faults"] > 0 and any("takeover" in event for event in report["events"]), report
+
+
+def test_an_arbiter_needs_two_regions(tmp_path):
+    process = torture(tmp_path / "run", "--arbiter")
+    assert "--arbiter needs --regions 2" in process.communicate(timeout=60)[1] and process.returncode != 0
 
 
 def test_three_active_regions_keep_their_promises(tmp_path):

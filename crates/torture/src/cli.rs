@@ -37,7 +37,8 @@ What it does:
   and with queue-memory-limit=64mb. --set overrides these.
 
   With --regions 2, the run alternates node faults with switchovers, a cut link, and takeovers from a killed or a
-  partitioned region. It checks no-lost-ack, equal-digests, heals, and:
+  partitioned region. With --arbiter it also kills the arbiter, and the standby takes over by itself from a killed or a
+  stopped region. It checks no-lost-ack, equal-digests, heals, and:
 
   as-of           a snapshot shows one moment, the same on every node
   prefix          the standby region never shows half a transaction
@@ -58,6 +59,7 @@ Examples:
   quorate torture --seconds 900 --nodes 5 --clients 32
   quorate torture --faults kill,partition --seed 7 --keep /tmp/torture
   quorate torture --regions 2
+  sudo quorate torture --regions 2 --arbiter --faults power-loss,damage
   quorate torture --regions 3
   sudo quorate torture --faults power-loss
   sudo quorate torture --faults power-loss --ignore-fsync
@@ -78,6 +80,10 @@ pub struct Torture {
     /// Number of regions, joined by a proxy with a round trip of 100 ms. Two are a primary and a standby; more are active-active
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5))]
     pub regions: u16,
+
+    /// With --regions 2: start an arbiter, so that takeovers are automatic
+    #[arg(long)]
+    pub arbiter: bool,
 
     /// Number of nodes in each region
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]

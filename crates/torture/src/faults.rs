@@ -587,6 +587,11 @@ impl<'a> FaultInjector<'a> {
         })
     }
 
+    /// Whether a node may still exit because of a disk fault that has ended.
+    pub(crate) fn expects_exit(&self, now: Duration) -> bool {
+        self.may_exit_until.values().any(|until| (now..Duration::MAX).contains(until))
+    }
+
     /// Whether no fault is active.
     pub(crate) fn is_idle(&self) -> bool {
         self.active.is_empty()

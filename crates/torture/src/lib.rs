@@ -104,6 +104,7 @@ pub fn run(command: &cli::Torture) -> anyhow::Result<ExitCode> {
     let stop = stop_flag()?;
     let run_dir = Directory::new(command.keep.as_deref())?;
     // A short seed is easy to type again.
+    anyhow::ensure!(!command.arbiter || command.regions == 2, "--arbiter needs --regions 2");
     let seed = command.seed.unwrap_or_else(|| wall_ms() % 1_000_000);
     let run = TortureRun { command, seed, stop, dir: run_dir.path().to_owned() };
     if command.regions > 1 {

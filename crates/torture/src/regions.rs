@@ -17,25 +17,22 @@ use quorate_local::interrupt::Interrupted;
 use quorate_local::proxy::Network;
 use quorate_local::regions::{NAMES, ROUND_TRIP_MS, links, start_network};
 use quorate_local::{ClusterSpec, LocalCluster, free_ports};
+use rustix::process::Signal;
 use serde::Serialize;
 
+use crate::disks::Disks;
 use crate::faults::{FaultInjector, FaultKind};
 use crate::report::{Verdict, verdicts};
+use crate::selection::{NOT_ASKED_FOR, Selection};
 use crate::{
     Directory, NODE_PARAMETERS, NetworkKind, READ_TIMEOUT, REPLY_TIMEOUT, START_TIMEOUT, TICK, Target,
     Testbed, TortureRun, why_not_working,
 };
 
-/// The faults of single nodes that a run may use.
-const NODE_FAULTS: [FaultKind; 7] = [
-    FaultKind::Kill,
-    FaultKind::Stop,
-    FaultKind::Restart,
-    FaultKind::Transfer,
-    FaultKind::Partition,
-    FaultKind::OneWay,
-    FaultKind::Slow,
-];
+/// With an arbiter, a cut link and a killed arbiter last longer than the lease of the primary region.
+const BEYOND_LEASE: Duration = Duration::from_secs(12);
+/// The standby's lag after node faults must not prevent an automatic takeover.
+const LOSS_MAX: &str = "region-loss-max=60";
 /// How long the faults of nodes go on between two events, and how long the clients run within an event.
 const NODE_FAULTS_TIME: Duration = Duration::from_secs(4);
 const EVENT_TIME: Duration = Duration::from_secs(2);
@@ -49,6 +46,8 @@ pub(crate) enum Event {
     CutLink,
     KillAndTakeover,
     PartitionAndTakeover,
+    StopAndTakeover,
+    KillArbiter,
     Partition,
     KillRegion,
     MoveHome,
@@ -103,6 +102,8 @@ struct Regions<'a> {
     run: &'a TortureRun<'a>,
     cluster: LocalCluster,
     network: Network,
+    arbiter: Option<LocalCluster>,
+    selection: &'a Selection,
     addrs: &'a [(u64, String)],
     workload: &'a Workload,
     violations: Vec<Violation>,
@@ -125,9 +126,14 @@ impl Regions<'_> {
         })
     }
 
-    fn inject_node_faults(&mut self, kinds: &[FaultKind], seed: u64) -> anyhow::Result<()> {
+    fn inject_node_faults(&mut self, seed: u64) -> anyhow::Result<()> {
         let leader = admin::node_view(&mut self.cluster.connect(1, CLIENT_TIMEOUT)?)?.leader;
-        let testbed = Testbed { machines: &mut self.cluster, network: &self.network, disks: None, kinds };
+        let testbed = Testbed {
+            machines: &mut self.cluster,
+            network: &self.network,
+            disks: self.selection.disks.as_ref(),
+            kinds: &self.selection.kinds,
+        };
         let (mut injector, begin) = (FaultInjector::new(testbed, seed), Instant::now());
         while begin.elapsed() < NODE_FAULTS_TIME {
             injector.tick(begin.elapsed(), &|| leader)?;
@@ -138,10 +144,33 @@ impl Regions<'_> {
             injector.end_all(begin.elapsed())?;
             thread::sleep(TICK);
         }
+        // A node may still exit because its disk was full.
+        while injector.expects_exit(begin.elapsed()) {
+            injector.check_exits(begin.elapsed());
+            thread::sleep(TICK);
+        }
         let (faults, problems) = injector.finish();
         self.node_faults += faults.len();
         self.violations.extend(problems.into_iter().map(|what| Violation::new(Promise::Heals, what)));
         self.heal()
+    }
+
+    /// Kills a region that has just been cut off, so that it has writes to lose. The selected disk faults hit it before its rewind.
+    fn kill_region(&mut self, nodes: &[u64]) -> anyhow::Result<()> {
+        thread::sleep(EVENT_TIME / 4);
+        nodes.iter().try_for_each(|id| self.cluster.kill(*id))?;
+        let Selection { kinds, disks: Some(disks), .. } = self.selection else { return Ok(()) };
+        if kinds.contains(&FaultKind::PowerLoss) {
+            nodes.iter().try_for_each(|id| disks.lose_power(*id))?;
+        }
+        let node = nodes[self.node_faults % nodes.len()];
+        if kinds.contains(&FaultKind::Damage)
+            && let Some(place) = disks.damage(node)
+        {
+            self.node_faults += 1;
+            self.run.print_progress(&format!("         node {node}: a bit flipped in {place}"))?;
+        }
+        Ok(())
     }
 
     fn inject(&mut self, event: Event) -> anyhow::Result<()> {
@@ -153,31 +182,59 @@ impl Regions<'_> {
             "{:>5} s  {primary} is the primary region: {event:?}",
             begin.as_secs()
         ))?;
-        let killed =
-            if event == Event::KillAndTakeover { self.cluster.nodes_in(primary) } else { Vec::new() };
-        killed.iter().try_for_each(|id| self.cluster.kill(*id))?;
-        if matches!(event, Event::CutLink | Event::PartitionAndTakeover) {
+        let (nodes, has_arbiter) = (self.cluster.nodes_in(primary), self.arbiter.is_some());
+        let is_takeover =
+            matches!(event, Event::KillAndTakeover | Event::PartitionAndTakeover | Event::StopAndTakeover);
+        if is_takeover || event == Event::CutLink {
             self.network.cut(&links);
         }
+        match event {
+            Event::KillAndTakeover => self.kill_region(&nodes)?,
+            Event::StopAndTakeover => {
+                nodes.iter().try_for_each(|id| self.cluster.signal(*id, Signal::STOP))?
+            }
+            Event::KillArbiter => self.arbiter.iter_mut().try_for_each(|arbiter| arbiter.kill(1))?,
+            _ => {}
+        }
         let order = match event {
-            Event::CutLink => None,
-            Event::Switchover => Some(["QUORATE", "REGION", "SWITCH", standby]),
-            _ => Some(["QUORATE", "REGION", "TAKEOVER", primary]),
+            Event::Switchover => Some(vec!["QUORATE", "REGION", "SWITCH", standby]),
+            _ if !is_takeover => None,
+            // It succeeds once the standby has taken over by itself.
+            _ if has_arbiter => Some(vec!["SET", "primary", standby]),
+            _ => Some(vec!["QUORATE", "REGION", "TAKEOVER", primary]),
         };
-        let send = |line: [&str; 4]| {
-            self.cluster.connect(self.cluster.nodes_in(standby)[0], READ_TIMEOUT)?.expect(&line)
+        let send = |line: &[&str]| {
+            self.cluster.connect(self.cluster.nodes_in(standby)[0], READ_TIMEOUT)?.expect(line)
         };
-        self.run.wait_until_solved(|| Some(send(order?).err()?.to_string()))?;
-        thread::sleep(EVENT_TIME);
+        self.run.wait_until_solved(|| Some(send(order.as_ref()?).err()?.to_string()))?;
+        if event == Event::StopAndTakeover {
+            // The former primary region continues behind the cut link, and must not serve.
+            nodes.iter().try_for_each(|id| self.cluster.signal(*id, Signal::CONT))?;
+        }
+        let needs_lease = has_arbiter && order.is_none();
+        thread::sleep(if needs_lease { BEYOND_LEASE } else { EVENT_TIME });
+        if needs_lease {
+            let (id, addr) = &self.addrs[nodes[0] as usize - 1];
+            self.run.wait_until_solved(|| why_not_working(*id, addr))?;
+        }
         self.network.heal(&links, false);
-        killed.iter().try_for_each(|id| self.cluster.restart(*id))?;
+        match event {
+            Event::KillAndTakeover => nodes.iter().try_for_each(|id| self.cluster.restart(*id))?,
+            Event::KillArbiter => self.arbiter.iter_mut().try_for_each(|arbiter| arbiter.restart(1))?,
+            _ => {}
+        }
         self.heal()?;
-        if matches!(event, Event::KillAndTakeover | Event::PartitionAndTakeover) {
+        if is_takeover {
+            // A later fault may replace a node together with its files.
+            self.cluster
+                .lost_write_files()
+                .iter()
+                .for_each(|file| self.workload.history().record_lost_writes(file));
             let (time, region) = (begin..self.workload.start.elapsed(), standby.to_owned());
             self.workload.history().takeovers.push(Takeover {
                 time,
                 region,
-                is_exclusive: !killed.is_empty(),
+                is_exclusive: event != Event::PartitionAndTakeover,
                 loss_max: None,
             });
         }
@@ -187,20 +244,18 @@ impl Regions<'_> {
     /// Injects faults until the time is over. Returns the number of each event.
     fn inject_all(&mut self, mut rng: fastrand::Rng) -> anyhow::Result<BTreeMap<Event, u64>> {
         let command = self.run.command;
-        let kinds = if command.faults.is_empty() { &NODE_FAULTS[..] } else { &command.faults };
         let (mut bag, mut events) = (Vec::new(), BTreeMap::new());
         while self.workload.start.elapsed().as_secs() < command.seconds {
             ensure!(!self.run.stop.is_set(), Interrupted);
             if bag.is_empty() {
-                bag = vec![
-                    Event::Switchover,
-                    Event::CutLink,
-                    Event::KillAndTakeover,
-                    Event::PartitionAndTakeover,
-                ];
+                bag = vec![Event::Switchover, Event::CutLink, Event::KillAndTakeover];
+                match self.arbiter {
+                    Some(_) => bag.extend([Event::StopAndTakeover, Event::KillArbiter]),
+                    None => bag.push(Event::PartitionAndTakeover),
+                }
                 rng.shuffle(&mut bag);
             }
-            self.inject_node_faults(kinds, rng.u64(..))?;
+            self.inject_node_faults(rng.u64(..))?;
             let event = bag.pop().expect("the bag was filled");
             self.inject(event)?;
             *events.entry(event).or_default() += 1;
@@ -241,9 +296,6 @@ impl TortureRun<'_> {
             command.regions == 2 || command.faults.is_empty(),
             "--faults is not available with more than 2 regions"
         );
-        if let Some(kind) = command.faults.iter().find(|kind| !NODE_FAULTS.contains(kind)) {
-            anyhow::bail!("--faults {}: not available with --regions 2", kind.name());
-        }
         let mut report =
             match if command.regions == 2 { self.test_regions() } else { self.test_active_regions() } {
                 Ok(report) => report,
@@ -266,8 +318,37 @@ impl TortureRun<'_> {
     }
 
     fn test_regions(&self) -> anyhow::Result<Report> {
+        let selection = Selection::new(self.command, &self.dir, self.seed)?;
+        for (kind, reason) in selection.left_out.iter().filter(|(_, reason)| *reason != NOT_ASKED_FOR) {
+            self.print_progress(&format!("without {kind}: {reason}"))?;
+        }
+        let outcome = self.test_standby(&selection);
+        let is_kept =
+            self.command.keep.is_some() || !matches!(&outcome, Ok(report) if report.violations == 0);
+        selection.disks.filter(|_| is_kept).map_or(Ok(()), Disks::export)?;
+        outcome
+    }
+
+    fn start_arbiter(&self) -> anyhow::Result<LocalCluster> {
+        let plan = ClusterSpec {
+            dir: self.dir.join("arbiter"),
+            nodes: 1,
+            port: free_ports(1)?,
+            ..ClusterSpec::default()
+        };
+        let mut arbiter = LocalCluster::new(&plan)?;
+        arbiter.start(START_TIMEOUT, &self.stop)?;
+        Ok(arbiter)
+    }
+
+    fn test_standby(&self, selection: &Selection) -> anyhow::Result<Report> {
         let (command, mut rng) = (self.command, fastrand::Rng::with_seed(self.seed));
-        let sets = self.region_parameters(&["history-keep=30".to_owned()]);
+        let (arbiter, mut own) =
+            (command.arbiter.then(|| self.start_arbiter()).transpose()?, vec!["history-keep=30".to_owned()]);
+        if let Some(arbiter) = &arbiter {
+            own.extend([format!("region-arbiter={}", arbiter.nodes()[0].addr), LOSS_MAX.to_owned()]);
+        }
+        let sets = self.region_parameters(&own);
         let (dir, nodes) = (self.dir.clone(), 2 * command.nodes);
         let plan = ClusterSpec {
             dir,
@@ -275,6 +356,7 @@ impl TortureRun<'_> {
             port: free_ports(nodes)?,
             sets,
             has_regions: true,
+            own_disks: selection.disks.is_some(),
             ..ClusterSpec::default()
         };
         let (network, mut cluster) =
@@ -291,6 +373,8 @@ impl TortureRun<'_> {
             run: self,
             cluster,
             network,
+            arbiter,
+            selection,
             addrs: &addrs,
             workload: &workload,
             violations: Vec::new(),

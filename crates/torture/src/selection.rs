@@ -55,7 +55,8 @@ impl Selection {
 }
 
 fn mount(command: &cli::Torture, dir: &Path, seed: u64) -> Result<Disks, String> {
-    let dirs: Vec<_> = (1..=command.nodes).map(|id| dir.join(format!("node-{id}"))).collect();
+    let dirs: Vec<_> =
+        (1..=command.nodes * command.regions).map(|id| dir.join(format!("node-{id}"))).collect();
     Disks::mount(&dirs, seed).map_err(|error| format!("{error:#}"))
 }
 
@@ -64,6 +65,15 @@ fn reason_against(kind: FaultKind, command: &cli::Torture) -> Option<String> {
     let named = command.faults.contains(&kind);
     let everysec = command.set.iter().any(|pair| pair == "appendfsync=everysec");
     let lacks = match kind {
+        FaultKind::KillAll
+        | FaultKind::Move
+        | FaultKind::ZoneLoss
+        | FaultKind::DamageSeveral
+        | FaultKind::MajorityLoss
+            if command.regions > 1 =>
+        {
+            Some("not available with --regions 2")
+        }
         FaultKind::Move if command.shards.is_none_or(|shards| shards < 2) => Some("there is only one shard"),
         FaultKind::ZoneLoss if command.nodes < 5 => Some("it needs five nodes"),
         FaultKind::MajorityLoss if command.nodes < 3 => Some("it needs three nodes"),
@@ -73,7 +83,7 @@ fn reason_against(kind: FaultKind, command: &cli::Torture) -> Option<String> {
         Some(NOT_ASKED_FOR.into())
     } else if let Some(reason) = lacks {
         Some(reason.into())
-    } else if command.nodes == 1 && kind.needs_others() {
+    } else if command.nodes * command.regions == 1 && kind.needs_others() {
         Some("there is only one node".into())
     } else if command.nodes < 3 && matches!(kind, FaultKind::Damage | FaultKind::DamageSeveral) {
         Some("replacing a node with corrupted data needs a majority of other nodes".into())

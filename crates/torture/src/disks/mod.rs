@@ -23,6 +23,8 @@ use tree::Tree;
 
 /// The directories in which a node must detect corruption: the log with its votes, and snapshots.
 const CORRUPTIBLE_DIRS: [&str; 2] = ["/log/", "/snapshots/"];
+/// A node does not read the copies that a rewind has kept.
+const DROPPED: &str = "/dropped-";
 
 /// The disks of all nodes. Dropping this unmounts them, so the nodes must have exited.
 #[derive(Debug)]
@@ -98,7 +100,8 @@ impl Disks {
     /// Flips a bit in the log or a snapshot of a node that has exited. Returns a description of the location, or `None` if there is no
     /// data.
     pub(super) fn damage(&self, id: u64) -> Option<String> {
-        let wanted = |path: &str| CORRUPTIBLE_DIRS.iter().any(|part| path.contains(part));
+        let wanted =
+            |path: &str| CORRUPTIBLE_DIRS.iter().any(|part| path.contains(part)) && !path.contains(DROPPED);
         let (path, place) = lock(&self.disks[index(id)].tree).flip_random_bit(wanted)?;
         Some(format!("{path}, byte {place}"))
     }
