@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use quorate_env::{Env, real};
 use quorate_replica::calendar::utc;
+use quorate_replica::recovery::dropped;
 use quorate_replica::recovery::point_in_time::{self, DeletionReport};
 use quorate_replica::recovery::predecessor::{Predecessor, Succession};
 use quorate_replica::recovery::unsafe_recovery::{
@@ -91,6 +92,9 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         false => describe_shards(&ends) + &describe_result(&found, &new, command) + "\n" + &fate,
     };
     writeln!(io::stdout(), "{text}")?;
+    for copy in dropped::copies(&env, &command.data_dir).iter().filter(|_| !command.json) {
+        writeln!(io::stdout(), "Dropped data is kept in {}, which `quorate restore` reads.", copy.display())?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 

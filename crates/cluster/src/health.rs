@@ -28,8 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The error with which a node exits after it was removed from the cluster.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. Its data directory is \
-     unchanged. To add it again as a new node, empty the directory or choose another one, and start it with --join"
+    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. Its data directory \
+     may have writes that the cluster lacks, also in lost-writes-* and dropped-*. To add it again as a new node, empty the directory or \
+     choose another one, and start it with --join"
 )]
 pub struct Removed(pub u64);
 

@@ -19,6 +19,7 @@
 //! - `read`: reading entries back from segments.
 //! - `scan`, `recover`: crash recovery and corruption detection.
 //! - `repair`, `scrub`: in-place repair of a corrupt log, and verification of an open one.
+//! - `salvage`: the entries before and behind damage.
 //! - `log`: the interface, disk submissions and completions.
 
 mod entry;
@@ -32,6 +33,7 @@ mod repair;
 mod replace;
 mod report;
 mod run_file;
+mod salvage;
 mod scan;
 mod scrub;
 mod segment;
@@ -45,5 +47,6 @@ pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
+pub use salvage::{SalvagedEntry, salvage};
 pub use scrub::{ControlFileCheck, SegmentCheck};
 pub use votes::VOTE_BYTES_MAX;

@@ -419,6 +419,13 @@ impl Log {
         self.shared.state().segments.iter().any(|segment| *segment.path == *path)
     }
 
+    /// The last live entry of a shard in this segment or an earlier one.
+    pub fn last_index_in(&self, shard: ShardId, path: &Path) -> Option<u64> {
+        let state = self.shared.state();
+        let at = state.segments.iter().position(|segment| *segment.path == *path)?;
+        state.shards.get(&shard)?.last_before(state.segments.get(at + 1).map_or(state.end, |next| next.start))
+    }
+
     /// Starts a new segment if this one is the last, so that log compaction can remove it.
     pub fn end_segment(&self, path: &Path) {
         self.request(|state| {

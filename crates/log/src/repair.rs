@@ -59,9 +59,15 @@ pub struct Patch {
 impl Patch {
     /// Writes and fsyncs the bytes. Blocks.
     pub fn apply(self, disk: &dyn Disk) -> io::Result<()> {
+        disk.run(self.into_ops())
+    }
+
+    /// The operations of [`Self::apply`], for a running node.
+    #[must_use]
+    pub fn into_ops(self) -> Vec<Op> {
         let path: Arc<Path> = self.file.into();
         let write = Op::Write { path: path.clone(), offset: self.offset, bufs: vec![self.bytes] };
-        disk.run(vec![write, Op::Sync { path: path.clone() }, Op::Close { path }])
+        vec![write, Op::Sync { path: path.clone() }, Op::Close { path }]
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::record::{HEADER_BYTES, Header};
+use crate::report::Damage;
 use crate::run_file::RunFile;
 use crate::segment::{DecodedHeader, SEGMENT_HEADER_BYTES, Segment, SegmentId};
 use crate::state::LogState;
@@ -99,6 +100,13 @@ impl SegmentCheck {
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.bytes.max(self.segment.file_bytes)
+    }
+
+    /// The record or the header at which [`Self::check`] has failed.
+    #[must_use]
+    pub fn damage(&self) -> Damage {
+        let (file, offset) = (self.path().to_path_buf(), self.lsn.map_or(0, |lsn| self.segment.offset(lsn)));
+        Damage { file, offset, reason: "a checksum is wrong".to_owned(), below_durable: true }
     }
 
     /// Checks the next bytes of the file. Returns false at a wrong checksum.

@@ -34,7 +34,7 @@ impl Integrity {
     }
 
     /// Asks for scrubbing, because a file could not be read back.
-    pub(crate) fn suspect(&self) {
+    pub fn suspect(&self) {
         self.is_suspect.store(true, Relaxed);
     }
 

@@ -33,6 +33,7 @@ pub(crate) mod non_hosting;
 pub(crate) mod parallel;
 mod prepared;
 mod replies;
+mod retained_log;
 pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;
 pub(crate) mod stall_detection;

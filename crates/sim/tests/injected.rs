@@ -26,6 +26,7 @@ mod missing_files;
 mod non_hosting;
 mod patterns;
 mod proxies;
+mod region_repair;
 mod regions;
 mod repair;
 mod runbooks;
@@ -98,6 +99,14 @@ fn bugs_of_leases_and_votes_are_caught() {
     prove(leases::SCENARIOS, |bug| match bug {
         Bug::ForgetVote => Promise::OneLeader,
         _ => Promise::Linearizable,
+    });
+}
+
+#[test]
+fn bugs_of_region_repair_are_caught() {
+    prove(region_repair::SCENARIOS, |bug| match bug {
+        Bug::RewindKeepsNoCopy => Promise::HonestRpo,
+        _ => Promise::Heals,
     });
 }
 

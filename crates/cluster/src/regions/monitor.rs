@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::recovery::rewind::lost_write_files;
+use quorate_replica::recovery::dropped::{copies, lost_write_files};
 use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, StandbyReport};
 use tokio::task::JoinSet;
 
@@ -25,6 +25,8 @@ const QUORUM_AGE_MS_MAX: u64 = 1000;
 /// How long the leader holds a request of QUORATE REGION WAIT, and how often it checks meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// For how long after its start a node looks for new files with lost writes.
+const STARTUP_TIME: Duration = Duration::from_secs(60);
 /// How often the data directory is checked for files with lost writes.
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -208,6 +210,7 @@ impl Monitor {
 impl Cluster {
     /// Runs as long as the node.
     pub(super) async fn monitor_regions(self) {
+        let mut has_files = true;
         let (now, mut next_listing) = (Instant::now(), Instant::now());
         let (requests, silent, in_flight, acknowledged, claim, arbiter_error) = Default::default();
         let mut monitor = Monitor {
@@ -234,18 +237,34 @@ impl Cluster {
                     break;
                 }
             }
-            if Instant::now() >= next_listing && self.consensus().identity().timeline().term > 0 {
+            // Such files appear only while a node starts.
+            if Instant::now() >= next_listing && (has_files || now.elapsed() < STARTUP_TIME) {
                 next_listing = Instant::now() + FILES_INTERVAL;
-                let file = lost_write_files(&self.inner.regions.env, self.consensus().identity().dir()).pop();
-                let warning = |file: std::path::PathBuf| {
-                    format!(
-                        "a takeover has lost the writes in {}: review them, then move or delete the file",
-                        file.display()
-                    )
-                };
-                self.set_process_warning("lost writes", file.map(warning));
+                has_files = self.warn_of_dropped_data();
             }
         }
+    }
+
+    /// Warns of what a rewind or a recovery has left for the operator. Returns whether there is anything.
+    fn warn_of_dropped_data(&self) -> bool {
+        let (env, dir) = (&self.inner.regions.env, self.consensus().identity().dir());
+        let file = lost_write_files(env, dir).pop().map(|file| {
+            let cause = if names(&self.consensus().view()).is_empty() { "recovery" } else { "takeover" };
+            format!(
+                "a {cause} has lost the writes in {}: review them, then move or delete the file",
+                file.display()
+            )
+        });
+        let copy = copies(env, dir).pop().map(|copy| {
+            format!(
+                "{} has data that this node has dropped: restore what you need, then delete it",
+                copy.display()
+            )
+        });
+        let has_files = file.is_some() || copy.is_some();
+        self.set_process_warning("lost writes", file);
+        self.set_process_warning("dropped data", copy);
+        has_files
     }
 
     /// Waits briefly until a majority of the standby region's data nodes has an entry on disk. Returns whether it has.

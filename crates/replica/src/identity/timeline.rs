@@ -295,6 +295,13 @@ impl Identity {
         self.bus_cluster.load(Ordering::SeqCst)
     }
 
+    /// Like [`Self::bus_cluster`], but a detached node has that of the timeline that its files belong to (R198).
+    pub(crate) fn repair_cluster(&self) -> u64 {
+        let mut attached = self.stored().clone();
+        (attached.timeline.is_fenced, attached.timeline.promised) = (false, attached.timeline.term);
+        attached.bus_cluster()
+    }
+
     /// The guard of a connection whose handshake had this [`Self::bus_cluster`].
     pub(crate) fn timeline_guard(&self, bus_cluster: u64) -> TimelineGuard {
         TimelineGuard(self.bus_cluster.clone(), bus_cluster)

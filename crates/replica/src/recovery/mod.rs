@@ -6,9 +6,11 @@
 //! - [`predecessor`]: whether a new cluster replaces the one that its data comes from.
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
 //! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
+//! - [`dropped`]: keeps a copy of the files before a rewind or a recovery drops entries.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub(crate) mod data_directory;
+pub mod dropped;
 pub mod point_in_time;
 pub mod predecessor;
 pub mod repair;

@@ -29,9 +29,11 @@ use quorate_keyspace::{INITIAL_VOTERS_PREFIX, Keyspace, TxnId};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 
 use super::data_directory::{shard_count, snapshot_dir, snapshots_of};
+use super::dropped::DroppedData;
 use super::point_in_time::shards::merge_error;
 use super::point_in_time::{self, RecoveryPoint, RecoveryTarget};
 use super::predecessor::Predecessor;
+use super::rewind::lost_writes::History;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
 use crate::identity::timeline::fork_term;
@@ -248,6 +250,7 @@ pub async fn accept_loss_replacing(
     // Run all checks before changing anything.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
+    keep_dropped(env, dir, &before, &ends, point).await?;
     let identity = Identity::open(env, dir)?;
     // The new cluster ID is neither 0 nor the old ID.
     let cluster = std::iter::repeat_with(|| env.random.next_u64() | 1).find(|c| *c != before.cluster);
@@ -291,6 +294,40 @@ fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Resul
         used = used.max(ShardData::read(env, dir, &log, shard)?.map_or(0, |data| data.term()));
     }
     Ok(fork_term(used, wall_ms(), id, logged_level(&log)))
+}
+
+/// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log (R196).
+async fn keep_dropped(
+    env: &Env,
+    dir: &Path,
+    found: &Inspection,
+    ends: &ConsistentCut,
+    point: Option<RecoveryPoint>,
+) -> io::Result<()> {
+    let is_cut =
+        ends.shards.iter().any(|end| end.kept < end.last.1) || ends.shards.len() > ends.named as usize + 1;
+    if point.is_none() && found.damage.is_none() && !is_cut {
+        return Ok(());
+    }
+    let (log, recovery) = Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
+        .map_err(io::Error::other)?;
+    let origin = format!(
+        "node {} was recovered after {} starts of its log, at entry {}",
+        found.node_id, recovery.starts, found.last.1
+    );
+    let copy = DroppedData::of(env, dir, origin, 1)?;
+    if !copy.copy_files().await? {
+        let text = format!(
+            "{} needs twice the size of its log and snapshots free, for a copy of what the recovery drops. Free space, or run `quorate \
+             restore` from it into a directory on another disk; nothing was changed",
+            dir.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    if point.is_none() && ends.shards.is_empty() {
+        History::read(env, dir, &log, &recovery, false)?.save_after(found.last.1, &copy)?;
+    }
+    Ok(())
 }
 
 /// Makes a node the only voter of a shard, after the last entry that its directory has.

@@ -65,6 +65,8 @@ pub(super) struct LogGrowth {
     archiver_position: Option<(u64, Instant)>,
     /// The entries after this one are retained for backups.
     retained: Option<u64>,
+    /// The entries up to this one are not retained, because one of their segments is damaged (R198).
+    pub(super) damaged_until: u64,
 }
 
 impl LogGrowth {
@@ -91,7 +93,7 @@ impl LogGrowth {
     /// The index up to which a shard purges for the sake of other shards. It spares the entries that are about to be archived.
     fn limit_for_archiver(&self, covered: u64) -> u64 {
         let followed = self.archiver_position.filter(|(_, at)| at.elapsed() < ARCHIVER_TIMEOUT);
-        followed.map_or(covered, |(index, _)| index.min(covered))
+        followed.map_or(covered, |(index, _)| index.max(self.damaged_until).min(covered))
     }
 
     /// Records that the log was purged up to `upto`.
@@ -214,7 +216,7 @@ impl Replica {
     }
 
     /// The last entry that may be purged as far as backups and the standby region are concerned.
-    fn retention_floor(&self) -> u64 {
+    pub(super) fn retention_floor(&self) -> u64 {
         let (inner, consensus) = (self.shared.inner.borrow(), &self.shared.consensus);
         if consensus.disk_space().is_some_and(|space| space.is_short) {
             return u64::MAX;
@@ -233,7 +235,7 @@ impl Replica {
         if is_injected(Bug::BacklogPurged) {
             backups
         } else {
-            backups.min(inner.snapshots.backlog_floor().max(beyond_limit))
+            backups.min(inner.snapshots.backlog_floor().max(beyond_limit)).max(inner.growth.damaged_until)
         }
     }
 

@@ -35,7 +35,13 @@ impl std::fmt::Display for DamagedFile {
 
 impl Replica {
     /// Reads the first `bytes` of a file at `rate` bytes per second. Returns whether they can be read and `check` accepts them all.
-    async fn verify(&self, path: &Path, bytes: u64, rate: u64, mut check: impl FnMut(&[u8]) -> bool) -> bool {
+    pub(super) async fn verify(
+        &self,
+        path: &Path,
+        bytes: u64,
+        rate: u64,
+        mut check: impl FnMut(&[u8]) -> bool,
+    ) -> bool {
         let consensus = self.consensus();
         for offset in (0..bytes).step_by(READ_BYTES) {
             let length = (bytes - offset).min(READ_BYTES as u64);

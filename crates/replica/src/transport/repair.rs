@@ -7,7 +7,10 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, Stream, timeout};
+use quorate_log::{Patch, Remedy};
 use serde::{Deserialize, Serialize};
 
 use super::frame::{FRAME_BYTES_MAX, read_small};
@@ -66,6 +69,29 @@ async fn receive(stream: &mut Stream, limit: usize) -> io::Result<Vec<u8>> {
 }
 
 impl Dialer {
+    /// The patch for a damaged record. For an entry, all of `addrs` are asked once.
+    pub(crate) async fn find_patch(&self, addrs: &[String], remedy: Remedy) -> Option<Patch> {
+        let damaged = match remedy {
+            Remedy::Correct(patch) => return Some(patch),
+            Remedy::Fetch(damaged) => damaged,
+        };
+        let request =
+            RepairRequest::Entry { shard: damaged.shard.0, index: damaged.entry.0, term: damaged.entry.1 };
+        let mut responses =
+            FuturesUnordered::from_iter(addrs.iter().map(|addr| self.request_repair(addr, request)));
+        while let Some(response) = responses.next().await {
+            let Ok(Some(mut download)) = response else { continue };
+            let mut payload = Vec::new();
+            while let Ok(Some(bytes)) = download.next().await {
+                payload.extend_from_slice(&bytes);
+            }
+            if let Some(patch) = damaged.patch(payload.into()) {
+                return Some(patch);
+            }
+        }
+        None
+    }
+
     /// Sends a request to the node at `addr`. Returns `None` if that node does not have what is asked for.
     pub(crate) async fn request_repair(
         &self,
@@ -73,6 +99,7 @@ impl Dialer {
         request: RepairRequest,
     ) -> io::Result<Option<Download>> {
         let mut hello = self.hello(0, Class::Control);
+        hello.cluster = self.identity.repair_cluster();
         let flags = HelloExtension::IDENTIFY | HelloExtension::REPAIR;
         hello.extension = Some(HelloExtension { flags, ..self.identity.hello_extension() });
         let connect = async {
@@ -98,12 +125,13 @@ pub(crate) async fn read_request(
     stream: &mut Stream,
     identity: &Identity,
 ) -> io::Result<RepairRequest> {
-    if caller.hello.cluster != identity.bus_cluster() {
-        caller.respond(stream, Err("the caller belongs to another cluster".to_owned().into())).await?;
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
     caller.respond(stream, Ok(identity.credentials())).await?;
-    decode(&receive(stream, HANDSHAKE_BYTES_MAX).await?)
+    let request = decode(&receive(stream, HANDSHAKE_BYTES_MAX).await?)?;
+    // The caller verifies an entry against its own checksum, so it may be on another timeline (R198).
+    if matches!(request, RepairRequest::Entry { .. }) || caller.hello.cluster == identity.repair_cluster() {
+        return Ok(request);
+    }
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller belongs to another cluster or timeline"))
 }
 
 /// Sends the response to a request.

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `leave` | a file that the operator creates: at SIGTERM the node removes itself from the cluster |
 //! | `removed.new/` | the node was removed; the next start moves its data here and renames the directory |
-//! | `removed/` | the data of the removed member, deleted when the node has joined again |
+//! | `removed/` | the data of the removed member, until the node has joined again. It then becomes `dropped-N/` (R196) |
+//! | `left` in either | the node has removed itself, so the cluster has all its data, which is deleted instead |
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -22,6 +23,7 @@ use std::time::Duration;
 use anyhow::Context;
 use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
 use quorate_env::sleep;
+use quorate_replica::recovery::dropped;
 use quorate_replica::{Admin, Outcome, Secret};
 
 use super::flags;
@@ -29,6 +31,7 @@ use super::sources::CLUSTER_SECRET;
 
 const LEAVE: &str = "leave";
 const REMOVED_NEW: &str = "removed.new";
+const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 /// The files of a member. The cluster secret and files of the operator stay in place.
 const MEMBER_FILES: &[&str] = &[
@@ -94,7 +97,7 @@ impl Lifecycle {
             unless_missing(fs::rename(dir.join(name), new.join(name)))?;
         }
         File::open(&new)?.sync_all()?;
-        unless_missing(fs::remove_dir_all(dir.join(REMOVED)))?;
+        retire_old_data(dir)?;
         fs::rename(new, dir.join(REMOVED))?;
         File::open(dir)?.sync_all()
     }
@@ -105,10 +108,10 @@ impl Lifecycle {
             tokio::spawn(compare_secret(cluster.clone(), file, Secret::path(&self.data_dir)));
         }
         if self.rejoins {
-            let old = self.data_dir.join(REMOVED);
+            let dir = self.data_dir.clone();
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = unless_missing(fs::remove_dir_all(&old)) {
-                    tracing::warn!("cannot delete {}: {error}", old.display());
+                if let Err(error) = retire_old_data(&dir) {
+                    tracing::warn!("cannot move or delete {}: {error}", dir.join(REMOVED).display());
                 }
             });
             tokio::spawn(remove_predecessors(cluster.clone()));
@@ -135,7 +138,7 @@ impl Lifecycle {
             match cluster.admin(Admin::Remove(id)).await {
                 Outcome::Done(text) => {
                     tracing::info!("{text}");
-                    self.mark_removed();
+                    self.mark_removed(true);
                     break;
                 }
                 outcome => report(&mut last, format!("node {id} cannot leave yet: {}", reason(outcome))),
@@ -148,13 +151,16 @@ impl Lifecycle {
     /// Records the removal if `error`, which stops the node, is [`Removed`] or [`Superseded`].
     pub(crate) fn record_exit(&self, error: &io::Error) {
         if error.get_ref().is_some_and(|inner| inner.is::<Removed>() || inner.is::<Superseded>()) {
-            self.mark_removed();
+            self.mark_removed(false);
         }
     }
 
-    fn mark_removed(&self) {
+    fn mark_removed(&self, has_left: bool) {
         let mark = || {
             fs::create_dir_all(self.data_dir.join(REMOVED_NEW))?;
+            if has_left {
+                File::create(self.data_dir.join(REMOVED_NEW).join(LEFT))?;
+            }
             File::open(&self.data_dir)?.sync_all()
         };
         if self.rejoins
@@ -163,6 +169,17 @@ impl Lifecycle {
             tracing::warn!("cannot create {REMOVED_NEW} in {}: {error}", self.data_dir.display());
         }
     }
+}
+
+/// Keeps the data of a member that others have removed: a recovery or a takeover may have lost writes that only it has.
+fn retire_old_data(dir: &Path) -> io::Result<()> {
+    let old = dir.join(REMOVED);
+    if old.join(LEFT).exists() {
+        return fs::remove_dir_all(old);
+    }
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    unless_missing(fs::rename(old, dir.join(dropped::next_name(&names.collect::<io::Result<Vec<_>>>()?))))?;
+    File::open(dir)?.sync_all()
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {

@@ -63,10 +63,18 @@ async fn replace<'a>(node: &Node, damaged: &DamagedFile, replica: impl Fn() -> &
     let warning = format!("{damaged}: the node is replacing it. Check the disk");
     tracing::warn!("found damaged data: {warning}");
     node.cluster.set_process_warning(WARNING, Some(warning));
+    let integrity = node.replica.consensus().identity().integrity();
+    if replica().repair_retained(damaged).await {
+        node.cluster.set_process_warning(WARNING, None);
+        // An earlier segment may be damaged too.
+        integrity.suspect();
+        return integrity.repaired(damaged, "its records were restored in place");
+    }
     while !replica().is_replaced(damaged) {
+        replica().end_retention_of(damaged);
         replica().replace(damaged);
         clock::sleep(POLL_INTERVAL).await;
     }
     node.cluster.set_process_warning(WARNING, None);
-    node.replica.consensus().identity().integrity().repaired(damaged, "a new snapshot has replaced it");
+    integrity.repaired(damaged, "a new snapshot has replaced it");
 }

@@ -15,7 +15,7 @@ use super::{READ_BYTES, RecoveryPoint, command_offset};
 use crate::backup::Base;
 use crate::backup::log_archive::Archive;
 use crate::codec::EntryKind;
-use crate::recovery::data_directory::{shard_count, snapshots_of};
+use crate::recovery::data_directory::{shard_count, snapshot_files, snapshots_of};
 use crate::snapshot::load::load;
 
 /// The source of the entries.
@@ -78,38 +78,24 @@ impl Replay {
         let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
         if state.purged.is_some() || !is_alone {
             let snapshots = snapshots_of(env, dir, log, shard)?;
-            let all = snapshots.all()?;
-            let mut all = all.iter().filter_map(|(meta, file)| Some((meta.last_log_id?.index, file)));
+            let all = snapshot_files(env, dir, shard)?;
+            let all = all.iter().map(|((index, _), file)| (*index, file));
             // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on it.
             let beyond =
                 all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
-            let oldest = all.find(|(index, _)| state.purged.is_some_and(|(purged, _)| *index >= purged));
-            if let Some((_, file)) = beyond.or(oldest) {
-                keyspace = load(snapshots.reader(file)?)?;
+            let usable = all.filter(|(index, _)| {
+                beyond.is_none() && state.purged.is_some_and(|(purged, _)| *index >= purged)
+            });
+            let mut loaded = beyond.into_iter().chain(usable).map(|(_, file)| load(snapshots.reader(file)?));
+            if let Some(oldest) = loaded.next() {
+                // A running node verifies only its newest snapshot, so an older one may have been damaged for long.
+                keyspace = oldest.or_else(|error| loaded.find_map(Result::ok).ok_or(error))?;
             }
         }
         Ok(Self::from_base(
             Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() },
             Source::Log(log.clone(), shard),
         ))
-    }
-
-    /// Replays the log of shard 0 up to the entry `index`. `None` if no snapshot is old enough.
-    pub(crate) fn of_log_until(env: &Env, dir: &Path, log: &Log, index: u64) -> io::Result<Option<Self>> {
-        let (snapshots, purged) = (snapshots_of(env, dir, log, ShardId(0))?, log.state(ShardId(0)).purged);
-        let usable = purged.map_or(0, |(purged, _)| purged)..=index;
-        let all = snapshots.all()?;
-        let base =
-            all.iter().rfind(|(meta, _)| meta.last_log_id.is_some_and(|id| usable.contains(&id.index)));
-        let keyspace = match base {
-            Some((_, file)) => load(snapshots.reader(file)?)?,
-            None if purged.is_none() => Keyspace::new(DATABASES_DEFAULT),
-            None => return Ok(None),
-        };
-        let base = Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() };
-        let mut replay = Self::from_base(base, Source::Log(log.clone(), ShardId(0)));
-        while replay.keyspace.index() < index && replay.next(&mut NoHost)?.is_some() {}
-        Ok(Some(replay))
     }
 
     /// Starts from a base backup.

@@ -13,11 +13,11 @@ use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, Instant, Listener, Stream, clock, timeout};
 use quorate_log::{ShardId, find_payload};
 
-use super::snapshots;
 use crate::identity::Identity;
 use crate::identity::credentials::HelloExtension;
 use crate::identity::secret::Secret;
 use crate::raft::repair_source::PEERS_FILE;
+use crate::recovery::data_directory::snapshot_files;
 use crate::transport::repair::{CONNECT_TIMEOUT, Download, GoodCopy, RepairRequest, read_request, respond};
 use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, handshake, listening};
 
@@ -163,7 +163,7 @@ async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Diale
                 .map(GoodCopy::Bytes)
         }
         RepairRequest::Snapshot { shard, index, is_for_witness: false } => {
-            let newest = snapshots::list(env, identity.dir(), ShardId(shard))?.pop();
+            let newest = snapshot_files(env, identity.dir(), ShardId(shard))?.pop();
             newest.filter(|(last, _)| last.0 >= index).map(|(_, file)| GoodCopy::File(file))
         }
         RepairRequest::Snapshot { .. } | RepairRequest::MayDiscard => None,

@@ -11,7 +11,7 @@ use quorate_log::{IndexTerm, Log, ShardId};
 use super::peers::Client;
 use super::{Repair, quarantine};
 use crate::durable::durable;
-use crate::recovery::data_directory::{snapshot_dir, snapshots_of};
+use crate::recovery::data_directory::{snapshot_dir, snapshot_files, snapshots_of};
 use crate::snapshot::load::load_as;
 use crate::snapshot::{DIVERGED_FILE, Reader, SnapshotFile, SnapshotStore};
 use crate::transport::repair::{Download, RepairRequest};
@@ -21,18 +21,6 @@ use crate::types::{SnapshotMeta, term_of};
 pub(super) fn shards(env: &Env, dir: &Path, log: &Log) -> io::Result<BTreeSet<ShardId>> {
     let numbers = env.disk.list(&dir.join("shards"))?.into_iter().filter_map(|name| name.parse().ok());
     Ok(numbers.chain([0]).map(ShardId).chain(log.shards()).collect())
-}
-
-/// The snapshot files of a shard, oldest first, each with its last entry according to its name.
-pub(super) fn list(env: &Env, dir: &Path, shard: ShardId) -> io::Result<Vec<(IndexTerm, SnapshotFile)>> {
-    let (dir, mut found) = (snapshot_dir(dir, shard), Vec::new());
-    for name in env.disk.list(&dir)? {
-        let path = dir.join(&name);
-        if let Some((last, bytes)) = SnapshotStore::last_entry_of(&name).zip(env.disk.len(&path)?) {
-            found.push((last, SnapshotFile { path: path.into(), bytes }));
-        }
-    }
-    Ok(found)
 }
 
 /// Why a snapshot file cannot be used, if it is damaged. A file of another version is an error.
@@ -67,7 +55,7 @@ impl Repair {
         was_cut: bool,
     ) -> io::Result<()> {
         let (env, dir) = (self.env.clone(), self.identity.dir().to_path_buf());
-        let mut files = list(&env, &dir, shard)?;
+        let mut files = snapshot_files(&env, &dir, shard)?;
         // The index that a snapshot must cover, because the log cannot lead to it.
         let mut needed = log.state(shard).purged.map(|(index, _)| index);
         let (mut damaged, marker) = (Vec::new(), snapshot_dir(&dir, shard).join(DIVERGED_FILE));

@@ -1,0 +1,230 @@
+//! Keeps the log and the snapshots of a node before acknowledged entries are dropped from them (R196).
+//!
+//! The copy is the directory `dropped-N` in the data directory, which `quorate restore` reads. Only the operator deletes it.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `origin` | names the operation, so that a repetition after a crash finds its copy. Written first |
+//! | `identity` | the copy is complete. Written last |
+//! | `moving` | the files are being moved here, and the node has no log of its own yet |
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_env::{Env, Op};
+use quorate_inject::{Bug, is_injected};
+use tokio::sync::oneshot;
+
+use crate::identity::Identity;
+use crate::snapshot::READ_BYTES;
+
+const DIR_PREFIX: &str = "dropped-";
+const FILE_PREFIX: &str = "lost-writes-";
+const ORIGIN: &str = "origin";
+const MOVING: &str = "moving";
+
+/// The files with lost writes in a data directory.
+#[must_use]
+pub fn lost_write_files(env: &Env, dir: &Path) -> Vec<PathBuf> {
+    let names = env.disk.list(dir).unwrap_or_default().into_iter();
+    names
+        .filter(|name| name.starts_with(FILE_PREFIX) && name.ends_with(".resp"))
+        .map(|name| dir.join(name))
+        .collect()
+}
+
+/// The complete copies in a data directory, oldest first.
+#[must_use]
+pub fn copies(env: &Env, dir: &Path) -> Vec<PathBuf> {
+    let all = DroppedData::all(env, dir).unwrap_or_default().into_iter();
+    all.filter(|copy| copy.is_complete().unwrap_or(false)).map(|copy| copy.path()).collect()
+}
+
+/// The name for another copy in a data directory that has these names.
+#[must_use]
+pub fn next_name(names: &[String]) -> String {
+    format!("{DIR_PREFIX}{}", next_number(names))
+}
+
+fn next_number(names: &[String]) -> u64 {
+    let number = |name: &String| {
+        let rest = name.strip_prefix(DIR_PREFIX).or(name.strip_prefix(FILE_PREFIX))?;
+        rest.split(['-', '.']).next()?.parse::<u64>().ok()?.checked_add(1)
+    };
+    names.iter().filter_map(number).max().unwrap_or(1)
+}
+
+/// The copy of one operation. It may not exist yet. All methods block.
+pub(super) struct DroppedData<'a> {
+    env: &'a Env,
+    dir: &'a Path,
+    number: u64,
+    origin: Bytes,
+}
+
+impl<'a> DroppedData<'a> {
+    fn all(env: &'a Env, dir: &'a Path) -> io::Result<Vec<Self>> {
+        let open = |name: &String| {
+            let number = name.strip_prefix(DIR_PREFIX)?.parse().ok()?;
+            let origin = env.disk.read(&dir.join(name).join(ORIGIN), 0, 4096).unwrap_or_default();
+            Some(Self { env, dir, number, origin })
+        };
+        let mut all = Vec::from_iter(env.disk.list(dir)?.iter().filter_map(open));
+        all.sort_by_key(|copy| copy.number);
+        Ok(all)
+    }
+
+    /// The copy that an earlier attempt of this operation has begun, or a new one with at least this number.
+    pub(super) fn of(env: &'a Env, dir: &'a Path, origin: String, number: u64) -> io::Result<Self> {
+        let (origin, number) = (Bytes::from(origin + "\n"), number.max(next_number(&env.disk.list(dir)?)));
+        let begun = Self::all(env, dir)?.into_iter().find(|copy| copy.origin == origin);
+        Ok(begun.unwrap_or(Self { env, dir, number, origin }))
+    }
+
+    /// The copy whose [`Self::move_files`] was not followed by [`Self::end_move`].
+    pub(super) fn being_moved(env: &'a Env, dir: &'a Path) -> io::Result<Option<Self>> {
+        Ok(Self::all(env, dir)?
+            .into_iter()
+            .find(|copy| matches!(env.disk.len(&copy.path().join(MOVING)), Ok(Some(_)))))
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.dir.join(format!("{DIR_PREFIX}{}", self.number))
+    }
+
+    pub(super) fn lost_writes_path(&self, is_complete: bool) -> PathBuf {
+        self.dir.join(format!(
+            "{FILE_PREFIX}{}{}.resp",
+            self.number,
+            if is_complete { "" } else { "-incomplete" }
+        ))
+    }
+
+    /// Whether an earlier attempt has written the lost-writes file.
+    pub(super) fn has_lost_writes(&self) -> io::Result<bool> {
+        let len = |is_complete| self.env.disk.len(&self.lost_writes_path(is_complete));
+        Ok(len(true)?.or(len(false)?).is_some())
+    }
+
+    fn is_complete(&self) -> io::Result<bool> {
+        Ok(self.env.disk.len(&Identity::path(&self.path()))?.is_some())
+    }
+
+    /// Creates the directory, which reserves its number.
+    pub(super) fn create(&self) -> io::Result<()> {
+        self.env.disk.create_dir(&self.path())?;
+        self.write(self.path().join(ORIGIN), self.origin.clone())
+    }
+
+    /// Copies the files. Returns false if they would take more than half of the free space.
+    pub(super) async fn copy_files(&self) -> io::Result<bool> {
+        let (disk, to) = (&self.env.disk, self.path());
+        if is_injected(Bug::RewindKeepsNoCopy) {
+            return Ok(true);
+        }
+        if self.is_complete()? {
+            return disk.run(vec![Op::SyncDir { path: to }]).map(|()| true);
+        }
+        let (mut dirs, mut bytes) = (self.files()?, 0);
+        for (dir, names) in &mut dirs {
+            names.retain(|name| is_data(name));
+            for name in names {
+                bytes += disk.len(&self.dir.join(&dir).join(name))?.unwrap_or(0);
+            }
+            let unfinished = disk.list(&to.join(&dir))?.into_iter();
+            disk.run(unfinished.map(|name| Op::Remove { path: to.join(&dir).join(name) }).collect())?;
+        }
+        let (tx, space) = oneshot::channel();
+        disk.space(self.dir, Box::new(|space| _ = tx.send(space)));
+        if space.await.ok().flatten().is_some_and(|space| space.free / 2 < bytes) {
+            return Ok(false);
+        }
+        self.create()?;
+        for (dir, names) in dirs {
+            let (from, to) = (self.dir.join(&dir), to.join(&dir));
+            disk.create_dir(&to)?;
+            names.iter().try_for_each(|name| self.copy_file(&from.join(name), to.join(name).into()))?;
+            disk.run(vec![Op::SyncDir { path: to }])?;
+        }
+        self.complete().map(|()| true)
+    }
+
+    /// Moves the files here, which needs no space. If the copy is already complete, they are deleted.
+    pub(super) fn move_files(&self) -> io::Result<()> {
+        let (disk, is_needed) =
+            (&self.env.disk, !self.is_complete()? && !is_injected(Bug::RewindKeepsNoCopy));
+        self.create()?;
+        self.write(self.path().join(MOVING), self.origin.clone())?;
+        for (dir, names) in self.files()?.into_iter().filter(|(_, names)| !names.is_empty()) {
+            let (from, to) = (self.dir.join(&dir), self.path().join(&dir));
+            disk.create_dir(&to)?;
+            let take = |name: &String| match is_needed && is_data(name) {
+                true => Op::Rename { from: from.join(name), to: to.join(name) },
+                false => Op::Remove { path: from.join(name) },
+            };
+            let syncs = names.iter().map(|name| Op::Sync { path: from.join(name).into() });
+            let ops = syncs.chain(names.iter().map(take));
+            disk.run(ops.chain([&to, &from].map(|dir| Op::SyncDir { path: dir.clone() })).collect())?;
+        }
+        if is_needed { self.complete() } else { Ok(()) }
+    }
+
+    /// Records that the node has a log of its own again.
+    pub(super) fn end_move(&self) -> io::Result<()> {
+        self.env
+            .disk
+            .run(vec![Op::Remove { path: self.path().join(MOVING) }, Op::SyncDir { path: self.path() }])
+    }
+
+    /// The directories of the log and the snapshots, relative to the data directory, each with its files.
+    fn files(&self) -> io::Result<Vec<(PathBuf, Vec<String>)>> {
+        let shards = self.env.disk.list(&self.dir.join("shards"))?.into_iter();
+        let others = shards.map(|shard| Path::new("shards").join(shard).join("snapshots"));
+        let dirs = ["log", "snapshots"].map(PathBuf::from).into_iter().chain(others);
+        dirs.map(|dir| self.env.disk.list(&self.dir.join(&dir)).map(|names| (dir, names))).collect()
+    }
+
+    fn complete(&self) -> io::Result<()> {
+        self.write(
+            Identity::path(&self.path()),
+            self.env.disk.read(&Identity::path(self.dir), 0, READ_BYTES)?,
+        )?;
+        tracing::warn!("kept the log and the snapshots in {}", self.path().display());
+        Ok(())
+    }
+
+    /// The unused part of a segment becomes a hole.
+    fn copy_file(&self, from: &Path, path: Arc<Path>) -> io::Result<()> {
+        let (disk, mut offset) = (&self.env.disk, 0);
+        disk.run(vec![Op::Create { path: path.to_path_buf(), len: 0 }])?;
+        loop {
+            let bytes = disk.read(from, offset, READ_BYTES)?;
+            let len = bytes.len() as u64;
+            if len == 0 {
+                return disk.run(vec![Op::SetLen { path: path.clone(), len: offset }, Op::Sync { path }]);
+            }
+            if bytes.iter().any(|byte| *byte != 0) {
+                disk.run(vec![Op::Write { path: path.clone(), offset, bufs: vec![bytes] }])?;
+            }
+            offset += len;
+        }
+    }
+
+    fn write(&self, to: PathBuf, bytes: Bytes) -> io::Result<()> {
+        let path: Arc<Path> = to.with_extension("new").into();
+        self.env.disk.run(vec![
+            Op::Create { path: path.to_path_buf(), len: 0 },
+            Op::Write { path: path.clone(), offset: 0, bufs: vec![bytes] },
+            Op::Sync { path: path.clone() },
+            Op::Rename { from: path.to_path_buf(), to },
+            Op::SyncDir { path: self.path() },
+        ])
+    }
+}
+
+/// Spare segments and unfinished snapshots have no data that a restore reads.
+fn is_data(name: &str) -> bool {
+    !name.starts_with("spare-") && !name.ends_with(".tmp")
+}

@@ -1,0 +1,88 @@
+//! A file of commands for `redis-cli --pipe`. It gets its name when it is complete.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_env::{Env, Op};
+use quorate_keyspace::lost_writes::Effects;
+use quorate_resp::encode_command;
+
+/// How much is written at once.
+const BUFFER_BYTES: usize = 1 << 20;
+/// Larger effects are not made a transaction, because a node limits the size of one.
+const TRANSACTION_BYTES_MAX: usize = 256 << 20;
+const TRANSACTION_COMMANDS_MAX: usize = 500_000;
+
+pub(super) struct CommandFile<'a> {
+    env: &'a Env,
+    dir: &'a Path,
+    temporary: Arc<Path>,
+    buffer: Vec<u8>,
+    offset: u64,
+    db: Option<usize>,
+    writes: usize,
+}
+
+impl<'a> CommandFile<'a> {
+    pub(super) fn create(env: &'a Env, dir: &'a Path) -> io::Result<Self> {
+        let temporary: Arc<Path> = dir.join("lost-writes.new").into();
+        env.disk.run(vec![Op::Create { path: temporary.to_path_buf(), len: 0 }])?;
+        Ok(Self { env, dir, temporary, buffer: Vec::new(), offset: 0, db: None, writes: 0 })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes == 0
+    }
+
+    /// Adds writes. Each is a transaction if it has several commands, or with `in_transactions`.
+    pub(super) fn add_all(&mut self, writes: Vec<Effects>, in_transactions: bool) -> io::Result<()> {
+        for commands in writes {
+            let is_transaction = (in_transactions || commands.len() > 1)
+                && commands.len() <= TRANSACTION_COMMANDS_MAX
+                && commands.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= TRANSACTION_BYTES_MAX;
+            self.writes += 1;
+            self.select(commands[0].0);
+            if is_transaction {
+                encode_command(&mut self.buffer, &["MULTI"]);
+            }
+            for (db, bytes) in commands {
+                self.select(db);
+                self.buffer.extend(bytes);
+            }
+            if is_transaction {
+                encode_command(&mut self.buffer, &["EXEC"]);
+            }
+        }
+        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn select(&mut self, db: usize) {
+        if self.db.replace(db) != Some(db) {
+            encode_command(&mut self.buffer, &["SELECT", &db.to_string()]);
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let (bytes, offset) = (std::mem::take(&mut self.buffer), self.offset);
+        self.offset += bytes.len() as u64;
+        self.env.disk.run(vec![Op::Write { path: self.temporary.clone(), offset, bufs: vec![bytes.into()] }])
+    }
+
+    pub(super) fn discard(self) -> io::Result<()> {
+        self.env.disk.run(vec![Op::Remove { path: self.temporary.to_path_buf() }])
+    }
+
+    pub(super) fn finish(mut self, path: PathBuf) -> io::Result<()> {
+        if !self.buffer.is_empty() {
+            self.flush()?;
+        }
+        tracing::warn!(writes = self.writes, "saving the lost writes in {}", path.display());
+        self.env.disk.run(vec![
+            Op::Sync { path: self.temporary.clone() },
+            Op::Close { path: self.temporary.clone() },
+            Op::Rename { from: self.temporary.to_path_buf(), to: path },
+            Op::SyncDir { path: self.dir.to_path_buf() },
+        ])
+    }
+}

@@ -1,0 +1,154 @@
+//! Replays the entries that a node is about to drop, and saves their effects (R196).
+
+use std::io;
+use std::path::Path;
+
+use quorate_env::{Env, clock};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::BatchReader;
+use quorate_keyspace::lost_writes::{Effects, LostWrites, untranslated};
+use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
+use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
+
+use super::command_file::CommandFile;
+use crate::codec::EntryKind;
+use crate::recovery::data_directory::snapshot_files;
+use crate::recovery::dropped::DroppedData;
+use crate::recovery::unsafe_recovery::SHARD;
+use crate::snapshot::load::load;
+use crate::snapshot::{Reader, SnapshotFile};
+
+/// All entries and snapshots of log 0 in a data directory, also those behind damage.
+pub(in crate::recovery) struct History<'a> {
+    env: &'a Env,
+    dir: &'a Path,
+    entries: Vec<SalvagedEntry>,
+    snapshots: Vec<(IndexTerm, SnapshotFile)>,
+    /// Damage may hide entries after the last one.
+    may_lack_end: bool,
+    /// The node has no memory for a keyspace.
+    is_witness: bool,
+}
+
+impl<'a> History<'a> {
+    pub(in crate::recovery) fn read(
+        env: &'a Env,
+        dir: &'a Path,
+        log: &Log,
+        recovery: &Recovery,
+        is_witness: bool,
+    ) -> io::Result<Self> {
+        let (entries, snapshots) =
+            (salvage(&*env.disk, &dir.join("log"), SHARD)?, snapshot_files(env, dir, SHARD)?);
+        let ends_at_damage =
+            entries.last().map(|entry| entry.index) <= log.state(SHARD).last.map(|(index, _)| index);
+        let may_lack_end = recovery.corruption().is_some() && ends_at_damage;
+        let mut history = Self { env, dir, entries, snapshots, may_lack_end, is_witness };
+        if recovery.corruption().is_none() {
+            // The node has not acknowledged a torn write.
+            let last = log.state(SHARD).last;
+            history.entries.retain(|entry| last.is_some_and(|(last, _)| entry.index <= last));
+        }
+        Ok(history)
+    }
+
+    /// The index and the term of each entry and snapshot.
+    pub(super) fn positions(&self) -> impl Iterator<Item = IndexTerm> {
+        self.entries
+            .iter()
+            .map(|entry| (entry.index, entry.term))
+            .chain(self.snapshots.iter().map(|(last, _)| *last))
+    }
+
+    /// Writes the lost-writes file for the entries after `kept`, unless an earlier attempt has. Returns false if they certainly contain
+    /// no write of a client.
+    pub(in crate::recovery) fn save_after(&self, kept: u64, copy: &DroppedData<'_>) -> io::Result<bool> {
+        let last = self.positions().map(|(index, _)| index).max().unwrap_or(0);
+        if last <= kept {
+            return Ok(self.may_lack_end);
+        }
+        if copy.has_lost_writes()? || is_injected(Bug::LostWritesNotSaved) {
+            return Ok(true);
+        }
+        let mut file = CommandFile::create(self.env, self.dir)?;
+        let start = |state: Keyspace| LostWrites::new(state, clock::wall_ms());
+        let (mut replay, mut previous) = (self.state_at(kept)?.map(start), kept);
+        let (mut is_complete, mut has_commands) = (!self.may_lack_end, false);
+        for found in self.entries_after(kept) {
+            let Some(entry) = found.read(&*self.env.disk)? else { continue };
+            if entry.index != previous + 1 {
+                is_complete = false;
+                file.add_all(replay.take().map(LostWrites::finish).unwrap_or_default(), false)?;
+            }
+            previous = entry.index;
+            if replay.is_none() {
+                replay = self.snapshot_at(entry.index - 1)?.map(start);
+            }
+            has_commands = has_commands || !commands_of(&entry).is_empty();
+            match replay.as_mut().and_then(|replay| replay.apply(entry.index, entry.term, batch_of(&entry))) {
+                Some(writes) => file.add_all(writes, false)?,
+                None => {
+                    is_complete = false;
+                    // A command does not block inside a transaction.
+                    file.add_all(commands_of(&entry), true)?;
+                }
+            }
+        }
+        file.add_all(replay.map(LostWrites::finish).unwrap_or_default(), false)?;
+        is_complete &= previous == last;
+        if file.is_empty() {
+            return file.discard().map(|()| has_commands || !is_complete);
+        }
+        copy.create()?;
+        file.finish(copy.lost_writes_path(is_complete)).map(|()| true)
+    }
+
+    fn entries_after(&self, index: u64) -> &[SalvagedEntry] {
+        &self.entries[self.entries.partition_point(|entry| entry.index <= index)..]
+    }
+
+    /// The state in the snapshot at this index, if there is an intact one.
+    fn snapshot_at(&self, index: u64) -> io::Result<Option<Keyspace>> {
+        let found = self.snapshots.iter().find(|(last, _)| last.0 == index && !self.is_witness);
+        match found.map(|(_, file)| Reader::open(self.env, file, "").and_then(load)).transpose() {
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) =>
+            {
+                Ok(None)
+            }
+            state => state,
+        }
+    }
+
+    /// The state after an entry, if an intact snapshot and intact entries lead to it.
+    fn state_at(&self, index: u64) -> io::Result<Option<Keyspace>> {
+        if self.is_witness {
+            return Ok(None);
+        }
+        let bases = self.snapshots.iter().rev().map(|(last, _)| last.0).filter(|base| *base <= index);
+        let base = bases.filter_map(|base| self.snapshot_at(base).transpose()).next().transpose()?;
+        let mut state = base.unwrap_or_else(|| Keyspace::new(DATABASES_DEFAULT));
+        for found in self.entries_after(state.index()).iter().take_while(|entry| entry.index <= index) {
+            let Some(entry) = found.read(&*self.env.disk)?.filter(|entry| entry.index == state.index() + 1)
+            else {
+                break;
+            };
+            match batch_of(&entry) {
+                Some(batch) => _ = state.apply(entry.index, entry.term, batch, &mut NoHost),
+                None => state.apply_blank(entry.index, entry.term),
+            }
+        }
+        Ok(Some(state).filter(|state| state.index() == index))
+    }
+}
+
+fn batch_of(entry: &Entry) -> Option<&[u8]> {
+    (entry.kind == EntryKind::Batch as u8).then_some(&entry.payload)
+}
+
+/// The clients' commands in an entry, whether or not they had an effect.
+fn commands_of(entry: &Entry) -> Vec<Effects> {
+    let Some(Ok((_, mut reader))) = batch_of(entry).map(BatchReader::new) else { return Vec::new() };
+    let elements = std::iter::from_fn(|| Some(untranslated(&reader.next_element().ok()??)));
+    elements.filter(|commands| !commands.is_empty()).collect()
+}

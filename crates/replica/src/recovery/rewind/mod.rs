@@ -1,0 +1,158 @@
+//! Rewinds the data directory of a fenced node to the last entry that it shares with a later timeline (R160).
+//!
+//! The writes after that entry are lost. They are saved first, as commands for `redis-cli --pipe` and as a [copy](super::dropped) of the
+//! files (R196). Every step can be repeated after a crash.
+//!
+//! `lost_writes` finds the effects of the lost entries, and `command_file` writes them.
+
+mod command_file;
+pub(super) mod lost_writes;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate_env::Env;
+use quorate_log::{Log, Options, Recovery};
+
+use super::data_directory::{shard_count, snapshots_of};
+use super::dropped::DroppedData;
+use super::point_in_time::{RecoveryPoint, check_rollback, roll_back};
+use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
+use crate::identity::Identity;
+use crate::identity::secret::Secret;
+use crate::identity::timeline::Timeline;
+use crate::raft::regions::{common_index, terms_of};
+use crate::transport::{Dialer, Keyring};
+use lost_writes::History;
+
+/// Moves a stopped node to a later timeline. Blocks.
+pub async fn rewind(env: &Env, identity: &Arc<Identity>, later: &Timeline) -> io::Result<()> {
+    identity.update_timeline(|own| own.is_fenced = true)?;
+    if let Some(copy) = DroppedData::being_moved(env, identity.dir())? {
+        start_empty(env, identity.dir(), &copy).await?;
+    } else if identity.is_initialized() {
+        drop_lost_entries(env, identity, later).await?;
+    }
+    identity.update_timeline(|own| own.follow(later))
+}
+
+/// Only writes the lost-writes file, for a stopped node that is no member of the later timeline. Blocks.
+pub async fn list_lost_writes(env: &Env, identity: &Arc<Identity>, later: &Timeline) -> io::Result<()> {
+    let (log, recovery) = repair_log(env, identity, later).await?;
+    save_lost_writes(env, identity, later, &log, &recovery).map(drop)
+}
+
+/// How a data directory differs from a later timeline.
+struct Divergence<'a> {
+    /// The last entry that both have, if it is known.
+    common: Option<u64>,
+    /// Whether writes of clients may follow it.
+    drops_writes: bool,
+    copy: DroppedData<'a>,
+}
+
+/// Returns `None` if the node has no data.
+fn save_lost_writes<'a>(
+    env: &'a Env,
+    identity: &'a Identity,
+    later: &Timeline,
+    log: &Log,
+    recovery: &Recovery,
+) -> io::Result<Option<Divergence<'a>>> {
+    let dir = identity.dir();
+    let history = History::read(env, dir, log, recovery, identity.is_witness())?;
+    let mut ends = BTreeMap::from_iter(terms_of(log));
+    for (index, term) in history.positions() {
+        ends.entry(term).and_modify(|end| *end = index.max(*end)).or_insert(index);
+    }
+    let terms = Vec::from_iter(ends);
+    let common = common_index(&terms, &later.ancestry);
+    if terms.is_empty() && recovery.corruption().is_none() {
+        return Ok(None);
+    }
+    let origin = format!(
+        "node {} left the timeline of term {} for that of term {}",
+        identity.node_id(),
+        identity.timeline().term,
+        later.term
+    );
+    let copy = DroppedData::of(env, dir, origin, later.number())?;
+    // Without a common term, the log either begins after the timeline's start or ends before all that the timeline remembers.
+    let drops_writes = match common.or((terms.first() > later.ancestry.first()).then_some(0)) {
+        Some(kept) => history.save_after(kept, &copy)?,
+        None => true,
+    };
+    Ok(Some(Divergence { common, drops_writes, copy }))
+}
+
+async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline) -> io::Result<()> {
+    let (dir, (log, recovery)) = (identity.dir(), repair_log(env, identity, later).await?);
+    let Some(Divergence { common, drops_writes, copy }) =
+        save_lost_writes(env, identity, later, &log, &recovery)?
+    else {
+        return close_trusted(&open(env, dir)?).await;
+    };
+    let point = common
+        .filter(|_| {
+            recovery.corruption().is_none() && common == common_index(&terms_of(&log), &later.ancestry)
+        })
+        .map(|common| RecoveryPoint { shard: 0, entry: common + 1, command: 1 })
+        .filter(|point| check_rollback(env, dir, &log, *point).is_ok());
+    match point {
+        Some(point) if !drops_writes || copy.copy_files().await? => {
+            let log = open(env, dir)?;
+            // A snapshot from the leader may lie beyond the end of the log.
+            snapshots_of(env, dir, &log, SHARD)?.remove_from(point.entry)?;
+            roll_back(env, dir, &log, point).await?;
+            tracing::warn!(index = point.entry - 1, "rewound the log to follow the later timeline");
+            close_trusted(&log).await
+        }
+        // The node would forget what it has acknowledged in the other logs.
+        _ if shard_count(&log) > 1 => Err(io::Error::other(format!(
+            "the logs in {} cannot be rewound to the later timeline. Keep the directory for `quorate restore`, remove this node (QUORATE \
+             NODE REMOVE), and start it with --join on an empty directory",
+            dir.display()
+        ))),
+        _ => start_empty(env, dir, &copy).await,
+    }
+}
+
+/// Repairs the entries that a node of any timeline can provide now (R198), and opens the log read-only.
+async fn repair_log(env: &Env, identity: &Arc<Identity>, later: &Timeline) -> io::Result<(Log, Recovery)> {
+    let peers = [&identity.timeline().peers[..], &later.peers].concat();
+    loop {
+        let (log, recovery) =
+            Log::open_read_only(env.disk.clone(), &identity.dir().join("log"), Options::default())
+                .map_err(io::Error::other)?;
+        if let Some(damage) = recovery.corruption()
+            && let Some(remedy) = damage.remedy(&*env.disk)?
+            && let Some(secret) = Secret::stored_in(env, identity.dir())?
+            && let dialer = (Dialer {
+                env: env.clone(),
+                identity: identity.clone(),
+                keyring: Keyring::open(env, identity, secret),
+            })
+            && let Some(patch) = dialer.find_patch(&peers, remedy).await
+        {
+            patch.apply(&*env.disk)?;
+            identity.integrity().repaired(damage, "the record was restored in place");
+        } else {
+            return Ok((log, recovery));
+        }
+    }
+}
+
+/// Moves the log and the snapshots into `copy`, and creates an empty log.
+async fn start_empty(env: &Env, dir: &Path, copy: &DroppedData<'_>) -> io::Result<()> {
+    tracing::warn!("the log cannot be rewound: this node copies all data from the later timeline");
+    copy.move_files()?;
+    close_trusted(&open(env, dir)?).await?;
+    copy.end_move()
+}
+
+fn open(env: &Env, dir: &Path) -> io::Result<Log> {
+    let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
+    Ok(Log::open(env.disk.clone(), &dir.join("log"), options).map_err(io::Error::other)?.0)
+}

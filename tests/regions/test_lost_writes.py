@@ -1,0 +1,135 @@
+"""What a node keeps when a takeover or a recovery drops acknowledged writes."""
+
+import shutil
+import subprocess
+
+import pytest
+from backups import run, warnings
+from cluster import eventually
+from two_regions import confirmed, order, start_regions
+
+pytestmark = pytest.mark.slow_elections
+LIBRARY = "#!lua name=shop\nredis.register_function('draw', function(keys) return redis.call('SPOP', keys[1]) end)"
+READS = [
+    ("SORT", "tickets"),
+    ("MGET", "numbered", "locked"),
+    ("EXISTS", "lock"),
+    ("XRANGE", "events", "-", "+"),
+    ("PEXPIRETIME", "session"),
+    ("QINFO", "mail", "ID", "ann"),
+    ("CONFIG", "GET", "maxmemory-policy"),
+    ("ACL", "GETUSER", "app"),
+    ("FUNCTION", "LIST"),
+    ("SELECT", 3),
+    ("STRLEN", "large"),
+]
+
+
+def read_all(node):
+    with node.connect() as connection:
+        return connection.pipeline(READS)
+
+
+def replay(node, file):
+    subprocess.run(["redis-cli", "-p", str(node.port), "--pipe"], input=file.read_bytes(), check=True, capture_output=True)
+
+
+def restored(make_cluster, source):
+    cluster = make_cluster()
+    code, text = run("restore", source, "--data-dir", cluster.folder / "node1")
+    assert code == 0, text
+    cluster.add(join=False).wait_answers()
+    return cluster.nodes[0]
+
+
+def take_over(lost, standby, name):
+    lost.kill()
+    standby.launch()
+    order(standby, "TAKEOVER", name)
+    standby.wait_answers()
+    lost.restart()
+
+
+def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    east.call("QADD", "mail", "hello", "ID", "ann")
+    confirmed(east, "SADD", "tickets", *range(100))
+    west.kill()
+    east.call("FUNCTION", "LOAD", LIBRARY)
+    east.call("FCALL", "draw", 1, "tickets")
+    east.call("ONCE", east.call("ONCE"), 1, "INCR", "numbered")
+    east.call("XADD", "events", "*", "a", 1)
+    east.call("SET", "session", "v", "EX", 1000)
+    east.call("QCOMPLETE", "mail", east.call("QPOP", "mail", 60_000)[0][0], "sent")
+    east.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    east.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+get")
+    with east.connect() as connection:
+        release = ("RELEASE", "lock", east.call("LOCK", "lock", 600_000))
+        connection.pipeline([("MULTI",), ("SET", "locked", 1), release, ("SELECT", 3), ("SET", "large", "x" * 3_000_000), ("EXEC",)])
+    told = read_all(east)
+    take_over(east, west, "east")
+
+    (file,), (copy,) = east.folder.glob("lost-writes-*"), east.folder.glob("dropped-*")
+    assert read_all(restored(make_cluster, copy)) == told != read_all(west)
+    replay(west, file)
+    assert read_all(west) == told
+
+    # A second rewind leaves the files of the first one alone.
+    order(east, "SWITCH", "east")
+    confirmed(east, "SET", "k", "shared")
+    west.kill()
+    east.call("SET", "k", "lost again")
+    take_over(east, west, "east")
+    assert [b"lost again" in each.read_bytes() for each in sorted(east.folder.glob("lost-writes-*"))] == [False, True]
+    _, second = sorted(east.folder.glob("dropped-*"))
+    for each in (second, copy):
+        eventually(lambda each=each: each.name in warnings(east), "the node warns of the copy")
+        shutil.rmtree(each)
+    eventually(lambda: "dropped-" not in warnings(east), "the warning ends")
+
+
+def test_a_rollback_in_place_keeps_the_later_writes(make_cluster):
+    node = make_cluster().add()
+    node.wait_answers()
+    node.call("MSET", *range(400))
+    node.call("FLUSHALL")
+    node.call("SET", "later", 1)
+    node.kill()
+    point = run("recover", "--data-dir", node.folder, "--deletions")[1].split()[0]
+    code, text = run("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--before", point)
+    assert code == 0 and "dropped-1" in text, text
+    node.restart()
+    assert node.call("MGET", 0, "later") == [b"1", None]
+    assert restored(make_cluster, node.folder / "dropped-1").call("MGET", 0, "later") == [None, b"1"]
+
+
+def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_cluster):
+    node = make_cluster(["segment-size=1mb", "shards=1"]).add()
+    node.wait_answers()
+    for key in ("before", "DAMAGED", "behind", "last"):
+        node.call("SET", key, 1)
+    node.kill()
+    for segment in node.folder.glob("log/*.log"):
+        segment.write_bytes(segment.read_bytes().replace(b"DAMAGED", b"damaged"))
+    code, text = run("recover", "--data-dir", node.folder, "--accept-loss", "--yes")
+    assert code == 0, text
+    node.restart()
+    assert node.call("KEYS", "*") == [b"before"]
+    replay(node, node.folder / "lost-writes-1-incomplete.resp")
+    assert sorted(node.call("KEYS", "*")) == [b"before", b"behind", b"last"]
+
+
+def test_a_removed_node_that_rejoins_keeps_its_data(make_cluster):
+    cluster = make_cluster()
+    first = cluster.add()
+    first.wait_answers()
+    node = cluster.add("--rejoin")
+    node.wait_answers()
+    node.call("SET", "k", "old")
+    node.dies_with = 3
+    first.call("QUORATE", "NODE", "REMOVE", 2)
+    eventually(lambda: not node.alive, "the removed node exits")
+    first.call("SET", "k", "new")
+    node.restart()
+    eventually(lambda: "dropped-1" in warnings(node), "the node warns of its old data")
+    assert restored(make_cluster, node.folder / "dropped-1").call("GET", "k") == b"old"
