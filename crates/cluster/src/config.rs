@@ -32,7 +32,7 @@ use quorate_replica::NodeId;
 use kind::Setting;
 
 pub use environment::{PREFIX, is_service_link};
-pub use file::{FileError, Files, NoFiles, RunningConfig, has_passwords, locate, rewrite};
+pub use file::{FileError, Files, NoFiles, RunningConfig, has_passwords, is_redacted, locate, rewrite};
 pub use getters::{
     AnnounceRole, Appendfsync, BusTlsMode, BytesOrPercent, ClientCertMode, DebugAccess, LogLevel,
 };
@@ -40,7 +40,7 @@ pub use kind::{Kind, Unit};
 pub use markdown::markdown;
 pub use origins::{Origin, WritePolicy};
 pub use output_limits::{OutputLimit, OutputLimits};
-pub use parameters::{Mutability, PARAMETERS, Parameter, Scope, find, nearest};
+pub use parameters::{Mutability, PARAMETERS, Parameter, SECRET_SHOWN, Scope, find, nearest};
 pub use users::{UserLine, password_hash};
 
 /// CONFIG HELP, line by line.
@@ -136,7 +136,7 @@ pub enum ConfigError {
     #[error("{0}")]
     Syntax(Box<toml::de::Error>),
     /// No parameter has this name.
-    #[error("unknown parameter '{name}'{}", hint(.nearest))]
+    #[error("unknown parameter '{}'{}", quotable_name(.name), hint(.nearest))]
     Unknown {
         /// The name.
         name: String,
@@ -165,6 +165,16 @@ pub enum ConfigError {
     /// Two values conflict.
     #[error("{0}")]
     Conflict(&'static str),
+}
+
+/// A name as a message may quote it. After a wrong separator, the name of a secret includes its value.
+#[must_use]
+pub fn quotable_name(text: &str) -> String {
+    let (name, rest) = file::split_name(text.trim_start());
+    match rest.chars().next() {
+        Some(separator) if is_redacted(name.as_bytes()) => format!("{name}{separator}***"),
+        _ => text.to_owned(),
+    }
 }
 
 fn hint(nearest: &Option<&'static str>) -> String {
@@ -253,7 +263,7 @@ impl Config {
         let mut writer = self.lock();
         let setting = self.parse(at, value).map_err(|reason| ConfigError::Value {
             name: parameter.name,
-            value: if parameter.kind == Kind::Secret { "***".into() } else { value.to_owned() },
+            value: parameter.quotable(value).to_owned(),
             reason,
         })?;
         writer.values[at] = parameter.kind.show(&setting);
@@ -341,13 +351,13 @@ impl Config {
         Ok(())
     }
 
-    /// The value of a parameter, as CONFIG GET shows it.
+    /// The value of a parameter in the form of CONFIG GET. A secret is not masked.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<String> {
         parameters::position_of(name).map(|at| self.shared.slots[at].show(&PARAMETERS[at]))
     }
 
-    /// CONFIG GET: returns each parameter that matches at least one pattern, once, in table order.
+    /// CONFIG GET: returns each parameter that matches at least one pattern, once, in table order. Secrets are masked.
     ///
     /// # Errors
     /// If a pattern is too expensive to match.
@@ -373,12 +383,16 @@ impl Config {
         let mut found = Vec::new();
         for (parameter, slot) in PARAMETERS.iter().zip(&self.shared.slots) {
             if matches(parameter.name)? {
-                found.push((parameter.name, slot.show(parameter)));
+                found.push((parameter.name, parameter.masked(slot.show(parameter))));
             }
         }
         for (alias, name) in parameters::ALIASES {
             if matches(alias)? {
-                found.extend(self.get(name).map(|value| (*alias, value)));
+                found.extend(
+                    find(name)
+                        .zip(self.get(name))
+                        .map(|(parameter, value)| (*alias, parameter.masked(value))),
+                );
             }
         }
         Ok(found)
@@ -473,6 +487,17 @@ impl Config {
     /// Parses a value for CONFIG SET. The error is the reply text.
     fn parse_for_set(&self, at: usize, value: &[u8]) -> Result<Setting, String> {
         let value = str::from_utf8(value).map_err(|_| set_failed(at, "argument must be UTF-8 text"))?;
+        let parameter = &PARAMETERS[at];
+        // Tools write back what CONFIG GET returned. A cluster-wide secret is not stored here, so the caller keeps it.
+        if parameter.is_secret() && parameter.scope == Scope::Node && value == SECRET_SHOWN {
+            return match self.shared.slots[at].text() {
+                secret if secret.is_empty() => Err(set_failed(
+                    at,
+                    "'(set)' is what CONFIG GET shows in place of a secret, and there is none",
+                )),
+                secret => Ok(Setting::Text(secret)),
+            };
+        }
         let locator =
             self.shared.path_resolver.get().filter(|_| file::TLS_PATHS.contains(&PARAMETERS[at].name));
         let located = locator.map(|locate| locate(value));
@@ -565,10 +590,7 @@ impl fmt::Debug for Config {
             if slot.load(parameter) == default_setting(parameter) {
                 continue;
             }
-            match parameter.kind {
-                Kind::Secret => out.field(parameter.name, &"***"),
-                _ => out.field(parameter.name, &slot.show(parameter)),
-            };
+            out.field(parameter.name, &parameter.quotable(&slot.show(parameter)));
         }
         out.finish_non_exhaustive()
     }

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_cluster::config::{
-    Appendfsync, Change, Config, LogLevel, Mutability, NoFiles, PARAMETERS, Scope, find, nearest,
+    Appendfsync, Change, Config, LogLevel, Mutability, NoFiles, PARAMETERS, Scope, find, has_passwords,
+    is_redacted, nearest,
 };
 use quorate_keyspace::Settings;
 
@@ -516,4 +517,28 @@ fn a_user_gets_no_permission_that_its_line_denies() {
         assert_eq!(config.users()[0].rules.join(&b' '), used.as_bytes(), "{given}");
         assert!(notes.contains(named), "{given}: {notes}");
     }
+}
+
+#[test]
+fn no_secret_is_shown() {
+    for parameter in PARAMETERS.iter().filter(|parameter| parameter.is_secret()) {
+        let (config, name) = (Config::default(), parameter.name);
+        let mut shown = String::new();
+        for line in [" ", "=", ":"].map(|separator| format!("{name}{separator}s3cret")) {
+            let of_file = config.read_file(format!("port 7\n{line}").as_bytes(), &NoFiles);
+            shown += &format!("{of_file:?} {:?}", config.set_pair(&line).map_err(|error| error.to_string()));
+            assert!(has_passwords(line.as_bytes()), "{line}");
+        }
+        shown += &format!("{config:?} {:?}", config.get_matching(&["*", name]).unwrap());
+        assert!(!shown.contains("s3cret") && is_redacted(name.as_bytes()), "{shown}");
+    }
+}
+
+#[test]
+fn writing_back_the_mask_keeps_a_secret() {
+    let config = Config::default();
+    assert!(config.set("region-secret", "(set)").unwrap_err().contains("there is none"));
+    config.set("region-secret", "s3cret").unwrap();
+    config.set("region-secret", &config.get_matching(&["region-secret"]).unwrap()[0].1).unwrap();
+    assert_eq!(&*config.region_secret(), "s3cret");
 }

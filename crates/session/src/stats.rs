@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_cluster::config::Config;
+use quorate_cluster::config::{Config, is_redacted};
 use quorate_env::{Instant, clock};
 use quorate_keyspace::command::admission::audit_line;
 use quorate_keyspace::command::{Command, Flags};
@@ -53,7 +53,11 @@ use totals::NodeTotals;
 pub(crate) use commands::CommandStats;
 pub(crate) use latency::{Event, Latency, Sample};
 pub(crate) use monitors::Monitors;
-pub(crate) use quorate_keyspace::command::admission::redacted_args;
+
+/// The arguments of a command without its passwords and the values of secret parameters.
+pub(crate) fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    quorate_keyspace::command::admission::redacted_args(command, args, is_redacted)
+}
 pub(crate) use slow_log::SlowLog;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -76,7 +80,7 @@ fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
     if is("quorate|node", b"list") || is("quorate|rebalance", b"status") || reads_regions {
         return;
     }
-    let (line, outcome) = audit_line(metered.command, metered.args, metered.error);
+    let (line, outcome) = audit_line(metered.command, metered.args, metered.error, is_redacted);
     audit(&connection.user_name.borrow(), &connection.addr, &line, &outcome);
 }
 

@@ -23,7 +23,7 @@ pub(super) use paths::TLS_PATHS;
 pub use paths::locate;
 pub use rewrite::{RunningConfig, rewrite};
 
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, PARAMETERS, Parameter};
 
 /// File system access for files that a configuration file refers to. This module does no I/O itself.
 pub trait Files {
@@ -137,20 +137,35 @@ impl Config {
     }
 }
 
+/// The parameter that has this name in Quorate, Redis or Valkey.
+fn named(name: &str) -> Option<&'static Parameter> {
+    foreign::position_of(name).map(|at| &PARAMETERS[at])
+}
+
+/// Splits a line after the parameter name that it starts with.
+pub(super) fn split_name(line: &str) -> (&str, &str) {
+    line.split_at(line.find(|c: char| !c.is_alphanumeric() && c != '-').unwrap_or(line.len()))
+}
+
+/// Whether logs of commands hide the value of this parameter: that of a secret and, as in Redis, of `masteruser`.
+#[must_use]
+pub fn is_redacted(name: &[u8]) -> bool {
+    str::from_utf8(name)
+        .ok()
+        .and_then(named)
+        .is_some_and(|parameter| parameter.is_secret() || parameter.name == "masteruser")
+}
+
 /// Whether a configuration file in either syntax contains passwords, and so should not be world-readable.
 #[must_use]
 pub fn has_passwords(bytes: &[u8]) -> bool {
     let Ok(text) = text::decode(bytes) else { return false };
     let mut lines = text.lines().map(|line| line.trim_start().trim_start_matches(['"', '\'']));
     lines.any(|line| {
-        let (name, value) =
-            line.split_at(line.find(|c: char| !c.is_alphanumeric() && c != '-').unwrap_or(line.len()));
+        let (name, value) = split_name(line);
         match &*name.to_ascii_lowercase() {
-            "requirepass" | "masterauth" | "primaryauth" | "region-arbiter-password" => {
-                value.contains(char::is_alphanumeric)
-            }
             "user" => value.contains(['>', '#']),
-            _ => false,
+            name => named(name).is_some_and(Parameter::is_secret) && value.contains(char::is_alphanumeric),
         }
     })
 }

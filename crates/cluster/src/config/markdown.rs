@@ -26,6 +26,9 @@ A parameter can be set in three places. A later place overrides an earlier one.
 `CONFIG GET` shows the current values. `CONFIG SET` changes a parameter at run time, if the parameter allows it. `CONFIG REWRITE` saves
 those changes to the configuration file and preserves its other lines and comments.
 
+A parameter of the type *secret* is never shown. `CONFIG GET` returns `(set)` if it has a value, and `CONFIG SET` takes `(set)` for the
+unchanged value. The log, `SLOWLOG` and `MONITOR` hide it. `CONFIG REWRITE` writes the secrets of the node to its configuration file.
+
 Every user of the host can read a password on the command line with `ps`. Put passwords in the environment, or in a file that only the node
 can read.
 

@@ -48,6 +48,28 @@ pub struct Parameter {
     pub doc: &'static str,
 }
 
+/// What CONFIG GET shows in place of a secret that is set. CONFIG SET takes it for the unchanged secret.
+pub const SECRET_SHOWN: &str = "(set)";
+
+impl Parameter {
+    /// Whether the value must never be shown to a client or written to the log.
+    #[must_use]
+    pub fn is_secret(&self) -> bool {
+        self.kind == Kind::Secret
+    }
+
+    /// A value as CONFIG GET shows it.
+    pub(super) fn masked(&self, value: String) -> String {
+        if self.is_secret() && !value.is_empty() { SECRET_SHOWN.to_owned() } else { value }
+    }
+
+    /// A value as a message may quote it.
+    #[must_use]
+    pub fn quotable<'a>(&self, value: &'a str) -> &'a str {
+        if self.is_secret() { "***" } else { value }
+    }
+}
+
 const fn count(min: i64, max: i64) -> Kind {
     Kind::Integer { min, max, unit: Unit::Count }
 }

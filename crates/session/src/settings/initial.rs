@@ -193,6 +193,8 @@ fn differences(config: &Config, users: &Arc<Acl>) -> Vec<String> {
         if present == value {
             continue;
         }
+        let [value, present] =
+            [&value, &present].map(|text| find(name).map_or(&**text, |parameter| parameter.quotable(text)));
         let way = match find(name).map(|parameter| parameter.mutability) {
             Some(Mutability::Live) => format!("CONFIG SET {name} changes it on all nodes"),
             _ => "it was fixed when the cluster was created".to_owned(),

@@ -6,15 +6,12 @@
 pub(crate) mod changes;
 pub(crate) mod initial;
 
-use quorate_cluster::config::{Change, Scope, is_several_logs};
+use quorate_cluster::config::{Change, SECRET_SHOWN, Scope, is_several_logs};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 
 use crate::node::Node;
 use initial::logged_value;
-
-/// What CONFIG GET shows in place of the password, of which only a hash is stored.
-pub(crate) const PASSWORD_SHOWN: &str = "(set)";
 
 pub(crate) const NO_PASSWORD_TO_KEEP: CommandError = CommandError::fixed(
     "ERR CONFIG SET failed (possibly related to argument 'requirepass') - '(set)' is what CONFIG GET shows in place of a \
@@ -24,7 +21,7 @@ pub(crate) const NO_PASSWORD_TO_KEEP: CommandError = CommandError::fixed(
 pub(crate) fn shown_password(node: &Node) -> &'static str {
     let users = node.access.users();
     let has_password = !users.default_user().takes_any_password();
-    if has_password { PASSWORD_SHOWN } else { "" }
+    if has_password { SECRET_SHOWN } else { "" }
 }
 
 /// Checks that the cluster version supports `count` shards.
@@ -60,7 +57,7 @@ pub(crate) fn replicated_command(
             return Err(CommandError::fixed("ERR an active-active region has one log"));
         }
         // Tools write back what CONFIG GET returned, so the placeholder keeps the password.
-        let is_shown = change.name == PASSWORD && change.value == PASSWORD_SHOWN;
+        let is_shown = change.name == PASSWORD && change.value == SECRET_SHOWN;
         if is_shown && shown_password(node).is_empty() {
             return Err(NO_PASSWORD_TO_KEEP);
         }

@@ -216,7 +216,7 @@ impl Reader<'_> {
                 "{name} {written}: {instead} Remove the line to start a database of its own"
             ));
         }
-        let shown = if parameter.kind == Kind::Secret { "***" } else { written };
+        let shown = parameter.quotable(written);
         self.note(&format!("{name} {shown} is ignored: {instead}"));
         Ok(())
     }

@@ -5,8 +5,11 @@ use crate::command::{Command, named};
 /// Replaces a secret.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// Parameters of CONFIG SET that are secrets.
-const SECRET_PARAMETERS: &[&str] = &[
+/// Whether the value of the parameter with this name is redacted. The parameter table decides, which is in a higher crate.
+type IsSecret = fn(&[u8]) -> bool;
+
+/// The parameters that count as passwords in a job. This list decides a reply during apply, so it cannot follow the parameter table.
+const PASSWORDS_IN_JOBS: &[&str] = &[
     "requirepass",
     "masterauth",
     "masteruser",
@@ -45,6 +48,11 @@ fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
 
+/// Whether a parameter counts as a password in a job.
+fn is_password_in_job(name: &[u8]) -> bool {
+    PASSWORDS_IN_JOBS.iter().any(|known| is(name, known))
+}
+
 /// Whether the audit log reports a command.
 #[must_use]
 pub fn is_audited(command: &Command) -> bool {
@@ -53,14 +61,14 @@ pub fn is_audited(command: &Command) -> bool {
 
 /// The arguments of a command with its secrets redacted, also if the command is malformed.
 #[must_use]
-pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
     let (mut shown, mut command, mut at) = (args.to_vec(), command, 0);
     while let Some(offset) = offset_of_inner_line(command).filter(|offset| args.len() > at + offset) {
         at += offset;
         let Some(inner) = named(&args[at..]) else { break };
         command = inner;
     }
-    redact(command, &mut shown[at..]);
+    redact(command, &mut shown[at..], is_secret);
     shown
 }
 
@@ -76,8 +84,13 @@ fn offset_of_inner_line(command: &Command) -> Option<usize> {
 /// The command line and its outcome for the audit log. The rules of a successful ACL SETUSER are shown, except for passwords. If it failed,
 /// all rules are redacted: any of them may be a mistyped password, and the error repeats it.
 #[must_use]
-pub fn audit_line(command: &Command, args: &[&[u8]], error: Option<&[u8]>) -> (String, String) {
-    let mut words = redacted_args(command, args);
+pub fn audit_line(
+    command: &Command,
+    args: &[&[u8]],
+    error: Option<&[u8]>,
+    is_secret: IsSecret,
+) -> (String, String) {
+    let mut words = redacted_args(command, args, is_secret);
     let mut outcome = error.map_or("done".into(), String::from_utf8_lossy).into_owned();
     if command.name == "acl|setuser" {
         for (at, arg) in args.iter().enumerate().skip(2) {
@@ -100,11 +113,11 @@ pub fn audit_line(command: &Command, args: &[&[u8]], error: Option<&[u8]>) -> (S
 pub(super) fn has_password(command: &Command, args: &[&[u8]]) -> bool {
     match command.name {
         "acl|setuser" => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
-        _ => redacted_args(command, args) != args,
+        _ => redacted_args(command, args, is_password_in_job) != args,
     }
 }
 
-fn redact(command: &Command, args: &mut [&[u8]]) {
+fn redact(command: &Command, args: &mut [&[u8]], is_secret: IsSecret) {
     match command.name {
         "auth" => hide(args, 1, usize::MAX),
         "acl|setuser" => hide(args, 2, usize::MAX),
@@ -115,7 +128,8 @@ fn redact(command: &Command, args: &mut [&[u8]]) {
         }
         "config|set" => {
             // At any position: a missing word shifts the pairs.
-            SECRET_PARAMETERS.iter().for_each(|name| hide_after(args, 2, name, 1));
+            let found: Vec<usize> = (2..args.len()).filter(|i| is_secret(args[*i])).collect();
+            found.into_iter().for_each(|i| hide(args, i + 1, 1));
         }
         _ => {}
     }
@@ -137,7 +151,7 @@ mod tests {
 
     fn shown_line(line: &str) -> String {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let shown = redacted_args(named(&args).expect("it is a command"), &args);
+        let shown = redacted_args(named(&args).expect("it is a command"), &args, is_password_in_job);
         String::from_utf8(shown.join(&b' ')).expect("text")
     }
 
@@ -180,7 +194,8 @@ mod tests {
     fn the_audit_log_has_no_word_of_refused_rules() {
         let line = |words: &[&str], error: Option<&str>| {
             let args: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-            let (line, outcome) = audit_line(named(&args).unwrap(), &args, error.map(str::as_bytes));
+            let (line, outcome) =
+                audit_line(named(&args).unwrap(), &args, error.map(str::as_bytes), is_password_in_job);
             format!("{line}: {outcome}")
         };
         assert_eq!(line(&["acl", "setuser", "u", "on", "#ab"], None), "acl setuser u on (redacted): done");

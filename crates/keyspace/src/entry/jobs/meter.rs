@@ -141,7 +141,8 @@ impl Meter for JobMeter {
         let FinishedCommand { command, args, error, .. } = *metered;
         self.reports.count(command.name, Calls { total: 1, failed: error.is_some().into() });
         if is_audited(command) {
-            let (mut line, outcome) = audit_line(command, args, error);
+            // Apply cannot ask the parameter table, so every value counts as a secret.
+            let (mut line, outcome) = audit_line(command, args, error, |_| true);
             // It is ASCII.
             line.truncate(TEXT_BYTES_MAX);
             self.reports.push(Report::Audited { user: self.user.clone(), line, outcome });

@@ -19,7 +19,8 @@ use anyhow::{Context, ensure};
 use quorate_client::address::host_and_port;
 use quorate_cluster::check_region_name;
 use quorate_cluster::config::{
-    Config, Files, PREFIX, RunningConfig, Source, has_passwords, locate, password_hash, rewrite,
+    Config, Files, PREFIX, RunningConfig, Source, has_passwords, locate, password_hash, quotable_name,
+    rewrite,
 };
 use quorate_keyspace::acl::Acl;
 use quorate_session::{ConfigFile, Rewrite};
@@ -63,7 +64,7 @@ impl Settings {
             })?;
         notes.extend(of_environment);
         for pair in &command.set {
-            let name = || format!("--set {}", pair.split('=').next().unwrap_or(pair));
+            let name = || format!("--set {}", quotable_name(pair.split('=').next().unwrap_or(pair)));
             config.set_pair(pair).with_context(name)?;
             if has_passwords(pair.as_bytes()) {
                 notes.push(format!(
