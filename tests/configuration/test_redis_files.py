@@ -263,3 +263,14 @@ def test_a_member_keeps_its_role_and_zone_unless_others_are_given(make_cluster):
     assert restart(reader, "--zone", "") == ("reader", "")
     assert restart(reader, "--role", "data", "--zone", "near")[1] == "near"
     eventually(lambda: sorted(first.roles().values()) == ["follower", "leader", "witness"], "the former reader votes")
+
+
+def test_the_file_of_a_redis_cluster_warns_until_another_node_joins(make_cluster, tmp_path):
+    file, warning = tmp_path / "redis.conf", "this node is a separate database"
+    file.write_text("cluster-enabled yes\ncluster-config-file nodes-6379.conf\n")
+    cluster = make_cluster(SLOW_ELECTIONS)
+    first = cluster.add("--config", str(file))
+    eventually(lambda: warning in str(first.info("everything")) and warning in first.log(), "the node warns")
+    second = cluster.add("--config", str(file))
+    eventually(lambda: second.call("PING") and warning not in str(first.info("everything")), "the warning ends")
+    assert warning not in second.log()

@@ -5,6 +5,7 @@ import contextlib
 import gzip
 import io
 import lzma
+import os
 import shutil
 import signal
 import subprocess
@@ -91,6 +92,25 @@ def test_every_form_of_an_aof_is_imported(beside, node, tmp_path, kind, preamble
     assert node.call("GET", "balance") == b"100"
     incremental.unlink()
     assert incremental.name in refusal(node, directory)
+
+
+@pytest.mark.parametrize("name", ["appendonly.aof", "appendonlydir/a.1.incr.aof", "renamed/a.1.incr.aof"])
+def test_the_other_of_an_aof_and_an_rdb_file_is_named(node, tmp_path, name):
+    log, whole = tmp_path / name, tmp_path / name.split("/")[0]
+    if log != whole:
+        whole.mkdir()
+        written(whole / "a.manifest", b"file a.1.incr.aof seq 1 type i\n")
+    os.utime(written(log, aof("SET k aof")), (2000, 2000))
+    assert "not imported" not in load(node, whole)
+    dump = written(tmp_path / "dump.rdb", RDB_HEAD + b"\x00\x01k\x03rdb" + RDB_END)
+    os.utime(dump, (2060, 2060))
+    assert f"WARNING: the RDB file {dump} is 60 s newer" in load(node, whole).splitlines()[-1]
+    assert f"note: the AOF {whole} is 60 s older" in load(node, dump)
+    os.utime(dump, (1000, 1000))
+    written(tmp_path / "nodes-6379.conf", b"")
+    output = load(node, dump)
+    assert f"WARNING: the AOF {whole} is 1000 s newer" in output and "only the keys of its own slots" in output
+    assert node.call("GET", "k") == b"rdb"
 
 
 def test_ttls_do_not_fire_during_the_replay(node, tmp_path):

@@ -231,6 +231,14 @@ impl Config {
             .any(|name| self.get(name).is_some_and(|value| is_several_logs(name, &value)))
     }
 
+    /// Whether these are the settings of a node of Redis Cluster, to which no `join` was added. Such a file names no other node.
+    #[must_use]
+    pub fn is_unjoined_redis_cluster(&self) -> bool {
+        let is_of_redis = self.source("cluster-enabled") == Source::RedisFile
+            || self.source("cluster-config-file") != Source::Default;
+        is_of_redis && self.cluster_enabled() && self.get("join").is_none_or(|join| join.is_empty())
+    }
+
     /// Sets a parameter at startup. All parameters except fixed ones can be set then.
     pub fn set_at_start(&self, name: &str, value: &str) -> Result<(), ConfigError> {
         self.set_from(Source::Other, name, value)

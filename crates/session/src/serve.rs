@@ -191,6 +191,9 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
                 false => drop(spawn_local(bootstrap)),
             }
         }
+        if let Some(warning) = separate_database_warning(&node) {
+            tracing::warn!("{warning}");
+        }
         let sockets = open_listeners(&env, &config, listen).await?;
         tracing::info!(%listen, "ready for clients");
         spawn_local(run_cron(node.clone()));
@@ -333,6 +336,16 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
     on_ready(&node);
 }
 
+/// Warns while a node with the configuration file of a Redis Cluster is the only member. The first node of a cluster has the same settings,
+/// so it cannot refuse to start.
+fn separate_database_warning(node: &Node) -> Option<String> {
+    (node.config.is_unjoined_redis_cluster() && node.cluster.view().members.len() <= 1).then(|| {
+        "the configuration is that of a Redis Cluster node, but has no `join`: this node is a separate database with all 16384 slots. \
+         Start every node but the first with --join and an empty data directory"
+            .to_owned()
+    })
+}
+
 fn why_stopped(cluster: &Cluster) -> String {
     let consensus = cluster.consensus();
     consensus.log().failed().or_else(|| consensus.failure()).unwrap_or_else(|| "Raft has stopped".to_owned())
@@ -473,6 +486,7 @@ async fn run_cron(node: Rc<Node>) {
         node.shards.sample();
         node.shards.progress(node.slots_to_move());
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
+        node.cluster.set_process_warning("join", separate_database_warning(&node));
         let is_waiting =
             node.replica.with_keyspace(|k| k.metadata().contains_key(quorate_keyspace::PENDING_KEYS_SETTING));
         node.cluster.set_process_warning(

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use flate2::read::MultiGzDecoder;
@@ -29,6 +29,8 @@ const EOF_MARK_BYTES: usize = 40;
 pub(crate) struct InputFile {
     /// For messages.
     pub(crate) name: String,
+    /// The absolute path. `None` for a pipe.
+    pub(crate) path: Option<PathBuf>,
     /// The first bytes, decompressed.
     pub(crate) head: Vec<u8>,
     file: File,
@@ -50,7 +52,9 @@ impl InputFile {
         if !file.metadata()?.is_file() {
             file = spool(file).with_context(|| name.clone())?;
         }
-        let mut input = Self { name, head: Vec::new(), size: file.metadata()?.len(), file, is_gzip: false };
+        let path = path.canonicalize().ok().filter(|found| path != Path::new(STDIN) && found.is_file());
+        let mut input =
+            Self { name, path, head: Vec::new(), size: file.metadata()?.len(), file, is_gzip: false };
         input.read_head()?;
         if input.head.starts_with(GZIP) {
             input.is_gzip = true;

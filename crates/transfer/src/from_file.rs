@@ -16,6 +16,7 @@ use crate::file::{InputFile, begins_commands};
 use crate::fingerprint::{self, KeyState};
 use crate::loader::{Loader, load_function};
 use crate::options::Import;
+use crate::other_files;
 use crate::progress::{LeftOut, ProgressMeter, print_line};
 use crate::rdb::{End, Item};
 use crate::translate::Translator;
@@ -45,14 +46,19 @@ pub(crate) fn run(command: &Import, path: &str, mut target: Connection) -> anyho
         "--cut-over and --users need a running server as the source (redis://HOST:PORT)"
     );
     let left_out = LeftOut::default();
+    let files = manifest::open(Path::new(path)).context("nothing was written")?;
+    let notes = other_files::notes(&files);
+    notes.iter().for_each(print_line);
     let (source, name) =
-        Source::open(command, path, &mut target, &left_out).context("nothing was written")?;
+        Source::open(command, files, &mut target, &left_out).context("nothing was written")?;
     let mut checkpoint = Checkpoint::begin(target, &name, false, command.anew, command.merge)?;
     source.load(&mut checkpoint).context(
         "the import is incomplete: run the same command to resume it, or use --finish to abandon it",
     )?;
     source.verify(&mut checkpoint.conn)?;
     left_out.report();
+    // Repeated, because the verification says nothing about the choice of the file.
+    notes.iter().for_each(print_line);
     checkpoint.end()
 }
 
@@ -64,11 +70,11 @@ impl<'a> Source<'a> {
     /// Opens and checks the source. Also returns the name that identifies it in the checkpoint.
     fn open(
         command: &'a Import,
-        path: &str,
+        files: Files,
         target: &mut Connection,
         left_out: &LeftOut,
     ) -> anyhow::Result<(Self, String)> {
-        let file = match manifest::open(Path::new(path))? {
+        let file = match files {
             Files::MultiPart(files) => return Self::from_aof(command, &files, target, left_out),
             Files::Single(file) if file.is_commands() || file.has_flag("aof-preamble") => {
                 return Self::from_aof(command, &[file], target, left_out);

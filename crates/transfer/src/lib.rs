@@ -8,7 +8,7 @@
 //! | [`options`], `progress` | command-line options; progress output |
 //! | `endpoint`, `connection` | discovery of the primaries of a source; a connection that reconnects and retries |
 //! | `file`, `rdb`, `aof` | input files, pipes and gzip; the RDB parser; AOF replay |
-//! | `from_file` | the import of a file |
+//! | `from_file`, `other_files` | the import of a file; the files beside it that may have other data |
 //! | `live`, `follow`, `replication_link` | the import from a running server; replication from one primary; the PSYNC protocol |
 //! | `translate`, `postponed_ttls`, `users` | translation of replicated commands; TTLs until the cut-over; ACL users |
 //! | `check`, `local` | checks whether the cluster will accept a key; a keyspace inside the importer |
@@ -35,6 +35,7 @@ mod live;
 mod loader;
 mod local;
 pub mod options;
+mod other_files;
 pub(crate) mod postponed_ttls;
 pub(crate) mod progress;
 mod rdb;

@@ -91,11 +91,11 @@ fn open_parts(manifest: &Path) -> anyhow::Result<Files> {
     parts(manifest)?.iter().map(open).collect::<anyhow::Result<_>>().map(Files::MultiPart)
 }
 
-fn file_name(path: &Path) -> String {
+pub(crate) fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-fn directory_of(path: &Path) -> &Path {
+pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))
 }
 
@@ -104,7 +104,7 @@ fn is_manifest(path: &Path) -> bool {
 }
 
 /// Lists the manifests in a directory, except the temporary one that Redis writes and then renames.
-fn manifests(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn manifests(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries =
         std::fs::read_dir(directory).with_context(|| format!("cannot list {}", directory.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;

@@ -99,6 +99,9 @@ impl Reader<'_> {
                 Err(format!("{name}: wrong number of arguments"))
             }
             ("sentinel", _) => Err("this is a file of Redis Sentinel, which is not needed here".to_owned()),
+            (id, [_, _, ..]) if id.len() == 40 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => Err(
+                "this is the cluster-config-file of a Redis Cluster, which is not needed here: name the other nodes with --join".to_owned()
+            ),
             ("save", []) => self.parameter(name, &[String::new()]),
             _ => self.parameter(name, values),
         }
