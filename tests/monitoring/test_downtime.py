@@ -5,7 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import eventually
+from cluster import SLOW_ELECTIONS, eventually
 
 
 def day(node):
@@ -60,3 +60,14 @@ def test_outages_are_known_to_all_nodes_also_when_none_ran(make_cluster):
     down = eventually(lambda: day(cluster.nodes[0])[1], "it is noted")
     assert 200 < down < 60_000
     eventually(lambda: len({day(node)[1] for node in cluster.nodes}) == 1, "all say the same")
+
+
+def test_the_rare_reads_of_an_idle_log_are_no_outages(make_cluster):
+    node = make_cluster([*SLOW_ELECTIONS, "shard-logs=separate", "shards=2"]).start(1).nodes[0]
+
+    def stays_up():
+        watched, down = day(node)
+        eventually(lambda: day(node)[0] > watched + 4000, "several reads of the idle log are observed")
+        return day(node)[1] == down
+
+    eventually(stays_up, "a period without downtime")

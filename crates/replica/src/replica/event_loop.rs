@@ -493,6 +493,21 @@ impl Replica {
         }
     }
 
+    fn idle_read_interval(&self) -> Duration {
+        let consensus = &self.shared.consensus;
+        if consensus.identity.is_shard_zero() {
+            IDLE_READ_INTERVAL
+        } else {
+            IDLE_READ_INTERVAL.max(consensus.timing.election.1)
+        }
+    }
+
+    /// The longest time between two linearizable reads of a healthy replica. An idle one issues them at its sweeps.
+    #[must_use]
+    pub fn read_gap_max(&self) -> Duration {
+        SWEEP_INTERVAL * (self.idle_read_interval().as_millis() / SWEEP_INTERVAL.as_millis() + 1) as u32
+    }
+
     fn sweep(&self, inner: &mut Inner) {
         let allowance = self.transfer_allowance(inner);
         let limit = self.shared.consensus.timing.write_timeout + allowance;
@@ -506,12 +521,7 @@ impl Replica {
         for run in inner.parked.expire(limit) {
             inner.fail_parked(run);
         }
-        let lease = self.shared.consensus.timing.election.1;
-        inner.reads.probe_if_idle(if inner.identity.is_shard_zero() {
-            IDLE_READ_INTERVAL
-        } else {
-            IDLE_READ_INTERVAL.max(lease)
-        });
+        inner.reads.probe_if_idle(self.idle_read_interval());
         let log = inner.identity.is_shard_zero().then(|| self.shared.consensus.log.stats());
         match log.and_then(|log| inner.stall_detector.check_disk(&log)) {
             Some(Notice::DiskHangs(time)) => tracing::warn!(

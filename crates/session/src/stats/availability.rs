@@ -1,6 +1,6 @@
 //! Availability accounting. An outage is a period in which some shard served no node.
 //!
-//! Every node issues a linearizable read 4 times per second, so it knows when reads last succeeded. When they succeed again, the leader
+//! Every node issues linearizable reads periodically, so it knows when reads last succeeded. When they succeed again, the leader
 //! records the outage in the log. All nodes therefore report the same figures, including periods in which no node was running.
 
 use std::rc::Rc;
@@ -15,8 +15,8 @@ const PREFIX: &str = "outage.";
 /// The replicated setting that stores when accounting started. It is absent in a new or restored cluster.
 const SINCE: &str = "outages.since";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest gap that counts as an outage. On an idle cluster, successful reads are 250 ms apart.
-const SHORTEST_MS: u64 = 350;
+/// A read may be late by this much, or by a third of the minimum election timeout if that is longer, before the gap is an outage.
+const LATENESS_MAX: Duration = Duration::from_millis(50);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How often the node saves the time of its last successful read, for its next start.
 const PERSIST_INTERVAL_MS: u64 = 5000;
@@ -71,13 +71,17 @@ pub async fn record_outages(node: Rc<Node>, served_ms: Option<u64>, keep: impl F
             let is_known = node.replica.with_keyspace(|k| k.metadata().contains_key(SINCE));
             if !is_known {
                 write(&node, SINCE.to_owned(), answered).await;
-            } else if lasted >= SHORTEST_MS {
+            } else if u128::from(lasted) >= node.shortest_outage().as_millis() {
                 tracing::warn!(
                     seconds = lasted as f64 / 1000.0,
                     "the cluster is available again after an outage"
                 );
-                write(&node, format!("{PREFIX}{served:013}"), lasted).await;
-                forget_old(&node, now).await;
+                // While this loop waited for a slow write, it would miss reads, and take that for the next outage.
+                let node = node.clone();
+                tokio::task::spawn_local(async move {
+                    write(&node, format!("{PREFIX}{served:013}"), lasted).await;
+                    forget_old(&node, now).await;
+                });
             }
         }
         served = served.max(answered);
@@ -110,6 +114,12 @@ async fn forget_old(node: &Node, now_ms: u64) {
 }
 
 impl Node {
+    /// The shortest gap between successful reads that counts as an outage.
+    fn shortest_outage(&self) -> Duration {
+        let usual = self.shards.opened().iter().map(|log| log.read_gap_max()).max().unwrap_or_default();
+        usual + LATENESS_MAX.max(self.config.election_timeout_min() / 3)
+    }
+
     /// The recorded outages, each as its start in Unix milliseconds and its duration. Must not be called during apply.
     #[must_use]
     pub fn outages(&self) -> Vec<(u64, u64)> {
@@ -134,7 +144,7 @@ impl Node {
         });
         let mut outages = self.outages();
         if !self.cluster.can_serve_all_reads()
-            && let Some(age) = self.cluster.read_age().filter(|age| age.as_millis() >= SHORTEST_MS.into())
+            && let Some(age) = self.cluster.read_age().filter(|age| *age >= self.shortest_outage())
         {
             let lasts = age.as_millis() as u64;
             outages.push((now.saturating_sub(lasts), lasts));
