@@ -168,3 +168,29 @@ def test_an_existing_cluster_gets_a_standby_and_refuses_mistakes(make_cluster):
 def test_the_demo_accounts_for_every_write():
     code, text = run("demo", "--regions", 2)
     assert code == 0 and "west is the primary region" in text and "Every acknowledged write is accounted for." in text, text
+
+
+def test_wait_covers_changes_other_than_of_keys(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    changes = [
+        [("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")],
+        [("MULTI",), ("CONFIG", "SET", "maxmemory-policy", "noeviction"), ("EXEC",)],
+        [("ACL", "SETUSER", "app", "on", ">secret")],
+        [("ACL", "DELUSER", "app")],
+        [("SCRIPT", "LOAD", "return 1")],
+        [("SCRIPT", "FLUSH")],
+        [("FUNCTION", "LOAD", LIBRARY)],
+        [("QUORATE", "SHARDS", 2)],
+        [("QUORATE", "NODE", "RESUME", 1)],
+        [("FUNCTION", "FLUSH")],
+    ]
+    confirmed(east, "SET", "k", 1)
+    west.stop()
+    with contextlib.ExitStack() as stack:
+        connections = [stack.enter_context(east.connect(timeout=60)) for _ in changes]
+        for c, lines in zip(connections, changes, strict=True):
+            for line in lines:
+                c.call(*line)
+            assert c.call("QUORATE", "REGION", "WAIT", 1, 100) == 0, lines
+        west.cont()
+        assert all(c.call("QUORATE", "REGION", "WAIT", 1, 50_000) == 1 for c in connections)

@@ -141,19 +141,30 @@ pub(super) async fn wait(node: Rc<Node>, connection: Rc<Connection>, args: Vec<V
     connection.reply(&mut |reply| reply.int(have));
 }
 
+async fn is_stored_by_standby(node: &Node, connection: &Connection) -> bool {
+    if connection.has_unindexed_write.get() {
+        if quorate_txn::read_barrier(&node.gateway, 0..1).await.is_err() {
+            return false;
+        }
+        connection.written.set(node.replica.with_keyspace(|k| k.index()));
+        connection.has_unindexed_write.set(false);
+    }
+    node.cluster.is_stored_by_standby(connection.written.get()).await
+}
+
 /// `WAIT numregions timeout` of QUORATE REGION: replies with the number of other regions that have the connection's last write.
 pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: &[Vec<u8>]) {
     let (wanted, limit) = match parse_wait(args) {
         Ok(parsed) => parsed,
         Err(error) => return finish(connection, Err(error)),
     };
-    let (guard, written, mut have) = (WaitGuard::begin(connection), connection.written.get(), 0);
+    let (guard, mut have) = (WaitGuard::begin(connection), 0);
     let confirmations = super::active_regions::confirmations(node);
     let waiting = async {
         loop {
             have = match &confirmations {
                 Some(count) => count(),
-                None => i64::from(node.cluster.is_stored_by_standby(written).await),
+                None => i64::from(is_stored_by_standby(node, connection).await),
             };
             if have >= wanted || is_cancelled(connection) {
                 return;

@@ -183,6 +183,9 @@ pub(crate) fn with_stats(
     Box::pin(async move {
         let mut begun = node.stats.restart_timer();
         work.await;
+        if table::record(command).is_some_and(|record| record.changes_cluster) {
+            connection.has_unindexed_write.set(true);
+        }
         if matches!(command.name, "wait" | "waitaof" | "quorate|region" | "quorate|link") {
             begun = node.stats.restart_timer();
         }

@@ -34,6 +34,8 @@ pub(crate) async fn execute(
             // Checking a payload of FUNCTION RESTORE decompresses it.
             let (name, args) = (command.name, args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>());
             let respond = move |k: &Keyspace| {
+                // The reply may be a success, which rests on the write of another connection.
+                connection.written.set(k.index());
                 connection.reply(&mut |reply| reply_to_failure(k, name, &args, &error, reply));
             };
             node.replica.with_keyspace_on_executor(respond).await;

@@ -51,6 +51,8 @@ pub(super) struct Record {
     pub(super) now: Option<SyncHandler>,
     pub(super) execution: Execution,
     pub(super) in_multi: InMulti,
+    /// Its asynchronous form may write to the log, also through another node. QUORATE REGION WAIT must cover that.
+    pub(super) changes_cluster: bool,
 }
 
 /// How a command is executed.
@@ -80,17 +82,35 @@ pub(super) enum InMulti {
 }
 
 const fn now(name: &'static str, now: SyncHandler) -> Record {
-    Record { name, now: Some(now), execution: Execution::Immediate, in_multi: InMulti::InOrder }
+    Record {
+        name,
+        now: Some(now),
+        execution: Execution::Immediate,
+        in_multi: InMulti::InOrder,
+        changes_cluster: false,
+    }
 }
 
 const fn deferred(name: &'static str, work: AsyncHandler) -> Record {
-    Record { name, now: None, execution: Execution::Async(|_, _| true, work), in_multi: InMulti::Refused }
+    Record {
+        name,
+        now: None,
+        execution: Execution::Async(|_, _| true, work),
+        in_multi: InMulti::Refused,
+        changes_cluster: false,
+    }
 }
 
 const fn subscription(name: &'static str, now: SyncHandler) -> Record {
     let has_steps: Predicate = |cx, args| pubsub::has_steps(cx.connection, args);
     let steps: AsyncHandler = |task| Box::pin(pubsub::subscribe_in_steps(task));
-    Record { name, now: Some(now), execution: Execution::Steps(has_steps, steps), in_multi: InMulti::InOrder }
+    Record {
+        name,
+        now: Some(now),
+        execution: Execution::Steps(has_steps, steps),
+        in_multi: InMulti::InOrder,
+        changes_cluster: false,
+    }
 }
 
 impl Record {
@@ -100,6 +120,10 @@ impl Record {
 
     const fn on_executor_if(self, when: Predicate) -> Self {
         Self { execution: Execution::OnExecutor(when), ..self }
+    }
+
+    const fn changing_cluster(self) -> Self {
+        Self { changes_cluster: true, ..self }
     }
 
     const fn in_multi(self, in_multi: InMulti) -> Self {
@@ -229,24 +253,26 @@ static RECORDS: &[Record] = &[
     deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
     deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t))),
     deferred("quorate|hotslots", |t| Box::pin(slots::execute(t))),
-    deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
-    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t))),
-    deferred("quorate|load", |t| Box::pin(super::recover::load(t))),
+    deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))).changing_cluster(),
+    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t))).changing_cluster(),
+    deferred("quorate|load", |t| Box::pin(super::recover::load(t))).changing_cluster(),
     deferred("quorate|recover", |t| Box::pin(super::recover::execute(t))),
     now("quorate|via", proxy::via),
     deferred("quorate|position", |t| Box::pin(proxy::position(t))),
     now("quorate|redirect", quorate::redirect),
     now("quorate|shards", quorate::shards)
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
+        .changing_cluster()
         .in_multi(InMulti::BeforeApply),
-    deferred("quorate|slots", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|slots", |t| Box::pin(slots::execute(t))).changing_cluster(),
     deferred("quorate|snapshot", |t| Box::pin(super::snapshot::snapshot(t))),
     deferred("quorate|at", |t| Box::pin(super::snapshot::at(t))),
     deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
     deferred("quorate|link", |t| Box::pin(super::link::execute(t))),
     deferred("quorate|region", |t| Box::pin(super::region::execute(t))),
     now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
-    deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args)))
+        .changing_cluster(),
     now("readonly", |cx, _, reply| {
         cx.node.set_readonly(cx.connection, true);
         ok(reply)

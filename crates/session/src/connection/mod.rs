@@ -108,6 +108,8 @@ pub struct Connection {
     pub(crate) seen: Cell<u64>,
     /// The log index of the last acknowledged write, which WAIT waits for.
     pub(crate) written: Cell<u64>,
+    /// An administrative command may have written to the log after that, at an index that this node does not know.
+    pub(crate) has_unindexed_write: Cell<bool>,
     /// Wakes the session when there is output or the connection must close.
     pub(crate) wake: Notify,
     pub(crate) closing: Cell<bool>,
@@ -244,6 +246,7 @@ impl Connection {
             shard: Cell::new(0),
             seen: Cell::new(0),
             written: Cell::new(0),
+            has_unindexed_write: Cell::new(false),
             wake: Notify::new(),
             closing: Cell::new(false),
             is_waiting: Cell::new(false),
