@@ -45,6 +45,7 @@ PYTHON_SOURCES := \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
 	tests/raft/test_missing_files.py tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
+	tests/clients/bus_relay.py tests/clients/test_unavailable_leader.py tests/security/test_secret_parameters.py \
 	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py
 
@@ -59,7 +60,7 @@ RELEASES := 9da9938 e05e00e b60eeed
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo build check test test-all programs test-programs lint style clippy doc deny quick unit e2e sharded release-e2e small transfer \
+.PHONY: demo build check test test-all programs test-programs lint style clippy doc deny quick unit e2e sharded release-e2e failover small transfer \
 	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
@@ -76,8 +77,8 @@ test: ## all tests of the promises; CI runs this
 	@./tests/install-tools --dry-run
 	@MAKE=$(MAKE) ./tests/phases +tools programs -- +test-programs +style +clippy +deny +few-seeds e2e unit
 
-test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, and upgrades
-	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds fuzz sharded release-e2e upgrades
+test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
+	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades
 
 programs: ## the binary and the examples, with assertions and injectable bugs
 	cargo build $(ALL) --bins --examples
@@ -165,6 +166,9 @@ sharded: ## e2e with four shards in every cluster
 
 release-e2e: build ## e2e with the release binary, including the tests marked `extended`
 	QUORATE_BINARY=$(abspath $(BINARY)) $(MAKE) e2e MARKS=
+
+failover: build tools ## writes pause for less than 1 s after each of 20 kills, stops and partitions of the leader; needs an idle machine
+	QUORATE_BINARY=$(abspath $(BINARY)) .venv/bin/pytest -q --long tests/raft/test_failover.py tests/raft/test_partition.py::test_cut_of_the_leader
 
 small: build tools ## memory-exhaustion tests against nodes limited to 1 GB each (needs root)
 	QUORATE_BINARY=$(abspath tests/limited) .venv/bin/pytest -q -n 2 tests/memory/test_hostile_clients.py tests/memory/test_client_memory.py \
