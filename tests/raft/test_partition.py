@@ -108,7 +108,7 @@ def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, iso
         answer = strict.receive()
         assert isinstance(answer, ErrorReply), f"{answer}: a strict read without the leader"
         isolated.heal(cluster.nodes.index(cut))
-        eventually(lambda: strict.call("GET", "k") == b"after", "it answers again")
+        eventually(lambda: cut.call("GET", "k") == b"after", "it answers again")
         cluster.wait_caught_up()
         time.sleep(0.5)
         errors, pause = load.errors(), load.pause(rest, 0, time.monotonic())

@@ -144,13 +144,16 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     answer = strict.receive()
     assert isinstance(answer, ErrorReply), f"{answer!r} without a majority"
     assert answer.code in ("NOQUORUM", "UNKNOWN"), answer
+    assert strict.sock.recv(1) == b"", "the client should look for another node"
+    strict = follower.connect()
     strict.send("SET", "k", "w")
     answer = strict.receive()
     assert isinstance(answer, ErrorReply) and answer.code == "NOQUORUM", f"{answer}: nothing can have been appended"
     assert str(answer).startswith("CLUSTERDOWN NOQUORUM "), "PHP's client takes an error that begins with NOQUORUM for a missing key"
+    assert readonly.call("GET", "k") == b"v"
     leader.restart()
     other.restart()
-    assert eventually(lambda: strict.call("GET", "k"), "a majority answers") == b"v", "NOQUORUM means not applied"
+    assert eventually(lambda: follower.call("GET", "k"), "a majority answers") == b"v", "NOQUORUM means not applied"
 
 
 def test_a_key_seen_expired_never_comes_back(cluster, figures, long):

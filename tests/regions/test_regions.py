@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import socket
 import subprocess
 
 import pytest
@@ -9,7 +10,7 @@ import redis
 from backups import metrics, run, ship, warnings
 from cluster import eventually, free_ports
 from load import Load
-from resp_client import ErrorReply
+from resp_client import Connection, ErrorReply
 from test_proxy import start_proxy  # noqa: F401
 from test_tls import certificates, settings  # noqa: F401
 from two_regions import confirmed, order, regions, start_regions
@@ -194,3 +195,23 @@ def test_wait_covers_changes_other_than_of_keys(make_cluster):
             assert c.call("QUORATE", "REGION", "WAIT", 1, 100) == 0, lines
         west.cont()
         assert all(c.call("QUORATE", "REGION", "WAIT", 1, 50_000) == 1 for c in connections)
+
+
+def test_a_cluster_client_of_the_standby_does_not_forget_it(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+
+    def listed_to(source):
+        with Connection(east.address, 10, socket.create_connection(east.address, 10, (source, 0))) as c:
+            return {node[1] for shard in c.call("CLUSTER", "SLOTS") for node in shard[2:]}
+
+    with redis.RedisCluster(west.host, west.port, socket_timeout=10) as client:
+        eventually(lambda: listed_to("127.0.0.1") == {east.port, west.port}, "the primary lists the standby to its client")
+        assert listed_to("127.0.0.2") == {east.port}
+        # Each refresh asks a random one of the known nodes.
+        for _ in range(10):
+            client.nodes_manager.initialize()
+        confirmed(east, "SET", "k", 1)
+        east.kill()
+        order(west, "TAKEOVER", "east")
+        west.wait_answers()
+        assert client.get("k") == b"1"

@@ -42,6 +42,8 @@ pub struct NodeHealth {
     pub is_standby: bool,
     /// The node responds and reports that it is ready.
     pub is_ready: bool,
+    /// Whether it could serve linearizable reads in log 0 when it last replied.
+    pub has_quorum: bool,
     /// Its replication lag exceeds the limit.
     pub lags: bool,
     /// It leads shard 0.

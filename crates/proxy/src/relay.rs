@@ -240,11 +240,12 @@ impl Relay {
     }
 
     /// Handles the loss of the primary session. The client is disconnected if it is in a transaction, or if the node is still running and
-    /// so closed the session on purpose (CLIENT KILL, `timeout`).
+    /// so closed the session on purpose (CLIENT KILL, `timeout`). A node without a quorum closes sessions so that they move.
     async fn on_primary_lost(&mut self) -> Result<(), Disconnect> {
         let Some(primary) = self.primary.take() else { return Ok(()) };
         let (id, start) = (primary.link.node, primary.link.start);
-        let was_deliberate = !self.proxy.nodes.is_unavailable(id, FAILOVER_TIMEOUT)
+        let was_deliberate = self.proxy.nodes.with(id, |node| node.has_quorum) == Some(true)
+            && !self.proxy.nodes.is_unavailable(id, FAILOVER_TIMEOUT)
             && Self::open(&self.proxy, id, Peer::PROXY, &SessionState::default())
                 .await
                 .is_ok_and(|link| link.start == start);

@@ -34,7 +34,7 @@ use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
 use quorate_keyspace::command::{self, Command, Flags, Handler};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
-use quorate_replica::{Client, Replica, Transaction};
+use quorate_replica::{Client, Failure, Replica, Transaction};
 
 use crate::commands::multi::{Queue, Watches};
 use crate::commands::{self, Action};
@@ -164,6 +164,14 @@ impl State {
         }
         if self.would_overtake() {
             return Dispatch::WhenIdle;
+        }
+        if self.connection.disconnect.get().is_some() {
+            if self.connection.pending.get() > 0 {
+                return Dispatch::WhenIdle;
+            }
+            if self.node.decide_disconnect(&self.connection) {
+                return self.refuse(&Failure::NoQuorum.error());
+            }
         }
         if self.selects {
             if self.connection.pending.get() > 0 {

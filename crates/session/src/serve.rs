@@ -25,7 +25,10 @@ use tokio::task::{JoinSet, spawn_local};
 use crate::acl::Access;
 use crate::commands::{announcer, revalidate_logins, write_snapshot};
 use crate::node::tls_address::publish_tls_address;
-use crate::node::{Node, Process, advertising, maintenance, memory, protected_mode_error, scrubber};
+use crate::node::{
+    Node, Process, advertising, isolation, maintenance, memory, protected_mode_error, scrubber,
+    standby_clients,
+};
 use crate::origins::{Origins, send_writes};
 use crate::pubsub::channels::Channels;
 use crate::pubsub::events::event_sink;
@@ -120,7 +123,10 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         executor: executor.clone(),
         on_rerouted: rerouted(0),
         on_metadata: maintenance::chain_settings_callback(
-            settings_callback(config.clone(), cluster.clone()),
+            standby_clients::chain_settings_callback(
+                settings_callback(config.clone(), cluster.clone()),
+                node_cell.clone(),
+            ),
             node_cell.clone(),
         ),
         on_users: Rc::new(move |users| follows.set_users(users)),
@@ -197,6 +203,8 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         let sockets = open_listeners(&env, &config, listen).await?;
         tracing::info!(%listen, "ready for clients");
         spawn_local(run_cron(node.clone()));
+        spawn_local(isolation::watch(node.clone()));
+        spawn_local(standby_clients::record(node.clone()));
         spawn_local(limit_clients(node.clone()));
         spawn_local(run_cleanup(node.clone()));
         spawn_local(scrubber::run(node.clone()));

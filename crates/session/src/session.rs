@@ -170,7 +170,8 @@ impl Session {
                 }
             };
             flush(stream, &connection).await?;
-            if connection.closing.get() || connection.quit.get() {
+            let lacks_quorum = needs_input && state.node.decide_disconnect(&connection);
+            if connection.closing.get() || connection.quit.get() || lacks_quorum {
                 drain(stream, &connection).await?;
                 return stream.shutdown().await.map(|()| None);
             }

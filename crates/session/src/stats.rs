@@ -53,12 +53,12 @@ use totals::NodeTotals;
 pub(crate) use commands::CommandStats;
 pub(crate) use latency::{Event, Latency, Sample};
 pub(crate) use monitors::Monitors;
+pub(crate) use slow_log::SlowLog;
 
 /// The arguments of a command without its passwords and the values of secret parameters.
 pub(crate) fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     quorate_keyspace::command::admission::redacted_args(command, args, is_redacted)
 }
-pub(crate) use slow_log::SlowLog;
 
 const NS_PER_MS: u64 = 1_000_000;
 

@@ -16,6 +16,7 @@ mod groups;
 mod health;
 mod high_latency;
 mod io_threads;
+mod isolation;
 mod lab;
 mod leases;
 mod locks;
@@ -292,6 +293,11 @@ fn bugs_of_batches_are_caught() {
         Bug::ExpiryOutsideTheLog => Promise::ExpiryStays,
         _ => Promise::HonestErrors,
     });
+}
+
+#[test]
+fn clients_leave_a_node_without_a_quorum() {
+    prove(isolation::SCENARIOS, |_| Promise::AccurateHealth);
 }
 
 #[test]

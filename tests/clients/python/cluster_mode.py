@@ -1,4 +1,4 @@
-"""The cluster client of redis-py or of valkey-glide: see test_cluster_mode_clients.py."""
+"""The cluster client of redis-py or of valkey-glide, or the Sentinel client of redis-py: see test_cluster_mode_clients.py."""
 
 import json
 import sys
@@ -32,6 +32,21 @@ def redis_py(ports: list[int]) -> Steps:
     }
 
 
+def redis_py_sentinel(ports: list[int]) -> Steps:
+    from redis import Sentinel
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
+    # By default, the library asks a silent Sentinel many times before it tries the next.
+    lookup = {"socket_timeout": 2, "retry": Retry(NoBackoff(), 0)}
+    sentinel = Sentinel([("127.0.0.1", port) for port in ports], sentinel_kwargs=lookup, socket_timeout=10, decode_responses=True)
+    c: Any = sentinel.master_for("mymaster")
+    return {
+        "write": lambda value: sum(c.set(key, value) for key in KEYS),
+        "read": lambda value: sum(c.get(key) == value for key in KEYS),
+    }
+
+
 def glide(ports: list[int]) -> Steps:
     from glide_sync import ClusterScanCursor, GlideClusterClient, GlideClusterClientConfiguration, NodeAddress
 
@@ -62,7 +77,7 @@ def glide(ports: list[int]) -> Steps:
 
 
 def main() -> None:
-    steps = {"redis-py": redis_py, "glide": glide}[sys.argv[1]](json.loads(sys.argv[-1]))
+    steps = {"redis-py": redis_py, "redis-py sentinel": redis_py_sentinel, "glide": glide}[sys.argv[1]](json.loads(sys.argv[-1]))
     for line in sys.stdin:
         step, value = line.split()
         try:

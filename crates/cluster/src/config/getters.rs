@@ -219,6 +219,8 @@ getters! {
         0 => Appendfsync::Everysec,
         _ => Appendfsync::Always,
     };
+    /// Whether a node without a quorum disconnects its clients.
+    quorum_loss_disconnect: bool = "quorum-loss-disconnect" |slot| slot.number() != 0;
     /// The time after which an uncommitted write fails.
     write_timeout: Duration = "write-timeout" milliseconds;
     /// How long a node keeps serving after a shutdown request.

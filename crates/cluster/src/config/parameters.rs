@@ -671,6 +671,15 @@ const GENERAL: &[Parameter] = &[
          regardless of this setting.",
     },
     Parameter {
+        name: "quorum-loss-disconnect",
+        scope: Scope::Node,
+        kind: Kind::Bool,
+        default: "yes",
+        mutability: Mutability::Live,
+        doc: "Makes a node [without a quorum](../guides/clients.md#a-node-without-a-quorum) disconnect or redirect the clients that it \
+         cannot serve, so that they look for another node.",
+    },
+    Parameter {
         name: "announce-role",
         scope: Scope::Cluster,
         kind: Kind::Enum(ANNOUNCE_ROLE),

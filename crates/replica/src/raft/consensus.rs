@@ -823,6 +823,12 @@ impl Consensus {
         self.freshness.age()
     }
 
+    /// Since when this node has been asking for a read index in vain. Unlike [`Self::read_age`], this does not depend on the speed of apply.
+    #[must_use]
+    pub fn unconfirmed_since(&self) -> Option<Instant> {
+        self.freshness.unconfirmed_since()
+    }
+
     /// This node's status, as of a moment ago.
     pub fn own_probe(&self) -> Probe {
         self.probe.lock().expect("not poisoned").clone()

@@ -195,12 +195,14 @@ impl ReadQueue {
             return None;
         }
         let chunk = self.batches.iter_mut().find(|chunk| chunk.is_due(applied))?;
+        self.freshness.on_request();
         Some(chunk.start_request(&mut self.next))
     }
 
     /// Like [`Self::start_request`], but only for the oldest batch.
     pub(crate) fn start_oldest(&mut self, applied: u64) -> Option<(u64, &ReadBatch)> {
         let chunk = self.batches.front_mut().filter(|chunk| chunk.is_due(applied))?;
+        self.freshness.on_request();
         Some((chunk.start_request(&mut self.next), chunk))
     }
 
@@ -212,6 +214,9 @@ impl ReadQueue {
     /// Handles the response to a request. With `None` the request is retried. Responses to cancelled requests are ignored.
     pub(crate) fn on_response(&mut self, number: u64, answer: Option<ReadIndex>) {
         if let Some(chunk) = self.batches.iter_mut().find(|c| c.state == State::Requested(number)) {
+            if answer.is_some() {
+                self.freshness.on_granted();
+            }
             chunk.state = answer.map_or(State::Open, |a| State::Ready(a.index, a.now_ms));
         }
     }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use quorate_cluster::Liveness;
 use quorate_keyspace::{CommandError, Reply, SLOTS, parse_slot, slot};
-use quorate_replica::{Member, NodeId, RaftView};
+use quorate_replica::{Failure, Member, NodeId, RaftView};
 
 use super::{CommandResult, Cx, count};
 use crate::node::topology::Group;
@@ -41,6 +41,12 @@ impl Listing {
             if cx.connection.redirects.get() { topology.groups() } else { topology.shards },
         );
         groups.retain(|group| !group.slots.is_empty());
+        cx.node.note_cluster_client(cx.connection);
+        let standby = cx.node.standby_of_client(cx.connection);
+        // With redirects, a node is the replica of one primary.
+        let listed_in = if cx.connection.redirects.get() { 1 } else { groups.len() };
+        groups.iter_mut().take(listed_in).for_each(|group| group.view.members.extend(standby.clone()));
+        view.members.extend(standby);
         view.leader = groups.first().and_then(|group| group.view.leader);
         Self { view, groups, liveness: cx.liveness() }
     }
@@ -159,6 +165,10 @@ pub(super) fn slots(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let served = groups.iter().filter(|group| group.view.leader.is_some());
     let mut ranges: Vec<_> =
         served.flat_map(|group| group.slots.iter().map(|slots| (slots, &group.view))).collect();
+    if ranges.is_empty() {
+        // After an error, clients ask another node. Some would keep an empty map forever.
+        return Err(Failure::NoQuorum.error());
+    }
     ranges.sort_by_key(|(slots, _)| slots.start);
     reply.array(ranges.len());
     for (slots, view) in ranges {

@@ -52,11 +52,11 @@ const SUBCOMMANDS: [(&str, usize, &str, &str); 11] = [
 const UNSUPPORTED: [&str; 9] =
     ["CONFIG", "DEBUG", "FLUSHCONFIG", "INFO-CACHE", "MONITOR", "PENDING-SCRIPTS", "REMOVE", "RESET", "SET"];
 
-/// Whether a command must run asynchronously: it transfers leadership, or asks for the leader while there is none.
+/// Whether a command must run asynchronously: it transfers leadership, or asks for the leader during an election.
 pub(super) fn is_async(node: &Node, args: &[&[u8]]) -> bool {
     let is = |word: &&str| args[1].eq_ignore_ascii_case(word.as_bytes());
     let asks = ["get-master-addr-by-name", "master", "masters", "replicas", "slaves"];
-    is(&"failover") || asks.iter().any(is) && node.cluster.view().leader.is_none()
+    is(&"failover") || asks.iter().any(is) && node.cluster.view().leader.is_none() && !node.lacks_quorum(0)
 }
 
 /// Executes such a command.

@@ -28,6 +28,7 @@ use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
 use crate::acl::{Access, AclEvent, Context};
+use crate::node::isolation::Disconnect;
 use crate::node::maintenance::Notices;
 use crate::node::memory::ConnectionMemory;
 use crate::psync::ReplconfOptions;
@@ -137,6 +138,8 @@ pub struct Connection {
     on_unblock: Notify,
     /// The connection closes once the current reply is written.
     pub(crate) quit: Cell<bool>,
+    /// The connection is about to be closed, because the node has no quorum.
+    pub(crate) disconnect: Cell<Option<Disconnect>>,
     pub(crate) name: RefCell<Vec<u8>>,
     pub(crate) lib_name: RefCell<Vec<u8>>,
     /// The trace that its writes belong to.
@@ -261,6 +264,7 @@ impl Connection {
             on_input_closed: Notify::new(),
             on_unblock: Notify::new(),
             quit: Cell::new(false),
+            disconnect: Cell::new(None),
             name: RefCell::default(),
             lib_name: RefCell::default(),
             trace: Cell::default(),

@@ -178,6 +178,7 @@ impl State {
             && c.tracked.borrow().is_none()
             && c.snapshot.borrow().is_none()
             && c.subscriptions.borrow().is_empty()
+            && c.disconnect.get().is_none()
             && !c.closing.get()
             && !c.quit.get();
         (is_node_plain && is_connection_plain).then(|| Rules {

@@ -1,7 +1,8 @@
 //! MOVED redirects, for connections that opt in.
 //!
 //! A redirect saves a hop but is never required, so it is sent only when it is sure to help: the shard's leader is reachable, and its
-//! leader and slots have been stable for 1 second. Clients therefore do not bounce between nodes that disagree.
+//! leader and slots have been stable for 1 second. Clients therefore do not bounce between nodes that disagree. The exception is an
+//! [isolated](crate::node::isolation) node.
 
 use quorate_keyspace::CommandError;
 use quorate_keyspace::command::Command;
@@ -16,7 +17,11 @@ impl State {
         let routes = self.routes.take().unwrap_or_else(|| self.node.current_routes());
         self.routes = self.more_has_arrived().then(|| routes.clone());
         let c = &self.connection;
-        let reads_here = || c.readonly.get() && !self.ignores_readonly() && !self.may_change(command, args);
+        let reads_here = || {
+            c.readonly.get()
+                && (!self.ignores_readonly() || self.node.lacks_quorum(0))
+                && !self.may_change(command, args)
+        };
         if self.queue.is_some() || c.watched.get() > 0 || reads_here() {
             return None;
         }

@@ -4,22 +4,26 @@
 //! |---|---|
 //! | `advertising` | withdraws this node as an advertised replica while it restarts |
 //! | `call` | commands that the node submits to its own replicas |
+//! | `isolation` | makes clients leave a node that has no quorum |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
 //! | `primary_slots` | the slots whose reads stay linearizable after READONLY |
 //! | `routes` | the targets of MOVED redirects |
 //! | `scrubber` | finds and replaces damaged files |
+//! | `standby_clients` | keeps the standby region in the slot maps of its clients |
 //! | `tls_address` | the TLS address of each member |
 //! | `topology` | the primaries and replicas that cluster clients see |
 //! | `txn_host` | the services that cross-shard transactions need |
 
 pub(crate) mod advertising;
 pub(crate) mod call;
+pub(crate) mod isolation;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
 mod primary_slots;
 pub(crate) mod routes;
 pub(crate) mod scrubber;
+pub(crate) mod standby_clients;
 pub(crate) mod tls_address;
 pub(crate) mod topology;
 mod txn_host;
@@ -80,6 +84,8 @@ pub struct Node {
     pub(crate) routes: RouteCache,
     pub(crate) uses_redirects: Cell<bool>,
     pub(crate) primary_slots: PrimarySlots,
+    quorum_waits: isolation::QuorumWaits,
+    standby_clients: standby_clients::StandbyClients,
     pub(crate) sampler: Sampler,
     /// The totals at the last CONFIG RESETSTAT.
     stats_baseline: Cell<NodeTotals>,
@@ -286,6 +292,8 @@ impl Node {
             routes: RouteCache::default(),
             uses_redirects: Cell::new(false),
             primary_slots: PrimarySlots::default(),
+            quorum_waits: Default::default(),
+            standby_clients: Default::default(),
             sampler: Sampler::default(),
             stats_baseline: Cell::default(),
             pause: Cell::new(None),
@@ -408,6 +416,7 @@ impl Node {
     }
 
     /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby region outside of it.
+    /// Without a quorum there is no leader (R199).
     pub(crate) fn view_of_shard(&self, shard: usize, is_tls: bool) -> RaftView {
         let mut view =
             if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
@@ -417,6 +426,9 @@ impl Node {
             view.members.remove(id);
             view.matched.remove(id);
             view.leader.take_if(|leader| leader == id);
+        }
+        if self.lacks_quorum(shard) {
+            (view.leader, view.is_leader) = (None, false);
         }
         if is_tls {
             view.members.iter_mut().for_each(|(id, member)| self.use_tls_address(*id, member));
@@ -708,8 +720,8 @@ impl Node {
             return self.topology(false).is_primary();
         }
         by.is_proxied.get()
-            || self.config.announce_role() == AnnounceRole::Master
-            || self.cluster.view().is_leader
+            || !self.lacks_quorum(0)
+                && (self.config.announce_role() == AnnounceRole::Master || self.cluster.view().is_leader)
     }
 
     /// Whether `name` is one of the cluster's Sentinel master names.

@@ -57,6 +57,7 @@ impl Node {
                     && liveness.is_up(*id)
                     && !view.is_witness(*id)
             });
+            let leader = self.redirect_when_isolated(self.shards.log_of(shard)).or(leader);
             let addrs = leader.and_then(|id| {
                 let plain = &view.members.get(&id)?.addr;
                 // Remove IPv6 brackets: clients take everything before the last colon as the host.

@@ -55,8 +55,11 @@ impl Node {
         for (shard, slots) in slot_map.slots().into_iter().enumerate() {
             let log = logs.as_ref().map_or(0, |logs| logs.get(shard).copied().unwrap_or(shard));
             let view = self.view_of_shard(log, is_tls);
-            let is_candidate = |id: &NodeId| has_majority && view.members.contains_key(id);
-            let primary = self.shards.advertised(shard).filter(is_candidate).or(view.leader);
+            // The failure detector may be faster. A slot map with this node as the primary would then omit the majority.
+            let is_lost = self.lacks_quorum(log) || !has_majority && !self.quorum_wait(log).is_zero();
+            let is_candidate = |id: &NodeId| has_majority && !is_lost && view.members.contains_key(id);
+            let primary =
+                self.shards.advertised(shard).filter(is_candidate).or(view.leader).filter(|_| !is_lost);
             let leader = primary.or(Some(me).filter(is_candidate));
             is_stand_in.push(primary != leader);
             shards.push(Group { slots, view: RaftView { leader, ..view } });

@@ -155,6 +155,11 @@ impl Lab {
         self.lines[line].waiting.is_empty()
     }
 
+    /// Whether a connection has been closed.
+    pub(crate) fn is_closed(&mut self, line: usize) -> bool {
+        self.lines[line].client.ended().is_some()
+    }
+
     /// Stalls every node for `time` with a log entry. Does not wait for the reply.
     pub(crate) fn sleep(&mut self, line: usize, time: Duration) {
         self.lines[line].client.send(&[b"DEBUG", b"SLEEP", time.as_secs_f64().to_string().as_bytes()]);

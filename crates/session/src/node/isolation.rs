@@ -1,0 +1,167 @@
+//! Makes clients leave a node that has no quorum (R199).
+//!
+//! Raft keeps naming the last leader, and most client libraries look for another node only after a broken connection. A node *lacks the
+//! quorum* of a log if it has got no read index for longer than an election takes. That covers a leader or follower that is cut off, and a
+//! region without its lease. The node then names no primary, and closes each connection whose commands have failed, after their replies.
+//! After `write-timeout` it is *isolated*, and also closes the connections that would wait silently.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::command::{self, Handler};
+use quorate_replica::NodeId;
+
+use super::Node;
+use crate::connection::Connection;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A quorum counts as lost after this long, or after [`ELECTION_TIMEOUTS`] if that is longer.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+/// In units of `election-timeout-max`: the leader lease, an election, and two split votes.
+const ELECTION_TIMEOUTS: u32 = 4;
+
+/// For each log, since when the node waits for a read index, and how long it has run since then. A stall of the process does not count,
+/// because it says nothing about the other nodes.
+#[derive(Default)]
+pub(crate) struct QuorumWaits(RefCell<Vec<(Option<Instant>, Duration)>>);
+
+/// Why a connection is about to be closed.
+#[derive(Clone, Copy)]
+pub(crate) enum Disconnect {
+    /// It stays if the log has its quorum again when the commands in flight have their replies. The applied index shows that too, because a
+    /// write may commit before the next read index arrives.
+    Pending { log: usize, applied: u64 },
+    /// The commands that have already arrived are refused. None may run, because a MULTI or SELECT before it may have been refused.
+    Decided,
+}
+
+impl Node {
+    /// How long this node has been waiting for a sign of a log's quorum. May be called during apply, like the next two methods.
+    pub(super) fn quorum_wait(&self, log: usize) -> Duration {
+        let current = self.shards.all().get(log).and_then(|log| log.consensus().unconfirmed_since());
+        let waits = self.quorum_waits.0.borrow();
+        waits.get(log).filter(|(since, _)| *since == current).map_or(Duration::ZERO, |(_, waited)| *waited)
+    }
+
+    /// Whether this node has been without the quorum of a log for longer than an election takes.
+    pub(crate) fn lacks_quorum(&self, log: usize) -> bool {
+        self.quorum_wait(log) >= QUORUM_TIMEOUT.max(self.config.election_timeout_max() * ELECTION_TIMEOUTS)
+    }
+
+    /// Whether log 0 has been without its quorum for so long that commands fail.
+    fn is_isolated(&self) -> bool {
+        self.lacks_quorum(0) && self.quorum_wait(0) >= self.config.write_timeout()
+    }
+
+    /// Where an isolated node redirects the clients of a log, because some read the slot map again only after MOVED. If there is a majority,
+    /// it is among the voters that this node cannot reach. They take turns, because some may have failed.
+    pub(super) fn redirect_when_isolated(&self, log: usize) -> Option<NodeId> {
+        if !(self.is_isolated() && self.lacks_quorum(log) && self.config.quorum_loss_disconnect()) {
+            return None;
+        }
+        let (view, liveness) = (self.view_of_shard(log, false), self.cluster.liveness());
+        let mut voters = view.voters;
+        voters.retain(|id| view.members.contains_key(id) && liveness.is_down(*id));
+        Some(voters[(self.quorum_wait(0).as_secs() as usize).checked_rem(voters.len())?])
+    }
+
+    /// Whether a connection is to be closed for lack of a quorum. That is decided only while it has no command in flight.
+    pub(crate) fn decide_disconnect(&self, c: &Connection) -> bool {
+        if c.pending.get() > 0 {
+            return false;
+        }
+        if let Some(Disconnect::Pending { log, applied }) = c.disconnect.get() {
+            let has_succeeded = c.seen.get() > applied && !c.failed.get();
+            c.disconnect.set((self.lacks_quorum(log) && !has_succeeded).then_some(Disconnect::Decided));
+        }
+        c.disconnect.get().is_some()
+    }
+
+    fn measure_quorum_waits(&self) {
+        let mut waits = self.quorum_waits.0.borrow_mut();
+        waits.resize(self.shards.all().len(), Default::default());
+        for (log, (since, waited)) in self.shards.all().iter().zip(&mut *waits) {
+            let current = log.consensus().unconfirmed_since();
+            *waited =
+                if current.is_some() && current == *since { *waited + POLL_INTERVAL } else { Duration::ZERO };
+            *since = current;
+        }
+    }
+
+    /// Starts to disconnect a client if another node may serve it better.
+    fn review_client(&self, c: &Connection) {
+        if c.disconnect.get().is_some() || c.link.borrow().is_trusted {
+            return;
+        }
+        // A client that has no other address returns at once, and must not do so in a tight loop.
+        let is_overdue = self.is_isolated() && c.since.elapsed() >= self.config.write_timeout();
+        let log = if awaits_pushes(c) { 0 } else { c.shard.get() };
+        if !self.lacks_quorum(log) {
+            return;
+        }
+        if c.awaits_replicas.get() || c.may_block.get() && c.is_blocked() {
+            // Only a log entry can end a blocked command, so no reply could say that it had no effect.
+            if is_overdue {
+                c.close();
+            }
+            return;
+        }
+        // With the quorum of log 0 the node still serves other keys. Only a cluster client may be here just for those of this log.
+        let is_member =
+            || self.shards.all()[log].consensus().view().members.contains_key(&self.cluster.node_id());
+        let leaves = match c.pending.get() {
+            0 => is_overdue && (awaits_pushes(c) || last_command_needed_quorum(c)),
+            _ => self.lacks_quorum(0) || c.redirects.get() && is_member(),
+        };
+        if leaves {
+            let applied = self.shards.all()[log].with_keyspace(|k| k.index());
+            let applied = if c.pending.get() == 0 { c.seen.get() } else { applied };
+            c.disconnect.set(Some(Disconnect::Pending { log, applied }));
+            c.wake.notify_one();
+        }
+    }
+}
+
+/// Whether a client relies on messages or invalidations, which it would miss without any error.
+fn awaits_pushes(c: &Connection) -> bool {
+    !c.subscriptions.borrow().is_empty() || c.tracked.borrow().is_some() && !c.readonly.get()
+}
+
+/// Tells an idle connection of an application from that of an operator, a monitor or a reader of local data.
+fn last_command_needed_quorum(c: &Connection) -> bool {
+    let words: Vec<&[u8]> = c.last_command.get().split('|').map(str::as_bytes).collect();
+    let reads_locally = c.readonly.get() || c.snapshot.borrow().is_some();
+    !reads_locally
+        && command::named(&words).is_some_and(|command| match command.handler {
+            Handler::Read(_)
+            | Handler::ReadOrBlock { .. }
+            | Handler::Write(_)
+            | Handler::SessionOrWrite(_) => true,
+            Handler::Session | Handler::Connection(_) | Handler::Container => command.name == "exec",
+        })
+}
+
+/// Background task: watches the quorum of each log, and disconnects clients.
+pub(crate) async fn watch(node: Rc<Node>) {
+    let mut was_isolated = false;
+    while !is_injected(Bug::IsolatedNodeKeepsClients) {
+        clock::sleep(POLL_INTERVAL).await;
+        node.measure_quorum_waits();
+        if !node.is_ready() || !node.config.quorum_loss_disconnect() {
+            continue;
+        }
+        match (std::mem::replace(&mut was_isolated, node.is_isolated()), was_isolated) {
+            (false, true) => {
+                tracing::warn!("this node has no quorum: disconnecting the clients that need one")
+            }
+            (true, false) => tracing::info!("this node has a quorum again"),
+            _ => {}
+        }
+        if (0..node.shards.all().len()).any(|log| node.lacks_quorum(log)) {
+            node.clients().iter().for_each(|c| node.review_client(c));
+        }
+    }
+}
