@@ -4,28 +4,25 @@ import asyncio
 import contextlib
 import threading
 from functools import partial
-from pathlib import Path
 
 from cluster import BUS_OFFSET, Cluster, Node
 
 
-def has_connection(node: Node, source: int, target: int) -> bool:
-    """Whether a node's process has the TCP connection between these ports."""
-    rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
-    names = [f"socket:[{row[9]}]" for row in rows if (row[1][-4:], row[2][-4:]) == (f"{source:04X}", f"{target:04X}")]
-    for descriptor in Path(f"/proc/{node.process.pid}/fd").glob("*"):
-        with contextlib.suppress(OSError):
-            if str(descriptor.readlink()) in names:
-                return True
-    return False
+async def read_hello(reader: asyncio.StreamReader) -> tuple[bytes, int]:
+    """The start of a connection, and the caller's node ID. That is the fourth varint after the frame header, and has one byte here."""
+    data, varints = await reader.readexactly(8), 0
+    while varints < 4:
+        data += await reader.readexactly(1)
+        varints += data[-1] < 0x80
+    return data, data[-1]
 
 
 class BusRelay:
-    """Holds back all data from and to the node `isolated`, as TCP does in a partition."""
+    """Drops all data from and to the node whose ID is `isolated`. The partition cannot heal."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.isolated: Node | None = None
+        self.isolated: int | None = None
         self.runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         self.loop = self.runner.get_loop()
         self.servers: list[asyncio.Server] = []
@@ -41,26 +38,32 @@ class BusRelay:
 
     def start(self, count: int) -> None:
         """Starts the nodes of the cluster."""
+        join: list[str] = []
         for _ in range(count):
             port = next(self.cluster.ports) + BUS_OFFSET
-            node = self.cluster.add(settings=[f"cluster-announce-bus-port={port}"])
-            listening = asyncio.start_server(partial(self._relay, node, port), "127.0.0.1", port)
+            secret = ["--cluster-secret-file", str(self.cluster.secret_file())]
+            node = self.cluster.add(*secret, *join, join=False, settings=[f"cluster-announce-bus-port={port}"])
+            # Nodes fall back on this address, so it must lead through the relay too.
+            join = join or ["--join", f"{node.host}:{node.port}@{port}"]
+            listening = asyncio.start_server(partial(self._relay, node), "127.0.0.1", port)
             self.servers.append(asyncio.run_coroutine_threadsafe(listening, self.loop).result())
             node.wait_answers()
         self.cluster.wait_voters(count)
 
-    async def _relay(self, target: Node, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
-            source = writer.get_extra_info("peername")[1]
-            ends = [target, *(node for node in self.cluster.others(target) if node.alive and has_connection(node, source, port))]
-            if len(ends) == 2:
-                replies, requests = await asyncio.open_connection(target.host, target.port + BUS_OFFSET)
-                await asyncio.gather(self._copy(reader, requests, ends), self._copy(replies, writer, ends))
+    async def _relay(self, target: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
+            hello, caller = await read_hello(reader)
+            ends = (caller, target.number)
+            if self.isolated in ends:
+                await reader.read()
+                return
+            replies, requests = await asyncio.open_connection(target.host, target.port + BUS_OFFSET)
+            requests.write(hello)
+            await asyncio.gather(self._copy(reader, requests, ends), self._copy(replies, writer, ends))
 
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: list[Node]) -> None:
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: tuple[int, int]) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
-                while self.isolated in ends:
-                    await asyncio.sleep(0.2)
-                writer.write(data)
-                await writer.drain()
+                if self.isolated not in ends:
+                    writer.write(data)
+                    await writer.drain()

@@ -61,9 +61,10 @@ def test_connected_and_new_clients_find_the_majority(make_cluster, request, faul
         all_succeed(connected, "write", "before")
         old = cluster.leader()
         if fault == "partition":
-            relay.isolated = old
+            relay.isolated = old.number
         else:
             old.stop()
+        cluster.leader(among=cluster.others(old))
         all_succeed(connected, "write", "after")
         # A new client that asks the nodes in order begins with the old leader.
         cluster.nodes.sort(key=lambda node: node is not old)

@@ -15,7 +15,7 @@ const keySteps = (c) => ({
 
 // Without these, the libraries wait forever for a node that is silent.
 const ioredisTimeouts = { socketTimeout: 10_000 };
-const nodeRedisTimeouts = { socket: { socketTimeout: 10_000, reconnectStrategy: 200 } };
+const nodeRedisTimeouts = { pingInterval: 1000, socket: { socketTimeout: 10_000, reconnectStrategy: 200 } };
 
 async function keysOf(pages) {
   let total = 0;
@@ -72,7 +72,7 @@ async function ioredisSentinel() {
 }
 
 async function nodeRedisSentinel() {
-  const timeouts = { nodeClientOptions: nodeRedisTimeouts, sentinelClientOptions: { socket: { socketTimeout: 10_000 } } };
+  const timeouts = { nodeClientOptions: nodeRedisTimeouts, sentinelClientOptions: { pingInterval: 1000, socket: { socketTimeout: 2000 } } };
   const c = require("redis").createSentinel({ name: "mymaster", sentinelRootNodes: nodes, ...timeouts });
   await c.on("error", () => {}).connect();
   return keySteps(c);

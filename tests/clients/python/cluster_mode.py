@@ -48,10 +48,11 @@ def redis_py_sentinel(ports: list[int]) -> Steps:
 
 
 def glide(ports: list[int]) -> Steps:
-    from glide_sync import ClusterScanCursor, GlideClusterClient, GlideClusterClientConfiguration, NodeAddress
+    from glide_sync import ClusterScanCursor, GlideClusterClient, GlideClusterClientConfiguration, NodeAddress, PeriodicChecksManualInterval
 
     addresses = [NodeAddress("127.0.0.1", port) for port in ports]
-    c: Any = GlideClusterClient.create(GlideClusterClientConfiguration(addresses, request_timeout=10_000))
+    checks = PeriodicChecksManualInterval(5)
+    c: Any = GlideClusterClient.create(GlideClusterClientConfiguration(addresses, request_timeout=10_000, periodic_checks=checks))
 
     def scan(_: str) -> int:
         cursor, count = ClusterScanCursor(), 0

@@ -10,7 +10,7 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{Cluster, Liveness};
 use quorate_env::{Instant, clock};
 use quorate_keyspace::{CommandError, Reply};
-use quorate_replica::{Member, NodeId, RaftView};
+use quorate_replica::{Failure, Member, NodeId, RaftView};
 use tokio::task::spawn_local;
 
 use super::cluster::{host_port, name as id_of};
@@ -112,6 +112,8 @@ pub(super) fn sentinel(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Co
         "MYID" => reply.bulk(watched.id(node.cluster.node_id()).as_bytes()),
         _ if !is_known => return Err(NO_SUCH_MASTER),
         "CKQUORUM" => watched.check_quorum(reply)?,
+        // node-redis asks the next Sentinel only after an error.
+        "MASTER" if node.lacks_quorum(0) => return Err(Failure::NoQuorum.error()),
         "MASTER" => watched.master(&text(master), reply),
         "REPLICAS" | "SLAVES" => {
             let others: Vec<_> =
