@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, clock};
-use quorate_replica::recovery::rewind::rewind;
-use quorate_replica::{Announcement, Identity, Secret, TimelineClient, Transition};
+use quorate_keyspace::FORK_TERMS;
+use quorate_replica::recovery::rewind::{list_lost_writes, rewind};
+use quorate_replica::{Announcement, Identity, Secret, Timeline, TimelineClient, Transition};
 
 use super::follow::{OwnLog, choose, former_addresses, learn_lineage, stop_for_good};
 use super::{Fenced, INTERVAL, REQUEST_TIMEOUT, Superseded, Timelines};
@@ -45,7 +46,26 @@ impl StartingNode<'_> {
                 None => return Ok(()),
             }
         }
+        if let Err(error) = self.list_lost_writes().await {
+            tracing::warn!(%error, "cannot list the writes that only this node has");
+        }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, Superseded(identity.node_id())))
+    }
+
+    /// Writes the lost-writes file of a superseded node, once. A restored cluster has no ancestry, and an ancestry covers only log 0.
+    async fn list_lost_writes(&self) -> io::Result<()> {
+        let ancestry = self.identity.timeline().superseded_by.unwrap_or_default();
+        if let Some((last_term, _)) = ancestry.last()
+            && !self.has_several_logs()?
+        {
+            let later = Timeline { term: last_term + FORK_TERMS, ancestry, ..Timeline::default() };
+            list_lost_writes(self.env, self.identity, &later).await?;
+        }
+        self.identity.update_timeline(|own| own.superseded_by = Some(Vec::new()))
+    }
+
+    fn has_several_logs(&self) -> io::Result<bool> {
+        Ok(!self.env.disk.list(&self.identity.dir().join("shards"))?.is_empty())
     }
 
     /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the earlier one for ever.
@@ -62,7 +82,7 @@ impl StartingNode<'_> {
     async fn find_later(&self, limit: Duration) -> io::Result<Option<(Announcement, Transition)>> {
         let Self { env, identity, secret, timelines: Timelines { bus, hints, .. } } = *self;
         let (client, own) = (TimelineClient::new(env, identity, secret), identity.timeline());
-        let has_several = !env.disk.list(&identity.dir().join("shards"))?.is_empty();
+        let has_several = self.has_several_logs()?;
         let (members, log) =
             (client.recorded_peers(), OwnLog { is_empty: !identity.is_initialized(), has_several });
         // A node without recorded members may have joined and got no entry yet. It decides once its log is open.

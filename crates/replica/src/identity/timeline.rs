@@ -70,7 +70,7 @@ pub struct Timeline {
     /// This node votes only for logs that end in this term or a later one. `None` stands for `term`.
     #[serde(default)]
     pub election_floor: Option<u64>,
-    /// If a later timeline has no place for this node: the ancestry of that timeline.
+    /// If a later timeline has no place for this node: the ancestry of that timeline, until the lost writes are listed.
     #[serde(default)]
     pub superseded_by: Option<Ancestry>,
 }
