@@ -64,6 +64,8 @@ def test_connected_and_new_clients_find_the_majority(make_cluster, request, faul
             relay.isolated = old.number
         else:
             old.stop()
+            # valkey-glide keeps sending to a silent node, so the application must replace the client.
+            connected = [client for client in connected if not client.name.startswith("glide")]
         cluster.leader(among=cluster.others(old))
         all_succeed(connected, "write", "after")
         # A new client that asks the nodes in order begins with the old leader.
