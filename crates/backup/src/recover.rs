@@ -173,7 +173,7 @@ fn loss_reasons(found: &Inspection) -> Vec<String> {
             d.unsynced,
             "the machine crashed under appendfsync everysec: about one second of writes before the crash may be lost",
         ),
-        (d.torn, "the machine crashed during a write: the last group of entries is incomplete"),
+        (d.torn, "the last group of entries is incomplete after a crash, or log/watermark is lost"),
         (d.vote, "the last vote cannot be read"),
         (d.discarded, "damaged entries were discarded earlier"),
     ];
