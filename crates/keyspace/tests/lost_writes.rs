@@ -3,6 +3,7 @@
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
+use quorate_keyspace::command::resolve;
 use quorate_keyspace::lost_writes::LostWrites;
 use quorate_resp::{Decoder, Limits};
 
@@ -17,6 +18,11 @@ const OUTAGE_MS: u64 = 60_000;
 fn parse(lines: &str) -> Vec<Line> {
     let words = |line: &str| line.split(' ').map(|word| word.replace('_', " ").into_bytes()).collect();
     lines.split("; ").filter(|line| !line.is_empty()).map(words).collect()
+}
+
+fn may_block(line: &Line) -> bool {
+    let args = Vec::from_iter(line.iter().map(Vec::as_slice));
+    resolve(&args).is_ok_and(|command| command.may_block(&args))
 }
 
 /// The two timelines after the replay.
@@ -106,7 +112,9 @@ fn random_commands_of_every_family_are_repeated() {
         let mut lines = Lines::new(seed);
         let all = (0..200).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl"));
         let all = Vec::from_iter(all);
-        let mut fork = Fork::new(&all[..120], &all[120..], &[]);
+        // The clients that were blocked at the fork are gone when the file is replayed.
+        let shared = Vec::from_iter(all[..120].iter().filter(|line| !may_block(line)).cloned());
+        let mut fork = Fork::new(&shared, &all[120..], &[]);
         assert_eq!(
             fork.differences(),
             [""; 0],

@@ -136,12 +136,12 @@ fn an_interrupted_rewind_keeps_one_copy() {
             for (skip, n) in (0..24).flat_map(|skip| EAST.1.map(|n| (skip, n))) {
                 disk(r, n).fail(kind, skip);
                 r.c.start(n);
-                r.c.run_for(60 * MS);
+                r.c.run_for(150 * MS);
                 let _failed = r.c.exit(n);
                 disk(r, n).clear_faults();
                 if kind == OpKind::Sync { r.c.power_loss(n) } else { r.c.crash(n) }
             }
-            assert!(EAST.1.into_iter().all(|n| has_one_copy(r, n, "log")));
+            assert_eq!(EAST.1.map(|n| has_one_copy(r, n, "log")), [true; 3], "{kind:?}");
             disk(r, 3).set_capacity(None);
         });
         assert!(
