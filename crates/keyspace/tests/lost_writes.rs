@@ -9,7 +9,7 @@ use quorate_resp::{Decoder, Limits};
 
 use crate::families::lines::{Line, Lines};
 use crate::redis_replica::{apply, contents, text};
-use crate::replica::START_MS;
+use crate::replica::{Replica, START_MS};
 
 /// The time between the last lost write and the replay.
 const OUTAGE_MS: u64 = 60_000;
@@ -111,7 +111,8 @@ fn random_commands_of_every_family_are_repeated() {
     for seed in 0..seeds {
         let mut lines = Lines::new(seed);
         let all = (0..200).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl"));
-        let all = Vec::from_iter(all);
+        // The target captures changes itself, with its own IDs.
+        let all = Vec::from_iter(all.filter(|line| line[0] != b"xcfgset"));
         // The clients that were blocked at the fork are gone when the file is replayed.
         let shared = Vec::from_iter(all[..120].iter().filter(|line| !may_block(line)).cloned());
         let mut fork = Fork::new(&shared, &all[120..], &[]);
@@ -152,6 +153,21 @@ fn newer_writes_survive() {
         ("", "HSETEX h FIELDS 1 a 1", "HSET h b 2", "HLEN h", ":2"),
         ("SET k old PX 5", "PING; PING; PING", "SET k new", "GET k", "new"),
         ("XADD x * a 1", "XADD x MAXLEN 1 * b 2", "XADD x * c 3", "XLEN x", ":2"),
+        ("HSET h a 1; PEXPIRE h 900", "HSET h b 2", "HSET h paid yes", "HGET h paid", "yes"),
+        ("HSET h n 1 t 1; HEXPIRE h 900 FIELDS 1 t", "HINCRBY h n 1", "HINCRBY h n 5", "HGET h n", "7"),
+        ("", "INCREX n", "INCRBY n 5", "GET n", "6"),
+        ("", "SET k old NX PX 900; DELEX k IFEQ old", "SET k new", "GET k", "new"),
+        ("SET k 1", "SET k 2 IFEQ 1", "SET k 3", "GET k", "3"),
+        ("SET k 1 EX 900", "EXPIRE k 901", "DEL k", "EXISTS k", ":0"),
+        ("", "PFADD a 1 2; PEXPIRE a 900; PFMERGE b a", "PFADD b 3", "PFCOUNT b", ":3"),
+        ("", "XADD x 1 a 1; XDEL x 1", "XADD x 2 b 2", "XRANGE x - +", "2-0 b 2"),
+        (
+            "XGROUP CREATE x g 0 MKSTREAM",
+            "XADD x 1 a 1; XGROUP ACK x g 0-0 1-0",
+            "XADD x 2 b 2; XGROUP ACK x g 0-0 2-0",
+            "XREADGROUP GROUP g c STREAMS x >",
+            "",
+        ),
         ("LOCK k 1000", "RELEASE k $", "LOCK k 1000", "EXISTS k", ":1"),
     ] {
         assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
@@ -197,6 +213,41 @@ fn a_queue_is_replaced_if_it_is_unchanged_and_merged_otherwise() {
     let has = ["a", "b", "c", "d", "newer"].map(|id| !fork.read(&format!("QINFO q ID {id}")).is_empty());
     assert_eq!(has, [false, true, true, true, true]);
     assert!(fork.read("QPOP q 1000 COUNT 9").contains(" two "));
+}
+
+#[test]
+fn a_merge_keeps_names_dependencies_and_compensations() {
+    const DONE: &str = "QPOP q 1000; QACK q $";
+    for (shared, lost, newer, due) in [
+        ("QADD q one ID a", DONE, "QPOP q 1000; QACK q $; QADD q two ID a", "a two"),
+        ("QADD q one ID a; QADD q two ID b AFTER a", DONE, "QADD q x DELAY 900", "b two"),
+        ("", "QADD q one; QADD q two AFTER 1", "QADD q x; QPOP q 1000; QACK q $", "2 one"),
+        ("QSAGA q s STEP one UNDO back STEP two", DONE, "QADD q x DELAY 900", "s/2 two"),
+        ("", "QADD q one ID a; QPOP q 1", "QADD q two ID a", "a two"),
+    ] {
+        let jobs = Fork::of(shared, lost, newer).read("QPOP q 1000 COUNT 9");
+        assert_eq!(
+            Vec::from_iter(jobs.split(' ').filter(|word| !word.starts_with(':'))).join(" "),
+            due,
+            "{lost}"
+        );
+    }
+}
+
+#[test]
+fn a_merge_needs_two_queues_and_cluster_version_8() {
+    for (level, ttl, is_queue, reply) in [
+        (8, "0", true, "+OK"),
+        (8, "0", false, "-ERR Bad"),
+        (8, "1", true, "-ERR syntax"),
+        (7, "0", true, "-ERR syntax"),
+    ] {
+        let mut replica = Replica::at_level(level, 1);
+        replica.run(0, if is_queue { "QADD k job" } else { "SET k v" });
+        let payload = replica.keyspace.dump_whole(0, b"k").unwrap().payload.unwrap();
+        let found = replica.run_args(0, &[b"RESTORE", b"q", ttl.as_bytes(), &payload, b"MERGE", &payload]);
+        assert!(found.starts_with(reply), "{found}");
+    }
 }
 
 #[test]

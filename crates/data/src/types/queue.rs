@@ -18,6 +18,7 @@
 //! | `results` | results with their retention, and progress |
 //! | `reserved` | names that are blocked because a worker may still be running |
 //! | `owners` | the users that own jobs with CALL |
+//! | `merge` | the three-way merge of lost changes |
 //! | `snapshot`, `dump`, `delta` | serialization for snapshots, for `DUMP` and for other regions |
 
 mod delta;
@@ -25,6 +26,7 @@ mod dependencies;
 pub(crate) mod dump;
 mod groups;
 mod job;
+mod merge;
 mod owners;
 mod rate_limit;
 mod reserved;

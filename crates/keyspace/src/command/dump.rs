@@ -128,7 +128,17 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         "ERR the payload unpacks to more than a value may have: 512 MB for a string, 1 GB in all",
     );
     let (key, now_ms) = (ctx.arg(1), ctx.time_ms());
-    let options = Options::parse(&ctx.args[4..])?;
+    let base = match ctx.args[4..] {
+        [option, base] if option.eq_ignore_ascii_case(b"MERGE") && ctx.keyspace.level().forks_by_timeline => {
+            Some(base)
+        }
+        _ => None,
+    };
+    let options = if base.is_some() {
+        Options { replace: true, ..Options::default() }
+    } else {
+        Options::parse(&ctx.args[4..])?
+    };
     if !options.replace && ctx.exists(key) {
         return Err(BUSY);
     }
@@ -140,6 +150,16 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         PayloadError::Format => BAD_FORMAT,
         PayloadError::TooLarge => TOO_LARGE,
     };
+    if let Some(base) = base {
+        let [base, changed] =
+            [base, payload].map(|payload| rdb::restore_queue(payload, &rules, level).map_err(error));
+        if ttl != 0 {
+            return Err(CommandError::SYNTAX);
+        }
+        queues::merge(ctx, base?, changed?)?;
+        reply.ok();
+        return Ok(());
+    }
     let mut value = match rdb::is_queue(payload) {
         true => queues::admit(ctx, rdb::restore_queue(payload, &rules, level).map_err(error)?)?,
         false => rdb::restore(payload, &rules, level).map_err(error)?,

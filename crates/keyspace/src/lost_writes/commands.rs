@@ -12,6 +12,7 @@ use crate::command::routing::{is_script, unwrap_once};
 use crate::command::{WriteFn, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::translate::Translation;
+use crate::state::deferred_effects::DbKey;
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
@@ -45,9 +46,7 @@ impl Repeat {
             "lpop" | "rpop" | "lmove" | "rpoplpush" | "zpopmin" | "zpopmax" | "zremrangebyrank" => {
                 Self::Elements
             }
-            "zadd" | "zincrby" | "geoadd" | "incrbyfloat" | "hincrbyfloat" | "pfmerge" | "xcfgset" => {
-                Self::Verbatim
-            }
+            "zadd" | "zincrby" | "geoadd" | "incrbyfloat" | "hincrbyfloat" | "xcfgset" => Self::Verbatim,
             "smove" => Self::Members,
             _ if name.starts_with('x') => Self::Stream,
             _ => match Translation::of(name) {
@@ -90,9 +89,15 @@ impl WriteCtx<'_> {
         }
         if name == "swapdb" || name.starts_with("flush") {
             self.keyspace.put_all_deferred();
-        } else if repeat == Repeat::Rename {
-            self.keyspace
-                .with_journal(|keyspace, journal| keyspace.put_deferred(journal, &(db, args[1].into())));
+        } else if matches!(repeat, Repeat::Rename | Repeat::Expiry) || name == "xcfgset" {
+            let at: DbKey = (db, args[1].into());
+            self.keyspace.with_journal(|keyspace, journal| {
+                if repeat == Repeat::Rename || !journal.deferred().ttls.contains(&at) {
+                    keyspace.put_deferred(journal, &at);
+                } else if name == "xcfgset" {
+                    keyspace.put_deferred_stream(journal, &at);
+                }
+            });
         }
         let mut cause = Cause { name, repeat, db, args, random: self.random() };
         let result = handler(self, reply);

@@ -7,12 +7,11 @@ use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::rdb::Version;
 use quorate_data::types::list::End;
 use quorate_data::types::sample::sample;
-use quorate_data::types::stream::Stream;
 use quorate_data::value::Value;
 
 use super::commands::{Cause, Repeat};
 use super::fits_script;
-use crate::psync::streams;
+use super::strings::put_string;
 use crate::psync::translate::{KeyWriter, removed_range, takes_first};
 use crate::state::deferred_effects::DbKey;
 use crate::state::keyspace::{Keyspace, is_past};
@@ -20,21 +19,32 @@ use crate::state::psync_journal::{Journal, OldKey};
 use crate::state::table::Record;
 
 /// The default limit of an argument. A larger value is computed again by its command.
-const PAYLOAD_BYTES_MAX: usize = 512 << 20;
+pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;
 
-/// Adds an entry with its ID, or with a new one if the stream has later entries.
-const XADD: &[u8] = b"if type(redis.pcall('XADD', KEYS[1], unpack(ARGV))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, 2)) end";
+/// Executes a command. If that creates the key, it gets the expiry time in the first argument.
+const KEEP_TTL: &[u8] = b"if redis.call('EXISTS', KEYS[1]) == 1 then return redis.call(unpack(ARGV, 2)) end \
+    redis.pcall(unpack(ARGV, 2)) redis.call('PEXPIREAT', KEYS[1], ARGV[1])";
+/// Restores a missing key from the given time on. Before that time, a client has deleted it.
+const REVIVE: &[u8] = b"local now = redis.call('TIME') \
+    if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], 0, ARGV[2]) end";
 /// Keeps a lock held until the time that its holder was promised, unless another client has it.
 const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
     if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 then redis.call('LOCK', KEYS[1], ms) end";
 
 impl KeyWriter<'_> {
-    /// Writes a stream command so that it also works after later entries. Returns false for a command that needs no change.
-    pub(crate) fn line_for_changed_stream(&mut self, name: &str, behind_key: &[&[u8]]) -> bool {
-        match name {
-            "XADD" if fits_script(behind_key) => self.script(XADD, behind_key),
-            "XSETID" => self.line_if_known(name, behind_key),
-            _ => return false,
+    /// Writes a command so that it does not bring back a key that has expired. Returns false for a key without a TTL.
+    pub(crate) fn line_for_expiring_key(&mut self, name: &str, behind_key: &[&[u8]]) -> bool {
+        let expiry = match self.journal.deferred().expiry_ms {
+            0 => return false,
+            ms => ms.to_string(),
+        };
+        let head = [expiry.as_str()].into_iter().chain(name.split(' ')).map(str::as_bytes);
+        let args: Vec<&[u8]> = head.chain([self.key]).chain(behind_key.iter().copied()).collect();
+        if fits_script(&args) {
+            self.script(KEEP_TTL, &args);
+        } else {
+            self.journal.line(self.db, &args[1..]);
+            self.journal.line(self.db, &[b"PEXPIREAT", self.key, expiry.as_bytes(), b"NX"]);
         }
         true
     }
@@ -52,18 +62,35 @@ impl KeyWriter<'_> {
 }
 
 /// One key before and after a command.
-struct Change<'a> {
-    at: &'a DbKey,
-    old: &'a OldKey,
-    new: Option<&'a Record>,
+pub(super) struct Change<'a> {
+    pub(super) at: &'a DbKey,
+    pub(super) old: &'a OldKey,
+    pub(super) new: Option<&'a Record>,
 }
 
 impl Change<'_> {
-    fn writer<'a>(&'a self, journal: &'a mut Journal) -> KeyWriter<'a> {
+    pub(super) fn writer<'a>(&'a self, journal: &'a mut Journal) -> KeyWriter<'a> {
         KeyWriter { journal, db: self.at.0, key: &self.at.1 }
     }
 
-    fn values(&self) -> (Option<&Value>, Option<&Value>) {
+    /// Runs `write`, whose commands change a part of the value.
+    pub(super) fn write_within<T>(
+        &self,
+        journal: &mut Journal,
+        write: impl FnOnce(&mut KeyWriter<'_>) -> T,
+    ) -> T {
+        let deferred = journal.deferred();
+        match self.new {
+            None => _ = deferred.ttls.remove(self.at),
+            Some(_) if deferred.ttls.contains(self.at) => {}
+            Some(record) => deferred.expiry_ms = record.expire_at_ms(),
+        }
+        let result = write(&mut self.writer(journal));
+        journal.deferred().expiry_ms = 0;
+        result
+    }
+
+    pub(super) fn values(&self) -> (Option<&Value>, Option<&Value>) {
         (self.old.value.as_ref(), self.new.map(|record| &record.value))
     }
 }
@@ -86,6 +113,7 @@ impl Keyspace {
                 journal.line(at.0, &[b"DEL", &at.1]);
             }
             journal.deferred().queues.remove(at);
+            journal.deferred().streams.remove(at);
             *old = OldKey::default();
         }
         let mut changes =
@@ -96,7 +124,11 @@ impl Keyspace {
         if changes.is_empty() || journal.deferred().in_inherited_job {
             return;
         }
-        let has_member_ttls = changes[0].old.value.as_ref().is_some_and(|old| old.expirations().is_some());
+        let has_member_ttls = changes[0]
+            .old
+            .value
+            .as_ref()
+            .is_some_and(|old| cause.args.iter().any(|arg| old.expiry_of(arg).is_some()));
         if cause.repeat == Repeat::Verbatim && has_member_ttls {
             cause.repeat = Repeat::Members;
         }
@@ -106,29 +138,21 @@ impl Keyspace {
             Repeat::Rename => self.put_rename(journal, cause, &changes),
             Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, change)),
             Repeat::Verbatim => {
-                match cause.name {
-                    // These fail if the key has expired.
-                    "lset" | "xcfgset" if changes[0].old.expiry_ms > 0 => {
-                        changes[0].writer(journal).line_if_known(cause.name, &cause.args[2..])
-                    }
-                    _ => journal.line(cause.db, cause.args),
-                }
-                changes.iter().for_each(|change| keep_expired(journal, change));
+                changes[0].write_within(journal, |out| out.line(&cause.name.to_uppercase(), &cause.args[2..]))
             }
             Repeat::Elements | Repeat::Members | Repeat::Stream => {
                 let source =
                     changes.iter().find(|change| *change.at.1 == *cause.args[1]).unwrap_or(&changes[0]);
                 for change in &changes {
-                    match self.put_delta(&mut change.writer(journal), cause, change, source) {
-                        true => keep_expired(journal, change),
-                        false => self.put_value(journal, cause, change),
+                    if !change.write_within(journal, |out| self.put_delta(out, cause, change, source)) {
+                        self.put_value(journal, cause, change);
                     }
                 }
             }
         }
     }
 
-    /// Handles the change of a lock or within a queue. Returns false for any other change.
+    /// Handles the change of a lock or within a queue or a stream. Returns false for any other change.
     fn defer(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) -> bool {
         let is_moved = cause.repeat == Repeat::Rename || cause.name == "restore";
         match change.values() {
@@ -136,6 +160,21 @@ impl Keyspace {
             (Some(Value::Lock(lock)), None) => {
                 journal.deferred().locks.remove(change.at);
                 change.writer(journal).line_if_known("RELEASE", &[lock.token().to_string().as_bytes()]);
+            }
+            (_, Some(Value::Stream(_))) if matches!(cause.repeat, Repeat::Implicit | Repeat::Expiry) => {
+                return false;
+            }
+            (old, Some(new @ Value::Stream(_))) if cause.repeat == Repeat::Stream => {
+                // The net change must not include the entries that the target adds itself.
+                if journal.deferred().in_inherited_job {
+                    if let Some((base, old)) = journal.deferred().streams.remove(change.at).zip(old) {
+                        change.write_within(journal, |out| self.put_stream(out, base.as_ref(), old));
+                    }
+                } else if self.capture_at(change.at.0, &change.at.1).is_some() {
+                    change.write_within(journal, |out| self.put_stream(out, old, new));
+                } else {
+                    journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
+                }
             }
             (old, Some(Value::Queue(new))) if !is_moved => {
                 if self.capture_at(change.at.0, &change.at.1).is_none() {
@@ -145,14 +184,23 @@ impl Keyspace {
             }
             _ => {
                 journal.deferred().queues.remove(change.at);
+                journal.deferred().streams.remove(change.at);
                 return false;
             }
         }
         true
     }
 
+    pub(super) fn put_deferred_stream(&self, journal: &mut Journal, at: &DbKey) {
+        if let Some((base, record)) = journal.deferred().streams.remove(at).zip(self.record_at(at)) {
+            let change = Change { at, old: &OldKey::default(), new: Some(record) };
+            change.write_within(journal, |out| self.put_stream(out, base.as_ref(), &record.value));
+        }
+    }
+
     /// Writes the deferred effects on one key.
     pub(super) fn put_deferred(&self, journal: &mut Journal, at: &DbKey) {
+        self.put_deferred_stream(journal, at);
         let deferred = journal.deferred();
         let (queue, has_ttl, is_lock) =
             (deferred.queues.remove(at), deferred.ttls.remove(at), deferred.locks.remove(at));
@@ -172,6 +220,9 @@ impl Keyspace {
     }
 
     fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
+        if put_string(journal, cause, change) {
+            return;
+        }
         journal.deferred().ttls.remove(change.at);
         let mut out = change.writer(journal);
         match change.new {
@@ -187,14 +238,11 @@ impl Keyspace {
         }
     }
 
-    /// Creates a key, without a TTL, unless the target has it.
-    fn put_if_missing(&self, out: &mut KeyWriter<'_>, value: &Value) {
-        if let Value::String(string) = value {
-            return out.line("SET", &[string.bytes(&mut [0; I64_TEXT_BYTES_MAX]), b"NX"]);
-        }
+    /// Creates a key, without a TTL, if the target lacks it after `from_ms`.
+    pub(super) fn put_if_missing(&self, out: &mut KeyWriter<'_>, value: &Value, from_ms: u64) {
         let payload = self.payload_of(value);
         if fits_script(&[&payload]) {
-            out.line_if_known("RESTORE", &[b"0", &payload]);
+            out.script(REVIVE, &[from_ms.to_string().as_bytes(), &payload]);
         } else if payload.len() <= PAYLOAD_BYTES_MAX {
             out.line("RESTORE", &[b"0", &payload]);
         }
@@ -212,11 +260,9 @@ impl Keyspace {
         if old_ms == 0 || (1..=old_ms).contains(&new_ms) {
             return change.writer(journal).expire_at(new_ms);
         }
-        // The jobs of a queue must not be added again afterwards.
-        self.put_deferred(journal, change.at);
         journal.deferred().ttls.insert(change.at.clone());
         let mut out = change.writer(journal);
-        self.put_if_missing(&mut out, &record.value);
+        self.put_if_missing(&mut out, &record.value, old_ms);
         out.line("PERSIST", &[]);
     }
 
@@ -225,7 +271,11 @@ impl Keyspace {
             return;
         };
         if record.expire_at_ms() > 0 {
-            self.put_if_missing(&mut KeyWriter { journal, db: cause.db, key: cause.args[1] }, &record.value);
+            self.put_if_missing(
+                &mut KeyWriter { journal, db: cause.db, key: cause.args[1] },
+                &record.value,
+                record.expire_at_ms(),
+            );
         }
         journal.deferred().ttls.remove(to.at);
         journal.line(cause.db, cause.args);
@@ -246,17 +296,10 @@ impl Keyspace {
             Some(Value::Hash(_)) => Value::Hash(Default::default()),
             Some(Value::Set(_)) => Value::Set(Default::default()),
             Some(Value::SortedSet(_)) => Value::SortedSet(Default::default()),
-            Some(Value::Stream(_)) => Value::Stream(Box::new(Stream::new())),
             _ => return false,
         };
         let (old, new, rules) = (old.unwrap_or(&empty), new.unwrap_or(&empty), &self.settings.rules);
         match (old, new) {
-            (_, Value::Stream(stream)) if !change.old.existed && stream.is_empty() => {
-                self.put_if_missing(out, new)
-            }
-            (Value::Stream(old), Value::Stream(new)) => {
-                return streams::difference(out, cause.name, cause.args, old, new);
-            }
             (Value::List(old), Value::List(new)) => {
                 let (from, to) = list_ends(cause);
                 // The push comes first, so that a list that is rotated keeps its TTL.
@@ -285,16 +328,6 @@ impl Keyspace {
             _ => return out.members(cause.args, old, new, rules),
         }
         true
-    }
-}
-
-/// Removes a key again that a change has created at the target, because it had expired there.
-fn keep_expired(journal: &mut Journal, change: &Change<'_>) {
-    let ttls = &mut journal.deferred().ttls;
-    match change.new.map(Record::expire_at_ms) {
-        None => _ = ttls.remove(change.at),
-        Some(ms) if ms == 0 || ttls.contains(change.at) => {}
-        Some(ms) => change.writer(journal).line("PEXPIREAT", &[ms.to_string().as_bytes(), b"NX"]),
     }
 }
 

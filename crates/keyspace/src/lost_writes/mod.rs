@@ -8,11 +8,14 @@
 //! |---|---|
 //! | `commands` | which commands are repeated as they are, and which by their result |
 //! | `keys` | the change of one key and its TTL; locks |
-//! | `queues` | the net change of a job queue |
+//! | `strings` | conditional writes, counters and unions |
+//! | `queues`, `streams` | the net change of a job queue or a stream |
 
 mod commands;
 mod keys;
 mod queues;
+mod streams;
+mod strings;
 
 use crate::entry::apply::{Host, Outcome};
 use crate::state::deferred_effects::DeferredEffects;
@@ -105,8 +108,10 @@ impl Keyspace {
 
     fn put_all_deferred(&mut self) {
         self.with_journal(|keyspace, journal| {
-            let DeferredEffects { ttls, locks, queues, .. } = journal.deferred();
-            for at in Vec::from_iter(queues.keys().chain(&*ttls).chain(&*locks).cloned()) {
+            let DeferredEffects { ttls, locks, queues, streams, .. } = journal.deferred();
+            for at in
+                Vec::from_iter(queues.keys().chain(streams.keys()).chain(&*ttls).chain(&*locks).cloned())
+            {
                 keyspace.put_deferred(journal, &at);
             }
         });

@@ -1,13 +1,14 @@
 //! Repeats the net change of a job queue, because the tokens of its claims are not valid at the target.
 //!
-//! A queue that is unchanged at the target is replaced. Any other gets the unfinished jobs that were added, and loses those that were
-//! completed or cancelled.
+//! `RESTORE … MERGE` does that from cluster version 8. Before it, a script replaces a queue that is unchanged at the target, and ordinary
+//! commands approximate the merge for any other.
 
 use quorate_data::types::queue::{Job, Queue, Settings, Task};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use super::SCRIPT_BYTES_MAX;
+use super::keys::PAYLOAD_BYTES_MAX;
 use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{ChangedQueue, DbKey, DeferredEffects};
 use crate::state::keyspace::Keyspace;
@@ -86,15 +87,32 @@ impl Keyspace {
         if lines.is_empty() && changed.jobs.is_empty() && changed.base.is_some() {
             return;
         }
-        for number in &changed.jobs {
+        let setting_count = lines.len();
+        // A cancellation would fail the dependents.
+        for number in changed.jobs.iter().filter(|number| base.dependent_count(**number) == 0) {
             lines.extend(merge(out.key, base.job(*number), new.job(*number), new, now_ms));
         }
         // QADD cannot name an owner or an absolute time.
         let is_plain = |job: &Job| job.task.caller.is_none() && job.due_ms <= now_ms && job.after.is_empty();
         let is_exact =
             !changed.is_processed && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
-        if !is_exact && lines.len() <= MERGED_MAX {
-            let payload = |queue: Queue| self.payload_of(&Value::Queue(Box::new(queue)));
+        let payload = |queue: Queue| self.payload_of(&Value::Queue(Box::new(queue)));
+        if !is_exact && self.level().forks_by_timeline {
+            let mut own = new.clone();
+            // An inherited job has added these, and adds them at the target too.
+            for number in new
+                .changed_jobs(base)
+                .into_iter()
+                .filter(|number| base.job(*number).is_none() && !changed.jobs.contains(number))
+            {
+                own.cancel(number, now_ms);
+            }
+            let (old, own) = (payload(base.clone()), payload(own));
+            if old.len() + own.len() <= PAYLOAD_BYTES_MAX {
+                lines[..setting_count].iter().for_each(|line| out.journal.line(out.db, &line.words()));
+                return out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+            }
+        } else if !is_exact && lines.len() <= MERGED_MAX {
             let old = changed.base.map(payload).unwrap_or_default();
             let mut args = Line(vec![Sha::of(&old).to_string().into(), payload(new.clone())]);
             for line in &lines {
@@ -150,6 +168,8 @@ fn merge(key: &[u8], old: Option<&Job>, new: Option<&Job>, queue: &Queue, now_ms
         // The target continues it, and a cancellation would compensate its steps.
         (Some(old), _) if old.saga.is_some() => None,
         (Some(old), None) if old.is_finished() || new.is_some_and(Job::is_dead_letter) => None,
+        // A newer job may have the same name.
+        (Some(old), None) if !old.name.is_empty() && old.schedule.is_empty() => None,
         (Some(old), None) => qjob(b"CANCEL", old),
         (Some(old), Some(_)) if old.is_dead_letter() => qjob(b"RETRY", old),
         (Some(old), Some(new)) if new.is_cancelled => qjob(b"CANCEL", old),

@@ -11,7 +11,7 @@ use super::translate::KeyWriter;
 
 /// Writes the commands that turn `old` into `new`. `name` and `args` are those of the original command, and narrow the search. Returns
 /// false if no commands can do it.
-pub(crate) fn difference(
+pub(super) fn difference(
     key_writer: &mut KeyWriter<'_>,
     name: &str,
     args: &[&[u8]],
@@ -56,7 +56,13 @@ fn named_ids(args: &[&[u8]]) -> BTreeSet<StreamId> {
 }
 
 /// Writes the removal of `gone` entries: XTRIM for those at the front, XDEL for the others. Returns whether there was an XDEL.
-fn removed(key_writer: &mut KeyWriter<'_>, args: &[&[u8]], old: &Stream, new: &Stream, gone: usize) -> bool {
+pub(crate) fn removed(
+    key_writer: &mut KeyWriter<'_>,
+    args: &[&[u8]],
+    old: &Stream,
+    new: &Stream,
+    gone: usize,
+) -> bool {
     if is_injected(Bug::ReplicaMissesTrim) {
         return false;
     }
@@ -64,7 +70,8 @@ fn removed(key_writer: &mut KeyWriter<'_>, args: &[&[u8]], old: &Stream, new: &S
     let trimmed = ids_from(old, StreamId::MIN).take_while(|id| front.is_none_or(|front| *id < front)).count();
     let deleted = gone - trimmed;
     // The target of lost writes may have later entries, which a length would count.
-    let first_kept = front.or(new.last_id().next()).filter(|_| key_writer.journal.deferred.is_some());
+    let first_kept =
+        front.into_iter().chain(old.last_id().next()).min().filter(|_| key_writer.journal.deferred.is_some());
     if let Some(id) = first_kept.filter(|_| trimmed > 0) {
         key_writer.line("XTRIM", &[b"MINID", id.to_string().as_bytes()]);
     } else if trimmed > 0 {
@@ -88,7 +95,7 @@ fn ids_from(stream: &Stream, first: StreamId) -> impl Iterator<Item = StreamId> 
     stream.entries(first, StreamId::MAX).map(|entry| entry.id)
 }
 
-fn group_difference(
+pub(crate) fn group_difference(
     key_writer: &mut KeyWriter<'_>,
     name: &str,
     args: &[&[u8]],
@@ -114,7 +121,7 @@ fn group_difference(
             [id.to_string(), pending.delivered_ms.to_string(), pending.deliveries.to_string()];
         // XCLAIM would drop an ID whose entry is gone. Without XNACK, the replica leaves it with its previous consumer.
         if !is_in_stream {
-            if !was_pending {
+            if !was_pending && key_writer.journal.deferred.is_none() {
                 return false;
             }
             if pending.owner.is_none() {
@@ -129,7 +136,7 @@ fn group_difference(
             &[&[new.name(), pending.owner.as_deref().unwrap_or_default()], &rest[..]].concat(),
         );
     }
-    if old.consumers().len() != new.consumers().len() {
+    if old.consumers().len() != new.consumers().len() || key_writer.journal.deferred.is_some() {
         for (verb, with, without) in [("XGROUP CREATECONSUMER", new, old), ("XGROUP DELCONSUMER", old, new)] {
             let only = with.consumers().filter(|consumer| without.consumer(consumer.name()).is_none());
             only.for_each(|consumer| key_writer.line(verb, &[new.name(), consumer.name()]));

@@ -251,7 +251,7 @@ pub(crate) struct KeyWriter<'a> {
 impl KeyWriter<'_> {
     /// `name` may be two words.
     pub(crate) fn line(&mut self, name: &str, behind_key: &[&[u8]]) {
-        if self.journal.deferred.is_some() && self.line_for_changed_stream(name, behind_key) {
+        if self.journal.deferred.is_some() && self.line_for_expiring_key(name, behind_key) {
             return;
         }
         let words = name.split(' ').map(str::as_bytes).chain([self.key]).chain(behind_key.iter().copied());

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_data::types::queue::Queue;
+use quorate_data::value::Value;
 
 /// A database and a key.
 pub(crate) type DbKey = (usize, Box<[u8]>);
@@ -28,6 +29,10 @@ pub(crate) struct DeferredEffects {
     /// The locks that were acquired or extended.
     pub(crate) locks: BTreeSet<DbKey>,
     pub(crate) queues: BTreeMap<DbKey, ChangedQueue>,
+    /// The changed streams, as they were before if they existed.
+    pub(crate) streams: BTreeMap<DbKey, Option<Value>>,
+    /// While a change within a value is written: the expiry time of its key, or 0.
+    pub(crate) expiry_ms: u64,
     /// A job is running that the surviving timeline has too, and executes itself.
     pub(crate) in_inherited_job: bool,
 }

@@ -78,7 +78,13 @@ impl<'a> DroppedData<'a> {
 
     /// The copy that an earlier attempt of this operation has begun, or a new one with at least this number.
     pub(super) fn of(env: &'a Env, dir: &'a Path, origin: String, number: u64) -> io::Result<Self> {
-        let (origin, number) = (Bytes::from(origin + "\n"), number.max(next_number(&env.disk.list(dir)?)));
+        let mut names = env.disk.list(dir)?;
+        // A crash may have left a directory before it got its origin.
+        let is_unused = |name: &String| {
+            env.disk.list(&dir.join(name)).is_ok_and(|files| files.iter().all(|file| file.ends_with(".new")))
+        };
+        names.retain(|name| !(name.starts_with(DIR_PREFIX) && is_unused(name)));
+        let (origin, number) = (Bytes::from(origin + "\n"), number.max(next_number(&names)));
         let begun = Self::all(env, dir)?.into_iter().find(|copy| copy.origin == origin);
         Ok(begun.unwrap_or(Self { env, dir, number, origin }))
     }

@@ -42,10 +42,10 @@ const YEAR_MS: u64 = 366 * DAY_MS;
 /// The limits of `QADD`, `QSAGA` and `QSET`.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 const STEPS_MAX: usize = 100;
-const JOBS_MAX: u64 = 1_000_000;
+pub(super) const JOBS_MAX: u64 = 1_000_000;
 
 /// The limit for job numbers and times. It is low enough that no later addition overflows.
-const NUMBER_MAX: u64 = 1 << 62;
+pub(super) const NUMBER_MAX: u64 = 1 << 62;
 const TRIES_MAX: u32 = 1 << 31;
 
 /// Limits what one job allocates before it is validated.
@@ -263,7 +263,7 @@ fn take_in(body: &mut &[u8], min: u64, max: u64) -> Result<u64, DecodeError> {
 }
 
 /// Removes the cluster-specific parts from the state of a job.
-fn detach(job: &mut Job) {
+pub(super) fn detach(job: &mut Job) {
     match &mut job.state {
         State::Claimed { token, .. } => *token = u64::MAX - job.number,
         State::Running => job.state = State::Waiting,

@@ -17,6 +17,8 @@ use quorate_data::value::Value;
 use crate::command;
 use crate::command::context::WriteCtx;
 use crate::command::job_queues::TOO_MANY_CALLS;
+use crate::state::events::NotifyFlags;
+use crate::state::keyspace::Expiry;
 use crate::state::users::Acl;
 
 /// A user id that is never assigned.
@@ -40,6 +42,28 @@ pub(super) fn admit(ctx: &mut WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<
         *ctx.keyspace.timers.owners.added.entry(user).or_default() += count;
     }
     Ok(Value::Queue(Box::new(queue)))
+}
+
+/// `RESTORE key 0 payload MERGE base`: applies the changes of jobs from `base` to `payload`. The key keeps its settings and its TTL.
+pub(super) fn merge(
+    ctx: &mut WriteCtx<'_>,
+    base: PortableQueue<'_>,
+    changed: PortableQueue<'_>,
+) -> Result<(), CommandError> {
+    const TOO_MANY: CommandError =
+        CommandError::fixed("OVERLOADED the merged queue would have too many jobs");
+    let key = ctx.arg(1);
+    let mut queue = ctx.get_queue(key)?.cloned().unwrap_or_default();
+    queue.set_level(ctx.keyspace.level());
+    let owners =
+        base.owners().iter().map(|owner| user_number(ctx.keyspace.users(), ctx.keyspace.caller, *owner));
+    let owners = owners.collect::<Result<Vec<_>, _>>()?;
+    let (base, changed) = (base.into_queue(&owners, ctx.time_ms()), admit(ctx, changed)?);
+    let merged = queue.merged(&base, changed.as_queue()?, ctx.time_ms()).ok_or(TOO_MANY)?;
+    let expiry = ctx.expire_at(key).flatten().map_or(Expiry::Clear, Expiry::At);
+    ctx.set(key, Value::Queue(Box::new(merged)), expiry);
+    ctx.notify(NotifyFlags::GENERIC, "restore", key);
+    Ok(())
 }
 
 fn user_number(users: &Acl, caller: u64, owner: Owner<'_>) -> Result<u64, CommandError> {

@@ -1,0 +1,93 @@
+//! Repeats the net change of a stream. An entry may get a new ID at the target, which later commands could not name.
+
+use quorate_data::types::stream::{Group, Stream, StreamId};
+use quorate_data::value::Value;
+
+use super::fits_script;
+use crate::psync::streams::{group_difference, removed};
+use crate::psync::translate::KeyWriter;
+use crate::state::keyspace::Keyspace;
+
+/// The start of both scripts: the last ID of the stream, and that of a group.
+const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name then return row[i + 1] end end end \
+    local function last() return field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'last-generated-id') end \
+    local function position(name) for _, row in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do \
+    if field(row, 'name') == name then return field(row, 'last-delivered-id') end end end ";
+/// Adds an entry with its ID, or with a new one after later entries. The groups that had consumed it skip it if they are at the end. The
+/// arguments are the key's expiry time, the number of these groups, their names, and the entry.
+const ADD: &[u8] = b"local before, at = last(), ARGV[2] + 3 \
+    if type(redis.pcall('XADD', KEYS[1], unpack(ARGV, at))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, at + 1)) \
+    for i = 3, at - 1 do if position(ARGV[i]) == before then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[i], '$') end end end \
+    if not before and ARGV[1] ~= '0' then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end";
+/// Moves a group that has not moved at the target. The arguments are its name, its old position, the stream's last ID, the position for a
+/// stream with other entries, the new position, and the number of entries read.
+const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
+    if last() == ARGV[3] then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[5], 'ENTRIESREAD', ARGV[6]) \
+    else redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
+
+impl Keyspace {
+    /// Writes the commands that turn `old`, if the key existed, into `new`.
+    pub(super) fn put_stream(&self, out: &mut KeyWriter<'_>, old: Option<&Value>, new: &Value) {
+        let (Ok(stream), empty) = (new.as_stream(), Stream::new()) else { return };
+        if old.is_none() && stream.is_empty() {
+            self.put_if_missing(out, new, 0);
+        }
+        let (old, new) = (old.and_then(|old| old.as_stream().ok()).unwrap_or(&empty), stream);
+        let added = put_entries(out, old, new);
+        let last = new.last_id().to_string();
+        if new.last_id() != old.last_id() || new.entries_added() != old.entries_added() {
+            out.line_if_known(
+                "XSETID",
+                &[last.as_bytes(), b"ENTRIESADDED", new.entries_added().to_string().as_bytes()],
+            );
+        }
+        for group in old.groups().filter(|group| new.group(group.name()).is_none()) {
+            out.line("XGROUP DESTROY", &[group.name()]);
+        }
+        for group in new.groups() {
+            let mut before: Option<Group> = old.group(group.name()).cloned();
+            let (to, read) = (group.last_id(), group.entries_read());
+            if let Some(before) =
+                before.as_mut().filter(|before| (before.last_id(), before.entries_read()) != (to, read))
+            {
+                let [from, shared, own] =
+                    [before.last_id(), to.min(old.last_id()), to].map(|id| id.to_string());
+                let count = read.unwrap_or(-1).to_string();
+                let mut args = vec![group.name()];
+                args.extend([&from, &last, &shared, &own, &count].map(String::as_bytes));
+                out.script(&[PRELUDE, MOVE].concat(), &args);
+                before.set_last_id(to, read);
+            }
+            group_difference(out, "", &[group.name()], before.as_ref(), group, &|id| {
+                old.contains(id) || new.contains(id)
+            });
+        }
+        let gone = (old.len() + added).saturating_sub(new.len());
+        if gone > 0 {
+            removed(out, &[], old, new, gone);
+        }
+    }
+}
+
+/// Adds the new entries, and returns their number.
+fn put_entries(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream) -> usize {
+    let (script, expiry, mut added) =
+        ([PRELUDE, ADD].concat(), out.journal.deferred().expiry_ms.to_string(), 0);
+    for entry in old.last_id().next().into_iter().flat_map(|first| new.entries(first, StreamId::MAX)) {
+        let consumers =
+            new.groups().filter(|group| group.last_id() >= entry.id && group.pending(entry.id).is_none());
+        let groups: Vec<&[u8]> = consumers.map(|group| group.name()).collect();
+        let (count, id) = (groups.len().to_string(), entry.id.to_string());
+        let texts = entry.pairs().flat_map(<[_; 2]>::from).collect::<Vec<_>>();
+        let words: Vec<&[u8]> = [id.as_bytes()].into_iter().chain(texts.iter().map(|text| &**text)).collect();
+        match fits_script(&words) {
+            true => out.script(
+                &script,
+                &[&[expiry.as_bytes(), count.as_bytes()][..], &groups[..], &words[..]].concat(),
+            ),
+            false => out.line("XADD", &words),
+        }
+        added += 1;
+    }
+    added
+}
