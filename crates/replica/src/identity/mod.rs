@@ -95,6 +95,8 @@ pub struct Identity {
     max_level: Arc<AtomicU16>,
     stored: Arc<Mutex<IdentityFile>>,
     bus_cluster: Arc<AtomicU64>,
+    /// See [`Self::proposal_floor`].
+    proposal_floor: Arc<AtomicU64>,
     known: Arc<Mutex<KnownMembers>>,
     /// Log positions in this shard.
     logs: Mutex<LogPositions>,
@@ -227,6 +229,7 @@ impl Identity {
             new,
             shard: ShardId(0),
             max_level: Arc::new(level::NEWEST.into()),
+            proposal_floor: Arc::new(stored.timeline.proposal_floor().into()),
             bus_cluster: Arc::new(stored.bus_cluster().into()),
             stored: Arc::new(Mutex::new(stored)),
             known: Arc::default(),
@@ -253,6 +256,7 @@ impl Identity {
             shard,
             max_level: self.max_level.clone(),
             stored: self.stored.clone(),
+            proposal_floor: self.proposal_floor.clone(),
             bus_cluster: self.bus_cluster.clone(),
             known: self.known.clone(),
             logs: Mutex::default(),

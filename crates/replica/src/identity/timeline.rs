@@ -184,6 +184,11 @@ impl Timeline {
         self.election_floor = Some(floor);
     }
 
+    /// See [`Identity::proposal_floor`].
+    pub(super) fn proposal_floor(&self) -> u64 {
+        if self.lineage.continues.is_empty() { 0 } else { self.term }
+    }
+
     pub(super) fn is_first(&self) -> bool {
         *self == Self::default()
     }
@@ -276,6 +281,7 @@ impl Identity {
         change(&mut new.timeline);
         if new != *stored {
             new.save(&self.env, &self.path)?;
+            self.proposal_floor.store(new.timeline.proposal_floor(), Ordering::SeqCst);
             self.bus_cluster.store(new.bus_cluster(), Ordering::SeqCst);
             *stored = new;
         }
@@ -300,6 +306,12 @@ impl Identity {
         let mut attached = self.stored().clone();
         (attached.timeline.is_fenced, attached.timeline.promised) = (false, attached.timeline.term);
         attached.bus_cluster()
+    }
+
+    /// The lowest term in which this node may propose writes. A leader that has kept its term across a fork would issue the fencing tokens
+    /// of the earlier timeline (R195).
+    pub(crate) fn proposal_floor(&self) -> u64 {
+        self.proposal_floor.load(Ordering::SeqCst)
     }
 
     /// The guard of a connection whose handshake had this [`Self::bus_cluster`].

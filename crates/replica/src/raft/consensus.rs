@@ -139,6 +139,7 @@ pub(crate) struct Proposer {
     /// Keeps this node's own proposals in order.
     order_lock: Arc<tokio::sync::Mutex<()>>,
     region_lease: RegionLease,
+    identity: Arc<Identity>,
 }
 
 impl Proposer {
@@ -157,7 +158,9 @@ impl Proposer {
     /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch was rejected before the
     /// append, in which case it is certainly not applied.
     async fn propose(&self, batch: Bytes, on_refused: impl FnOnce() + Send + 'static) {
-        if !self.region_lease.is_valid() {
+        let floor = self.identity.proposal_floor();
+        let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
+        if predates_fork || !self.region_lease.is_valid() {
             return on_refused();
         }
         let responder = Responder::new(move |result| {
@@ -468,6 +471,7 @@ impl Consensus {
             level: Arc::new(level::OLDEST.into()),
             order_lock: Arc::default(),
             region_lease: region_lease.clone(),
+            identity: identity.clone(),
         };
         let leadership = Leadership {
             raft: raft.clone(),

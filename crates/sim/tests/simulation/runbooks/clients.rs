@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_resp::Value;
 use quorate_sim::SimClient;
 
-use super::history::{Write, WriteId};
+use super::history::{TimelineId, Write, WriteId};
 use super::hosts::name;
 use super::{MS, Operator, SECOND};
 
@@ -36,6 +36,8 @@ enum Request {
 pub(super) struct Client {
     connection: Option<SimClient>,
     request: Option<Request>,
+    /// The timeline of the node when the request was sent.
+    timeline: TimelineId,
     /// When the request was sent, or when the next one is due.
     time: Duration,
 }
@@ -87,6 +89,7 @@ impl Operator {
             host.client.connection.get_or_insert_with(|| host.sim.connect(&mut self.world, self.office)),
             &lines,
         );
+        host.client.timeline = host.timeline;
         (host.client.request, host.client.time) = (Some(request), self.world.now());
     }
 
@@ -102,8 +105,9 @@ impl Operator {
         }
         let reachable = Vec::from_iter((0..self.hosts.len()).filter(|peer| self.can_reach(n, *peer)));
         let timeline = self.hosts[n].timeline;
+        let overlaps_fork = timeline != self.hosts[n].client.timeline;
         self.history.record(
-            Write { id, host: n, timeline, sent, acknowledged: self.now(), journal, token },
+            Write { id, host: n, timeline, overlaps_fork, sent, acknowledged: self.now(), journal, token },
             &reachable,
         );
         if self.one_in(3) {

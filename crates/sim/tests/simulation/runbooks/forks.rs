@@ -164,7 +164,8 @@ impl Operator {
             self.run_tool(n, limit, recover);
         }
         let serves = self.run_tool(n, TOOL_TIMEOUT, recover).is_some() && self.start_first_node(n);
-        if !serves && !self.hosts[n].is_damaged {
+        // A fenced directory is refused, and so is one that reaches a later timeline.
+        if !serves && self.is_intact() {
             self.history.report(Promise::Heals, &format!("quorate recover fails on {}", name(n)));
         }
         serves

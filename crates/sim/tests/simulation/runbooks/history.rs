@@ -33,6 +33,8 @@ pub(super) struct Write {
     pub(super) id: WriteId,
     pub(super) host: usize,
     pub(super) timeline: TimelineId,
+    /// Its node has moved to that timeline while the write was in flight.
+    pub(super) overlaps_fork: bool,
     pub(super) sent: Duration,
     pub(super) acknowledged: Duration,
     /// All writes up to and including this one.
@@ -177,13 +179,10 @@ impl History {
         }
         let is_lost = !write.follows(earlier);
         let has_only_takeovers = self.last_forced <= epoch.min(earlier_epoch);
+        let is_ordered = !is_lost || epoch >= earlier_epoch && !write.overlaps_fork;
         let checks = [
             (Promise::NoLostAck, is_lost && write.timeline == earlier.timeline, "does not see"),
-            (
-                Promise::TokensGrow,
-                epoch >= earlier_epoch && write.token <= earlier.token,
-                "has no greater token than",
-            ),
+            (Promise::TokensGrow, is_ordered && write.token <= earlier.token, "has no greater token than"),
             (
                 Promise::OneWriter,
                 epoch < earlier_epoch && self.has_arbiter && has_only_takeovers,

@@ -230,7 +230,8 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
     (operator.now(), operator.history.writes().len())
 }
 
+/// Seeds 7 and 16 have found a leader that issued old tokens on a new timeline, until its next election.
 #[test]
 fn runbooks_keep_the_promises() {
-    (0..6).for_each(|seed| _ = run(seed));
+    [0, 1, 2, 3, 7, 16].into_iter().for_each(|seed| _ = run(seed));
 }

@@ -60,7 +60,7 @@ impl Operator {
     }
 
     /// Whether a command that follows its runbook must succeed.
-    fn is_intact(&self) -> bool {
+    pub(super) fn is_intact(&self) -> bool {
         self.is_healed && self.active().iter().all(|n| !self.hosts[*n].is_damaged)
     }
 
