@@ -48,6 +48,8 @@ def test_a_forced_recovery_fences_the_lost_nodes_and_starts_a_backup_chain(make_
     assert_superseded(*[node.launch() for node in lost])
     assert max(file.read_bytes().count(b"abandoned") for node in lost for file in node.folder.glob("lost-writes-*.resp")) == 50
     survivor.kill()
+    code, text = run("recover", "--data-dir", lost[0].folder, "--accept-loss", "--yes")
+    assert code == 1 and "has fenced this node" in text, text
     assert_superseded(*[node.launch() for node in lost])
 
 
@@ -91,4 +93,21 @@ def test_recover_and_restore_stop_a_serving_cluster_only_on_request(make_cluster
     assert code == 1 and "cluster-secret" in text and not node.folder.exists(), text
     assert run("restore", copy, "--data-dir", node.folder, "--replace", cluster.secret_file())[0] == 0
     assert node.restart().call("GET", "k") == b"v"
+    assert_superseded(*others)
+
+
+def test_a_recovered_directory_gives_way_to_a_cluster_that_has_come_back(make_cluster):
+    cluster = make_cluster().start(3)
+    *others, node = cluster.nodes
+    for each in cluster.nodes:
+        each.kill()
+    assert run("recover", "--data-dir", node.folder, "--accept-loss", "--yes")[0] == 0
+    for other in others:
+        other.launch()
+    token = lock(others[0], "old")
+    node.launch().dies_with = 1
+    assert node.process.wait(60) == 1 and "has come back" in node.log()
+    assert lock(others[1], "still old") > token
+    assert run("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--replace")[0] == 0
+    node.restart()
     assert_superseded(*others)

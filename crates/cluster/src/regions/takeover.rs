@@ -155,7 +155,7 @@ impl Inner {
         let voters =
             data_nodes(&view, &self.own_region()).into_iter().map(|id| (id, view.members[&id].clone()));
         tracing::warn!(term, is_automatic, "takeover: this region becomes the primary");
-        self.consensus().start_timeline(term, voters.collect()).await
+        self.consensus().start_timeline(term, voters.collect(), is_automatic).await
     }
 
     fn has_unfinished_takeover(&self) -> bool {

@@ -79,32 +79,13 @@ impl Cluster {
         (!can_elect).then(|| LostLog { log: log.shard().0 as usize, missing, copies, survivors })
     }
 
-    /// Continues every lost log without the `lost` nodes, and returns those logs. Changes nothing unless all of them can continue.
-    /// A log without [data](LostLog::has_data) continues only in a second call, after [`Self::give_up_log`].
-    ///
-    /// # Errors
-    /// A message for the operator.
-    pub async fn force_lost_logs(&self, lost: &[NodeId]) -> Result<Vec<LostLog>, String> {
-        let (logs, members) = (self.lost_logs().await, self.consensus().view().members);
-        for id in lost.iter().filter(|id| members.contains_key(id)) {
-            if self.consensus().probe(*id).await.is_ok() {
-                return Err(format!("nothing was changed: node {id} responds, so it is not lost"));
-            }
-        }
-        for LostLog { log, copies, survivors, .. } in &logs {
-            // A silent learner may have a more recent copy, too.
-            let is_silent = |id: &&NodeId| survivors.iter().all(|copy| copy.node != **id);
-            if let Some(id) = members.keys().filter(is_silent).find(|id| !lost.contains(id)) {
-                return Err(format!(
-                    "nothing was changed: node {id} does not respond. Start it, or name it as lost"
-                ));
-            }
+    /// Checks that this node can continue each of these logs.
+    pub(crate) fn check_copies(&self, logs: &[LostLog]) -> Result<(), String> {
+        for LostLog { log, copies, survivors, .. } in logs {
             if !copies.iter().any(|copy| copy.has_data && !copy.is_loading)
                 && let Some(SurvivingCopy { node, .. }) = survivors.iter().find(|copy| copy.is_loading)
             {
-                return Err(format!(
-                    "nothing was changed: node {node} is loading a snapshot of log {log}. Run the command again"
-                ));
+                return Err(format!("node {node} is loading a snapshot of log {log}. Run the command again"));
             }
             if !copies.iter().any(|copy| copy.has_data) && (*log == 0 || self.is_witness()) {
                 let otherwise = if *log == 0 {
@@ -113,8 +94,27 @@ impl Cluster {
                     "give up its slots at a node that is no witness"
                 };
                 return Err(format!(
-                    "nothing was changed: no reachable node has a copy of log {log}. Start one of its nodes, or {otherwise}"
+                    "no reachable node has a copy of log {log}. Start one of its nodes, or {otherwise}"
                 ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues every lost log without the `lost` nodes, and returns those logs. It follows [`Self::begin_recovery`].
+    /// A log without [data](LostLog::has_data) continues only in a second call, after [`Self::give_up_log`].
+    ///
+    /// # Errors
+    /// A message for the operator.
+    pub async fn force_lost_logs(&self, lost: &[NodeId]) -> Result<Vec<LostLog>, String> {
+        let (logs, members) = (self.lost_logs().await, self.consensus().view().members);
+        let unfinished = |why: String| format!("the recovery is not finished: {why}");
+        self.check_copies(&logs).map_err(unfinished)?;
+        for LostLog { survivors, .. } in &logs {
+            // A silent learner may have a more recent copy, too.
+            let is_silent = |id: &&NodeId| survivors.iter().all(|copy| copy.node != **id);
+            if let Some(id) = members.keys().filter(is_silent).find(|id| !lost.contains(id)) {
+                return Err(unfinished(format!("node {id} does not respond. Start it, or name it as lost")));
             }
         }
         for LostLog { log, copies, survivors, .. } in logs.iter().filter(|log| log.has_data()) {

@@ -110,7 +110,13 @@ impl Inner {
         if let Err(error) = self.follow(other).await {
             // This node must not serve beside the other one, whatever its disk does.
             tracing::error!(%error, "cannot store the timeline of this node");
-            if other.timeline.rank() > self.consensus().identity().timeline().rank() {
+            let is_member_address = self.is_member_address(&other.bus);
+            if self
+                .consensus()
+                .identity()
+                .transition_to(other.cluster, &other.timeline, is_member_address)
+                .is_some()
+            {
                 self.timelines.fenced.notify_one();
             }
         }
@@ -122,7 +128,8 @@ impl Inner {
     async fn follow(&self, other: &Announcement) -> io::Result<()> {
         let (consensus, identity, later) = (self.consensus(), self.consensus().identity(), &other.timeline);
         let own = identity.timeline();
-        if own.is_fenced || later.rank() < own.promised && !self.regions.has_promise_expired() {
+        let breaks_promise = other.cluster == identity.cluster() && later.term < own.promised;
+        if own.is_fenced || breaks_promise && !self.regions.has_promise_expired() {
             return Ok(());
         }
         let log = OwnLog {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
-use quorate_replica::{Consensus, NodeId, Role, Timeline};
+use quorate_replica::{Consensus, NodeId, Timeline};
 
 use super::survey::Survey;
 use super::{INTERVAL, REQUEST_TIMEOUT};
@@ -46,13 +46,6 @@ fn check_recovery(survey: &Survey, lost: &[NodeId], needs_all: bool) -> Result<(
     {
         return Err(format!("node {id} does not respond. Start it, or name it as lost"));
     }
-    if !members().any(|(_, it)| {
-        it.role != Role::Witness && survey.report_of(it).is_some_and(|report| report.last.1 > 0)
-    }) {
-        return Err(
-            "no reachable node has a copy of log 0. Start one of its nodes, or restore a backup".to_owned()
-        );
-    }
     Ok(())
 }
 
@@ -88,6 +81,8 @@ impl Cluster {
         if logs.is_empty() && !lost.iter().any(|id| survey.own.members.contains_key(id)) {
             return Ok(());
         }
+        // The fork fences the lost nodes for good, so every refusal must precede it.
+        self.check_copies(&logs).map_err(unchanged)?;
         self.fork(&survey, lost).await
     }
 

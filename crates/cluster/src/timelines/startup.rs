@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, clock};
 use quorate_keyspace::FORK_TERMS;
@@ -29,6 +30,9 @@ impl StartingNode<'_> {
     /// A silent member delays the start by `limit`, or without that by the timeout for a distant region.
     pub(crate) async fn follow(&self, limit: Option<Duration>) -> io::Result<()> {
         let (identity, own) = (self.identity, self.identity.timeline());
+        if own.is_provisional {
+            self.confirm_replacement(&own).await?;
+        }
         if own.is_fenced && own.superseded_by.is_none() {
             tracing::warn!("{Fenced}: it starts as soon as a node of that timeline answers");
         }
@@ -50,6 +54,31 @@ impl StartingNode<'_> {
             tracing::warn!(%error, "cannot list the writes that only this node has");
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, Superseded(identity.node_id())))
+    }
+
+    /// The first start of a recovered cluster. It has no writes of its own yet, so it gives way to an old cluster that serves again.
+    async fn confirm_replacement(&self, own: &Timeline) -> io::Result<()> {
+        let (client, lineage) = (TimelineClient::new(self.env, self.identity, self.secret), &own.lineage);
+        let answers =
+            join_all(lineage.addresses.iter().map(|to| client.announce("", to, REQUEST_TIMEOUT))).await;
+        for report in answers.iter().flatten().filter(|report| report.has_leader) {
+            let Announcement { cluster, bus, timeline } = &report.announcement;
+            if timeline
+                .lineage
+                .predecessors
+                .iter()
+                .chain([cluster])
+                .any(|id| lineage.predecessors.contains(id))
+            {
+                let dir = self.identity.dir().display();
+                return Err(io::Error::other(format!(
+                    "the cluster that {dir} was recovered from has come back: the node at {bus} has a leader. To keep that cluster, join \
+                     it with an empty directory. Otherwise run `quorate recover --data-dir {dir} --accept-loss --yes` again, with \
+                     --separate to run beside it, or with --replace to stop it and lose its later writes"
+                )));
+            }
+        }
+        self.identity.update_timeline(|own| own.is_provisional = false)
     }
 
     /// Writes the lost-writes file of a superseded node, once. A restored cluster has no ancestry, and an ancestry covers only log 0.
@@ -95,7 +124,11 @@ impl StartingNode<'_> {
         while let Some(answer) = pending.next().await {
             let Ok(other) = answer.map(|report| report.announcement) else { continue };
             match choose(identity, &log, &other, members.contains(&other.bus)) {
-                Some(transition) if other.timeline.rank() >= own.promised || own.is_fenced => {
+                Some(transition)
+                    if other.cluster != identity.cluster()
+                        || other.timeline.term >= own.promised
+                        || own.is_fenced =>
+                {
                     return Ok(Some((other, transition)));
                 }
                 None if log.is_empty && other.cluster == identity.cluster() => {

@@ -396,7 +396,7 @@ impl Identity {
         let dir = self.path.parent().expect("the file is in the data directory").display();
         format!(
             "To inspect the copy, or to continue with it alone, turn it into a separate database: quorate recover --data-dir {dir} \
-             --accept-loss --node-id {}. If it replaces the original, which must never run again, start it once with --moved",
+             --accept-loss --node-id {} --separate. If it replaces the original, which must never run again, start it once with --moved",
             self.node_id()
         )
     }

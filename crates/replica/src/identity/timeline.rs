@@ -39,6 +39,8 @@ pub(crate) fn fork_term(used: u64, now_ms: u64, node: NodeId, level: u16) -> u64
 pub struct Lineage {
     /// The term in which `quorate recover` or `quorate restore` has created this cluster, or 0.
     pub created: u64,
+    /// The term of the last fork that an operator has ordered. An automatic takeover never stops a cluster that has replaced its own.
+    pub ordered: u64,
     /// The IDs of the clusters that this one has replaced.
     pub predecessors: Vec<u64>,
     /// The earlier timelines whose nodes keep their logs when they move to this one.
@@ -73,6 +75,9 @@ pub struct Timeline {
     /// If a later timeline has no place for this node: the ancestry of that timeline, until the lost writes are listed.
     #[serde(default)]
     pub superseded_by: Option<Ancestry>,
+    /// Whether this recovered cluster has never started, and replaces its predecessor only if that has not come back by then.
+    #[serde(default)]
+    pub is_provisional: bool,
 }
 
 /// What a node does about a later timeline.
@@ -145,7 +150,8 @@ impl Timeline {
         lost: &[NodeId],
     ) -> Self {
         let kept = members.iter().filter(|(id, _)| !lost.contains(id)).map(|(_, member)| member.incarnation);
-        let mut lineage = Lineage { members: kept.collect(), continues: Vec::new(), ..self.lineage.clone() };
+        let mut lineage =
+            Lineage { ordered: term, members: kept.collect(), continues: Vec::new(), ..self.lineage.clone() };
         remember(&mut lineage.addresses, members.values().map(|member| member.bus.clone()));
         Self { term, ancestry, promised: term, lineage, ..Self::default() }
     }
@@ -216,6 +222,13 @@ impl IdentityFile {
         self.cluster ^ if self.timeline.is_detached() { self.incarnation } else { self.timeline.term }
     }
 
+    /// Whether this is a separate database that was recovered or restored, and has not started since.
+    pub(crate) fn is_new_separate_database(&self) -> bool {
+        self.place.is_none()
+            && self.timeline.lineage.created > 0
+            && self.timeline.lineage.predecessors.is_empty()
+    }
+
     /// Whether the node last ran on other files than those with this fingerprint.
     pub(crate) fn ran_on_other_files(&self, file: &str) -> bool {
         self.place
@@ -236,7 +249,8 @@ impl IdentityFile {
                 |id: &u64| *id == self.cluster || *id != ANY_CLUSTER && own.lineage.predecessors.contains(id);
             let is_related = lineage.predecessors.iter().chain([&cluster]).any(is_ours)
                 || is_at_member_address && lineage.predecessors.contains(&ANY_CLUSTER);
-            return (is_related && other.rank() > own.rank() && other.is_final()).then_some(Transition::Stop);
+            return (is_related && lineage.ordered > own.lineage.ordered && other.is_final())
+                .then_some(Transition::Stop);
         }
         if other.term <= own.term || !other.is_committed && other.term != own.promised {
             None
@@ -357,6 +371,7 @@ mod tests {
         let fork = |term, lost: &[NodeId]| first.fork(term, Vec::new(), &members, lost);
         let takeover = Timeline { is_committed: true, ..fork(10, &[]) };
         let (recovered, restored) = (fork(20, &[]).replacing([7]), fork(20, &[]).replacing([ANY_CLUSTER]));
+        let automatic = Timeline { term: 30, ..takeover.clone() };
         for (own, cluster, other, is_at_member_address, transition) in [
             (node(7, &first), 7, fork(10, &[]), true, None),
             (node(7, &first), 7, takeover.clone(), true, Some(Transition::Rewind)),
@@ -365,6 +380,8 @@ mod tests {
             (node(7, &first), 7, fork(20, &[1]).continuing(&first), true, Some(Transition::Stop)),
             (node(7, &takeover), 7, fork(20, &[]).continuing(&first), true, Some(Transition::Rewind)),
             (node(7, &takeover), 9, recovered.clone(), false, Some(Transition::Stop)),
+            (node(9, &recovered), 7, automatic.clone(), true, None),
+            (node(7, &automatic), 9, recovered.clone(), true, Some(Transition::Stop)),
             (node(9, &recovered), 7, takeover.clone(), true, None),
             (node(9, &recovered), 11, fork(30, &[]).replacing([7]), false, Some(Transition::Stop)),
             (node(7, &first), 9, fork(20, &[]).replacing([]), true, None),

@@ -60,6 +60,7 @@ impl TimelineClient {
     /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's report.
     pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
         let (cluster, timeline) = (self.0.identity.cluster(), self.0.identity.timeline());
+        let timeline = if timeline.is_provisional { Timeline::default() } else { timeline };
         let request =
             RegionRequest::Announce(Box::new(Announcement { cluster, bus: own.to_owned(), timeline }));
         // The handshake shows which request the node understands.
@@ -167,13 +168,21 @@ impl Consensus {
     ///
     /// # Errors
     /// If this node has promised a later takeover, or on an I/O error.
-    pub async fn start_timeline(&self, term: u64, voters: BTreeMap<NodeId, Member>) -> Result<(), String> {
+    pub async fn start_timeline(
+        &self,
+        term: u64,
+        voters: BTreeMap<NodeId, Member>,
+        is_automatic: bool,
+    ) -> Result<(), String> {
         let after = self.last_entry().await;
         let (terms, old) = (terms_of(&self.log), self.identity.timeline());
         if old.promised != term || old.is_fenced || terms.last() != Some(&after) {
             return Err("another takeover has started, or the log has changed meanwhile".to_owned());
         }
-        let new = old.fork(term, old.ancestry_with(terms), &self.own_view().members, &[]);
+        let mut new = old.fork(term, old.ancestry_with(terms), &self.own_view().members, &[]);
+        if is_automatic {
+            new.lineage.ordered = old.lineage.ordered;
+        }
         self.identity.update_timeline(|own| own.follow(&new)).map_err(|error| error.to_string())?;
         force(&self.raft, &self.trust, ForcedVoters { after, term, seen: after.1, voters, lost: Vec::new() })
             .await

@@ -27,6 +27,8 @@ pub struct Predecessor {
     clusters: Vec<u64>,
     timeline: Timeline,
     members: BTreeMap<NodeId, Member>,
+    /// Whether the operator has not asked for the replacement explicitly.
+    is_provisional: bool,
 }
 
 /// The result of [`Predecessor::find`].
@@ -48,6 +50,12 @@ impl Succession {
     }
 }
 
+fn refusal(why: &str) -> io::Error {
+    io::Error::other(format!(
+        "{why}. Add --separate to make this directory a separate database, or --replace to stop that cluster and lose its later writes"
+    ))
+}
+
 impl Predecessor {
     /// The cluster with this secret. Its nodes are fenced when they find a node of the new cluster at a member's address.
     #[must_use]
@@ -66,10 +74,18 @@ impl Predecessor {
     fn of_directory(env: &Env, dir: &Path) -> io::Result<Self> {
         let (found, stored) = (inspect(env, dir)?, Identity::stored_in(env, dir)?.unwrap_or_default());
         let secret = Secret::stored_in(env, dir).ok().flatten();
-        Ok(Self { secret, clusters: vec![found.cluster], timeline: stored.timeline, members: found.members })
+        Ok(Self {
+            secret,
+            clusters: vec![found.cluster],
+            timeline: stored.timeline,
+            members: found.members,
+            is_provisional: false,
+        })
     }
 
     /// Asks the members that a data directory lists whether their cluster still works. Changes nothing.
+    ///
+    /// This command has no certificate, so it gets no answers under TLS. The node asks again at its first start.
     ///
     /// # Errors
     /// If this is a member's own directory, and its cluster serves or has a later timeline.
@@ -79,6 +95,12 @@ impl Predecessor {
         let copy = || Ok(Succession::Separate(format!("{} is a copy", dir.display())));
         if stored.ran_on_other_files(&env.disk.dir_fingerprint(dir)) {
             return copy();
+        }
+        if stored.is_new_separate_database() {
+            return Ok(Succession::Separate("an earlier command has made it one".to_owned()));
+        }
+        if stored.timeline.is_fenced {
+            return Err(refusal("a later timeline has fenced this node"));
         }
         let Some(secret) = &this.secret else {
             return Ok(Succession::Separate(format!("{} has no cluster secret", dir.display())));
@@ -104,24 +126,18 @@ impl Predecessor {
                 Ok(report) if report.announcement.cluster == identity.cluster() && report.has_leader => {
                     "has a leader, so the cluster still serves"
                 }
-                // This command has no certificate.
                 answer => {
-                    let is_unknown =
-                        answer.map_or_else(|e| e.to_string().contains("TLS"), |it| it.is_older_release());
-                    unknown = unknown.or(is_unknown.then_some(bus));
+                    unknown = unknown.or(answer.is_ok_and(|report| report.is_older_release()).then_some(bus));
                     continue;
                 }
             };
-            return Err(io::Error::other(format!(
-                "the node at {bus} {state}. Add --separate to make this directory a separate database, or --replace to stop that \
-                 cluster and lose its later writes"
-            )));
+            return Err(refusal(&format!("the node at {bus} {state}")));
         }
         Ok(match unknown {
             Some(bus) => Succession::Separate(format!(
                 "a node runs at {bus}, and this command cannot ask it for its state"
             )),
-            None => Succession::Replaces(Box::new(this)),
+            None => Succession::Replaces(Box::new(Self { is_provisional: true, ..this })),
         })
     }
 
@@ -133,6 +149,7 @@ impl Predecessor {
     /// The first timeline of the new cluster.
     pub(super) fn successor(&self, term: u64) -> Timeline {
         let lost = Vec::from_iter(self.members.keys().copied());
-        self.timeline.fork(term, Vec::new(), &self.members, &lost).replacing(self.clusters.iter().copied())
+        let fork = self.timeline.fork(term, Vec::new(), &self.members, &lost);
+        Timeline { is_provisional: self.is_provisional, ..fork.replacing(self.clusters.iter().copied()) }
     }
 }

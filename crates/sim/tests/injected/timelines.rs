@@ -85,3 +85,14 @@ fn a_recovery_is_refused_at_a_node_that_lacks_members() {
     c.run_for(SECOND);
     assert_eq!(call(&mut c, 3, &["EXISTS order"]), Some(Value::Int(1)), "{reply:?}");
 }
+
+#[test]
+fn a_refused_recovery_fences_no_node() {
+    let mut c = SimCluster::with(0, 3, Settings { witnesses: 1, ..Settings::default() });
+    call(&mut c, 1, &["SET order paid"]);
+    [1, 2].into_iter().for_each(|n| c.crash(n));
+    let why = refusal(&mut c, 3, "QUORATE RECOVER ACCEPT-LOSS 1 2");
+    assert!(why.contains("nothing was changed: no reachable node has a copy"), "{why}");
+    start(&mut c, [1, 2]);
+    assert_eq!(call(&mut c, 2, &["EXISTS order"]), Some(Value::Int(1)));
+}
