@@ -32,6 +32,9 @@ use data_directory::BootstrapMode;
 /// How long a node waits between attempts to join.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long a node without a region waits for the timelines of silent members. It asks again while a restarted voter may not vote yet.
+const TIMELINE_WAIT_MAX: Duration = Duration::from_millis(100);
+
 /// The startup options of a node.
 #[derive(Debug, Clone)]
 pub struct StartArgs {
@@ -113,7 +116,8 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     data_directory::check_not_copied(&env, &identity, &args, &member)?;
     let timelines = Timelines::new(member.bus.clone(), args.join.clone());
     let starting = StartingNode { env: &env, identity: &identity, secret: &secret, timelines: &timelines };
-    starting.follow(member.region.is_empty().then_some(args.timing.election.1)).await?;
+    let wait = TIMELINE_WAIT_MAX.min(args.timing.election.0 / 4);
+    starting.follow(member.region.is_empty().then_some(wait)).await?;
     let mut repair = Repair::new(&env, &identity, &secret, args.bus, &args.join);
     let (log, doubts) = tokio::select! {
         biased;

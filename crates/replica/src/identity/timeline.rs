@@ -51,6 +51,14 @@ pub struct Lineage {
     pub addresses: Vec<String>,
 }
 
+impl Lineage {
+    /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced before all members have
+    /// joined, so the logs of both are still those of one Raft group.
+    fn is_concurrent_with(&self, earlier: &Self) -> bool {
+        self.continues.iter().any(|term| earlier.continues.contains(term)) && self.members.iter().all(|it| earlier.members.contains(it))
+    }
+}
+
 /// The timeline of a node, as its identity file stores it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
@@ -256,7 +264,7 @@ impl IdentityFile {
             None
         } else if !lineage.members.is_empty() && !lineage.members.contains(&self.incarnation) {
             Some(Transition::Stop)
-        } else if lineage.continues.contains(&own.term) && !own.is_fenced {
+        } else if (lineage.continues.contains(&own.term) || lineage.is_concurrent_with(&own.lineage)) && !own.is_fenced {
             Some(Transition::Continue)
         } else {
             Some(Transition::Rewind)
@@ -372,6 +380,7 @@ mod tests {
         let takeover = Timeline { is_committed: true, ..fork(10, &[]) };
         let (recovered, restored) = (fork(20, &[]).replacing([7]), fork(20, &[]).replacing([ANY_CLUSTER]));
         let automatic = Timeline { term: 30, ..takeover.clone() };
+        let recovery = |term, lost: &[NodeId]| fork(term, lost).continuing(&first);
         for (own, cluster, other, is_at_member_address, transition) in [
             (node(7, &first), 7, fork(10, &[]), true, None),
             (node(7, &first), 7, takeover.clone(), true, Some(Transition::Rewind)),
@@ -380,6 +389,8 @@ mod tests {
             (node(7, &first), 7, fork(20, &[1]).continuing(&first), true, Some(Transition::Stop)),
             (node(7, &takeover), 7, fork(20, &[]).continuing(&first), true, Some(Transition::Rewind)),
             (node(7, &takeover), 9, recovered.clone(), false, Some(Transition::Stop)),
+            (node(7, &recovery(10, &[2])), 7, recovery(20, &[2]), true, Some(Transition::Continue)),
+            (node(7, &recovery(10, &[2])), 7, recovery(20, &[]), true, Some(Transition::Rewind)),
             (node(9, &recovered), 7, automatic.clone(), true, None),
             (node(7, &automatic), 9, recovered.clone(), true, Some(Transition::Stop)),
             (node(9, &recovered), 7, takeover.clone(), true, None),
