@@ -1,5 +1,6 @@
 """Active-active regions on real nodes, together with the other features. The keyspace tests and the simulator cover merges and faults."""
 
+import shutil
 import subprocess
 import sys
 import threading
@@ -329,3 +330,17 @@ def test_tls_a_password_eviction_and_a_restore(make_cluster, certificates, tmp_p
     assert restored.call("MGET", "homed", "cache:new") == [b"v", b"1"] and restored.call("SET", "homed", "own") and states(restored) == {}
     east.call("CONFIG", "SET", "requirepass", "secret")
     eventually(lambda: redis.Redis(port=west.port, password="secret").get("homed") == b"v", "the password holds in west")
+
+
+def test_a_separate_copy_of_a_region_does_not_write_to_the_group(region, make_cluster):
+    east, west, copy = region("east"), region("west"), make_cluster([SECRET, "region=west", "shard-logs=shared"])
+    group(east, west)
+    east.call("SET", "home:order", "paid")
+    merge(east, west)
+    west.terminate()
+    assert run("recover", "--data-dir", shutil.copytree(west.folder, copy.folder / "node1"), "--accept-loss", "--yes")[0] == 0
+    node = copy.add(join=False)
+    eventually(lambda: "exchanges nothing" in warnings(node), "the copy warns")
+    with pytest.raises(ErrorReply):
+        node.call("DEL", "home:order", timeout=60)
+    assert east.call("GET", "home:order") == b"paid"

@@ -203,6 +203,13 @@ impl Regions {
 }
 
 impl Keyspace {
+    /// The ID of the cluster that joined the group as this region, while that is a member.
+    #[must_use]
+    pub fn region_cluster(&self) -> Option<u64> {
+        let regions = self.regions()?;
+        Some(regions.live.progress.table.member(regions.core.me)?.cluster)
+    }
+
     fn active_regions(&self) -> Result<&Regions, CommandError> {
         let regions = self.regions().ok_or(NO_GROUP)?;
         regions

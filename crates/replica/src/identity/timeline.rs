@@ -52,10 +52,17 @@ pub struct Lineage {
 }
 
 impl Lineage {
+    /// Whether this cluster was recovered or restored without replacing another one.
+    #[must_use]
+    pub fn is_separate_database(&self) -> bool {
+        self.created > 0 && self.predecessors.is_empty()
+    }
+
     /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced before all members have
     /// joined, so the logs of both are still those of one Raft group.
     fn is_concurrent_with(&self, earlier: &Self) -> bool {
-        self.continues.iter().any(|term| earlier.continues.contains(term)) && self.members.iter().all(|it| earlier.members.contains(it))
+        self.continues.iter().any(|term| earlier.continues.contains(term))
+            && self.members.iter().all(|it| earlier.members.contains(it))
     }
 }
 
@@ -232,9 +239,7 @@ impl IdentityFile {
 
     /// Whether this is a separate database that was recovered or restored, and has not started since.
     pub(crate) fn is_new_separate_database(&self) -> bool {
-        self.place.is_none()
-            && self.timeline.lineage.created > 0
-            && self.timeline.lineage.predecessors.is_empty()
+        self.place.is_none() && self.timeline.lineage.is_separate_database()
     }
 
     /// Whether the node last ran on other files than those with this fingerprint.
@@ -264,7 +269,9 @@ impl IdentityFile {
             None
         } else if !lineage.members.is_empty() && !lineage.members.contains(&self.incarnation) {
             Some(Transition::Stop)
-        } else if (lineage.continues.contains(&own.term) || lineage.is_concurrent_with(&own.lineage)) && !own.is_fenced {
+        } else if (lineage.continues.contains(&own.term) || lineage.is_concurrent_with(&own.lineage))
+            && !own.is_fenced
+        {
             Some(Transition::Continue)
         } else {
             Some(Transition::Rewind)

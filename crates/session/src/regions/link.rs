@@ -28,6 +28,16 @@ pub(crate) const ACCEPTOR: &[u8] = b"quorate region acceptor";
 
 /// The secret of this node.
 pub(crate) fn secret(node: &Node) -> io::Result<Secret> {
+    // Every link needs the secret, so the copy of a region cannot write to the group of the original.
+    let identity = node.cluster.consensus().identity();
+    if identity.timeline().lineage.is_separate_database()
+        && node.replica.with_keyspace(|k| k.region_cluster()).is_some_and(|id| id != identity.cluster())
+    {
+        return Err(io::Error::other(
+            "this separate database is a copy of an active-active region, and exchanges nothing with its group: use `quorate restore` \
+             for a copy without regions, or `quorate recover --replace` to take the place of the region",
+        ));
+    }
     let unset = |_| {
         io::Error::other(format!(
             "region-secret of node {} is not set, or shorter than 16 bytes",
