@@ -153,7 +153,7 @@ def test_the_directories_of_one_group_make_a_new_cluster_without_the_other(six, 
 
 
 @pytest.mark.extended
-def test_a_new_node_gives_up_a_lost_group_and_backups_continue(six, tmp_path):
+def test_a_new_node_is_no_copy_of_a_lost_group_and_backups_continue(six, tmp_path):
     log, _, _ = losable(six)
     hosts, kept = groups(six.nodes[0]), keys_outside(six.nodes[0], log)
     node = six.node(hosts[3 - log][0])
@@ -164,9 +164,10 @@ def test_a_new_node_gives_up_a_lost_group_and_backups_continue(six, tmp_path):
         six.node(number).kill()
     six.leader()
     new = six.add("--join", f"127.0.0.1:{node.port}", "--cluster-secret-file", str(six.secret_file()), join=False)
-    (report,) = eventually(lambda: new.call("QUORATE", "RECOVER"), "the new node has opened the logs")
+    eventually(lambda: (new.folder / "shards" / "2").exists() and "does not host" in new.log(), "the new node has opened the logs")
+    (report,) = node.call("QUORATE", "RECOVER")
     assert as_map(report)["copies"] == [] and as_map(report)["lost-slots"]
-    (report,) = new.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *hosts[log], timeout=90)
+    (report,) = node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *hosts[log], timeout=90)
     assert as_map(report)["lost-slots"] and sorted(node.call("KEYS", "*")) == kept
     node.call("MSET", *(word for n in range(20) for word in (n, n)))
     ship(*six.running)

@@ -28,7 +28,7 @@ struct Loss {
 
 impl Loss {
     fn new(seed: u64, log: usize) -> Self {
-        let mut scene = Scene::new(seed, 6, Settings::default());
+        let mut scene = Scene::new(seed, 6, Settings::default().with("quorum-loss-disconnect", "no"));
         let (survivors, gone, kept) = (scene.hosts[3 - log].clone(), key_in(log, "a"), key_in(3 - log, "b"));
         for (node, key) in survivors.iter().flat_map(|node| [(*node, &gone), (*node, &kept)]) {
             scene.ask(node, &format!("INCR {key}"));
@@ -67,7 +67,7 @@ impl Loss {
     fn assert_heals(&mut self) {
         let is_whole = |c: &SimCluster| {
             let has_voters = |n: &usize| c.shards(*n).iter().all(|(view, _)| view.voters.len() == 3);
-            self.survivors.iter().all(has_voters)
+            self.survivors.iter().all(|n| has_voters(n) && c.not_ready(*n).is_none())
                 && c.slots_to_move() == 0
                 && c.unfinished_transactions().is_empty()
         };
@@ -77,7 +77,12 @@ impl Loss {
             assert_eq!(reply.as_str(), Some("OK"), "{reply:?}");
         }
         assert_eq!(self.ask(0, &format!("GET {}", self.kept)).as_str(), Some("3"));
-        assert!(self.scene.lab.c.wait_until_equal_digests(5 * SECOND), "{}", self.scene.lab.c.describe());
+        let agree = (0..10).any(|_| {
+            self.scene.lab.run_for(100 * MS);
+            let [a, b, c] = [0, 1, 2].map(|survivor| self.ask(survivor, "QUORATE DIGEST"));
+            a.as_array().is_some() && a == b && b == c
+        });
+        assert!(agree, "{}", self.scene.lab.c.describe());
     }
 }
 
@@ -91,8 +96,14 @@ fn a_lost_slot_is_written_again(seed: u64) -> Vec<Violation> {
     loss.lose();
     loss.ask(0, &loss.recover.clone());
     let command = format!("INCR {}", loss.gone);
-    let seen = [0, 1, 2].map(|at| loss.scene.ask(loss.survivors[at], &command).and_then(|n| n.as_int()));
-    violation(seen == [1, 2, 3].map(Some), Promise::Heals, format!("INCR of a lost key returns {seen:?}"))
+    let lab = &mut loss.scene.lab;
+    let is_served = (1..).zip(&loss.survivors).all(|(count, node)| {
+        let line = lab.connect(*node);
+        say(lab, line, &command);
+        lab.run_for(300 * MS);
+        lab.values(line).first().and_then(Value::as_int) == Some(count)
+    });
+    violation(is_served, Promise::Heals, "a lost key cannot be incremented".to_owned())
 }
 
 #[test]
