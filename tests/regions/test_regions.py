@@ -193,6 +193,7 @@ def test_wait_covers_changes_other_than_of_keys(make_cluster):
             for line in lines:
                 c.call(*line)
             assert c.call("QUORATE", "REGION", "WAIT", 1, 100) == 0, lines
+        assert east.call("QUORATE", "REGION", "WAIT", 1, 100) == 0, "a library may resend it on a new connection"
         west.cont()
         assert all(c.call("QUORATE", "REGION", "WAIT", 1, 50_000) == 1 for c in connections)
 

@@ -80,6 +80,9 @@ impl<'a> WaitGuard<'a> {
     /// The error that CLIENT UNBLOCK has requested in place of the reply, if any.
     fn error(&self) -> CommandResult {
         match self.0.unblocked.get() {
+            Some(UnblockReason::Error) if self.0.disconnect.get().is_some() => {
+                Err(CommandError::fixed("UNBLOCKED the writes are not confirmed: this node has no quorum"))
+            }
             Some(UnblockReason::Error) => {
                 Err(CommandError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK"))
             }
@@ -142,7 +145,8 @@ pub(super) async fn wait(node: Rc<Node>, connection: Rc<Connection>, args: Vec<V
 }
 
 async fn is_stored_by_standby(node: &Node, connection: &Connection) -> bool {
-    if connection.has_unindexed_write.get() {
+    // A connection without writes may replace a broken one, so it waits for everything that is committed.
+    if connection.has_unindexed_write.get() || connection.written.get() == 0 {
         if quorate_txn::read_barrier(&node.gateway, 0..1).await.is_err() {
             return false;
         }

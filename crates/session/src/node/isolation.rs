@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::UnblockReason;
 use quorate_keyspace::command::{self, Handler};
 use quorate_replica::NodeId;
 
@@ -102,7 +103,15 @@ impl Node {
         if !self.lacks_quorum(log) {
             return;
         }
-        if c.awaits_replicas.get() || c.may_block.get() && c.is_blocked() {
+        if c.is_waiting.get() && c.awaits_replicas.get() {
+            // Without a reply, a library would resend WAIT on a connection that has written nothing.
+            if is_overdue {
+                c.disconnect.set(Some(Disconnect::Decided));
+                c.unblocked.set(Some(UnblockReason::Error));
+            }
+            return;
+        }
+        if c.may_block.get() && c.is_blocked() && keeps_its_data(c) {
             // Only a log entry can end a blocked command, so no reply could say that it had no effect.
             if is_overdue {
                 c.close();
@@ -123,6 +132,12 @@ impl Node {
             c.wake.notify_one();
         }
     }
+}
+
+/// Whether a blocked command leaves what it is served in the database. Any other must keep its connection until it has a reply: a push
+/// of this node may commit when the quorum returns, and the popped element would be lost.
+fn keeps_its_data(c: &Connection) -> bool {
+    matches!(c.last_command.get(), "xread" | "blmove" | "brpoplpush")
 }
 
 /// Whether a client relies on messages or invalidations, which it would miss without any error.

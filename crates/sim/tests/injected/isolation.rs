@@ -32,7 +32,7 @@ const NEED_QUORUM: [&str; 7] = [
     "GET k",
     "SUBSCRIBE news",
     "PUBLISH other x",
-    "BLPOP list 0",
+    "BLMOVE list list2 LEFT LEFT 0",
     "HELLO 3;CLIENT TRACKING ON",
     "SET k v;WAIT 9 0",
 ];
@@ -115,7 +115,7 @@ fn node_of_a_proxy_is_cut_off(seed: u64) -> Vec<Violation> {
     let proxy = lab.c.start_proxy();
     lab.run_for(SECOND);
     let [idle, blocked, subscriber] =
-        ["SET k v", "BLPOP list 0", "SUBSCRIBE news"].map(|words| client(&mut lab, proxy, words));
+        ["SET k v", "BLMOVE a b LEFT LEFT 0", "SUBSCRIBE news"].map(|words| client(&mut lab, proxy, words));
     lab.isolate(1);
     lab.run_for(7 * SECOND);
     assert_eq!(text(ask(&mut lab, idle, "SET k w")), "OK");
@@ -124,7 +124,7 @@ fn node_of_a_proxy_is_cut_off(seed: u64) -> Vec<Violation> {
         &lab,
         seen == (1, false, true),
         Promise::AccurateHealth,
-        format!("replies to BLPOP, closed, subscriber closed: {seen:?}"),
+        format!("replies to BLMOVE, closed, subscriber closed: {seen:?}"),
     )
 }
 
@@ -155,4 +155,22 @@ fn connections_outlast_a_short_partition_and_any_without_quorum_loss_disconnect(
         lab.run_for(4 * SECOND);
         assert_eq!(lines.map(|line| lab.is_closed(line)), [false; 7], "{disconnects}");
     }
+}
+
+#[test]
+fn a_push_that_commits_after_a_quorum_loss_reaches_the_blocked_client() {
+    let mut lab = Lab::new(0, 3, Settings::default());
+    let [worker, with_timeout, waiter] =
+        ["BRPOP tasks 0", "BRPOP other 1", "SET k v;WAIT 9 0"].map(|words| client(&mut lab, 1, words));
+    lab.c.crash(2);
+    lab.c.crash(3);
+    client(&mut lab, 1, "LPUSH tasks task");
+    lab.run_for(8 * SECOND);
+    for line in [with_timeout, waiter] {
+        assert!(lab.values(line).iter().any(|reply| reply.as_error().is_some()) && lab.is_closed(line));
+    }
+    // Only node 1 has the push, so only it can win the election.
+    lab.c.start(2);
+    lab.run_for(4 * SECOND);
+    assert_eq!(lab.values(worker).iter().map(flat).collect::<Vec<_>>(), ["tasks task"]);
 }
