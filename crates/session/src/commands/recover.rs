@@ -35,8 +35,12 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     };
     connection.reply(&mut |reply| match &outcome {
         Ok(logs) => {
-            reply.array(logs.len());
+            // After a restart, a node may open the other logs only once log 0 commits again.
+            let stored = node.cluster.consensus().log().shards().len();
+            let unopened = node.cluster.groups().len()..if logs.is_empty() { 0 } else { stored };
+            reply.array(logs.len() + unopened.len());
             logs.iter().for_each(|log| describe(log, &slot_map, reply));
+            unopened.for_each(|log| describe_unopened(log, reply));
         }
         Err(error) => reply.error(error),
     });
@@ -49,6 +53,18 @@ pub(super) async fn load(Task { node, connection, args, .. }: Task) {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     });
+}
+
+fn describe_unopened(log: usize, reply: &mut Reply<'_>) {
+    reply.map(4);
+    reply.bulk(b"log");
+    reply.count(log);
+    for list in ["missing-voters", "copies"] {
+        reply.bulk(list.as_bytes());
+        reply.array(0);
+    }
+    reply.bulk(b"lost-slots");
+    reply.bulk(b"unknown");
 }
 
 fn describe(log: &LostLog, slot_map: &SlotMap, reply: &mut Reply<'_>) {

@@ -146,7 +146,8 @@ fn survivors_that_have_restarted_give_up_a_log() {
         let mut loss = Loss::new(1, log);
         loss.lose();
         loss.restart();
-        assert_ne!(loss.recover(1), "");
+        assert_ne!(lost_slots(&loss.ask(1, "QUORATE RECOVER")), "");
+        assert!(loss.recover(1).contains('-'));
         loss.assert_heals();
     }
 }
