@@ -1,11 +1,28 @@
 """Files that disappear under a running node, which still has them open (R193)."""
 
 import shutil
+import subprocess
 
 import pytest
-from cluster import eventually
+from cluster import PATIENCE, binary, eventually
+from resp_client import as_map
 
 KEYS = 150
+SETTINGS = ["segment-size=1mb", "log-keep-size=0", "scrub-rate=1gb", "shards=1"]
+
+
+def fill(node):
+    """Writes `KEYS` keys, of which the first are only in a snapshot."""
+    with node.connect() as connection:
+        for n in range(KEYS):
+            assert connection.call("SET", f"k:{n}", "v" * 30_000) == "OK"
+            if n == KEYS // 2:
+                assert connection.call("SAVE") == "OK"
+    eventually(lambda: not (node.folder / f"log/{1:020}.log").exists(), "the log is compacted")
+
+
+def wait_replaced(node, name):
+    eventually(lambda: f"{name} is missing or does not match its checksums; a new snapshot" in node.log(), f"{node} replaces {name}")
 
 
 def delete_segments(folder):
@@ -31,21 +48,78 @@ def delete_directories(folder):
     pytest.param(zero_everything, "always", marks=pytest.mark.extended),
 ])
 def test_a_single_node_writes_its_files_again_from_memory(make_cluster, damage, appendfsync):
-    node = make_cluster(["segment-size=1mb", "log-keep-size=0", "scrub-rate=1gb", f"appendfsync={appendfsync}"]).add()
+    node = make_cluster([*SETTINGS, f"appendfsync={appendfsync}"]).add()
     node.wait_answers()
-    with node.connect() as connection:
-        for n in range(KEYS):
-            assert connection.call("SET", f"k:{n}", "v" * 30_000) == "OK"
-            if n == KEYS // 2:
-                assert connection.call("SAVE") == "OK"
-    eventually(lambda: not (node.folder / f"log/{1:020}.log").exists(), "the log is compacted")
+    fill(node)
     node.stop()
     damage(node.folder)
     node.cont()
     if damage is zero_everything:
         node.call("CONFIG", "SET", "scrub-interval", "1")
     assert node.call("SET", "after", "the damage") == "OK"
-    eventually(lambda: ".log is missing or does not match its checksums; a new snapshot" in node.log(), "the log is replaced")
+    wait_replaced(node, ".log")
     node.kill()
     node.restart()
     assert (node.call("DBSIZE"), node.info("stats")["quorate_repairs"]) == (KEYS + 1, "0")
+
+
+@pytest.mark.extended
+def test_a_leader_without_its_files_still_brings_a_follower_up_to_date(make_cluster):
+    cluster = make_cluster(SETTINGS).start(3)
+    leader = cluster.leader()
+    behind = cluster.others(leader)[0]
+    behind.kill()
+    fill(leader)
+    delete_directories(leader.folder)
+    behind.restart()
+    wait_replaced(leader, ".log")
+    cluster.wait_caught_up()
+    cluster.assert_digests_equal()
+
+
+@pytest.mark.extended
+def test_a_witness_writes_its_files_again(make_cluster):
+    cluster = make_cluster(SETTINGS)
+    for args in ([], [], ["--role", "witness"]):
+        node = cluster.add(*args)
+        eventually(node.status, f"{node} runs")
+    cluster.wait_voters(3)
+    fill(cluster.leader())
+    delete_directories(node.folder)
+    wait_replaced(node, ".log")
+    node.kill()
+    node.launch()
+    cluster.leader().kill()
+    eventually(lambda: cluster.leader().call("DBSIZE") == KEYS, "the witness votes")
+
+
+@pytest.mark.extended
+def test_a_non_hosting_node_writes_its_snapshot_again(make_cluster):
+    cluster = make_cluster(["shards=2", "shard-placement=spread", "shard-groups=2"]).start(6)
+
+    def without_data():
+        rows = map(as_map, cluster.nodes[0].call("QUORATE", "SHARDS"))
+        found = ((node, row["log"]) for row in rows for node in cluster.nodes if row["log"] and node.number not in row["nodes"])
+        return next(((node, path) for node, log in found for path in node.folder.glob(f"shards/{log}/snapshots/*.snap")), None)
+
+    eventually(lambda: cluster.nodes[0].status()["slots-to-move"] == 0, "the shards are placed")
+    node, path = eventually(without_data, "a node does not host a shard")
+    path.unlink()
+    wait_replaced(node, path)
+    assert list(path.parent.glob("*.snap"))
+
+
+@pytest.mark.extended
+def test_a_single_node_without_its_tail_starts_only_after_recover(make_cluster):
+    node = make_cluster(SETTINGS).start(1).nodes[0]
+    for value in ("<kept>", "<lost>"):
+        node.call("SET", "k", value)
+    node.kill()
+    (path,) = node.folder.glob("log/*.log")
+    path.write_bytes(path.read_bytes().partition(b"<lost>")[0])
+    node.launch()
+    assert node.process.wait(PATIENCE) != 0
+    assert f"the log is damaged: {path}" in node.log()
+    subprocess.run([binary(), "recover", "--data-dir", node.folder, "--accept-loss", "--node-id", "1"], check=True)
+    node.restart()
+    assert node.call("GET", "k") == b"<kept>"
