@@ -109,7 +109,6 @@ def test_a_non_hosting_node_writes_its_snapshot_again(make_cluster):
     assert list(path.parent.glob("*.snap"))
 
 
-@pytest.mark.extended
 def test_a_single_node_without_its_tail_starts_only_after_recover(make_cluster):
     node = make_cluster(SETTINGS).start(1).nodes[0]
     for value in ("<kept>", "<lost>"):
@@ -120,6 +119,9 @@ def test_a_single_node_without_its_tail_starts_only_after_recover(make_cluster):
     node.launch()
     assert node.process.wait(PATIENCE) != 0
     assert f"the log is damaged: {path}" in node.log()
+    restored = subprocess.run([binary(), "restore", node.folder], check=True, capture_output=True, text=True)
+    assert restored.stdout.startswith("damaged: 1 keys")
+    assert str(path) in restored.stderr
     subprocess.run([binary(), "recover", "--data-dir", node.folder, "--accept-loss", "--node-id", "1"], check=True)
     node.restart()
     assert node.call("GET", "k") == b"<kept>"

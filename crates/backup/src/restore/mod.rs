@@ -5,7 +5,7 @@ pub(crate) mod keys;
 mod keys_file;
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
@@ -29,7 +29,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
     let env = real::env().context("cannot start the disk threads")?;
     if command.deletions {
         return print_deletions(
-            &point_in_time::find_mass_deletions(&env, open_source(&env, command)?)?,
+            &point_in_time::find_mass_deletions(&env, open_source(&env, command)?.0)?,
             false,
         );
     }
@@ -37,7 +37,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         return verify(&env, command);
     }
     if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
-        keys::run(command, into, pattern, || load_state(&env, command))?;
+        keys::run(command, into, pattern, || Ok(load_state(&env, command)?.0))?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(dir) = &command.data_dir {
@@ -49,8 +49,9 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
             !std::path::absolute(path)?.starts_with(std::path::absolute(dir)?),
             "--keys-to must be outside of --data-dir"
         );
-        let (state, keys) = keys_file::write(&env, open_source(&env, command)?, target(command), path)?;
-        let (found, path) = (summary(&state, keys), path.display());
+        let (source, condition) = open_source(&env, command)?;
+        let (state, keys) = keys_file::write(&env, source, target(command), path)?;
+        let (found, path) = (summary(&state, keys, condition), path.display());
         writeln!(
             io::stdout(),
             "{found}\n{}\nThe cluster starts without keys. When all nodes have joined and the shards are spread, load the keys: \
@@ -59,8 +60,8 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         )?;
         return Ok(ExitCode::SUCCESS);
     }
-    let state = load_state(&env, command)?;
-    let found = describe(&state, wall_ms());
+    let (state, condition) = load_state(&env, command)?;
+    let found = describe(&state, wall_ms(), condition);
     let then = match &command.data_dir {
         None => {
             "Nothing was written. Use --data-dir DIR to restore this state into a new cluster.".to_owned()
@@ -80,19 +81,36 @@ fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
     }
 }
 
-fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<RecoverySource> {
-    match &command.more[..] {
-        [] => location::open(env, &command.from, &command.read),
-        more => location::open_directories(env, Path::new(&command.from), more).map(RecoverySource::Nodes),
+/// Opens the source, and warns of each data directory whose log is damaged. Also returns the first word of the summary.
+fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<(RecoverySource, &'static str)> {
+    let first = Path::new(&command.from);
+    let source = match &command.more[..] {
+        [] => location::open(env, &command.from, &command.read)?,
+        more => RecoverySource::Nodes(location::open_directories(env, first, more)?),
+    };
+    let dirs: Vec<&Path> = match &source {
+        RecoverySource::Node(dir) => vec![dir.as_path()],
+        RecoverySource::Nodes(_) => command.more.iter().map(PathBuf::as_path).chain([first]).collect(),
+        RecoverySource::Backups(_) | RecoverySource::File(_) => Vec::new(),
+    };
+    let mut condition = "whole";
+    for dir in dirs {
+        if let Some(damage) = point_in_time::log_damage(env, dir)? {
+            print_note(format!(
+                "{damage}. Acknowledged writes may be missing: prefer another node's directory, or a backup"
+            ));
+            condition = "damaged";
+        }
     }
+    Ok((source, condition))
 }
 
 fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
-    let RecoverySource::Backups(archive) = open_source(env, command)? else {
+    let (RecoverySource::Backups(archive), condition) = open_source(env, command)? else {
         bail!("--verify needs a backup location")
     };
     let Verified { state, compared, gaps, faults, has_log } = point_in_time::verify(archive)?;
-    let mut lines = vec![describe(&state, wall_ms())];
+    let mut lines = vec![describe(&state, wall_ms(), condition)];
     lines.push(match has_log {
         true => format!("Replaying the log reproduces what {compared} later backups hold."),
         false => "There is no archived log: only the base backups themselves can be restored.".to_owned(),
@@ -115,8 +133,9 @@ fn print_note(note: String) {
     let _ = writeln!(io::stderr(), "quorate: {note}");
 }
 
-fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
-    Ok(point_in_time::state_at_with_notes(env, open_source(env, command)?, target(command), &mut print_note)?)
+fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<(Keyspace, &'static str)> {
+    let (source, condition) = open_source(env, command)?;
+    Ok((point_in_time::state_at_with_notes(env, source, target(command), &mut print_note)?, condition))
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
@@ -138,17 +157,17 @@ pub(crate) fn create_cluster(
     ))
 }
 
-fn summary(state: &Keyspace, keys: usize) -> String {
+fn summary(state: &Keyspace, keys: usize, condition: &str) -> String {
     format!(
-        "whole: {keys} keys of {}, up to entry {}, digest {:016x}",
+        "{condition}: {keys} keys of {}, up to entry {}, digest {:016x}",
         utc(state.time_ms()),
         state.index(),
         state.digest()
     )
 }
 
-fn describe(state: &Keyspace, now_ms: u64) -> String {
-    let (mut text, time_ms) = (summary(state, state.keys()), state.time_ms());
+fn describe(state: &Keyspace, now_ms: u64, condition: &str) -> String {
+    let (mut text, time_ms) = (summary(state, state.keys(), condition), state.time_ms());
     match state.expired_by(now_ms.max(time_ms)) - state.expired_backlog() {
         0 => {}
         expired => {
@@ -183,12 +202,12 @@ mod tests {
             ..Header::default()
         });
         state.apply(1, 1, &payload, &mut NoHost);
-        let before = describe(&state, 1400);
+        let before = describe(&state, 1400, "whole");
         assert!(
             before.starts_with("whole: 2 keys of 1970-01-01 00:00:01.000 UTC, up to entry 1, digest "),
             "{before}"
         );
         assert!(!before.contains("expired"));
-        assert!(describe(&state, 1500).contains("\n1 of them have expired"));
+        assert!(describe(&state, 1500, "whole").contains("\n1 of them have expired"));
     }
 }

@@ -108,6 +108,20 @@ pub(crate) fn open_log_read_only(env: &Env, dir: &Path) -> io::Result<Log> {
         .0)
 }
 
+/// Why the log of a stopped node is known to be incomplete, if it is (R193). Blocks, and changes nothing.
+pub fn log_damage(env: &Env, dir: &Path) -> io::Result<Option<String>> {
+    let dir = dir.join("log");
+    let (_, found) =
+        Log::open_read_only(env.disk.clone(), &dir, Options::default()).map_err(io::Error::other)?;
+    let what = match found.corruption() {
+        Some(damage) => return Ok(Some(format!("the log is damaged, and is read only up to {damage}"))),
+        None if found.fresh => "is missing",
+        None if found.discarded => "was cut by a repair, and the node has not caught up since",
+        None => return Ok(None),
+    };
+    Ok(Some(format!("the log in {} {what}", dir.display())))
+}
+
 /// Lists the mass deletions. Blocks, and changes nothing.
 pub fn find_mass_deletions(env: &Env, from: RecoverySource) -> io::Result<DeletionReport> {
     let mut past = DeletionReport::default();
