@@ -149,7 +149,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ReadAfterLease, cut_off_leader, 1),
     (Bug::NoLeaseMargin, lost_voter_with_drift, 3),
     (Bug::StaleResponseExtendsLease, suspended_leader, 8),
-    (Bug::VoteAfterRestart, lost_voter_restarts, 3),
+    (Bug::VoteAfterRestart, lost_voter_restarts, 16),
     (Bug::ForgetVote, voter_dies_after_its_vote, 8),
     (Bug::FollowerReadWithoutIndex, cut_off_follower, 1),
 ];
