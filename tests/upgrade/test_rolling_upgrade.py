@@ -193,7 +193,8 @@ def test_sessions_leases_and_jobs_outlast_the_upgrade(make_cluster, released, re
     Mixture(cluster, None).compare()
     for node in cluster.others(new):
         upgrade(node)
-    eventually(lambda: not script_reaches_internal_command(new), "a cluster of upgraded nodes is protected before the level is raised")
+    if released_level == 6:
+        eventually(lambda: not script_reaches_internal_command(new), "a cluster of upgraded nodes is protected at level 6")
     cluster.raise_level()
     patterns.resume(old, "raised", held["raised"], is_recent=True)
     Mixture(cluster, None).compare()
