@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_env::Env;
+use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::unsafe_recovery;
 use quorate_resp::Value;
 use quorate_sim::{Settings, SimClient, SimCluster};
@@ -307,6 +308,13 @@ fn a_node_that_lost_its_vote_takes_no_part_before_all_voters_have_answered() {
     assert_eq!(c.call(&mut client, &[b"SET", b"k", b"3"], 5 * SECOND).unwrap().as_str(), Some("OK"));
 }
 
+/// `quorate recover --accept-loss --replace`, which asks no other node and so begins to write at once.
+async fn recover(env: Env) -> std::io::Result<unsafe_recovery::NewCluster> {
+    let (dir, point) = (Path::new("data"), None);
+    unsafe_recovery::accept_loss_replacing(&env, dir, point, Some(Predecessor::named_by_operator(&env, dir)?))
+        .await
+}
+
 /// Unsafe recovery after a majority is lost for good: one data directory becomes a new cluster, even if the recovery is interrupted.
 #[test]
 fn accepting_a_loss_is_safe_to_interrupt_and_to_repeat() {
@@ -319,9 +327,7 @@ fn accepting_a_loss_is_safe_to_interrupt_and_to_repeat() {
         c.numbers().for_each(|n| c.power_loss(n));
         let machine = c.machine(survivor);
         for _ in 0..c.world().rng().u32(1..6) {
-            let interrupted = c.world().start(machine, |env| async move {
-                unsafe_recovery::accept_loss(&env, Path::new("data"), None).await
-            });
+            let interrupted = c.world().start(machine, recover);
             let moment = c.world().rng().u32(..60) * MS / 20;
             c.run_for(moment);
             if c.world().rng().bool() {
@@ -338,9 +344,7 @@ fn accepting_a_loss_is_safe_to_interrupt_and_to_repeat() {
                 |env| async move { unsafe_recovery::inspect(&env, Path::new("data")) },
             );
         let before = before.expect("the data directory is intact");
-        let new = on_machine(&mut c, survivor, |env| async move {
-            unsafe_recovery::accept_loss(&env, Path::new("data"), None).await
-        });
+        let new = on_machine(&mut c, survivor, recover);
         let new = new.expect("it can be done");
         assert!(
             new.cluster != before.cluster && new.last > before.last && new.cut.is_none(),

@@ -141,7 +141,9 @@ fn majority_is_lost_while_a_transaction_waits(seed: u64) -> Vec<Violation> {
     assert!(format!("{answer:?}").contains("NOQUORUM"), "{answer:?}");
     lab.heal();
     lab.run_for(5 * SECOND);
-    let done = text(lab.tell(second, &[b"MSET", a.as_bytes(), b"3", b.as_bytes(), b"3"]));
+    // The node has closed the connection while it had no quorum (R199).
+    let third = lab.connect(1);
+    let done = text(lab.tell(third, &[b"MSET", a.as_bytes(), b"3", b.as_bytes(), b"3"]));
     assert_eq!(done, "OK", "what it had asked for is released");
     let mut violations = lab.c.violations().to_vec();
     if waited > 1400 * MS {
