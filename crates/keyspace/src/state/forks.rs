@@ -30,6 +30,16 @@ fn first_token_of(term: u64) -> u64 {
 }
 
 impl Keyspace {
+    /// Gives a restored state of an older cluster version the tokens of its new timeline, which apply does only from version 8 on. The
+    /// cluster may have been upgraded and forked since the backup. Call it only on a state that will seed a new cluster.
+    pub fn prepare_tokens_for_fork(&mut self, term: u64) {
+        let level = self.level();
+        if level.supports_once && !level.forks_by_timeline {
+            let added_by_apply = if level.supports_regions { TAKEOVER_TOKENS } else { 0 };
+            self.meta.last_token = self.meta.last_token.max(first_token_of(term) - added_by_apply);
+        }
+    }
+
     /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
@@ -51,5 +61,36 @@ impl Keyspace {
             (true, false) => first.max(last + TAKEOVER_TOKENS),
             (false, _) => last + TAKEOVER_TOKENS,
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::DATABASES_DEFAULT;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    /// The last token after a restore at `time_ms`, of a state that had `last_token`.
+    fn restored(level: u16, last_token: u64, time_ms: u64) -> u64 {
+        let mut state = Keyspace::new(DATABASES_DEFAULT);
+        (state.meta.level, state.meta.last_token, state.meta.time_ms) = (level, last_token, time_ms);
+        state.prepare_tokens_for_fork(fork_term_at(time_ms));
+        state.skip_tokens_after_fork(fork_term_at(time_ms));
+        state.meta.last_token
+    }
+
+    #[test]
+    fn an_old_backup_gets_higher_tokens_than_all_earlier_forks() {
+        let second = restored(8, restored(8, 0, NOW_MS), NOW_MS + 1000);
+        for level in 6..=8 {
+            let third = restored(level, 0, NOW_MS + 2000);
+            assert!(second + 1_000_000 < third && third < restored(8, 0, NOW_MS + 3000), "{level}");
+        }
+        assert_eq!(
+            restored(8, second, NOW_MS - 3_600_000),
+            second + TAKEOVER_TOKENS,
+            "a clock that is behind"
+        );
     }
 }

@@ -80,6 +80,9 @@ pub async fn restore_replacing(
     // The membership lists no old member, so the node never contacts one.
     let alone = only_voter(id, &Membership::default(), incarnation)?;
     let last = (state.term(), state.index());
+    let predecessor = predecessor.unwrap_or_default();
+    let term = fork_term(last.0.max(predecessor.last_fork()), wall_ms(), id, state.level().level);
+    state.prepare_tokens_for_fork(term);
     let last_log_id = Some(log_id(last.0, last.1));
     let last_membership = StoredMembership::new(last_log_id, alone.clone());
     let mut writer = snapshots.create(&SnapshotMeta { last_log_id, last_membership });
@@ -95,8 +98,6 @@ pub async fn restore_replacing(
     }
     writer.finish_chunks().await?;
     durable(|done| log.reset(SHARD, (last.1, last.0), done)).await?;
-    let predecessor = predecessor.unwrap_or_default();
-    let term = fork_term(last.0.max(predecessor.last_fork()), wall_ms(), id, state.level().level);
     let last = append_only_voter(&log, SHARD, (id, incarnation), &alone, (term, last.1)).await?;
     close_trusted(&log).await?;
     let cluster = env.random.next_u64() | 1;
