@@ -130,6 +130,9 @@ def test_a_removed_node_that_rejoins_keeps_its_data(make_cluster):
     first.call("QUORATE", "NODE", "REMOVE", 2)
     eventually(lambda: not node.alive, "the removed node exits")
     first.call("SET", "k", "new")
+    # A node that has written a lost-writes file has reserved the directory with its number.
+    (node.folder / "dropped-1").mkdir()
+    (node.folder / "dropped-1" / "origin").touch()
     node.restart()
     eventually(lambda: "dropped-1" in warnings(node), "the node warns of its old data")
     assert restored(make_cluster, node.folder / "dropped-1").call("GET", "k") == b"old"

@@ -9,7 +9,7 @@ use quorate_resp::{Decoder, Limits};
 
 use crate::families::lines::{Line, Lines};
 use crate::redis_replica::{apply, contents, text};
-use crate::replica::{Replica, START_MS};
+use crate::replica::{Replica, START_MS, TERM};
 
 /// The time between the last lost write and the replay.
 const OUTAGE_MS: u64 = 60_000;
@@ -194,6 +194,7 @@ fn locks_are_held_as_long_as_was_promised() {
     for (shared, lost, ttl) in [
         ("LOCK k 600000", "RELEASE k $", ":-2"),
         ("", "LOCK k 600000; RELEASE k $", ":-2"),
+        ("", "LOCK k 600000; RENAME k other", ":-2"),
         ("", "LOCK k 600000", ":540"),
         ("LOCK k 100000", "EXTEND k $ 600000", ":540"),
     ] {
@@ -202,7 +203,7 @@ fn locks_are_held_as_long_as_was_promised() {
 }
 
 #[test]
-fn a_queue_is_replaced_if_it_is_unchanged_and_merged_otherwise() {
+fn a_queue_is_merged() {
     let lost = "QPOP q 1000; QCOMPLETE q $ result; QSAGA q saga STEP one UNDO back STEP two; QPOP q 1000; QACK q $; \
                 QADD q b ID b DELAY 900000; QADD q c ID c CRON 0_3_*_*_* TZ Europe/Berlin; QADD q d ID d AFTER b; QSET q TRIES 3 RATE 5 10";
     let mut fork = Fork::of("QADD q a ID a", lost, "");
@@ -221,6 +222,7 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
     for (shared, lost, newer, due) in [
         ("QADD q one ID a", DONE, "QPOP q 1000; QACK q $; QADD q two ID a", "a two"),
         ("QADD q one ID a; QADD q two ID b AFTER a", DONE, "QADD q x DELAY 900", "b two"),
+        ("QADD q one", "PEXPIRE q 900; QADD q two; PERSIST q", "", "1 one 2 two"),
         ("", "QADD q one; QADD q two AFTER 1", "QADD q x; QPOP q 1000; QACK q $", "2 one"),
         ("QSAGA q s STEP one UNDO back STEP two", DONE, "QADD q x DELAY 900", "s/2 two"),
         ("", "QADD q one ID a; QPOP q 1", "QADD q two ID a", "a two"),
@@ -268,5 +270,26 @@ fn an_omitted_effect_is_noticed() {
     for bug in [None, Some(Bug::LostWritesOmitEffects)] {
         let _injected = inject(bug);
         assert_eq!(Fork::of("SADD s a b c d", "SPOP s 2", "").differences().is_empty(), bug.is_none());
+    }
+}
+
+#[test]
+fn before_cluster_version_8_a_script_replaces_or_merges_a_queue() {
+    for is_changed in [false, true] {
+        let [base, mut target] = [(); 2].map(|()| Replica::at_level(7, 1));
+        let mut batch = BatchBuilder::new();
+        batch.command(0, &[b"QADD", b"q", b"job", b"ID", b"lost", b"DELAY", b"900000"]);
+        let (payload, index) = (batch.finish(&base.header()), base.keyspace.index() + 1);
+        let mut recorder = LostWrites::new(base.keyspace, START_MS);
+        assert!(recorder.apply(index, TERM, Some(&payload)).unwrap().is_empty());
+        if is_changed {
+            target.run(0, "QADD q newer");
+        }
+        let mut decoder = Decoder::new(Limits::default());
+        decoder.feed(&recorder.finish()[0][0].1);
+        let line = Line::from_iter(decoder.next().unwrap().unwrap().iter().map(<[u8]>::to_vec));
+        assert!(!target.run_args(0, &Vec::from_iter(line.iter().map(Vec::as_slice))).starts_with('-'));
+        assert!(target.run(0, "QINFO q ID lost").contains("delayed"));
+        assert_eq!(target.run(0, "QPOP q 1000").contains("newer"), is_changed);
     }
 }

@@ -93,7 +93,10 @@ impl WriteCtx<'_> {
             let at: DbKey = (db, args[1].into());
             self.keyspace.with_journal(|keyspace, journal| {
                 if repeat == Repeat::Rename || !journal.deferred().ttls.contains(&at) {
+                    // A lock is acquired only under its final name.
+                    let lock = journal.deferred().locks.take(&at);
                     keyspace.put_deferred(journal, &at);
+                    journal.deferred().locks.extend(lock);
                 } else if name == "xcfgset" {
                     keyspace.put_deferred_stream(journal, &at);
                 }

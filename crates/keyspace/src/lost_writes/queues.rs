@@ -16,7 +16,8 @@ use crate::state::keyspace::Keyspace;
 /// The arguments are the SHA-1 of the old payload, the new payload, and commands, each after the number of its words.
 const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
     return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
-    local at = 3 while ARGV[at] do redis.call(unpack(ARGV, at + 1, at + ARGV[at])) at = at + ARGV[at] + 1 end";
+    local at, failure = 3 while ARGV[at] do local reply = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) \
+    if type(reply) == 'table' and reply.err then failure = reply end at = at + ARGV[at] + 1 end return failure";
 /// The most commands that the script is given.
 const MERGED_MAX: usize = 10_000;
 

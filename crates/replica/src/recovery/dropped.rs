@@ -48,6 +48,12 @@ pub fn next_name(names: &[String]) -> String {
     format!("{DIR_PREFIX}{}", next_number(names))
 }
 
+/// Whether a directory with these files only reserves the number of a lost-writes file.
+#[must_use]
+pub fn is_reserved(name: &str, files: &[String]) -> bool {
+    name.starts_with(DIR_PREFIX) && files == [ORIGIN]
+}
+
 fn next_number(names: &[String]) -> u64 {
     let number = |name: &String| {
         let rest = name.strip_prefix(DIR_PREFIX).or(name.strip_prefix(FILE_PREFIX))?;

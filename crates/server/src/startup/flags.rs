@@ -73,7 +73,7 @@ pub(crate) struct Server {
     pub(crate) bootstrap: bool,
 
     /// For a node with a stable address, as in a StatefulSet. After joining, remove the previous member with this address. After being
-    /// removed, join as a new member at the next start and delete the old data
+    /// removed, join as a new member at the next start and keep the old data in dropped-N
     #[arg(long, env = "QUORATE_REJOIN", value_parser = FalseyValueParser::new(), help_heading = "Cluster")]
     pub(crate) rejoin: bool,
 

@@ -177,8 +177,18 @@ fn retire_old_data(dir: &Path) -> io::Result<()> {
     if old.join(LEFT).exists() {
         return fs::remove_dir_all(old);
     }
-    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    unless_missing(fs::rename(old, dir.join(dropped::next_name(&names.collect::<io::Result<Vec<_>>>()?))))?;
+    if !old.exists() {
+        return Ok(());
+    }
+    let list = |dir: &Path| -> io::Result<Vec<String>> {
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    };
+    let names = list(dir)?;
+    let is_reserved =
+        |name: &&String| list(&dir.join(name)).is_ok_and(|files| dropped::is_reserved(name, &files));
+    let name = names.iter().find(is_reserved).cloned().unwrap_or_else(|| dropped::next_name(&names));
+    unless_missing(fs::remove_dir_all(dir.join(&name)))?;
+    fs::rename(old, dir.join(name))?;
     File::open(dir)?.sync_all()
 }
 
