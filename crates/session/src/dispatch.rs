@@ -95,6 +95,8 @@ pub(crate) struct State {
     forwarding: Rc<Forwarding>,
     /// Since when the current command waits for a change of writers.
     waits_for_region: Option<quorate_env::Instant>,
+    /// Since when the rest of a pipeline is refused, because the node has no quorum.
+    pub(crate) refuses_since: Option<quorate_env::Instant>,
     /// A transaction in flight may change connection state, such as the selected database.
     selects: bool,
     was_authenticated: bool,
@@ -122,6 +124,7 @@ impl State {
             watches,
             forwarding: Rc::default(),
             waits_for_region: None,
+            refuses_since: None,
             selects: false,
             was_authenticated,
             has_seen_other: false,
@@ -170,6 +173,7 @@ impl State {
                 return Dispatch::WhenIdle;
             }
             if self.node.decide_disconnect(&self.connection) {
+                self.refuses_since.get_or_insert_with(quorate_env::Instant::now);
                 return self.refuse(&Failure::NoQuorum.error());
             }
         }

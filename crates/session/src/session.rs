@@ -36,6 +36,12 @@ const LOADING_REQUEST_BYTES: usize = 64 << 10;
 /// The pause for [`Dispatch::Soon`].
 const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(2);
 
+/// A pipeline that is refused for lack of a quorum has ended after this long without input. If the connection closed before it had all
+/// replies, a library would discard their UNKNOWN errors and resend everything.
+const PIPELINE_QUIET: std::time::Duration = std::time::Duration::from_millis(250);
+/// A client that never pauses is disconnected after this long.
+const PIPELINE_REFUSAL_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Drives one connection: reads and dispatches its commands, and writes the replies.
 pub struct Session {
     stream: Stream,
@@ -170,7 +176,9 @@ impl Session {
                 }
             };
             flush(stream, &connection).await?;
-            let lacks_quorum = needs_input && state.node.decide_disconnect(&connection);
+            let awaits_rest = needs_input
+                && state.refuses_since.is_some_and(|since| since.elapsed() < PIPELINE_REFUSAL_MAX);
+            let lacks_quorum = needs_input && !awaits_rest && state.node.decide_disconnect(&connection);
             if connection.closing.get() || connection.quit.get() || lacks_quorum {
                 drain(stream, &connection).await?;
                 return stream.shutdown().await.map(|()| None);
@@ -237,6 +245,7 @@ impl Session {
                 read = wait_for_event(stream, &connection, wants_more.then_some(&mut *decoder)) => received(&connection, read?),
                 // Wake up to check the arrival rate of the large command.
                 () = clock::sleep(RATE_CHECK_INTERVAL), if large => {}
+                () = clock::sleep(PIPELINE_QUIET), if awaits_rest => state.refuses_since = None,
             }
         }
     }

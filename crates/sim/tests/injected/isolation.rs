@@ -82,7 +82,7 @@ fn node_is_cut_off(seed: u64, role: usize, settings: Settings) -> Vec<Violation>
     lab.run_for(2 * SECOND);
     say(&mut lab, writer, "INCR n");
     let named = names_primary(&mut lab, operator);
-    lab.run_for(4 * SECOND);
+    lab.run_for(4500 * MS);
     let closed = leaving.map(|line| lab.is_closed(line));
     let errors = lab.values(writer).iter().filter(|reply| reply.as_error().is_some()).count();
     let seen = (named, closed, errors, lab.is_closed(writer));
@@ -173,4 +173,19 @@ fn a_push_that_commits_after_a_quorum_loss_reaches_the_blocked_client() {
     lab.c.start(2);
     lab.run_for(4 * SECOND);
     assert_eq!(lab.values(worker).iter().map(flat).collect::<Vec<_>>(), ["tasks task"]);
+}
+
+#[test]
+fn a_long_pipeline_gets_all_its_errors_before_the_disconnect() {
+    let mut lab = Lab::new(0, 3, Settings::default());
+    let line = lab.connect(1);
+    lab.isolate(1);
+    let command: &[&[u8]] = &[b"INCR", b"n"];
+    lab.post_all(line, &vec![command; 30_000]);
+    let mut replies = 0;
+    for _ in 0..400 {
+        lab.run_for(20 * MS);
+        replies += lab.values(line).len();
+    }
+    assert_eq!((replies, lab.is_closed(line)), (30_000, true));
 }
