@@ -212,7 +212,8 @@ fn a_queue_is_merged() {
 
     let mut fork = Fork::of("QADD q a ID a", lost, "QADD q newer ID newer");
     let has = ["a", "b", "c", "d", "newer"].map(|id| !fork.read(&format!("QINFO q ID {id}")).is_empty());
-    assert_eq!(has, [false, true, true, true, true]);
+    assert_eq!(has, [true; 5]);
+    assert!(fork.read("QINFO q ID a").contains("done"));
     assert!(fork.read("QPOP q 1000 COUNT 9").contains(" two "));
 }
 

@@ -8,7 +8,7 @@ use crate::psync::streams::{group_difference, removed};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
 
-/// The start of both scripts: the last ID of the stream, and that of a group.
+/// The start of the next two scripts: the last ID of the stream, and that of a group.
 const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name then return row[i + 1] end end end \
     local function last() return field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'last-generated-id') end \
     local function position(name) for _, row in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do \
@@ -24,6 +24,8 @@ const ADD: &[u8] = b"local before, at = last(), ARGV[2] + 3 \
 const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
     if last() == ARGV[3] then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[5], 'ENTRIESREAD', ARGV[6]) \
     else redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
+/// Creates a group, unless the target has it.
+const CREATE: &[u8] = b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";
 
 impl Keyspace {
     /// Writes the commands that turn `old`, if the key existed, into `new`.
@@ -47,6 +49,11 @@ impl Keyspace {
         for group in new.groups() {
             let mut before: Option<Group> = old.group(group.name()).cloned();
             let (to, read) = (group.last_id(), group.entries_read());
+            if before.is_none() {
+                let (id, count) = (to.to_string(), read.unwrap_or(-1).to_string());
+                out.script(CREATE, &[group.name(), id.as_bytes(), count.as_bytes()]);
+                before = Some(Group::new(group.name(), to, read));
+            }
             if let Some(before) =
                 before.as_mut().filter(|before| (before.last_id(), before.entries_read()) != (to, read))
             {
