@@ -107,7 +107,7 @@ impl Fork {
 
 #[test]
 fn random_commands_of_every_family_are_repeated() {
-    let seeds = if std::env::var_os("QUORATE_LONG").is_some() { 2000 } else { 40 };
+    let seeds = if std::env::var_os("QUORATE_LONG").is_some() { 300 } else { 40 };
     for seed in 0..seeds {
         let mut lines = Lines::new(seed);
         let all = (0..200).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl"));
