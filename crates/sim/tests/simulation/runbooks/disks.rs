@@ -104,10 +104,12 @@ impl Operator {
         });
         let segments = candidates.iter().filter(|(path, _)| path.starts_with("data/log/"));
         let newest = segments.max_by_key(|(_, bytes)| writes_in(bytes).map(|(_, id)| id).max());
-        let Some((path, bytes)) = (if self.rng.bool() { newest } else { self.rng.choice(&candidates) })
-        else {
-            return;
+        let preferred = match self.rng.u8(..4) {
+            0 | 1 => newest,
+            2 => candidates.iter().rfind(|(path, _)| path.ends_with(".snap")),
+            _ => None,
         };
+        let Some((path, bytes)) = preferred.or_else(|| self.rng.choice(&candidates)) else { return };
         // A segment ends in preallocated zeros. Its last writes are the most likely to have no other copy.
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         let recent = Vec::from_iter(writes_in(bytes)).into_iter().nth_back(self.rng.usize(..3));

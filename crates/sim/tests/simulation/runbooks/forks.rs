@@ -35,7 +35,9 @@ impl Operator {
         let (lost, standby) = (self.region(self.primary), self.region(other(self.primary)));
         let line = format!("QUORATE REGION TAKEOVER {}", self.primary);
         self.lose(&lost);
-        // After an earlier takeover, these nodes may never have heard of it.
+        // The nodes that were down may have missed a takeover or new members, so they usually get the command.
+        let stale = Vec::from_iter(standby.iter().copied().filter(|n| !self.is_running(*n)));
+        let targets = if stale.is_empty() || self.one_in(4) { &standby } else { &stale };
         standby.iter().for_each(|n| self.start(*n));
         if self.arbiter.is_some() && self.rng.bool() {
             let since = self.now();
@@ -48,7 +50,7 @@ impl Operator {
         }
         for _ in 0..if self.one_in(4) { 2 } else { 1 } {
             self.wait(0..1500);
-            self.insist(&standby, &line).into_iter().for_each(|(n, _)| self.trust(n));
+            self.insist(targets, &line).into_iter().for_each(|(n, _)| self.trust(n));
         }
     }
 

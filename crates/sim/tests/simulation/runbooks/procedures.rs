@@ -19,9 +19,9 @@ const REGION_NODES_MAX: usize = 4;
 type Procedure = (&'static str, [usize; 2], fn(&mut Operator));
 
 const PROCEDURES: [Procedure; 15] = [
-    ("restart after an outage", [5, 2], Operator::restart_after_outage),
+    ("restart after an outage", [5, 3], Operator::restart_after_outage),
     ("replace a disk", [2, 1], Operator::replace_disk),
-    ("add nodes", [2, 3], Operator::add_nodes),
+    ("add nodes", [2, 5], Operator::add_nodes),
     ("remove a node", [1, 1], Operator::remove_node),
     ("change addresses", [2, 1], Operator::change_addresses),
     ("add a region", [3, 0], Operator::add_region),
@@ -48,6 +48,11 @@ impl Operator {
         if !self.is_healed && self.one_in(4) {
             // The nodes that an earlier procedure has left down return by themselves.
             (0..self.hosts.len()).for_each(|n| self.start(n));
+        }
+        if self.one_in(4) {
+            let _connections =
+                Vec::from_iter(self.active().into_iter().map(|n| self.send_command(n, "BGSAVE")));
+            self.wait(50..200);
         }
         steps(self);
         self.is_healed = false;
@@ -93,10 +98,14 @@ impl Operator {
         self.faults.is_enabled = had_faults;
     }
 
-    /// The nodes of a region fail one after the other, a file is damaged, and they return in another order.
+    /// The nodes of a region fail one after the other, a file is damaged, and they return one after the other.
     fn restart_after_outage(&mut self) {
         self.heal_first();
-        let region = if self.one_in(5) { other(self.primary) } else { self.primary };
+        let region = if self.region(other(self.primary)).len() >= 3 && self.one_in(3) {
+            other(self.primary)
+        } else {
+            self.primary
+        };
         let mut hosts = self.region(region);
         self.rng.shuffle(&mut hosts);
         for n in hosts.clone() {
@@ -105,13 +114,16 @@ impl Operator {
             } else {
                 self.kill(n)
             }
-            self.wait(0..2500);
+            self.wait(500..2500);
         }
-        self.pick(&hosts).into_iter().for_each(|n| self.damage(n));
-        self.rng.shuffle(&mut hosts);
+        // In the worst case the first node lags, the second is damaged, and the only good copy returns last.
+        if self.one_in(3) {
+            self.rng.shuffle(&mut hosts);
+        }
+        hosts.get(1).into_iter().for_each(|n| self.damage(*n));
         for n in hosts {
             self.start(n);
-            self.wait(0..3000);
+            self.wait(500..4000);
         }
     }
 
@@ -142,10 +154,10 @@ impl Operator {
 
     fn add_nodes(&mut self) {
         let has_standby = !self.region(other(self.primary)).is_empty();
-        let region = if has_standby && !self.one_in(3) { other(self.primary) } else { self.primary };
+        let region = if has_standby && !self.one_in(4) { other(self.primary) } else { self.primary };
         let hosts = self.region(region);
         // Nodes are often added because one has failed.
-        if let Some(n) = self.pick(&hosts).filter(|_| self.rng.bool()) {
+        if let Some(n) = self.pick(&hosts).filter(|_| !self.one_in(3)) {
             self.kill(n);
         }
         let count = if self.one_in(4) { 1 } else { 2 }.min(REGION_NODES_MAX.saturating_sub(hosts.len()));
