@@ -21,6 +21,7 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
 const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
 /// For this long after a fork, the nodes call the addresses of former members.
 const FORMER_MEMBERS_MS: u64 = 30 * 86_400_000;
+const FORMER_ADDRESSES_MAX: usize = 128;
 const UNLISTED_MAX: usize = 64;
 
 /// The addresses at which nodes of earlier timelines may return.
@@ -82,6 +83,7 @@ impl Inner {
             unlisted.push_front(other.bus.clone());
             unlisted.truncate(UNLISTED_MAX);
         }
+        self.remember_members_of(other, &other.timeline.peers);
         self.observe(other).await;
         self.own_report().await
     }
@@ -96,8 +98,26 @@ impl Inner {
     /// Exchanges timelines with the node at `bus`, and returns its report.
     pub(super) async fn announce_to(&self, bus: &str, limit: Duration) -> io::Result<NodeReport> {
         let report = self.consensus().timeline_client().announce(&self.timelines.bus, bus, limit).await?;
+        let members = Vec::from_iter(report.members.values().map(|member| member.bus.clone()));
+        self.remember_members_of(&report.announcement, &members);
         self.observe(&report.announcement).await;
         Ok(report)
+    }
+
+    /// If the other node is on an earlier timeline, calls its members from now on. Those that have joined it since the fork know no node
+    /// of this timeline, and would keep serving after the other node is fenced.
+    fn remember_members_of(&self, other: &Announcement, members: &[String]) {
+        let stored = self.consensus().identity().update_timeline(|own| {
+            if own.is_final() && other.timeline.rank() < own.rank() {
+                let known = &mut own.lineage.addresses;
+                let new = Vec::from_iter(members.iter().filter(|bus| !known.contains(bus)).cloned());
+                let room = FORMER_ADDRESSES_MAX.saturating_sub(known.len());
+                known.extend(new.into_iter().take(room));
+            }
+        });
+        if let Err(error) = stored {
+            tracing::error!(%error, "cannot store the timeline of this node");
+        }
     }
 
     fn is_member_address(&self, bus: &str) -> bool {
@@ -218,7 +238,7 @@ impl Cluster {
         consensus.identity().update_timeline(|own| {
             own.is_committed |= own.term > 0 && committed_term >= own.term;
             if !view.members.is_empty() && !own.is_fenced {
-                let is_needed = own.term > 0 || names(view).len() > 1;
+                let is_needed = own.rank() > 0 || names(view).len() > 1;
                 let others = view.members.iter().filter(|(id, _)| **id != me && is_needed);
                 own.peers = others.map(|(_, member)| member.bus.clone()).collect();
             }

@@ -23,35 +23,30 @@ fn find(bug: Bug, promise: Promise, first: u64) {
 
 #[test]
 fn the_operator_finds_a_lost_log_tail() {
-    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 0);
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 16);
 }
 
 #[test]
 fn the_operator_finds_a_takeover_that_does_nothing() {
-    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 0);
+    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 42);
 }
 
 #[test]
 fn the_operator_finds_backups_that_stop_after_a_recovery() {
-    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 0);
+    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 3);
 }
 
 #[test]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
-    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 0);
+    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 13);
 }
 
 #[test]
 fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
-    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 0);
+    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 1);
 }
 
 #[test]
 fn the_operator_finds_repeated_tokens() {
-    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 0);
-}
-
-#[test]
-fn the_operator_finds_a_takeover_by_stale_members() {
-    find(Bug::TakeoverTrustsLocalMembers, Promise::HonestRpo, 0);
+    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 19);
 }

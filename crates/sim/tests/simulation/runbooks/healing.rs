@@ -99,11 +99,13 @@ impl Operator {
         self.now() > began + 2 * FENCING_TIME_MAX + SECOND || (0..self.hosts.len()).all(is_quiet)
     }
 
-    /// Removes a member whose data directory is gone, was never completed, or is beyond repair. Returns whether there is one.
+    /// Removes a member whose data directory is gone, was never completed, was given up by a fork, or is beyond repair. Returns whether there is one.
     fn remove_lost_member(&mut self, leader: usize, view: &RaftView) -> bool {
         let is_lost = |n: &usize| {
             let host = &self.hosts[*n];
-            (host.is_damaged || host.member.is_none()) && host.error.is_some() && !self.is_running(*n)
+            (host.is_damaged || host.is_superseded || host.member.is_none())
+                && host.error.is_some()
+                && !self.is_running(*n)
         };
         let kept = Vec::from_iter(
             self.active().into_iter().filter(|n| !is_lost(n)).filter_map(|n| self.id_in(view, n)),

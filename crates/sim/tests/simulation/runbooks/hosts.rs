@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use quorate_cluster::{BootstrapMode, Cluster, Fenced};
+use quorate_cluster::{BootstrapMode, Cluster, Fenced, Superseded};
 use quorate_replica::{RaftView, Secret};
 use quorate_sim::checkers::Promise;
 use quorate_sim::{CommandLine, SimHost};
@@ -36,6 +36,8 @@ pub(super) struct Host {
     pub(super) error: Option<String>,
     /// The operator has tried to remove it, or it has joined so recently that a fork may lack it.
     pub(super) may_be_removed: bool,
+    /// A fork has given it up. It never starts again, even if a later fork lists it.
+    pub(super) is_superseded: bool,
     pub(super) is_damaged: bool,
     pub(super) has_io_error: bool,
     /// It is no member of the healed cluster. It gets no commands, but may still run and be restarted.
@@ -74,6 +76,7 @@ impl Operator {
             restart_at: None,
             error: None,
             may_be_removed: true,
+            is_superseded: false,
             is_damaged: false,
             has_io_error: false,
             is_retired: false,
@@ -217,6 +220,7 @@ impl Operator {
         } else if host.has_io_error || cause.is_some_and(|cause| cause.is::<Fenced>()) {
             host.restart_at = Some(now + 50 * MS);
         } else if host.may_be_removed || host.is_damaged || host.is_retired {
+            host.is_superseded = cause.is_some_and(|cause| cause.is::<Superseded>());
             host.error = Some(error.to_string());
         } else {
             self.history.report(Promise::Heals, &event);

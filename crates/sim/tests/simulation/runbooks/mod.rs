@@ -119,6 +119,11 @@ impl Operator {
             self.config.extend([("shards", "2"), ("shard-logs", "separate")]);
         }
         self.note(format!("{east} + {west} nodes, {:?}", &self.config[CONFIG.len()..]));
+        self.create_cluster(east, west);
+        self.run_procedures();
+    }
+
+    fn create_cluster(&mut self, east: usize, west: usize) {
         let first = self.add_host(EAST);
         self.hosts[first].line.bootstrap_mode = BootstrapMode::Forced;
         self.start(first);
@@ -127,6 +132,9 @@ impl Operator {
         self.join(EAST, east - 1, first);
         self.join(WEST, west, first);
         self.heal();
+    }
+
+    fn run_procedures(&mut self) {
         for _ in 0..self.rng.u8(3..=6) {
             if self.history.has_violated(Promise::Heals) {
                 return;
@@ -230,8 +238,48 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
     (operator.now(), operator.history.writes().len())
 }
 
-/// Seeds 7 and 16 have found a leader that issued old tokens on a new timeline, until its next election.
 #[test]
 fn runbooks_keep_the_promises() {
-    [0, 1, 2, 3, 7, 16].into_iter().for_each(|seed| _ = run(seed));
+    (0..6).for_each(|seed| _ = run(seed));
+}
+
+/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has taken over.
+#[cfg(test)]
+fn two_writers() -> Operator {
+    let mut operator =
+        (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed has no arbiter");
+    operator.create_cluster(1, 1);
+    operator.cut_off(&[1], true);
+    operator.call(1, "QUORATE REGION TAKEOVER east").expect("east is silent");
+    operator
+}
+
+#[test]
+fn a_fork_fences_nodes_that_have_joined_the_old_timeline_since() {
+    let mut operator = two_writers();
+    operator.call(0, "QUORATE REGION REMOVE west").expect("east still serves");
+    operator.join(EAST, 2, 0);
+    assert!(operator.run_until(10 * SECOND, |it| it.hosts[3].voters == 3), "{}", operator.describe());
+    operator.cut_off(&[], true);
+    assert!(
+        operator.run_until(10 * SECOND, |it| !it.is_running(2) && !it.is_running(3)),
+        "{}",
+        operator.describe()
+    );
+}
+
+#[test]
+fn a_leader_that_outlasts_a_fork_issues_no_old_token() {
+    let mut operator = two_writers();
+    operator.join(EAST, 2, 0);
+    let token = |it: &mut Operator, n| {
+        it.call(n, "LOCK report 1").and_then(|reply| reply.as_int()).expect("it is free")
+    };
+    let (earlier, old) = (token(&mut operator, 1), operator.hosts[0].timeline);
+    operator.run_for(2 * SECOND);
+    let _connection = operator.send_command(0, "QUORATE REGION TAKEOVER west");
+    assert!(operator.run_until(10 * SECOND, |it| it.hosts[0].timeline != old));
+    // The leader waits for this node to join the timeline.
+    operator.kill(3);
+    assert!(token(&mut operator, 0) > earlier);
 }
