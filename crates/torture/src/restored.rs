@@ -29,13 +29,18 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 const DRIFT: Duration = Duration::from_millis(50);
 
 /// Returns the time up to which the shipping node reports complete backups. Waits, with a timeout, until that covers half of the run.
-pub(crate) fn complete_ms(addrs: &[(u64, String)], control: &Control) -> Option<u64> {
+/// Also returns the ID of the current backup chain, because a forced recovery starts a new one.
+pub(crate) fn complete_ms(addrs: &[(u64, String)], control: &Control) -> Option<(u64, String)> {
     let half = wall_ms().saturating_sub(millis(control.time()) / 2);
-    let ask = |addr: &str| admin::node_view(&mut Client::connect(addr, None, START_TIMEOUT)?);
+    let ask = |addr: &str| {
+        let mut client = Client::connect(addr, None, START_TIMEOUT).ok()?;
+        let complete = admin::node_view(&mut client).ok()?.backups_complete_ms?;
+        Some((complete, client.call(&["QUORATE", "BACKUP", "CLUSTER"]).ok()?.as_str()?.to_owned()))
+    };
     let deadline = Instant::now() + BACKUP_TIMEOUT;
     loop {
-        let told = addrs.iter().filter_map(|(_, addr)| ask(addr).ok()?.backups_complete_ms).max();
-        if told >= Some(half) || Instant::now() > deadline {
+        let told = addrs.iter().filter_map(|(_, addr)| ask(addr)).max();
+        if told.as_ref().is_some_and(|(complete, _)| *complete >= half) || Instant::now() > deadline {
             return told;
         }
         std::thread::sleep(crate::TICK);
@@ -47,11 +52,11 @@ pub(crate) fn check(
     dir: &Path,
     events: &[Event],
     control: &Control,
-    complete_ms: Option<u64>,
+    complete_ms: Option<(u64, String)>,
     stop: &StopFlag,
 ) -> anyhow::Result<(Option<Duration>, Vec<Violation>)> {
     let nothing = |why: String| Ok((None, vec![Violation::new(Promise::NoLostAck, why)]));
-    let Some(complete) = complete_ms else {
+    let Some((complete, chain)) = complete_ms else {
         return nothing("the cluster has written no backups".into());
     };
     let start = wall_ms().saturating_sub(millis(control.time()));
@@ -61,7 +66,7 @@ pub(crate) fn check(
     // Operators restore to whole seconds. After a lost majority, the log may only reach back to a recent base backup.
     let seconds = (0..TRIES).map(|_| rng.u64(start..=complete.max(start)) / 1000 * 1000);
     for at in seconds.chain([complete]).filter(|at| *at >= start) {
-        match restore(dir, at) {
+        match restore(dir, &chain, at) {
             Ok(()) => {
                 let at = Duration::from_millis(at - start);
                 return Ok((Some(at), compare(dir, &history_until(events, at), at, control, stop)?));
@@ -72,12 +77,12 @@ pub(crate) fn check(
     nothing(format!("no point in time could be restored from the backups: {why}"))
 }
 
-fn restore(dir: &Path, at_ms: u64) -> anyhow::Result<()> {
+fn restore(dir: &Path, chain: &str, at_ms: u64) -> anyhow::Result<()> {
     let time = utc(at_ms);
     let done = Command::new(std::env::current_exe()?)
         .arg("restore")
         .arg(dir.join(BACKUPS))
-        .args(["--time", &time[..23], "--data-dir"])
+        .args(["--cluster", chain, "--time", &time[..23], "--data-dir"])
         .arg(dir.join(RESTORED))
         .output()
         .context("quorate restore")?;
