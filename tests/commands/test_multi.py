@@ -199,7 +199,7 @@ class Filler(threading.Thread):
 
 
 def test_exec_that_finds_no_room_is_not_applied(make_cluster):
-    cluster = make_cluster(["pending-writes-max=8mb", "write-timeout=20000"]).start(3)
+    cluster = make_cluster(["pending-writes-max=8mb", "write-timeout=20000", "quorum-loss-disconnect=no"]).start(3)
     leader = cluster.leader()
     client = leader.connect(timeout=60)
     client.call("WATCH", "counter")

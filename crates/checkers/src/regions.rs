@@ -274,12 +274,15 @@ impl RegionHistory {
                 return Some(format!("{write:?} was acknowledged without the earlier {earlier:?}"));
             }
         }
-        for write in lost {
+        // The last position that the timeline of a lost write may share with the final one.
+        let fork_of = |write: &Write| {
             let of_takeover = lost
                 .iter()
                 .filter(|other| self.takeover_during(&other.time) == self.takeover_during(&write.time));
-            let fork = of_takeover.map(|other| other.position - 1).min()?;
-            if let Some(earlier) = self.missed(kept, &write.time, fork) {
+            of_takeover.map(|other| other.position).fold(write.position, Ord::min) - 1
+        };
+        for write in lost {
+            if let Some(earlier) = self.missed(kept, &write.time, fork_of(write)) {
                 return Some(format!(
                     "{write:?} was acknowledged after the other region had acknowledged {earlier:?}"
                 ));
@@ -291,8 +294,8 @@ impl RegionHistory {
             }
         }
         lost.iter().find_map(|write| {
-            let later =
-                kept.iter().find(|other| other.position >= write.position && other.token <= write.token)?;
+            let fork = fork_of(write);
+            let later = kept.iter().find(|other| other.position > fork && other.token <= write.token)?;
             Some(format!("{later:?} has a lower fencing token than the lost {write:?}"))
         })
     }

@@ -221,9 +221,11 @@ impl Cluster {
             // The arbiter's lease may outlast that of the standby.
             let is_last = began.elapsed() > inner.silence_min() + 2 * SILENCE_MIN;
             let survey = inner.survey(SURVEY_TIMEOUT, |_| false).await;
-            let is_serving = self.consensus().is_current().await;
             let has_voters = !inner.may_take_over(&self.consensus().view());
-            if has_voters && is_serving {
+            if has_voters
+                && self.consensus().is_current().await
+                && !inner.may_take_over(&self.consensus().view())
+            {
                 if self.consensus().identity().timeline().term == before {
                     self.confirm_primary(&survey, region).await?;
                 }
