@@ -108,7 +108,7 @@ impl Inner {
     /// of this timeline, and would keep serving after the other node is fenced.
     fn remember_members_of(&self, other: &Announcement, members: &[String]) {
         let stored = self.consensus().identity().update_timeline(|own| {
-            if own.is_final() && other.timeline.rank() < own.rank() {
+            if own.is_final() && !own.lineage.is_separate_database() && other.timeline.rank() < own.rank() {
                 let known = &mut own.lineage.addresses;
                 let new = Vec::from_iter(members.iter().filter(|bus| !known.contains(bus)).cloned());
                 let room = FORMER_ADDRESSES_MAX.saturating_sub(known.len());

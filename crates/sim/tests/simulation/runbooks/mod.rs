@@ -243,20 +243,21 @@ fn runbooks_keep_the_promises() {
     (0..6).for_each(|seed| _ = run(seed));
 }
 
-/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has taken over.
+/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has run the command `fork`.
 #[cfg(test)]
-fn two_writers() -> Operator {
+fn two_writers(fork: &str) -> Operator {
     let mut operator =
         (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed has no arbiter");
     operator.create_cluster(1, 1);
     operator.cut_off(&[1], true);
-    operator.call(1, "QUORATE REGION TAKEOVER east").expect("east is silent");
+    operator.run_for(2 * SECOND);
+    operator.call(1, fork).expect("east is silent");
     operator
 }
 
 #[test]
 fn a_fork_fences_nodes_that_have_joined_the_old_timeline_since() {
-    let mut operator = two_writers();
+    let mut operator = two_writers("QUORATE RECOVER ACCEPT-LOSS 1");
     operator.call(0, "QUORATE REGION REMOVE west").expect("east still serves");
     operator.join(EAST, 2, 0);
     assert!(operator.run_until(10 * SECOND, |it| it.hosts[3].voters == 3), "{}", operator.describe());
@@ -270,7 +271,7 @@ fn a_fork_fences_nodes_that_have_joined_the_old_timeline_since() {
 
 #[test]
 fn a_leader_that_outlasts_a_fork_issues_no_old_token() {
-    let mut operator = two_writers();
+    let mut operator = two_writers("QUORATE REGION TAKEOVER east");
     operator.join(EAST, 2, 0);
     let token = |it: &mut Operator, n| {
         it.call(n, "LOCK report 1").and_then(|reply| reply.as_int()).expect("it is free")
