@@ -271,16 +271,20 @@ fn a_fork_fences_nodes_that_have_joined_the_old_timeline_since() {
 
 #[test]
 fn a_leader_that_outlasts_a_fork_issues_no_old_token() {
-    let mut operator = two_writers("QUORATE REGION TAKEOVER east");
-    operator.join(EAST, 2, 0);
-    let token = |it: &mut Operator, n| {
-        it.call(n, "LOCK report 1").and_then(|reply| reply.as_int()).expect("it is free")
-    };
-    let (earlier, old) = (token(&mut operator, 1), operator.hosts[0].timeline);
-    operator.run_for(2 * SECOND);
-    let _connection = operator.send_command(0, "QUORATE REGION TAKEOVER west");
-    assert!(operator.run_until(10 * SECOND, |it| it.hosts[0].timeline != old));
-    // The leader waits for this node to join the timeline.
-    operator.kill(3);
-    assert!(token(&mut operator, 0) > earlier);
+    // The leader looks for a new timeline every 500 ms.
+    for delay_ms in [0, 170, 340] {
+        let mut operator = two_writers("QUORATE REGION TAKEOVER east");
+        operator.join(EAST, 2, 0);
+        let token = |it: &mut Operator, n| {
+            it.call(n, "LOCK report 1").and_then(|reply| reply.as_int()).expect("it is free")
+        };
+        let (earlier, old) = (token(&mut operator, 1), operator.hosts[0].timeline);
+        operator.run_for(2 * SECOND + delay_ms * MS);
+        let _connection = operator.send_command(0, "QUORATE REGION TAKEOVER west");
+        // This node has answered the survey, so the command waits for it to join the timeline.
+        operator.run_for(500 * MS);
+        operator.kill(3);
+        assert!(operator.run_until(10 * SECOND, |it| it.hosts[0].timeline != old));
+        assert!(token(&mut operator, 0) > earlier);
+    }
 }
