@@ -252,8 +252,10 @@ impl Cluster {
             let timeline = survey.report_of(&view.members[id]).map(NodeReport::timeline);
             timeline.is_some_and(|it| it.term == survey.own.timeline().term && !it.is_detached())
         };
-        // With an arbiter, the lease proves that there was no takeover.
-        if self.inner.regions.has_arbiter() || data_nodes(&view, other).iter().all(follows) {
+        // This node may have learned just now that the other region was removed.
+        check_known(&view, other)?;
+        // A lease of the arbiter is no proof, because `quorate recover` does not ask the arbiter.
+        if data_nodes(&view, other).iter().all(follows) {
             return Ok(());
         }
         self.fork(survey, &[]).await?;

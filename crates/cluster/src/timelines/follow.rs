@@ -221,7 +221,12 @@ impl Cluster {
         let members = view.members.values().map(|member| member.bus.clone());
         let mut addresses = BTreeSet::from_iter(former_addresses(own).chain(members));
         if self.can_serve_reads() && !own.is_detached() {
-            for up in self.liveness().members.values().filter(|member| member.is_up()) {
+            let members = self.liveness().members;
+            // A silent member may have moved to an address of `--join`, and have started a timeline there.
+            if members.values().any(|member| !member.is_up()) {
+                addresses.extend(self.inner.timelines.hints.iter().cloned());
+            }
+            for up in members.values().filter(|member| member.is_up()) {
                 addresses.remove(&up.member.bus);
             }
         } else {

@@ -178,7 +178,9 @@ impl History {
             return;
         }
         let is_lost = !write.follows(earlier);
-        let has_only_takeovers = self.last_forced <= epoch.min(earlier_epoch);
+        // Only an offline recovery or a restore leads to another cluster ID.
+        let has_only_takeovers = self.last_forced <= epoch.min(earlier_epoch)
+            && write.timeline.cluster == earlier.timeline.cluster;
         let is_ordered = !is_lost || epoch >= earlier_epoch && !write.overlaps_fork;
         let checks = [
             (Promise::NoLostAck, is_lost && write.timeline == earlier.timeline, "does not see"),

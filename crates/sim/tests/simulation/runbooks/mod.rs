@@ -18,6 +18,8 @@ mod healing;
 mod history;
 mod hosts;
 mod procedures;
+#[cfg(test)]
+mod tests;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -236,55 +238,4 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
         Vec::from_iter(operator.history.violations.iter().map(|found| format!("seed {seed}: {found}")));
     assert!(lines.is_empty(), "{}", lines.join("\n"));
     (operator.now(), operator.history.writes().len())
-}
-
-#[test]
-fn runbooks_keep_the_promises() {
-    (0..6).for_each(|seed| _ = run(seed));
-}
-
-/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has run the command `fork`.
-#[cfg(test)]
-fn two_writers(fork: &str) -> Operator {
-    let mut operator =
-        (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed has no arbiter");
-    operator.create_cluster(1, 1);
-    operator.cut_off(&[1], true);
-    operator.run_for(2 * SECOND);
-    operator.call(1, fork).expect("east is silent");
-    operator
-}
-
-#[test]
-fn a_fork_fences_nodes_that_have_joined_the_old_timeline_since() {
-    let mut operator = two_writers("QUORATE RECOVER ACCEPT-LOSS 1");
-    operator.call(0, "QUORATE REGION REMOVE west").expect("east still serves");
-    operator.join(EAST, 2, 0);
-    assert!(operator.run_until(10 * SECOND, |it| it.hosts[3].voters == 3), "{}", operator.describe());
-    operator.cut_off(&[], true);
-    assert!(
-        operator.run_until(10 * SECOND, |it| !it.is_running(2) && !it.is_running(3)),
-        "{}",
-        operator.describe()
-    );
-}
-
-#[test]
-fn a_leader_that_outlasts_a_fork_issues_no_old_token() {
-    // The leader looks for a new timeline every 500 ms.
-    for delay_ms in [0, 170, 340] {
-        let mut operator = two_writers("QUORATE REGION TAKEOVER east");
-        operator.join(EAST, 2, 0);
-        let token = |it: &mut Operator, n| {
-            it.call(n, "LOCK report 1").and_then(|reply| reply.as_int()).expect("it is free")
-        };
-        let (earlier, old) = (token(&mut operator, 1), operator.hosts[0].timeline);
-        operator.run_for(2 * SECOND + delay_ms * MS);
-        let _connection = operator.send_command(0, "QUORATE REGION TAKEOVER west");
-        // This node has answered the survey, so the command waits for it to join the timeline.
-        operator.run_for(500 * MS);
-        operator.kill(3);
-        assert!(operator.run_until(10 * SECOND, |it| it.hosts[0].timeline != old));
-        assert!(token(&mut operator, 0) > earlier);
-    }
 }
