@@ -45,6 +45,13 @@ fn reachable_data_nodes<'a>(survey: &'a Survey, region: &str) -> Vec<(NodeId, &'
     nodes.filter_map(|(id, member)| Some((*id, survey.report_of(member)?))).collect()
 }
 
+fn check_no_leader<'a>(mut reports: impl Iterator<Item = &'a NodeReport>) -> Result<(), String> {
+    match reports.find(|report| report.has_leader) {
+        Some(report) => Err(format!("the node at {} {HEARS_LEADER}", report.announcement.bus)),
+        None => Ok(()),
+    }
+}
+
 impl Inner {
     pub(super) async fn timeline_status(&self) -> Box<TimelineStatus> {
         let last = self.consensus().last_entry().await;
@@ -131,6 +138,7 @@ impl Inner {
         let _one = self.regions.takeover_lock.try_lock().map_err(|_| "a takeover is already under way")?;
         let (began, me) = (Instant::now(), self.consensus().identity().node_id());
         let survey = self.survey_own_region().await;
+        check_no_leader(survey.reports())?;
         let answers = self.ask_region(&survey, RegionRequest::Status).await?;
         if let Some((id, _)) =
             answers.iter().find(|(_, status)| u128::from(status.silent_ms) < self.silence_min().as_millis())
@@ -175,10 +183,11 @@ impl Inner {
     /// One attempt at a takeover, on the node with the most recent log.
     async fn attempt_takeover(&self, survey: &Survey, is_automatic: bool) -> Result<(), String> {
         survey.check_member()?;
-        if let Some(report) = survey.reports().find(|report| report.has_leader) {
-            return Err(format!("the node at {} {HEARS_LEADER}", report.announcement.bus));
-        }
         let nodes = reachable_data_nodes(survey, &self.own_region());
+        // These nodes are asked again, because their reports have aged while the survey waited for the other region.
+        let is_asked_again =
+            |report: &NodeReport| nodes.iter().any(|(_, it)| it.incarnation == report.incarnation);
+        check_no_leader(survey.reports().filter(|report| !is_asked_again(report)))?;
         let best = nodes.into_iter().max_by_key(|(id, report)| (report.last, std::cmp::Reverse(*id)));
         let best =
             best.filter(|_| !is_injected(Bug::TakeoverTakesAnyLog)).map_or(&survey.own, |(_, report)| report);

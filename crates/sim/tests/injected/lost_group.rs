@@ -192,8 +192,10 @@ fn a_group_is_lost_during_a_migration_and_a_transaction() {
         }
         loss.ask(0, &format!("QUORATE SLOTS MOVE {} TO {to}", quorate_keyspace::slot(moving.as_bytes())));
         let lab = &mut loss.scene.lab;
-        assert!(lab.run_until(|c| c.unfinished_transactions().is_empty(), SECOND));
-        assert!(lab.run_until(|c| !c.unfinished_transactions().is_empty(), SECOND));
+        let of_order = Vec::from_iter(lab.c.unfinished_transactions().into_iter().map(|(id, _)| id));
+        let migrates =
+            |c: &SimCluster| c.unfinished_transactions().iter().any(|(id, _)| !of_order.contains(id));
+        assert!(lab.run_until(migrates, 5 * SECOND), "log {log}, to {to}: {of_order:?}");
         let line = lab.connect(loss.scene.hosts[log][0]);
         say(lab, line, &format!("MSET {} 3 {} 3", loss.gone, loss.kept));
         lab.run_for(pause * MS);

@@ -66,8 +66,9 @@ fn late_entries(seed: u64) -> Vec<Violation> {
     regions.disaster(WEST, false, |r| {
         r.delay(&WEST.1, &WEST.1, 20 * MS);
         r.cut(&EAST.1, &WEST.1[..1]);
-        r.delay(&EAST.1, &WEST.1[1..], 3080 * MS + 40 * MS * seed as u32);
-        r.run_for(1100 * MS);
+        r.delay(&EAST.1, &WEST.1[1..], 2080 * MS + 40 * MS * seed as u32);
+        // The command first waits a second for the primary region.
+        r.run_for(100 * MS);
         let _may_fail = r.call(4, &TAKEOVER);
         r.run_for(4 * SECOND);
     });
