@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import redis
 import runbook_page
-from backups import KEY_PAIRS, ship
+from backups import KEY_PAIRS, run, ship
 from cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
 from load import Load
 from mock_s3 import Bucket
@@ -381,6 +381,17 @@ def region_failure(page):
     page.section("Failback")
     assert_healthy([*east, *west])
     assert west[0].call("GET", "greeting") == b"lost"
+
+
+@scenario("operations/lost-writes.md")
+def lost_writes(page):
+    (node,) = page.start_cluster(1)
+    point = f"{node.digest()[0] + 1}:1"
+    fill(node)
+    node.terminate()
+    code, text = run("recover", "--data-dir", page.hosts.path(DATA_DIRECTORY), "--accept-loss", "--yes", "--before", point)
+    assert code == 0, text
+    assert "whole: 501 keys" in page.step("quorate restore")
 
 
 @scenario("operations/slot-migration.md")
