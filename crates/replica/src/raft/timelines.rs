@@ -46,7 +46,11 @@ impl TimelineClient {
     /// A client for a node that is starting.
     #[must_use]
     pub fn new(env: &Env, identity: &Arc<Identity>, secret: &Secret) -> Self {
-        Self(Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) })
+        Self(Dialer {
+            env: env.clone(),
+            identity: identity.clone(),
+            keyring: Keyring::open(env, identity, secret.clone()),
+        })
     }
 
     /// The bus addresses of the other members, as the data directory records them. Blocks.
