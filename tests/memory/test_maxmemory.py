@@ -115,6 +115,17 @@ def test_only_keys_with_a_deadline_go(make_cluster, policy):
         eventually(lambda: client.call("SET", "b", 1) == "OK", "memory is there again")
 
 
+def test_the_cache_of_the_log_does_not_count_as_data(make_cluster):
+    """The allocator rounds each of these entries up by a fifth."""
+    node = make_cluster().start(1).nodes[0]
+    with node.connect(timeout=30) as client:
+        client.call("SET", "k", "v" * 66_000)
+        before = judged(node)
+        for _ in range(200):
+            client.call("SET", "k", "v" * 66_000)
+        eventually(lambda: judged(node) - before < MB, "only the key counts")
+
+
 def test_noeviction_refuses_on_every_node_alike(cluster):
     leader = cluster.leader()
     early = []

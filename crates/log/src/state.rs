@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_env::{Completion, Op};
+use quorate_env::{Completion, Op, allocated_bytes};
 use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{Entry, IndexTerm, SHARDS_MAX, ShardId};
@@ -759,5 +759,5 @@ pub(crate) fn segment_of_in(segments: &VecDeque<Segment>, lsn: u64) -> usize {
 }
 
 fn cost(entry: &Entry) -> u64 {
-    entry.payload.len() as u64 + CACHED_ENTRY_BYTES
+    allocated_bytes(entry.payload.len()) as u64 + CACHED_ENTRY_BYTES
 }

@@ -311,10 +311,10 @@ pub(crate) struct Stamp {
     pub(crate) few_replicas: bool,
 }
 
-/// Trims excess capacity, because the bytes stay in the log's cache for a while.
+/// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their length.
 fn exact(bytes: Vec<u8>) -> Bytes {
     let spare = bytes.capacity() - bytes.len();
-    if spare > bytes.len() / 8 { Bytes::copy_from_slice(&bytes) } else { bytes.into() }
+    if spare > bytes.len() / 8 { Bytes::copy_from_slice(&bytes) } else { bytes.into_boxed_slice().into() }
 }
 
 /// The leader and term that batches are sent to.

@@ -14,15 +14,12 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use mimalloc::MiMalloc;
+use quorate_env::allocated_bytes;
 
 /// A thread flushes its counter when it reaches this many bytes, in either direction.
 const FLUSH_BYTES: i64 = 16 << 10;
 /// An allowance for the code pages that a node faults in shortly after it starts serving.
 const CODE_ALLOWANCE_BYTES: u64 = 2 << 20;
-/// Large blocks are a multiple of this page size.
-const PAGE_BYTES: usize = 4 << 10;
-/// Above this size mimalloc allocates whole pages. Up to it, mimalloc uses size classes.
-const LARGE_BYTES: usize = 128 << 10;
 
 /// The bytes that all threads have flushed.
 static FLUSHED: AtomicI64 = AtomicI64::new(0);
@@ -94,15 +91,8 @@ pub(crate) fn flush_on_exit() {
     UNFLUSHED.set(BASELINE.get());
 }
 
-/// The size of the block that mimalloc uses: multiples of 16 up to 64, then four size classes per power of two.
 fn block_bytes(size: usize) -> i64 {
-    let bytes = match size {
-        0..=8 => 8,
-        9..=64 => size.next_multiple_of(16),
-        65..=LARGE_BYTES => size.next_multiple_of(1 << ((size - 1).ilog2() - 2)),
-        _ => size.next_multiple_of(PAGE_BYTES),
-    };
-    bytes as i64
+    allocated_bytes(size) as i64
 }
 
 // SAFETY: every call is forwarded unchanged to mimalloc. Counting touches neither the layout nor the memory, does not allocate and does not

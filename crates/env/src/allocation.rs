@@ -1,0 +1,20 @@
+//! The size classes of mimalloc, the server's allocator.
+//!
+//! `maxmemory` subtracts the log's cache from the allocator's total. Both must round alike, or the difference would count as data.
+
+/// Large blocks are a multiple of this page size.
+const PAGE_BYTES: usize = 4 << 10;
+/// Above this size mimalloc allocates whole pages. Up to it, mimalloc uses size classes.
+const LARGE_BYTES: usize = 128 << 10;
+
+/// The size of the block for `size` bytes: multiples of 16 up to 64, then four size classes per power of two.
+#[inline]
+#[must_use]
+pub fn allocated_bytes(size: usize) -> usize {
+    match size {
+        0..=8 => 8,
+        9..=64 => size.next_multiple_of(16),
+        65..=LARGE_BYTES => size.next_multiple_of(1 << ((size - 1).ilog2() - 2)),
+        _ => size.next_multiple_of(PAGE_BYTES),
+    }
+}
