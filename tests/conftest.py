@@ -12,10 +12,11 @@ from application import Application
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from cluster import REPOSITORY, SLOW_ELECTIONS, Cluster  # noqa: E402
+from cluster import NO_FAILOVER, REPOSITORY, SLOW_ELECTIONS, Cluster  # noqa: E402
 
 LOG_TAIL_CHARACTERS = 6_000
 FIGURES = "figures"
+TIMINGS = {"slow_elections": SLOW_ELECTIONS, "no_failover": NO_FAILOVER}
 LONGEST = ("test_torture", "test_matrix", "test_moving")
 
 
@@ -35,7 +36,7 @@ def long(request):
 def make_cluster(request, tmp_path, long):
     """Makes clusters that end with the test, and checks that none of their processes failed by itself."""
     made = request.node.stash.setdefault(CLUSTERS, [])
-    timing = SLOW_ELECTIONS if request.node.get_closest_marker("slow_elections") and not long else []
+    timing = next((TIMINGS[mark.name] for mark in request.node.iter_markers() if mark.name in TIMINGS and not long), [])
 
     def make(settings=()):
         cluster = Cluster(tmp_path / f"cluster{len(made) + 1}", [*timing, *settings])

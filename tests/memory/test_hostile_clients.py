@@ -14,6 +14,8 @@ import pytest
 from cluster import eventually
 from resp_client import Connection, ErrorReply, encode
 
+pytestmark = pytest.mark.no_failover
+
 KB, MB = 1 << 10, 1 << 20
 # What all clients of a node may have it remember: names that they listen to, keys that they watch. And the table of
 # client-side caching.
@@ -178,7 +180,6 @@ def test_a_flood_of_subscriptions_by_one_client(cluster, attack, long, command):
         assert int(node.info("stats")["evicted_clients"]) == 1
 
 
-@pytest.mark.slow_elections
 def test_a_flood_of_subscriptions_by_many_clients(cluster, attack):
     with attack(REGISTERED_MAX + BASE_BYTES) as others:
         node, ended = others.attacked, []
