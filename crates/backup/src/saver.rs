@@ -38,6 +38,8 @@ pub(crate) struct Upload<'a> {
     pub(crate) bytes: u64,
     /// The backup contains every write acknowledged before this time.
     pub(crate) complete_ms: u64,
+    /// It contains no write after this time.
+    pub(crate) taken_ms: u64,
 }
 
 impl Saver {
@@ -51,7 +53,8 @@ impl Saver {
         let complete_ms = wall_ms();
         let info = snapshot.begin()?;
         let (last, term) = info.last;
-        let (time, packing) = (stamp(wall_ms()), self.recipients.packing());
+        let taken_ms = wall_ms();
+        let (time, packing) = (stamp(taken_ms), self.recipients.packing());
         let name = Name { shard: 0, last, term, first: None, time, cluster: info.cluster, packing };
         if let Some(fingerprint) = self.recipients.fingerprint() {
             self.store.put(
@@ -92,7 +95,7 @@ impl Saver {
             thread::sleep(Duration::from_millis(1000 - wall_ms() % 1000));
         }
         let file = file.finish().with_context(|| self.cannot_write(&name))?;
-        Ok(Upload { file, positions, bytes: offset, complete_ms })
+        Ok(Upload { file, positions, bytes: offset, complete_ms, taken_ms })
     }
 
     /// Makes a base backup visible in the location. Returns its stored size.

@@ -54,6 +54,7 @@ pub(crate) fn follow(
             cursors: Vec::new(),
             base: None,
             needs_base: false,
+            earliest_ms: 0,
             is_paused: false,
             uploading: None,
             retries,
@@ -107,6 +108,8 @@ struct Shipper<'scope, 'env> {
     base: Option<BaseBackup>,
     /// The current state cannot be restored until a new base backup is published.
     needs_base: bool,
+    /// The time of the first base backup of a chain, until the shipped log reaches it. An earlier time cannot be restored.
+    earliest_ms: u64,
     /// Log shipping is paused until the next base backup has started and written its key marker.
     is_paused: bool,
     uploading: Option<Uploading<'scope, 'env>>,
@@ -339,7 +342,8 @@ impl Shipper<'_, '_> {
     fn publish(&mut self) -> anyhow::Result<()> {
         let thread = self.uploading.take().context("no base backup is in progress")?.thread;
         let upload = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        let (positions, complete_ms) = (upload.positions.clone(), upload.complete_ms);
+        let (positions, complete_ms, taken_ms) =
+            (upload.positions.clone(), upload.complete_ms, upload.taken_ms);
         let bytes = self.saver.publish(upload)?;
         for mark in &positions[1..] {
             self.saver.store.put(&mark.to_string(), b"")?;
@@ -349,14 +353,34 @@ impl Shipper<'_, '_> {
         self.sizes.insert(positions[0].clone(), bytes);
         self.base = Some(BaseBackup { positions, bytes, log_bytes: 0 });
         (self.needs_retention, self.next_check, self.is_head_stale) = (true, Instant::now(), true);
+        if self.needs_base {
+            self.earliest_ms = taken_ms;
+        }
         // The log of a shard may have developed a gap after this backup started.
         self.needs_base = self.cursors.iter().any(|cursor| cursor.end.is_none());
         self.saver.progress.update(|stats| stats.snapshot = None);
-        if !self.needs_base {
-            self.saver.progress.warn(WarningKind::Chain, None);
-            self.saver.progress.set_complete(complete_ms);
-        }
+        self.report_complete(self.log_complete_ms().unwrap_or(0).max(complete_ms));
         Ok(())
+    }
+
+    /// Every write acknowledged before this time has been fetched.
+    fn log_complete_ms(&self) -> Option<u64> {
+        self.cursors.iter().map(|cursor| cursor.complete_ms).min().flatten()
+    }
+
+    /// Reports a time as restorable, if `quorate restore --time` accepts it.
+    fn report_complete(&mut self, complete_ms: u64) {
+        if self.needs_base {
+            return;
+        }
+        if complete_ms < self.earliest_ms {
+            // The next entries reach past the base backup, so they are written at once.
+            self.log_written = None;
+            return;
+        }
+        self.earliest_ms = 0;
+        self.saver.progress.warn(WarningKind::Chain, None);
+        self.saver.progress.set_complete(complete_ms);
     }
 
     /// Records a failed base backup and schedules a retry. Log shipping continues meanwhile.
@@ -422,11 +446,8 @@ impl Shipper<'_, '_> {
         }
         let shipped = self.cursors.iter().map(|cursor| cursor.end.as_ref().map(|end| end.last)).collect();
         self.saver.progress.update(|stats| stats.shipped = shipped);
-        if let Some(complete_ms) = self.cursors.iter().map(|cursor| cursor.complete_ms).min().flatten()
-            && !self.needs_base
-        {
-            self.saver.progress.warn(WarningKind::Chain, None);
-            self.saver.progress.set_complete(complete_ms);
+        if let Some(complete_ms) = self.log_complete_ms() {
+            self.report_complete(complete_ms);
         }
         Ok(())
     }

@@ -38,15 +38,9 @@ pub(crate) fn complete_ms(addrs: &[(u64, String)], control: &Control) -> Option<
         Some((complete, client.call(&["QUORATE", "BACKUP", "CLUSTER"]).ok()?.as_str()?.to_owned()))
     };
     let deadline = Instant::now() + BACKUP_TIMEOUT;
-    // A new chain first reports the start of its base backup, which precedes the earliest time that it can restore.
-    let mut goal: Option<u64> = None;
     loop {
         let told = addrs.iter().filter_map(|(_, addr)| ask(addr)).max();
-        if told
-            .as_ref()
-            .is_some_and(|(complete, _)| *complete >= *goal.get_or_insert(half.max(*complete + 1000)))
-            || Instant::now() > deadline
-        {
+        if told.as_ref().is_some_and(|(complete, _)| *complete >= half) || Instant::now() > deadline {
             return told;
         }
         std::thread::sleep(crate::TICK);
