@@ -1,10 +1,13 @@
 """Every fork of the history fences the old members, starts a backup chain and raises the fencing tokens (R194, R195, R197)."""
 
 import shutil
+import time
+from datetime import UTC, datetime
 
 import pytest
 from backups import run, ship
 from cluster import eventually
+from resp_client import as_map
 from two_regions import order, start_regions
 
 pytestmark = pytest.mark.slow_elections
@@ -111,3 +114,59 @@ def test_a_recovered_directory_gives_way_to_a_cluster_that_has_come_back(make_cl
     assert run("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--replace")[0] == 0
     node.restart()
     assert_superseded(*others)
+
+
+def rotate_secret(node, secret):
+    rotations = node.log().count("the cluster secret was replaced")
+    (node.folder / "new-secret").write_text(secret)
+    (node.folder / "new-secret").rename(node.folder / "cluster-secret.next")
+    eventually(lambda: node.log().count("also accepts the cluster secret") > rotations, "the next secret is read")
+    (node.folder / "cluster-secret.next").rename(node.folder / "cluster-secret")
+    eventually(lambda: node.log().count("the cluster secret was replaced") > rotations, "the old secret is retired")
+
+
+def test_a_retired_secret_fences_lost_nodes_and_gives_them_no_power(make_cluster):
+    cluster = make_cluster(["shard-logs=shared"]).start(3)
+    survivor, lost, recovered = cluster.nodes
+    lost.kill()
+    recovered.kill()
+    eventually(lambda: survivor.call("QUORATE", "RECOVER", "ACCEPT-LOSS", 2, 3, timeout=90) is not None, "the recovery succeeds", timeout=90)
+    rotate_secret(survivor, "the second secret of this cluster")
+    rotate_secret(survivor, "the third secret of this cluster")
+    assert_superseded(lost.launch())
+
+    assert run("recover", "--data-dir", recovered.folder, "--accept-loss", "--yes", "--replace")[0] == 0
+    recovered.restart()
+    eventually(lambda: "does not know the secret" in recovered.log(), "the survivor has called")
+    rotate_secret(survivor, "the fourth secret of this cluster")
+    assert survivor.call("SET", "k", "v") == "OK" and "later timeline, of which" not in survivor.log()
+
+
+def test_a_separate_database_takes_backups_only_to_a_location_of_its_own(make_cluster, tmp_path):
+    for location in ("original", "own"):
+        (tmp_path / location).mkdir()
+    (node,) = make_cluster([f"backup-to={tmp_path}/original"]).start(1).nodes
+    ship(node)
+    node.terminate()
+    files = set((tmp_path / "original").rglob("*"))
+    assert run("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--separate")[0] == 0
+    assert node.restart().call("CONFIG", "GET", "backup-to")[1] == b""
+    node.call("CONFIG", "SET", "backup-to", str(tmp_path / "own"))
+    node.terminate()
+    ship(node.restart())
+    assert set((tmp_path / "original").rglob("*")) == files and run("restore", tmp_path / "own")[0] == 0
+
+
+def test_the_first_restorable_time_of_a_chain_restores(make_cluster, tmp_path):
+    """The logs write their snapshots one after the other, so the base backup has writes from after its start."""
+    (tmp_path / "backups").mkdir()
+    (node,) = make_cluster(["shards=4"]).start(1).nodes
+    node.call("CONFIG", "SET", "backup-to", str(tmp_path / "backups"))
+    deadline = time.monotonic() + 90
+    with node.connect() as client:
+        while not (complete_ms := as_map(client.call("QUORATE", "STATUS"))["backups-complete-ms"]):
+            assert time.monotonic() < deadline, "no time is restorable"
+            client.pipeline([("INCR", key) for key in "abcdefgh"])
+    target = datetime.fromtimestamp(complete_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+    code, text = run("restore", tmp_path / "backups", "--time", target)
+    assert code == 0, text

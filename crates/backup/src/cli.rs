@@ -199,7 +199,7 @@ pub struct Recover {
     #[arg(long, requires = "accept_loss")]
     pub(crate) replace: bool,
 
-    /// With --accept-loss: create a separate database, which never stops a node of the old cluster. This is the default for a copy
+    /// With --accept-loss: create a separate database, which never stops a node of the old cluster, and clear its backup-to
     #[arg(long, requires = "accept_loss", conflicts_with = "replace")]
     pub(crate) separate: bool,
 

@@ -73,7 +73,7 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
         _ => {}
     }
     let (predecessor, fate) = find_predecessor(&env, command)?;
-    let replaces = predecessor.is_some();
+    let replaces = predecessor.is_some() && !command.separate;
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let new = runtime
         .block_on(unsafe_recovery::accept_loss_replacing(
@@ -100,9 +100,11 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
 
 /// The cluster that the new one replaces, and a sentence on what happens to the old nodes.
 fn find_predecessor(env: &Env, command: &cli::Recover) -> anyhow::Result<(Option<Predecessor>, String)> {
-    let succession = if command.separate {
-        Succession::Separate("of --separate".to_owned())
-    } else if command.replace {
+    if command.separate {
+        let fate = "It is a separate database. Nodes of the old cluster keep serving. It takes no backups until you set backup-to again.";
+        return Ok((Some(Predecessor::kept_running()), fate.to_owned()));
+    }
+    let succession = if command.replace {
         Succession::Replaces(Box::new(Predecessor::named_by_operator(env, &command.data_dir)?))
     } else {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -114,7 +116,8 @@ fn find_predecessor(env: &Env, command: &cli::Recover) -> anyhow::Result<(Option
         }
         Succession::Separate(why) => format!(
             "It is a separate database, because {why}. Nodes of the old cluster keep serving. To stop them, repeat the command with \
-             --replace, and start the node at the address of an old member."
+             --replace, and start the node at the address of an old member. To keep it out of their backup location, repeat it with \
+             --separate."
         ),
     };
     Ok((succession.predecessor(), fate))

@@ -211,7 +211,13 @@ impl Cluster {
     /// Exchanges timelines with a node. Returns its address, and when it may be called again.
     async fn call(self, bus: String) -> (String, Option<Instant>) {
         let answer = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
-        let is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
+        let mut is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
+        if is_refused && former_addresses(&self.consensus().identity().timeline()).any(|former| former == bus)
+        {
+            let (client, own) = (self.consensus().timeline_client(), &self.inner.timelines.bus);
+            let sent = client.announce_with_retired_secret(own, &bus, REQUEST_TIMEOUT).await;
+            is_refused = !sent.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+        }
         let is_stranger =
             is_refused && !self.inner.is_member_address(&bus) && !self.inner.timelines.hints.contains(&bus);
         (bus, Some(Instant::now() + if is_stranger { REFUSED_INTERVAL } else { Duration::ZERO }))

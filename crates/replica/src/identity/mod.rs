@@ -72,6 +72,9 @@ pub(crate) struct IdentityFile {
     pub(crate) witness: bool,
     #[serde(default, skip_serializing_if = "Timeline::is_first")]
     pub(crate) timeline: Timeline,
+    /// Whether `backup-to` still names the location of the cluster that this one was copied from.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_foreign_backups: bool,
 }
 
 /// Where a data directory was stored, and the bus address of its node.

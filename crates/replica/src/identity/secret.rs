@@ -109,16 +109,7 @@ impl Secret {
 
     /// Durably writes the secret to a data directory. Like every file that `env` creates, only the owner can read it. Blocks.
     pub(crate) fn store(&self, env: &Env, dir: &Path) -> io::Result<()> {
-        let path = Self::path(dir);
-        let new: Arc<Path> = path.with_extension("new").into();
-        env.disk.run(vec![
-            Op::Create { path: new.to_path_buf(), len: 0 },
-            Op::Write { path: new.clone(), offset: 0, bufs: vec![self.to_file()] },
-            Op::Sync { path: new.clone() },
-            Op::Close { path: new.clone() },
-            Op::Rename { from: new.to_path_buf(), to: path },
-            Op::SyncDir { path: dir.to_path_buf() },
-        ])
+        replace_file(env, &Self::path(dir), self.to_file())
     }
 
     /// A checksum that detects a damaged file.
@@ -157,6 +148,19 @@ impl Secret {
     pub(crate) fn hmac(&self) -> Hmac<Sha256> {
         Hmac::new_from_slice(&self.0).expect("HMAC accepts keys of any length")
     }
+}
+
+/// Durably and atomically writes a secret file. Blocks.
+pub(crate) fn replace_file(env: &Env, path: &Path, contents: Bytes) -> io::Result<()> {
+    let new: Arc<Path> = path.with_added_extension("new").into();
+    env.disk.run(vec![
+        Op::Create { path: new.to_path_buf(), len: 0 },
+        Op::Write { path: new.clone(), offset: 0, bufs: vec![contents] },
+        Op::Sync { path: new.clone() },
+        Op::Close { path: new.clone() },
+        Op::Rename { from: new.to_path_buf(), to: path.to_path_buf() },
+        Op::SyncDir { path: path.parent().expect("the file is in the data directory").to_path_buf() },
+    ])
 }
 
 /// Reads a secret file, if it exists.

@@ -291,11 +291,28 @@ impl Identity {
     }
 
     /// Durably moves the data directory of a stopped node to a new cluster. Blocks.
-    pub(crate) fn move_to_cluster(&self, cluster: u64, timeline: Timeline) -> io::Result<()> {
+    pub(crate) fn move_to_cluster(
+        &self,
+        cluster: u64,
+        timeline: Timeline,
+        has_foreign_backups: bool,
+    ) -> io::Result<()> {
         let stored = &mut *self.stored();
+        stored.has_foreign_backups = has_foreign_backups;
         (stored.cluster, stored.timeline, stored.place) = (cluster, timeline, None);
         self.bus_cluster.store(stored.bus_cluster(), Ordering::SeqCst);
         stored.save(&self.env, &self.path)
+    }
+
+    /// Whether `backup-to` names the location of the cluster that this one was copied from, and must be cleared.
+    pub fn has_foreign_backups(&self) -> bool {
+        self.stored().has_foreign_backups
+    }
+
+    /// Durably records that `backup-to` was cleared. Blocks.
+    pub fn forget_foreign_backups(&self) -> io::Result<()> {
+        self.stored().has_foreign_backups = false;
+        self.save()
     }
 
     /// This node's timeline.

@@ -63,10 +63,7 @@ impl TimelineClient {
 
     /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's report.
     pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
-        let (cluster, timeline) = (self.0.identity.cluster(), self.0.identity.timeline());
-        let timeline = if timeline.is_provisional { Timeline::default() } else { timeline };
-        let request =
-            RegionRequest::Announce(Box::new(Announcement { cluster, bus: own.to_owned(), timeline }));
+        let (cluster, request) = (self.0.identity.cluster(), self.announcement(own));
         // The handshake shows which request the node understands.
         let request_for = |newest: u16| {
             let is_known = level::behaviour(newest.clamp(level::OLDEST, level::NEWEST)).forks_by_timeline;
@@ -84,6 +81,25 @@ impl TimelineClient {
         };
         bus.clone_into(&mut report.announcement.bus);
         Ok(report)
+    }
+
+    /// Like [`Self::announce`], to a former member that may have missed a rotation of the cluster secret.
+    pub async fn announce_with_retired_secret(
+        &self,
+        own: &str,
+        bus: &str,
+        limit: Duration,
+    ) -> io::Result<()> {
+        let request = Request::Region(self.announcement(own));
+        timeout(limit, self.0.notify_with_retired_secret(bus, &request))
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)?
+    }
+
+    fn announcement(&self, own: &str) -> RegionRequest {
+        let (cluster, timeline) = (self.0.identity.cluster(), self.0.identity.timeline());
+        let timeline = if timeline.is_provisional { Timeline::default() } else { timeline };
+        RegionRequest::Announce(Box::new(Announcement { cluster, bus: own.to_owned(), timeline }))
     }
 
     /// Sends a request to a bus address, on a connection of its own.

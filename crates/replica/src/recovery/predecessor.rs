@@ -29,6 +29,8 @@ pub struct Predecessor {
     members: BTreeMap<NodeId, Member>,
     /// Whether the operator has not asked for the replacement explicitly.
     is_provisional: bool,
+    /// Whether the operator has said that the old cluster keeps running, and so keeps its backup location.
+    pub(super) keeps_running: bool,
 }
 
 /// The result of [`Predecessor::find`].
@@ -57,6 +59,12 @@ fn refusal(why: &str) -> io::Error {
 }
 
 impl Predecessor {
+    /// A cluster that keeps running beside the new one.
+    #[must_use]
+    pub fn kept_running() -> Self {
+        Self { keeps_running: true, ..Self::default() }
+    }
+
     /// The cluster with this secret. Its nodes are fenced when they find a node of the new cluster at a member's address.
     #[must_use]
     pub fn with_secret(secret: Secret) -> Self {
@@ -79,7 +87,7 @@ impl Predecessor {
             clusters: vec![found.cluster],
             timeline: stored.timeline,
             members: found.members,
-            is_provisional: false,
+            ..Self::default()
         })
     }
 

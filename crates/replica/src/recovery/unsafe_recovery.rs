@@ -258,7 +258,7 @@ pub async fn accept_loss_replacing(
     let (old, predecessor) = (identity.timeline(), predecessor.unwrap_or_default());
     let term = next_fork_term(env, dir, old.rank().max(old.promised), before.node_id)?;
     // The new timeline has no peers, so a recovered cluster has no standby region (R154).
-    identity.move_to_cluster(cluster, predecessor.successor(term))?;
+    identity.move_to_cluster(cluster, predecessor.successor(term), predecessor.keeps_running)?;
 
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
     let (log, recovery) = Log::open(env.disk.clone(), &dir.join("log"), options).map_err(io::Error::other)?;

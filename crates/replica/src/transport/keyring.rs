@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use quorate_env::{Env, Stream};
 use tokio::sync::Notify;
 
+use super::retired_secrets;
 use super::shutdown::until;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
@@ -72,6 +73,10 @@ impl Keyring {
         };
         let next = next.filter(|next| *next != current);
         let is_promoted = current != held[0];
+        if is_promoted || next.is_some() {
+            // The operator may complete the rotation while this node is down.
+            retired_secrets::record(env, dir, &held[0])?;
+        }
         if is_promoted {
             // The operator's copy may not be on disk yet.
             current.store(env, dir)?;

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `frame`, `messages`, `append`, `regions` | the wire format |
 //! | `handshake`, `keyring`, `connection_limit`, `rejection` | authentication, secret rotation, and their limits and diagnostics |
+//! | `retired_secrets` | reaches former members that have missed a rotation |
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
 //! | `keepalive`, `round_trip` | dead-peer detection and round-trip times |
 //! | `identify` | asks which node is at an address |
@@ -36,6 +37,7 @@ pub(crate) mod publish;
 pub(crate) mod regions;
 mod rejection;
 pub(crate) mod repair;
+mod retired_secrets;
 pub(crate) mod round_trip;
 pub(crate) mod shutdown;
 pub(crate) mod subscribers;

@@ -106,9 +106,24 @@ pub(crate) async fn reconcile_settings(node: &Rc<Node>) {
             set_cluster_password(node).await;
         }
     }
+    if identity.has_foreign_backups() {
+        clear_backup_location(node).await;
+    }
     apply_changes(node).await;
     for note in differences(&node.config, &node.access.users()) {
         tracing::warn!("{note}");
+    }
+}
+
+/// Keeps a separate database out of the backup location of its original.
+async fn clear_backup_location(node: &Node) {
+    let [name, value] = setting(("backup-to", String::new()));
+    let line = [b"\0directory.set".to_vec(), name, value];
+    while write(&node.replica, &line).await.starts_with(b"-") {
+        clock::sleep(RETRY_PAUSE).await;
+    }
+    if let Err(error) = node.replica.consensus().identity().forget_foreign_backups() {
+        tracing::error!(%error, "cannot write the identity file: the next start clears backup-to again");
     }
 }
 
