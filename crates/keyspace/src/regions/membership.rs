@@ -6,7 +6,6 @@ use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
-use crate::state::forks::TAKEOVER_TOKENS;
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{Changeset, Header, parse_body};
@@ -249,7 +248,7 @@ impl Keyspace {
             self.meta.sessions.take_last_dropped();
         }
         if is_takeover && !is_injected(Bug::TakeoverReusesTokens) {
-            self.meta.last_token = self.meta.last_token.max(self.meta.time_ms * 1000) + TAKEOVER_TOKENS;
+            self.skip_tokens_of_lost_region();
         }
         let regions = self.scans.regions.as_mut().ok_or(NO_GROUP)?;
         (regions.live.progress.table, regions.core.has_config_changed) = (table, true);

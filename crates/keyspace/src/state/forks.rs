@@ -40,6 +40,15 @@ impl Keyspace {
         }
     }
 
+    /// Advances the fencing tokens in the takeover of an active-active region, which may have forked while it was cut off.
+    pub(crate) fn skip_tokens_of_lost_region(&mut self) {
+        let time_ms = self.meta.time_ms;
+        self.meta.last_token = self.meta.last_token.max(time_ms * 1000) + TAKEOVER_TOKENS;
+        if self.level().forks_by_timeline {
+            self.meta.last_token = self.meta.last_token.max(first_token_of(fork_term_at(time_ms)));
+        }
+    }
+
     /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
@@ -78,6 +87,18 @@ mod tests {
         state.prepare_tokens_for_fork(fork_term_at(time_ms));
         state.skip_tokens_after_fork(fork_term_at(time_ms));
         state.meta.last_token
+    }
+
+    #[test]
+    fn an_active_active_takeover_exceeds_an_unknown_fork_from_cluster_version_8() {
+        let [old, new] = [7, 8].map(|level| {
+            let mut state = Keyspace::new(DATABASES_DEFAULT);
+            (state.meta.level, state.meta.time_ms) = (level, NOW_MS);
+            state.skip_tokens_of_lost_region();
+            state.meta.last_token
+        });
+        assert_eq!(old, NOW_MS * 1000 + TAKEOVER_TOKENS);
+        assert!(new > restored(8, 0, NOW_MS - 1000));
     }
 
     #[test]
