@@ -512,6 +512,8 @@ ProxyRepeatsWrites,
     RewindKeepsNoCopy,
     /// The lost-writes file omits an effect that a client was told of (R196).
     LostWritesOmitEffects,
+    /// The lost-writes file repeats a conditional write whose condition no longer holds (R196).
+    LostWritesOmitConditions,
     /// A damaged entry that is retained for the standby region is never repaired (R198).
     BacklogBlocksRepair,
     /// A node without a quorum keeps its clients, and keeps naming the last leader that it knew (R199).

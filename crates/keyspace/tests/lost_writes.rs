@@ -79,7 +79,13 @@ impl Fork {
             let reply =
                 if line[0] == b"CONFIG" { String::new() } else { apply(&mut target, now_ms, db, &line) };
             file.push(line);
-            assert!(!reply.starts_with('-'), "{reply}: {}\nof {}", text(&file), text(lost_lines));
+            let is_conflict = reply.starts_with("-CONFLICT") && !newer.is_empty();
+            assert!(
+                !reply.starts_with('-') || is_conflict,
+                "{reply}: {}\nof {}",
+                text(&file),
+                text(lost_lines)
+            );
         }
         Self { lost, target, file, now_ms }
     }
@@ -132,7 +138,7 @@ fn simple_writes_stay_recognizable() {
         ("SET a 1; INCR a; RPUSH l x; ZADD z 1 m; DEL missing", "SET a 1; INCR a; RPUSH l x; ZADD z 1 m"),
         ("ONCE; ONCE $ 1 INCR a; ONCE $ 1 INCR a", "INCR a"),
         ("EVAL redis.call('HSET','h','f',1) 0", "HSET h f 1"),
-        ("BLMOVE a b LEFT LEFT 0; RPUSH a job", "RPUSH a job; LREM a 1 job; LPUSH b job"),
+        ("BLPOP a 0; RPUSH a job", "RPUSH a job; LREM a 1 job"),
         ("SET a 1 PX 5; PING; PING", "SET a 1 PXAT 1700000000005"),
         ("QADD q ann ID hello", "QADD q ann ID hello"),
         (
@@ -168,9 +174,62 @@ fn newer_writes_survive() {
             "XREADGROUP GROUP g c STREAMS x >",
             "",
         ),
+        ("SET k old", "\0evict k", "SET k new", "GET k", "new"),
+        ("SET k 1", "PEXPIRE k 900 NX", "SET k 2 EX 900", "GET k", "2"),
+        ("SET k 1 PX 900", "PEXPIRE k 1000", "SET k 2 EX 900", "GET k", "2"),
+        ("ZADD z -inf a 1 b", "ZREMRANGEBYSCORE z -inf 5", "ZADD z 9 b 2 c", "ZRANGE z 0 -1", "c b"),
+        (
+            "XADD x 1 a b; XGROUP CREATE x g 0",
+            "XREADGROUP GROUP g c STREAMS x >",
+            "XREADGROUP GROUP g c STREAMS x >; XACK x g 1",
+            "XPENDING x g - + 9",
+            "",
+        ),
+        ("", "EVAL redis.call('SETNX','n',0)redis.call('INCR','n') 0", "INCR n", "GET n", "2"),
+        (
+            "XCFGSET x CAPTURE k; XGROUP CREATE x g 0",
+            "SET k 1; EVAL redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') 0",
+            "PING",
+            "EXISTS k n",
+            ":1",
+        ),
         ("LOCK k 1000", "RELEASE k $", "LOCK k 1000", "EXISTS k", ":1"),
     ] {
         assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
+    const REQUEST: &str = "EVAL if_redis.call('SET','id','','NX','EX',900)then_redis.call('INCR','n')end 0";
+    const JOB: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
+    const ENTRY: &str = "EVAL redis.call('XGROUP','ACK','x','g','0-0','1-0')redis.call('INCR','n') 0";
+    const NESTED: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('SELECT',1)redis.call('MSETNX','a',1)\
+                          redis.call('SELECT',0)redis.call('INCR','n') 0 $";
+    const MOVE: &str = "LMOVE a b LEFT LEFT";
+    for (shared, lost, newer, read, expected) in [
+        ("SET n 0 EX 900", REQUEST, REQUEST, "GET n", "1"),
+        ("QADD q job", JOB, JOB, "GET n", "1"),
+        ("QADD q job ID a", JOB, "QPOP q 1000", "EXISTS n", ":0"),
+        ("QADD q job", NESTED, JOB, "GET n", "1"),
+        ("XADD x 1 a b; XGROUP CREATE x g 0", ENTRY, ENTRY, "GET n", "1"),
+        ("RPUSH a job", MOVE, MOVE, "LLEN b", ":1"),
+        ("SADD free seat", "SMOVE free ann seat", "SMOVE free bob seat", "EXISTS ann bob", ":1"),
+        ("SET lock ann EX 900", "EVAL redis.call('DEL','lock') 0", "SET lock bob", "GET lock", "bob"),
+        ("SET k 1", "SET k 2 XX", "DEL k", "EXISTS k", ":0"),
+        ("SET k 1 PX 900", "SET k 2 IFEQ 1", "SET k 3", "GET k", "3"),
+        ("SET k 1 EX 900", "SET k 2 IFEQ 1 EX 900", "DEL k", "EXISTS k", ":0"),
+        ("", "GETLEASE k 900; SET k old IFTOKEN $", "SET k new", "GET k", "new"),
+        ("", "HSETEX h FNX FIELDS 1 f ann", "HSET h f bob", "HGET h f", "bob"),
+        ("HSET h f 1", "HSETEX h FXX FIELDS 1 f 2", "DEL h", "EXISTS h", ":0"),
+        ("", "MSETEX 2 a ann b ann NX EX 900", "SET b bob", "MGET a b", "bob"),
+        ("HSET a f 1", "COPY a b", "HSET b g 2", "HGETALL b", "g 2"),
+        ("", "SET a 1 PX 900; RENAMENX a b", "SET b mine", "GET b", "mine"),
+    ] {
+        assert_eq!(Fork::of(shared, lost, "").differences(), [""; 0], "{lost}");
+        assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+        let _injected = inject(Some(Bug::LostWritesOmitConditions));
+        assert_ne!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
     }
 }
 
@@ -224,6 +283,10 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
         ("QADD q one ID a", DONE, "QPOP q 1000; QACK q $; QADD q two ID a", "a two"),
         ("QADD q one ID a; QADD q two ID b AFTER a", DONE, "QADD q x DELAY 900", "b two"),
         ("QADD q one", "PEXPIRE q 900; QADD q two; PERSIST q", "", "1 one 2 two"),
+        ("QADD q one; PEXPIRE q 900", "QADD q two; PERSIST q", "", "1 one 2 two"),
+        ("QADD q one", "PEXPIRE q 5; PING; QADD q two", "", "1 two"),
+        ("", "QADD q one; SWAPDB 1 2; QPOP q 1000; QACK q $", "", ""),
+        ("QADD cron QADD_q_one CALL DELAY 5", "PING; PING; QPOP q 1", "PING; PING", "1 one"),
         ("", "QADD q one; QADD q two AFTER 1", "QADD q x; QPOP q 1000; QACK q $", "2 one"),
         ("QSAGA q s STEP one UNDO back STEP two", DONE, "QADD q x DELAY 900", "s/2 two"),
         ("", "QADD q one ID a; QPOP q 1", "QADD q two ID a", "a two"),
@@ -259,6 +322,8 @@ fn a_job_with_call_runs_once() {
         ("QADD q INCR_n CALL DELAY 15", "PING; PING; PING; PING"),
         ("", "QADD q INCR_n CALL; PING; PING"),
         ("", "QADD q INCR_n CALL DELAY 5000"),
+        ("", "QADD q INCR_n CALL DELAY 25; EXPIRE q 900; PING; PING; PING; QADD q other"),
+        ("", "QADD p INCR_n CALL DELAY 25; RENAME p q; PING; PING; PING; QADD q other"),
     ] {
         let mut fork = Fork::of(shared, lost, "PING");
         fork.read("PING");

@@ -527,9 +527,13 @@ impl Keyspace {
             Step::Command { args, .. } => RequestId::of_step(args),
             Step::Local(_) => None,
         });
+        let lost = self.begin_lost_transaction();
         match numbers.next().filter(|_| self.level().supports_once) {
             Some(number) => self.apply_transaction_once(number, watches, steps, seed, replies, host),
             None => self.apply_transaction_now(watches, steps, seed, replies, host),
+        }
+        if let Some(start) = lost {
+            self.end_lost_transaction(start);
         }
     }
 

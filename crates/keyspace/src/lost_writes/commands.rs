@@ -80,19 +80,27 @@ impl WriteCtx<'_> {
         let (command, db, args) = (named(self.args), self.db(), self.args);
         let name = command.map_or("", |command| command.name);
         // The commands that a script calls are recorded one by one.
+        let runs_script = command.is_some_and(is_script);
         let is_implicit =
-            command.is_some_and(is_script) || matches!(args[0], b"\0reclaim" | b"\0leave" | b"\0arrive");
+            runs_script || matches!(args[0], b"\0reclaim" | b"\0evict" | b"\0leave" | b"\0arrive");
         let repeat = if is_implicit { Repeat::Implicit } else { Repeat::of(name) };
         if let Some(journal) = self.keyspace.journal() {
             // A string that is shared is copied whole for each change.
             journal.keeps_values = !matches!(name, "append" | "setrange" | "setbit" | "bitfield");
         }
         if name == "swapdb" || name.starts_with("flush") {
-            self.keyspace.put_all_deferred();
+            self.keyspace.put_deferred_if(|at| name != "flushdb" || at.0 == db);
+        } else if args[0] == b"\0evict" {
+            self.keyspace.with_journal(|keyspace, journal| {
+                args[1..].iter().for_each(|key| keyspace.put_deferred(journal, &(db, (*key).into())));
+            });
         } else if matches!(repeat, Repeat::Rename | Repeat::Expiry) || name == "xcfgset" {
             let at: DbKey = (db, args[1].into());
             self.keyspace.with_journal(|keyspace, journal| {
-                if repeat == Repeat::Rename || !journal.deferred().ttls.contains(&at) {
+                let deferred = journal.deferred();
+                let has_deferred_ttl = deferred.ttls.contains(&at)
+                    || repeat == Repeat::Expiry && deferred.queues.contains_key(&at);
+                if repeat == Repeat::Rename || !has_deferred_ttl {
                     // A lock is acquired only under its final name.
                     let lock = journal.deferred().locks.take(&at);
                     keyspace.put_deferred(journal, &at);
@@ -103,7 +111,7 @@ impl WriteCtx<'_> {
             });
         }
         let mut cause = Cause { name, repeat, db, args, random: self.random() };
-        let result = handler(self, reply);
+        let result = if runs_script { self.call_lost_script(handler, reply) } else { handler(self, reply) };
         self.keyspace.with_journal(|keyspace, journal| {
             if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
                 journal.touched.clear();
@@ -116,6 +124,25 @@ impl WriteCtx<'_> {
                 settings_of(args).for_each(|line| journal.line(db, &line));
             }
         });
+        result
+    }
+
+    fn call_lost_script(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        let transaction = self.keyspace.begin_lost_transaction();
+        self.keyspace.with_journal(|_, journal| journal.deferred().in_script = true);
+        let result = handler(self, reply);
+        self.keyspace.with_journal(|_, journal| {
+            journal.deferred().in_script = false;
+            // SET NX alone states its condition.
+            if let Some((start, id)) = journal.deferred().request_id.take()
+                && journal.events.len() > start + 1
+            {
+                journal.guard(start, &[id]);
+            }
+        });
+        if let Some(start) = transaction {
+            self.keyspace.end_lost_transaction(start);
+        }
         result
     }
 }

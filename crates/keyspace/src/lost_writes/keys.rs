@@ -10,8 +10,8 @@ use quorate_data::types::sample::sample;
 use quorate_data::value::Value;
 
 use super::commands::{Cause, Repeat};
-use super::fits_script;
 use super::strings::put_string;
+use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::psync::translate::{KeyWriter, removed_range, takes_first};
 use crate::state::deferred_effects::DbKey;
 use crate::state::keyspace::{Keyspace, is_past};
@@ -27,6 +27,12 @@ const KEEP_TTL: &[u8] = b"if redis.call('EXISTS', KEYS[1]) == 1 then return redi
 /// Restores a missing key from the given time on. Before that time, a client has deleted it.
 const REVIVE: &[u8] = b"local now = redis.call('TIME') \
     if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], 0, ARGV[2]) end";
+/// Removes the TTL, unless the target has extended it beyond the given time.
+const SUSPEND_TTL: &[u8] =
+    b"if redis.call('PEXPIRETIME', KEYS[1]) <= tonumber(ARGV[1]) then redis.call('PERSIST', KEYS[1]) end";
+/// Removes the members that still have their scores. The arguments are pairs of a member and its score.
+const REMOVE_SCORED: &[u8] = b"for i = 1, #ARGV, 2 do \
+    if tonumber(redis.call('ZSCORE', KEYS[1], ARGV[i]) or '') == tonumber(ARGV[i + 1]) then redis.call('ZREM', KEYS[1], ARGV[i]) end end";
 /// Keeps a lock held until the time that its holder was promised, unless another client has it.
 const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
     if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 then redis.call('LOCK', KEYS[1], ms) end";
@@ -52,6 +58,13 @@ impl KeyWriter<'_> {
     pub(super) fn script(&mut self, source: &[u8], args: &[&[u8]]) {
         let head: [&[u8]; 4] = [b"EVAL", source, b"1", self.key];
         self.journal.line(self.db, &[&head, args].concat());
+    }
+
+    /// Ends [`SUSPEND_TTL`].
+    fn resume_ttl(&mut self, ms: u64) {
+        if ms > 0 {
+            self.line("PEXPIREAT", &[ms.to_string().as_bytes(), b"NX"]);
+        }
     }
 
     pub(super) fn expire_at(&mut self, ms: u64) {
@@ -109,17 +122,22 @@ impl Keyspace {
         let mut touched = std::mem::take(&mut journal.touched);
         journal.keeps_values = true;
         for (at, old) in touched.iter_mut().filter(|(_, old)| is_past(old.expiry_ms, self.time_ms())) {
-            if journal.deferred().ttls.remove(at) {
-                journal.line(at.0, &[b"DEL", &at.1]);
+            let (has_ttl, queue) = (journal.deferred().ttls.remove(at), journal.deferred().queues.remove(at));
+            let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
+            if has_ttl {
+                out.resume_ttl(old.expiry_ms);
+            } else if queue.is_some_and(|queue| queue.base.is_some() && queue.expiry_ms != old.expiry_ms) {
+                out.expire_at(old.expiry_ms);
             }
-            journal.deferred().queues.remove(at);
             journal.deferred().streams.remove(at);
             *old = OldKey::default();
         }
         let mut changes =
             Vec::from_iter(touched.iter().map(|(at, old)| Change { at, old, new: self.record_at(at) }));
         changes.retain(|change| {
-            (change.old.existed || change.new.is_some()) && !self.defer(journal, cause, change)
+            let is_due = (change.old.existed || change.new.is_some()) && !self.defer(journal, cause, change);
+            journal.deferred().note_acknowledgement(cause, change);
+            is_due
         });
         if changes.is_empty() || journal.deferred().in_inherited_job {
             return;
@@ -132,11 +150,13 @@ impl Keyspace {
         if cause.repeat == Repeat::Verbatim && has_member_ttls {
             cause.repeat = Repeat::Members;
         }
+        let (start, in_script) = (journal.events.len(), journal.deferred().in_script);
+        journal.deferred().note_request_id(cause, &changes, start);
         match cause.repeat {
             Repeat::Implicit => {}
             Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
             Repeat::Rename => self.put_rename(journal, cause, &changes),
-            Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, change)),
+            Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, cause, change)),
             Repeat::Verbatim => {
                 changes[0].write_within(journal, |out| out.line(&cause.name.to_uppercase(), &cause.args[2..]))
             }
@@ -150,6 +170,10 @@ impl Keyspace {
                 }
             }
         }
+        journal.guard(
+            start,
+            &Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script))),
+        );
     }
 
     /// Handles the change of a lock or within a queue or a stream. Returns false for any other change.
@@ -176,11 +200,11 @@ impl Keyspace {
                     journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
                 }
             }
-            (old, Some(Value::Queue(new))) if !is_moved => {
-                if self.capture_at(change.at.0, &change.at.1).is_none() {
-                    journal.deferred().queue_changed(change.at, cause.name, old, new);
+            (_, Some(Value::Queue(new))) if !is_moved => {
+                if self.capture_at(change.at.0, &change.at.1).is_some() {
+                    return cause.repeat != Repeat::Expiry;
                 }
-                return cause.repeat != Repeat::Expiry;
+                journal.deferred().queue_changed(change, cause.name, new);
             }
             _ => {
                 journal.deferred().queues.remove(change.at);
@@ -211,10 +235,15 @@ impl Keyspace {
                 out.script(HOLD, &[lock.token().to_string().as_bytes(), until_ms.to_string().as_bytes()]);
             }
             (Value::Queue(new), Some(changed)) => {
+                let is_extended = changed.expiry_ms > 0 && !(1..=changed.expiry_ms).contains(&until_ms);
+                if let Some(base) = changed.base.as_ref().filter(|_| is_extended) {
+                    self.put_if_missing(&mut out, &Value::Queue(Box::new(base.clone())), changed.expiry_ms);
+                    out.line("PERSIST", &[]);
+                }
                 self.put_queue(&mut out, changed, new);
                 out.expire_at(until_ms);
             }
-            _ if has_ttl => out.expire_at(until_ms),
+            _ if has_ttl => out.resume_ttl(until_ms),
             _ => {}
         }
     }
@@ -248,7 +277,7 @@ impl Keyspace {
         }
     }
 
-    fn put_expiry(&self, journal: &mut Journal, change: &Change<'_>) {
+    fn put_expiry(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
         let Some(record) = change.new else {
             journal.deferred().ttls.remove(change.at);
             return change.writer(journal).line("DEL", &[]);
@@ -257,13 +286,22 @@ impl Keyspace {
         if journal.deferred().ttls.contains(change.at) {
             return;
         }
-        if old_ms == 0 || (1..=old_ms).contains(&new_ms) {
-            return change.writer(journal).expire_at(new_ms);
+        if old_ms == new_ms {
+            return;
+        }
+        if old_ms == 0 || (1..old_ms).contains(&new_ms) {
+            let expiry = new_ms.to_string();
+            let options = ["NX", "XX", "LT"].into_iter().filter(|option| cause.has_option(option));
+            let words = [expiry.as_str()].into_iter().chain(options).map(str::as_bytes);
+            return change.writer(journal).line("PEXPIREAT", &Vec::from_iter(words));
         }
         journal.deferred().ttls.insert(change.at.clone());
         let mut out = change.writer(journal);
         self.put_if_missing(&mut out, &record.value, old_ms);
-        out.line("PERSIST", &[]);
+        match new_ms {
+            0 => out.line("PERSIST", &[]),
+            _ => out.script(SUSPEND_TTL, &[new_ms.to_string().as_bytes()]),
+        }
     }
 
     fn put_rename(&self, journal: &mut Journal, cause: &Cause<'_>, changes: &[Change<'_>]) {
@@ -321,6 +359,21 @@ impl Keyspace {
                 }
                 return out.members(&Vec::from_iter(names.iter().map(Vec::as_slice)), old, new, rules);
             }
+            (Value::SortedSet(set), _) if cause.name == "zremrangebyscore" && old.expirations().is_none() => {
+                for members in removed_range(Some(old), change.values().1).chunks(SCRIPT_ARGS_MAX / 8) {
+                    let score =
+                        |member: &&[u8]| format!("{:e}", set.score(rules, member).unwrap_or_default());
+                    let scores = Vec::from_iter(members.iter().map(score));
+                    let pairs =
+                        members.iter().zip(&scores).flat_map(|(member, score)| [*member, score.as_bytes()]);
+                    let pairs = Vec::from_iter(pairs);
+                    if fits_script(&pairs) {
+                        out.script(REMOVE_SCORED, &pairs)
+                    } else {
+                        out.line("ZREM", members)
+                    }
+                }
+            }
             _ if cause.repeat == Repeat::Elements => {
                 let (before, after) = source.values();
                 return out.members(&removed_range(before, after), old, new, rules);
@@ -332,7 +385,7 @@ impl Keyspace {
 }
 
 /// The end of a list that a command pops from, and the one that it pushes to.
-fn list_ends(cause: &Cause<'_>) -> (End, Option<End>) {
+pub(super) fn list_ends(cause: &Cause<'_>) -> (End, Option<End>) {
     let end = |is_front| if is_front { End::Front } else { End::Back };
     let named = |at: usize| end(cause.args[at].eq_ignore_ascii_case(b"left"));
     match cause.name {

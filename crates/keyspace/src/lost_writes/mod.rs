@@ -1,24 +1,27 @@
 //! Translates log entries that a rewind drops into commands that repeat their effects on another timeline (R196).
 //!
 //! It uses the journal of [`crate::psync`]. Unlike a Redis replica, the target has received other writes meanwhile, and its clock has
-//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, change data capture, and
+//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, eviction, change data capture, and
 //! the jobs with CALL that it has too.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `commands` | which commands are repeated as they are, and which by their result |
+//! | `conditions`, `guard` | what a write has depended on, and the script that checks it |
 //! | `keys` | the change of one key and its TTL; locks |
 //! | `strings` | conditional writes, counters and unions |
 //! | `queues`, `streams` | the net change of a job queue or a stream |
 
 mod commands;
+mod conditions;
+mod guard;
 mod keys;
 mod queues;
 mod streams;
 mod strings;
 
 use crate::entry::apply::{Host, Outcome};
-use crate::state::deferred_effects::DeferredEffects;
+use crate::state::deferred_effects::{DbKey, DeferredEffects};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
@@ -72,7 +75,8 @@ impl LostWrites {
     /// The effects that follow those of all entries.
     #[must_use]
     pub fn finish(mut self) -> Vec<Effects> {
-        self.0.put_all_deferred();
+        self.0.with_journal(|_, journal| journal.deferred().is_finished = true);
+        self.0.put_deferred_if(|_| true);
         let events = self.0.scans.journal.take().map(|journal| journal.events).unwrap_or_default();
         commands_of(events).into_iter().map(|command| vec![command]).collect()
     }
@@ -106,12 +110,18 @@ impl Keyspace {
         }
     }
 
-    fn put_all_deferred(&mut self) {
+    fn put_deferred_if(&mut self, is_due: impl Fn(&DbKey) -> bool) {
         self.with_journal(|keyspace, journal| {
             let DeferredEffects { ttls, locks, queues, streams, .. } = journal.deferred();
-            for at in
-                Vec::from_iter(queues.keys().chain(streams.keys()).chain(&*ttls).chain(&*locks).cloned())
-            {
+            for at in Vec::from_iter(
+                queues
+                    .keys()
+                    .chain(streams.keys())
+                    .chain(&*ttls)
+                    .chain(&*locks)
+                    .filter(|at| is_due(at))
+                    .cloned(),
+            ) {
                 keyspace.put_deferred(journal, &at);
             }
         });

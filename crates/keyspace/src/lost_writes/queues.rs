@@ -3,14 +3,14 @@
 //! `RESTORE … MERGE` does that from cluster version 8. Before it, a script replaces a queue that is unchanged at the target, and ordinary
 //! commands approximate the merge for any other.
 
-use quorate_data::types::queue::{Job, Queue, Settings, Task};
+use quorate_data::types::queue::{Job, Queue, Settings, State, Task};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use super::SCRIPT_BYTES_MAX;
-use super::keys::PAYLOAD_BYTES_MAX;
+use super::keys::{Change, PAYLOAD_BYTES_MAX};
 use crate::psync::translate::KeyWriter;
-use crate::state::deferred_effects::{ChangedQueue, DbKey, DeferredEffects};
+use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
 use crate::state::keyspace::Keyspace;
 
 /// The arguments are the SHA-1 of the old payload, the new payload, and commands, each after the number of its words.
@@ -56,15 +56,20 @@ impl Line {
 }
 
 impl DeferredEffects {
-    pub(super) fn queue_changed(&mut self, at: &DbKey, command: &str, old: Option<&Value>, new: &Queue) {
-        let old = old.and_then(|old| old.as_queue().ok());
-        let changed = self
-            .queues
-            .entry(at.clone())
-            .or_insert_with(|| ChangedQueue { base: old.cloned(), ..ChangedQueue::default() });
+    pub(super) fn queue_changed(&mut self, change: &Change<'_>, command: &str, new: &Queue) {
+        let (old, empty) = (change.values().0.and_then(|old| old.as_queue().ok()), Queue::default());
+        let changed = self.queues.entry(change.at.clone()).or_insert_with(|| ChangedQueue {
+            base: old.cloned(),
+            expiry_ms: change.old.expiry_ms,
+            ..ChangedQueue::default()
+        });
         changed.is_processed |= command != "qadd";
-        if !self.in_inherited_job {
-            changed.jobs.extend(new.changed_jobs(old.unwrap_or(&Queue::default())));
+        let old = old.unwrap_or(&empty);
+        let numbers = new.changed_jobs(old).into_iter();
+        if self.in_inherited_job {
+            changed.derived_jobs.extend(numbers.filter(|number| old.job(*number).is_none()));
+        } else {
+            changed.jobs.extend(numbers.filter(|number| !changed.derived_jobs.contains(number)));
         }
     }
 }
@@ -93,22 +98,29 @@ impl Keyspace {
         for number in changed.jobs.iter().filter(|number| base.dependent_count(**number) == 0) {
             lines.extend(merge(out.key, base.job(*number), new.job(*number), new, now_ms));
         }
-        // QADD cannot name an owner or an absolute time.
+        // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs.
         let is_plain = |job: &Job| job.task.caller.is_none() && job.due_ms <= now_ms && job.after.is_empty();
-        let is_exact =
-            !changed.is_processed && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
+        let is_exact = out.journal.deferred().is_finished
+            && !changed.is_processed
+            && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
         let payload = |queue: Queue| self.payload_of(&Value::Queue(Box::new(queue)));
         if !is_exact && self.level().forks_by_timeline {
             let mut own = new.clone();
-            // An inherited job has added these, and adds them at the target too.
-            for number in new
-                .changed_jobs(base)
-                .into_iter()
-                .filter(|number| base.job(*number).is_none() && !changed.jobs.contains(number))
-            {
-                own.cancel(number, now_ms);
+            for number in &changed.derived_jobs {
+                own.cancel(*number, now_ms);
+                // A cancelled job stays until its claim ends.
+                if let Some(State::Claimed { token, .. }) = own.job(*number).map(|job| job.state) {
+                    own.acknowledge(token, now_ms);
+                }
             }
-            let (old, own) = (payload(base.clone()), payload(own));
+            // The effects of an inherited job are not in the file, so the merge must not remove it before the target has run it.
+            let mut old = base.clone();
+            for number in new.changed_jobs(base).into_iter().filter(|number| !changed.jobs.contains(number)) {
+                if new.job(number).is_none() && base.dependent_count(number) == 0 {
+                    old.cancel(number, now_ms);
+                }
+            }
+            let (old, own) = (payload(old), payload(own));
             if old.len() + own.len() <= PAYLOAD_BYTES_MAX {
                 lines[..setting_count].iter().for_each(|line| out.journal.line(out.db, &line.words()));
                 return out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);

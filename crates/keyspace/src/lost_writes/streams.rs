@@ -8,8 +8,8 @@ use crate::psync::streams::{group_difference, removed};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
 
-/// The start of the next two scripts: the last ID of the stream, and that of a group.
-const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name then return row[i + 1] end end end \
+/// The start of scripts on streams: the last ID of the stream, and that of a group.
+pub(super) const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name then return row[i + 1] end end end \
     local function last() return field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'last-generated-id') end \
     local function position(name) for _, row in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do \
     if field(row, 'name') == name then return field(row, 'last-delivered-id') end end end ";
@@ -24,6 +24,8 @@ const ADD: &[u8] = b"local before, at = last(), ARGV[2] + 3 \
 const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
     if last() == ARGV[3] then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[5], 'ENTRIESREAD', ARGV[6]) \
     else redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
+/// Makes an entry pending. A group that has left the position in the first argument may have acknowledged it, and only updates it.
+const CLAIM: &[u8] = b"if position(ARGV[2]) == ARGV[1] then ARGV[#ARGV + 1] = 'FORCE' end redis.pcall('XCLAIM', KEYS[1], unpack(ARGV, 2))";
 /// Creates a group, unless the target has it.
 const CREATE: &[u8] = b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";
 
@@ -47,27 +49,29 @@ impl Keyspace {
             out.line("XGROUP DESTROY", &[group.name()]);
         }
         for group in new.groups() {
-            let mut before: Option<Group> = old.group(group.name()).cloned();
             let (to, read) = (group.last_id(), group.entries_read());
-            if before.is_none() {
-                let (id, count) = (to.to_string(), read.unwrap_or(-1).to_string());
-                out.script(CREATE, &[group.name(), id.as_bytes(), count.as_bytes()]);
-                before = Some(Group::new(group.name(), to, read));
-            }
-            if let Some(before) =
-                before.as_mut().filter(|before| (before.last_id(), before.entries_read()) != (to, read))
-            {
-                let [from, shared, own] =
-                    [before.last_id(), to.min(old.last_id()), to].map(|id| id.to_string());
-                let count = read.unwrap_or(-1).to_string();
-                let mut args = vec![group.name()];
+            let (own, count) = (to.to_string(), read.unwrap_or(-1).to_string());
+            let mut before = old.group(group.name()).cloned().unwrap_or_else(|| {
+                out.script(CREATE, &[group.name(), own.as_bytes(), count.as_bytes()]);
+                Group::new(group.name(), to, read)
+            });
+            let (from, has_moved) =
+                (before.last_id().to_string(), (before.last_id(), before.entries_read()) != (to, read));
+            before.set_last_id(to, read);
+            let claim = |out: &mut KeyWriter<'_>, words: &[&[u8]], was_pending: bool| {
+                let position = if was_pending { "" } else { &from };
+                out.script(
+                    &[PRELUDE, CLAIM].concat(),
+                    &[&[position.as_bytes()], words, &[b"JUSTID"]].concat(),
+                );
+            };
+            let has_entry = |id| old.contains(id) || new.contains(id);
+            group_difference(out, "", &[group.name()], Some(&before), group, &has_entry, &claim);
+            if has_moved {
+                let (shared, mut args) = (to.min(old.last_id()).to_string(), vec![group.name()]);
                 args.extend([&from, &last, &shared, &own, &count].map(String::as_bytes));
                 out.script(&[PRELUDE, MOVE].concat(), &args);
-                before.set_last_id(to, read);
             }
-            group_difference(out, "", &[group.name()], before.as_ref(), group, &|id| {
-                old.contains(id) || new.contains(id)
-            });
         }
         let gone = (old.len() + added).saturating_sub(new.len());
         if gone > 0 {

@@ -10,37 +10,20 @@ use crate::state::psync_journal::Journal;
 /// A key that exists only within one transaction of the replay.
 const SCRATCH_KEY: &[u8] = b"quorate:lost-writes:scratch";
 
-fn text_of(value: Option<&Value>) -> Option<Vec<u8>> {
+pub(super) fn text_of(value: Option<&Value>) -> Option<Vec<u8>> {
     let Value::String(string) = value? else { return None };
     Some(string.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec())
 }
 
 /// Returns false if the command is repeated by its new value.
 pub(super) fn put_string(journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) -> bool {
-    let options = cause.args.get(if cause.name == "set" { 3 } else { 2 }..).unwrap_or_default();
-    let has = |name: &str| {
-        matches!(cause.name, "set" | "delex")
-            && options.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
-    };
-    let creates = matches!(cause.name, "setnx" | "msetnx") || has("NX");
-    let compares = cause.name == "delifeq" || has("IFEQ") || has("IFDEQ");
     let expiry_ms = change.new.map_or(0, |record| record.expire_at_ms());
-    let set = |journal: &mut Journal, words: &[&[u8]]| {
-        let (expiry, mut words) = (expiry_ms.to_string(), words.to_vec());
-        if expiry_ms > 0 {
-            words.extend([&b"PXAT"[..], expiry.as_bytes()]);
-        }
-        change.writer(journal).line("SET", &words);
-    };
     match (text_of(change.values().0), text_of(change.values().1)) {
-        (None, Some(new)) if creates => set(journal, &[&new[..], &b"NX"[..]]),
-        (Some(old), None) if compares => change.writer(journal).line("DELEX", &[b"IFEQ", &old]),
-        (Some(old), Some(new)) if compares => {
-            set(journal, &[&new[..], &b"IFEQ"[..], &old[..]]);
-            if change.old.expiry_ms > 0 {
-                set(journal, &[&new[..], &b"NX"[..]]);
-            }
-        }
+        (None, Some(new)) if cause.is_set_nx() => match expiry_ms {
+            0 => change.writer(journal).line("SET", &[&new, b"NX"]),
+            ms => change.writer(journal).line("SET", &[&new, b"NX", b"PXAT", ms.to_string().as_bytes()]),
+        },
+        (Some(old), None) if cause.compares() => change.writer(journal).line("DELEX", &[b"IFEQ", &old]),
         // The sources may have expired.
         (_, Some(new)) if cause.name == "pfmerge" => {
             journal.line(cause.db, &[b"SET", SCRATCH_KEY, &new]);

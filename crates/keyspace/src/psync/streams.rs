@@ -30,10 +30,9 @@ pub(super) fn difference(
         key_writer.line("XGROUP DESTROY", &[group.name()]);
     }
     let has = |id| old.contains(id) || new.contains(id);
-    if !new
-        .groups()
-        .all(|group| group_difference(key_writer, name, args, old.group(group.name()), group, &has))
-    {
+    if !new.groups().all(|group| {
+        group_difference(key_writer, name, args, old.group(group.name()), group, &has, &force_claim)
+    }) {
         return false;
     }
     let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
@@ -95,6 +94,13 @@ fn ids_from(stream: &Stream, first: StreamId) -> impl Iterator<Item = StreamId> 
     stream.entries(first, StreamId::MAX).map(|entry| entry.id)
 }
 
+/// Writes XCLAIM with these arguments, for an entry that was pending before or not.
+type Claim<'a> = &'a dyn Fn(&mut KeyWriter<'_>, &[&[u8]], bool);
+
+fn force_claim(key_writer: &mut KeyWriter<'_>, words: &[&[u8]], _was_pending: bool) {
+    key_writer.line("XCLAIM", &[words, &[b"FORCE", b"JUSTID"]].concat());
+}
+
 pub(crate) fn group_difference(
     key_writer: &mut KeyWriter<'_>,
     name: &str,
@@ -102,6 +108,7 @@ pub(crate) fn group_difference(
     old: Option<&Group>,
     new: &Group,
     has_entry: &dyn Fn(StreamId) -> bool,
+    claim: Claim<'_>,
 ) -> bool {
     let place = |group: &Group| (group.last_id(), group.entries_read());
     if old.map(place) != Some(place(new)) {
@@ -130,11 +137,9 @@ pub(crate) fn group_difference(
             }
             continue;
         }
-        let rest = ["0", &id, "TIME", &time, "RETRYCOUNT", &count, "FORCE", "JUSTID"].map(str::as_bytes);
-        key_writer.line(
-            "XCLAIM",
-            &[&[new.name(), pending.owner.as_deref().unwrap_or_default()], &rest[..]].concat(),
-        );
+        let rest = ["0", &id, "TIME", &time, "RETRYCOUNT", &count].map(str::as_bytes);
+        let owner = pending.owner.as_deref().unwrap_or_default();
+        claim(key_writer, &[&[new.name(), owner], &rest[..]].concat(), was_pending);
     }
     if old.consumers().len() != new.consumers().len() || key_writer.journal.deferred.is_some() {
         for (verb, with, without) in [("XGROUP CREATECONSUMER", new, old), ("XGROUP DELCONSUMER", old, new)] {

@@ -15,8 +15,21 @@ pub(crate) struct ChangedQueue {
     pub(crate) base: Option<Queue>,
     /// The numbers of the jobs that lost writes have added or changed.
     pub(crate) jobs: BTreeSet<u64>,
+    /// The numbers of the jobs that inherited jobs have added. They add them at the target too.
+    pub(crate) derived_jobs: BTreeSet<u64>,
+    /// The expiry time of `base`, or 0.
+    pub(crate) expiry_ms: u64,
     /// Whether something other than QADD has changed it.
     pub(crate) is_processed: bool,
+}
+
+/// What must be true of a key at the target for a lost write to be repeated.
+#[derive(Debug)]
+pub(crate) struct Condition {
+    pub(crate) at: DbKey,
+    /// A script that gets the key and `args`, and returns a boolean.
+    pub(crate) source: Vec<u8>,
+    pub(crate) args: Vec<Vec<u8>>,
 }
 
 /// See the module.
@@ -35,4 +48,11 @@ pub(crate) struct DeferredEffects {
     pub(crate) expiry_ms: u64,
     /// A job is running that the surviving timeline has too, and executes itself.
     pub(crate) in_inherited_job: bool,
+    pub(crate) in_script: bool,
+    /// The condition of the running script's effects, from this event on.
+    pub(crate) request_id: Option<(usize, Condition)>,
+    /// The conditions of the running transaction or script.
+    pub(crate) acknowledgements: Option<Vec<Condition>>,
+    /// Whether all entries have been applied.
+    pub(crate) is_finished: bool,
 }

@@ -1,0 +1,175 @@
+//! Finds the conditions of lost writes. Each holds at a target whose keys have not changed, also if they have expired by then.
+
+use quorate_data::number::parse_i64;
+use quorate_data::types::queue::Queue;
+use quorate_data::value::Value;
+use quorate_script::Sha;
+
+use super::commands::{Cause, Repeat};
+use super::keys::{Change, list_ends};
+use super::streams::PRELUDE;
+use super::strings::text_of;
+use crate::state::deferred_effects::{Condition, DeferredEffects};
+
+/// The arguments are a command, without its key, that must return 0.
+const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";
+/// The start of the next two scripts, whose first argument is an expiry time or 0.
+const EXPIRED: &[u8] = b"local now = redis.call('TIME') \
+    local expired = ARGV[1] ~= '0' and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) ";
+/// The other arguments are a command, without its key, that must find something.
+const HAS: &[u8] = b"local found = redis.pcall(ARGV[2], KEYS[1], unpack(ARGV, 3)) \
+    return expired or type(found) == 'number' and (found > 0 or ARGV[2] == 'LPOS')";
+/// The other argument is the SHA-1 of the string.
+const EQUALS: &[u8] = b"local text = redis.pcall('GET', KEYS[1]) \
+    if type(text) == 'string' then return redis.sha1hex(text) == ARGV[2] end return expired and not text";
+/// The arguments are the ID of a job, and its number of attempts.
+const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) \
+    return job and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done'";
+/// The arguments are a consumer group, its position, and optionally an entry that must exist.
+const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) > 0)";
+
+impl Change<'_> {
+    fn condition(&self, source: &[&[u8]], args: &[&[u8]]) -> Condition {
+        Condition {
+            at: self.at.clone(),
+            source: source.concat(),
+            args: args.iter().map(|arg| arg.to_vec()).collect(),
+        }
+    }
+
+    fn is_missing(&self) -> Condition {
+        self.condition(&[LACKS], &[b"EXISTS"])
+    }
+
+    fn has(&self, command: &str, member: Option<&[u8]>) -> Condition {
+        let member_ms = self.old.value.as_ref().zip(member).and_then(|(old, member)| old.expiry_of(member));
+        let expiry =
+            member_ms.into_iter().chain([self.old.expiry_ms]).filter(|ms| *ms > 0).min().unwrap_or(0);
+        self.condition(
+            &[EXPIRED, HAS],
+            &[&[expiry.to_string().as_bytes(), command.as_bytes()], member.as_slice()].concat(),
+        )
+    }
+
+    fn has_old_string(&self) -> Option<Condition> {
+        let sha = Sha::of(&text_of(self.values().0)?).to_string();
+        Some(self.condition(&[EXPIRED, EQUALS], &[self.old.expiry_ms.to_string().as_bytes(), sha.as_bytes()]))
+    }
+}
+
+impl Cause<'_> {
+    /// The position of an option. Keys and values are not searched.
+    fn option_at(&self, name: &str) -> Option<usize> {
+        let first = match self.name {
+            "delex" | "hsetex" => 2,
+            "set" | "copy" | "expire" | "pexpire" | "expireat" | "pexpireat" => 3,
+            "restore" => 4,
+            "msetex" => 2 + 2 * parse_i64(self.args[1])? as usize,
+            _ => return None,
+        };
+        let is = |at: &usize, name: &str| self.args[*at].eq_ignore_ascii_case(name.as_bytes());
+        let ends = |at: &usize| self.name == "hsetex" && is(at, "FIELDS");
+        (first..self.args.len()).find(|at| is(at, name) || ends(at)).filter(|at| is(at, name))
+    }
+
+    pub(super) fn has_option(&self, name: &str) -> bool {
+        self.option_at(name).is_some()
+    }
+
+    /// Whether the command creates a string only if the key is missing.
+    pub(super) fn is_set_nx(&self) -> bool {
+        self.name == "setnx" || self.name == "set" && self.has_option("NX")
+    }
+
+    /// Whether the command changes a string only if it has a certain value.
+    pub(super) fn compares(&self) -> bool {
+        self.name == "delifeq" || self.has_option("IFEQ") || self.has_option("IFDEQ")
+    }
+
+    /// The conditions of the command on one of its keys, except those that its effects state themselves.
+    pub(super) fn conditions(&self, change: &Change<'_>, in_script: bool) -> Vec<Condition> {
+        let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
+        let fields =
+            || self.args.iter().skip(self.option_at("FIELDS").map_or(usize::MAX, |at| at + 2)).step_by(2);
+        let if_new = || (!change.old.existed).then(|| change.is_missing());
+        Vec::from_iter(match self.name {
+            "hsetex" if self.has_option("FNX") => {
+                return fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
+            }
+            "hsetex" if self.has_option("FXX") => {
+                return fields().map(|field| change.has("HEXISTS", Some(field))).collect();
+            }
+            "set" | "msetex" if self.has_option("XX") => Some(change.has("EXISTS", None)),
+            "set" if self.compares() || self.has_option("IFTOKEN") => change.has_old_string().or_else(if_new),
+            "msetex" if self.has_option("NX") => if_new(),
+            "msetnx" | "renamenx" | "move" | "copy" | "restore" if !self.has_option("REPLACE") => if_new(),
+            "smove" if is_source => Some(change.has("SISMEMBER", Some(self.args[3]))),
+            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" if is_source => match old {
+                Some(Value::List(list)) => Some(change.has("LPOS", list.peek(list_ends(self).0))),
+                _ => None,
+            },
+            // A script that releases or extends a lock has compared its value.
+            name if in_script
+                && (matches!(name, "del" | "unlink") && self.args.len() == 2
+                    || self.repeat == Repeat::Expiry) =>
+            {
+                change.has_old_string()
+            }
+            _ => None,
+        })
+    }
+}
+
+impl DeferredEffects {
+    /// A script that sets a key with NX, and does not write it again, uses it as a request ID. The rest of the script depends on it.
+    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[Change<'_>], start: usize) {
+        if cause.repeat != Repeat::Expiry {
+            self.request_id.take_if(|(_, id)| changes.iter().any(|change| *change.at == id.at));
+        }
+        if self.in_script && cause.is_set_nx() {
+            self.request_id.get_or_insert_with(|| (start, changes[0].is_missing()));
+        }
+    }
+
+    /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to another consumer.
+    pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &Change<'_>) {
+        // A key with a TTL may be missing during the replay.
+        let condition = match (cause.name, change.values()) {
+            _ if self.acknowledgements.is_none() || change.old.expiry_ms > 0 => None,
+            ("qack" | "qcomplete", (Some(Value::Queue(old)), Some(Value::Queue(new)))) => {
+                self.open_job(change, old, new)
+            }
+            ("xgroup|ack", _) => self.unmoved_group(change, cause.args[3]),
+            _ => None,
+        };
+        if let Some(acknowledgements) = &mut self.acknowledgements {
+            acknowledgements.extend(condition);
+        }
+    }
+
+    fn open_job(&self, change: &Change<'_>, old: &Queue, new: &Queue) -> Option<Condition> {
+        let base = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?.base.as_ref()?;
+        let is_completed = |number: &u64| {
+            old.job(*number).is_some_and(|job| !job.is_finished())
+                && new.job(*number).is_none_or(|job| job.is_finished() && !job.is_dead_letter())
+        };
+        let job = base.job(new.changed_jobs(old).into_iter().find(is_completed)?)?;
+        let is_unambiguous =
+            job.saga.is_none() && job.schedule.is_empty() && base.resolve_id(&job.id()) == [job.number];
+        is_unambiguous
+            .then(|| change.condition(&[PRELUDE, IS_OPEN], &[&job.id(), job.tries.to_string().as_bytes()]))
+    }
+
+    fn unmoved_group(&self, change: &Change<'_>, group: &[u8]) -> Option<Condition> {
+        let position_in = |stream: Option<&Value>| Some(stream?.as_stream().ok()?.group(group)?.last_id());
+        let (from, to) = (position_in(change.values().0)?, position_in(change.values().1)?);
+        let Some(base) = self.streams.get(change.at) else {
+            // The target captures the replayed changes under new IDs, and delivers them again.
+            let [from, to] = [from, to].map(|id| id.to_string());
+            return Some(change.condition(&[PRELUDE, IS_AT], &[group, from.as_bytes(), to.as_bytes()]));
+        };
+        let base = base.as_ref()?.as_stream().ok()?;
+        let position = base.group(group).filter(|_| to <= base.last_id())?.last_id().to_string();
+        Some(change.condition(&[PRELUDE, IS_AT], &[group, position.as_bytes()]))
+    }
+}
