@@ -112,16 +112,18 @@ impl Node {
             return;
         }
         if c.may_block.get() && c.is_blocked() && keeps_its_data(c) {
-            // Only a log entry can end a blocked command, so no reply could say that it had no effect.
-            if is_overdue {
-                c.close();
+            if !is_overdue {
+                return;
             }
-            return;
+            // Without a reply, a library would resend the writes that precede it in a pipeline.
+            c.unblock(self.replica_of(c), UnblockReason::Error);
         }
         // With the quorum of log 0 the node still serves other keys. Only a cluster client may be here just for those of this log.
         let is_member =
             || self.shards.all()[log].consensus().view().members.contains_key(&self.cluster.node_id());
         let leaves = match c.pending.get() {
+            // A library may reconnect silently, and then send EXEC without its WATCH.
+            0 if c.watched.get() > 0 => false,
             0 => is_overdue && (awaits_pushes(c) || last_command_needed_quorum(c)),
             _ => self.lacks_quorum(0) || c.redirects.get() && is_member(),
         };
@@ -134,7 +136,7 @@ impl Node {
     }
 }
 
-/// Whether a blocked command leaves what it is served in the database. Any other must keep its connection until it has a reply: a push
+/// Whether a blocked command leaves what it is served in the database. Any other must keep waiting: a push
 /// of this node may commit when the quorum returns, and the popped element would be lost.
 fn keeps_its_data(c: &Connection) -> bool {
     matches!(c.last_command.get(), "xread" | "blmove" | "brpoplpush")

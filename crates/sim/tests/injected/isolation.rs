@@ -82,7 +82,7 @@ fn node_is_cut_off(seed: u64, role: usize, settings: Settings) -> Vec<Violation>
     lab.run_for(2 * SECOND);
     say(&mut lab, writer, "INCR n");
     let named = names_primary(&mut lab, operator);
-    lab.run_for(4500 * MS);
+    lab.run_for(9 * SECOND);
     let closed = leaving.map(|line| lab.is_closed(line));
     let errors = lab.values(writer).iter().filter(|reply| reply.as_error().is_some()).count();
     let seen = (named, closed, errors, lab.is_closed(writer));
@@ -117,7 +117,7 @@ fn node_of_a_proxy_is_cut_off(seed: u64) -> Vec<Violation> {
     let [idle, blocked, subscriber] =
         ["SET k v", "BLMOVE a b LEFT LEFT 0", "SUBSCRIBE news"].map(|words| client(&mut lab, proxy, words));
     lab.isolate(1);
-    lab.run_for(7 * SECOND);
+    lab.run_for(12 * SECOND);
     assert_eq!(text(ask(&mut lab, idle, "SET k w")), "OK");
     let seen = (lab.values(blocked).len(), lab.is_closed(blocked), lab.is_closed(subscriber));
     unless(
@@ -173,6 +173,16 @@ fn a_push_that_commits_after_a_quorum_loss_reaches_the_blocked_client() {
     lab.c.start(2);
     lab.run_for(4 * SECOND);
     assert_eq!(lab.values(worker).iter().map(flat).collect::<Vec<_>>(), ["tasks task"]);
+}
+
+#[test]
+fn no_connection_is_closed_where_a_library_would_resend_a_write_or_forget_its_watch() {
+    let mut lab = Lab::new(0, 3, Settings::default());
+    let [blocked, watcher] =
+        ["INCR n;XREAD BLOCK 0 STREAMS s $;PING", "WATCH k;GET k"].map(|words| client(&mut lab, 1, words));
+    lab.isolate(1);
+    lab.run_for(12 * SECOND);
+    assert_eq!((lab.values(blocked).len(), lab.is_closed(blocked), lab.is_closed(watcher)), (2, true, false));
 }
 
 #[test]
