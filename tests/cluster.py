@@ -31,7 +31,7 @@ PATIENCE = 30.0
 # For tests that are not about failover: a busy machine causes no election, and idle nodes take half of the CPU.
 SLOW_ELECTIONS = ["heartbeat-interval=150", "election-timeout-min=1000", "election-timeout-max=1300"]
 # For tests that overload a node: how long it stalls depends on the machine, and decides nothing.
-NO_FAILOVER = ["heartbeat-interval=150", "election-timeout-min=10000", "election-timeout-max=11000", "write-timeout=60000"]
+NO_FAILOVER = ["heartbeat-interval=150", "election-timeout-min=10000", "election-timeout-max=11000", "write-timeout=120000"]
 # With QUORATE_SHARDS=4 in the environment, which nodes inherit, every cluster that a test founds has so many.
 SHARDS = int(os.environ.get("QUORATE_SHARDS", 1))
 # Most tests with shards are about several logs. A setting of a test wins over this, and None in its environment removes it.

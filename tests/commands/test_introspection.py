@@ -411,6 +411,7 @@ def test_a_monitor_that_does_not_read_is_disconnected(node):
 # Who leads, in the words of Redis.
 
 
+@pytest.mark.slow_elections
 def test_leadership_moves_by_failover_and_cluster_failover(make_cluster):
     cluster = make_cluster(PATIENT).start(3)
     leader = cluster.leader()

@@ -298,6 +298,7 @@ def test_many_names_begin_and_end_in_steps(cluster):
         assert listener.receive() == [b"message", names[0].encode(), b"again"]
 
 
+@pytest.mark.no_failover
 def test_what_ended_makes_room_again(cluster):
     """Eight times 80 MB, where there is room for 256."""
     node, names = cluster.nodes[0], [f"channel:{n:04}".ljust(40_000, "x") for n in range(2000)]
@@ -315,6 +316,7 @@ def test_what_ended_makes_room_again(cluster):
         assert listener.call("PING") == "PONG" and node.call("PUBSUB", "CHANNELS") == []
 
 
+@pytest.mark.no_failover
 def test_who_does_not_read_what_it_is_told_goes_on_later(cluster):
     """The confirmations of one UNSUBSCRIBE are made as they are read, not all at once."""
     node, names = cluster.nodes[0], [f"channel:{n:05}".ljust(4000, "x") for n in range(30_000)]

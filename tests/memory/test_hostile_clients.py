@@ -23,7 +23,7 @@ REGISTERED_MAX = 256 * MB
 # Beside what is bounded: replies and batches on their way, what the allocator keeps, and that it takes more for small pieces.
 BASE_BYTES = 160 * MB
 # How long an answer may take on a machine that does much else.
-PATIENCE = 60
+PATIENCE = 180
 
 
 class Others:
@@ -158,7 +158,7 @@ def names(prefix, count, size):
 # Subscriptions.
 
 
-@pytest.mark.parametrize("command", ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"])
+@pytest.mark.parametrize("command", ["SUBSCRIBE", "PSUBSCRIBE", pytest.param("SSUBSCRIBE", marks=pytest.mark.extended)])
 def test_a_flood_of_subscriptions_by_one_client(cluster, attack, long, command):
     count, size = (1_200_000, 100) if long else (40_000, 8_000)
     commands = ([command, *names(f"{start}:", 500, size)] for start in range(0, count, 500))

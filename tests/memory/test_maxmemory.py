@@ -324,6 +324,7 @@ def test_used_memory_is_what_the_process_holds_for_each_kind(make_cluster, figur
     figures(used_mb=round(used / MB, 1), resident_mb=round(resident / MB, 1), ratio=round(used / resident, 3))
 
 
+@pytest.mark.extended
 def test_used_memory_is_what_the_process_holds(make_cluster, figures):
     """Within a tenth, on 300 MB of all kinds of keys."""
     node = make_cluster().start(1).nodes[0]

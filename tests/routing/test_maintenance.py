@@ -5,6 +5,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import redis
 from cluster import eventually
 from compat.resp import Raw
@@ -22,6 +23,7 @@ def listener(node, *words):
     return c
 
 
+@pytest.mark.slow_elections
 def test_who_has_asked_is_told_on_every_node(cluster):
     leader = cluster.leader()
     node, other = cluster.others(leader)
@@ -43,6 +45,7 @@ def test_who_has_asked_is_told_on_every_node(cluster):
     node.terminate()
 
 
+@pytest.mark.slow_elections
 def test_libraries_see_no_error_of_a_failover_and_a_rolling_restart(make_cluster, node_packages):
     cluster = make_cluster(["moving-notice=20"])
     # redis-py follows the host of MOVING, and keeps its port.

@@ -20,6 +20,7 @@ def described(fields):
     return told, [told["ip"].encode(), told["port"].encode()]
 
 
+@pytest.mark.slow_elections
 def test_every_node_names_the_leader_and_tells_when_it_changes(cluster):
     leader = cluster.leader()
     others = cluster.others(leader)

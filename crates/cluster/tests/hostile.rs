@@ -25,11 +25,12 @@ proptest! {
 
     #[test]
     fn any_value_of_every_parameter(value in any_value()) {
+        // One configuration gets all refused values, so that it is compared only once.
+        let refusing = Config::default();
         for parameter in PARAMETERS {
             let config = Config::default();
-            let before = shown(&config);
             if config.set_at_start(parameter.name, &value).is_err() {
-                prop_assert_eq!(shown(&config), before.clone(), "{}", parameter.name);
+                prop_assert!(refusing.set_at_start(parameter.name, &value).is_err());
             } else {
                 // The displayed value round-trips.
                 let text = config.get(parameter.name).unwrap();
@@ -37,11 +38,11 @@ proptest! {
                 prop_assert_eq!(config.get(parameter.name).unwrap(), text);
                 let _whatever = config.check();
             }
-            let config = Config::default();
-            if config.set(parameter.name, &value).is_err() {
-                prop_assert_eq!(shown(&config), before, "{}", parameter.name);
+            if Config::default().set(parameter.name, &value).is_err() {
+                prop_assert!(refusing.set(parameter.name, &value).is_err());
             }
         }
+        prop_assert_eq!(shown(&refusing), shown(&Config::default()));
     }
 
     #[test]
