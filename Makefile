@@ -61,7 +61,7 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo build check test test-all programs test-programs lint style clippy doc deny quick unit e2e sharded release-e2e failover small transfer \
-	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds instructions fuzzers fuzz coverage
+	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	cargo build --profile demo --locked -p quorate
@@ -78,7 +78,7 @@ test: ## all tests of the promises; CI runs this
 	@MAKE=$(MAKE) ./tests/phases +tools programs -- +test-programs +style +clippy +deny +few-seeds e2e unit
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
-	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades
+	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds operator-bugs fuzz sharded release-e2e failover upgrades
 
 programs: ## the binary and the examples, with assertions and injectable bugs
 	cargo build $(ALL) --bins --examples
@@ -126,6 +126,9 @@ operator: ## like sim, with an operator who runs random sequences of runbook pro
 
 operator-seeds:
 	$(MAKE) operator SEEDS=300 FIRST=0
+
+operator-bugs: tools ## the simulated operator finds injected bugs without a scenario
+	cargo nextest run $(ALL) --run-ignored all --success-output final the_operator_finds
 
 soak: ## like sim, with a faster binary that takes longer to build; for thousands of seeds (needs LLVM)
 	LLVM=$(LLVM) ./tests/soak $(SEEDS) $(FIRST)

@@ -2,12 +2,10 @@
 
 import shutil
 import time
-from datetime import UTC, datetime
 
 import pytest
 from backups import run, ship
 from cluster import eventually
-from resp_client import as_map
 from two_regions import order, start_regions
 
 pytestmark = pytest.mark.slow_elections
@@ -157,16 +155,16 @@ def test_a_separate_database_takes_backups_only_to_a_location_of_its_own(make_cl
     assert set((tmp_path / "original").rglob("*")) == files and run("restore", tmp_path / "own")[0] == 0
 
 
-def test_the_first_restorable_time_of_a_chain_restores(make_cluster, tmp_path):
-    """The logs write their snapshots one after the other, so the base backup has writes from after its start."""
-    (tmp_path / "backups").mkdir()
-    (node,) = make_cluster(["shards=4"]).start(1).nodes
-    node.call("CONFIG", "SET", "backup-to", str(tmp_path / "backups"))
-    deadline = time.monotonic() + 90
-    with node.connect() as client:
-        while not (complete_ms := as_map(client.call("QUORATE", "STATUS"))["backups-complete-ms"]):
-            assert time.monotonic() < deadline, "no time is restorable"
-            client.pipeline([("INCR", key) for key in "abcdefgh"])
-    target = datetime.fromtimestamp(complete_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-    code, text = run("restore", tmp_path / "backups", "--time", target)
-    assert code == 0, text
+def test_a_later_recovery_of_the_old_cluster_stops_a_restored_one(make_cluster, tmp_path):
+    cluster = make_cluster(["shard-logs=shared"]).start(3)
+    restored, old, lost = cluster.nodes
+    for node in (restored, old, lost):
+        node.kill()
+    source = restored.folder.rename(tmp_path / "source")
+    assert run("restore", source, "--data-dir", restored.folder, "--replace", cluster.secret_file())[0] == 0
+    restored.restart().kill()
+    time.sleep(1)  # Forks are ordered by the second.
+    old.launch()
+    eventually(lambda: old.call("QUORATE", "RECOVER", "ACCEPT-LOSS", 1, 3, timeout=90) is not None, "the recovery succeeds", timeout=90)
+    assert_superseded(restored.launch())
+    assert old.call("SET", "k", "v") == "OK"

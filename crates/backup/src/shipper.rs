@@ -467,3 +467,6 @@ impl Shipper<'_, '_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

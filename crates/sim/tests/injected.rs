@@ -218,7 +218,11 @@ fn bugs_of_regions_are_caught() {
 
 #[test]
 fn bugs_of_timelines_are_caught() {
-    prove(timelines::SCENARIOS, |_| Promise::HonestRpo);
+    prove(timelines::SCENARIOS, |bug| match bug {
+        Bug::TakeoverTrustsLocalMembers => Promise::HonestRpo,
+        Bug::TakeoverTrustsLocalRole => Promise::TokensGrow,
+        _ => Promise::OneWriter,
+    });
 }
 
 #[test]

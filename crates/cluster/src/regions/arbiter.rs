@@ -32,9 +32,13 @@ redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
 return 0";
 
 /// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node, and for a forced recovery a suffix
-/// to the region. Returns 0, or why the claim is refused.
+/// to the region. Returns 0, or why the claim is refused. A node that has followed a later timeline is a member there, so its
+/// removal was lost.
 const CLAIM: &str = "\
-if redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1] then return 'this node was removed from the cluster' end
+local removed = redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1]
+if removed and tonumber(ARGV[1]) <= tonumber(removed:match('^on (%d+)') or ARGV[1]) then
+  return 'this node was removed from the cluster'
+end
 if redis.call('EXISTS', KEYS[2]) == 1 then return 'the primary region has a lease from the arbiter' end
 local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
 local claimant = ARGV[2] .. (ARGV[6] or '')
@@ -52,8 +56,11 @@ local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claime
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
   return 'the arbiter knows of a later takeover, so this region is no longer the primary'
 end
-redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 1)
+redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1])
 return 0";
+
+/// The refusal of a claim that another node of the region may still make.
+pub(super) const WAS_REMOVED: &str = "this node was removed from the cluster";
 
 /// The result of a script that returns 0 or a reason.
 fn granted(reply: &Value) -> Result<(), String> {

@@ -6,6 +6,7 @@
 //!
 //! As in Paxos, a later attempt gets promises from a majority too, so it keeps whatever an earlier one has committed.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_replica::{NodeId, NodeReport, RaftView, RegionRequest, RegionResponse, Role, TimelineStatus};
 
+use super::arbiter::WAS_REMOVED;
 use super::switchover::check_known;
 use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, names};
 use crate::membership::{Cluster, Inner};
@@ -30,6 +32,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
 const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const UNDER_WAY: &str = "a takeover is already under way";
 const HEARS_LEADER: &str =
     "still hears from a leader: use QUORATE REGION SWITCH while the primary region works";
 
@@ -135,9 +138,14 @@ impl Inner {
 
     /// Performs the takeover from this node's log.
     pub(super) async fn take_over_here(&self, is_automatic: bool) -> Result<(), String> {
-        let _one = self.regions.takeover_lock.try_lock().map_err(|_| "a takeover is already under way")?;
+        let _one = self.regions.takeover_lock.try_lock().map_err(|_| UNDER_WAY)?;
         let (began, me) = (Instant::now(), self.consensus().identity().node_id());
         let survey = self.survey_own_region().await;
+        // All nodes notice the silence together. A second takeover would end the election of the first, and restart its voters.
+        let is_recent = self.regions.heard().promised_at.elapsed() < ATTEMPT_TIMEOUT;
+        if is_automatic && is_recent && !self.consensus().identity().timeline().is_detached() {
+            return Err(UNDER_WAY.to_owned());
+        }
         check_no_leader(survey.reports())?;
         let answers = self.ask_region(&survey, RegionRequest::Status).await?;
         if let Some((id, _)) =
@@ -188,15 +196,24 @@ impl Inner {
         let is_asked_again =
             |report: &NodeReport| nodes.iter().any(|(_, it)| it.incarnation == report.incarnation);
         check_no_leader(survey.reports().filter(|report| !is_asked_again(report)))?;
-        let best = nodes.into_iter().max_by_key(|(id, report)| (report.last, std::cmp::Reverse(*id)));
-        let best =
-            best.filter(|_| !is_injected(Bug::TakeoverTakesAnyLog)).map_or(&survey.own, |(_, report)| report);
-        let (bus, request) = (&best.announcement.bus, RegionRequest::TakeOver { is_automatic });
-        match self.consensus().timeline_client().call(bus, request, 2 * ATTEMPT_TIMEOUT).await {
-            Ok(RegionResponse::Failed(why)) => Err(why),
-            Ok(_) => self.until_elected().await,
-            Err(error) => Err(format!("the node at {bus} does not answer: {error}")),
+        let last = nodes.iter().map(|(_, report)| report.last).max();
+        let mut best = BTreeMap::from_iter(nodes.into_iter().filter(|(_, report)| Some(report.last) == last));
+        if best.is_empty() || is_injected(Bug::TakeoverTakesAnyLog) {
+            best = BTreeMap::from([(self.consensus().identity().node_id(), &survey.own)]);
         }
+        for report in best.values() {
+            let (bus, request) = (&report.announcement.bus, RegionRequest::TakeOver { is_automatic });
+            return match self.consensus().timeline_client().call(bus, request, 2 * ATTEMPT_TIMEOUT).await {
+                Ok(RegionResponse::Failed(why)) if why == WAS_REMOVED => continue,
+                Ok(RegionResponse::Failed(why)) => Err(why),
+                Ok(_) => self.until_elected().await,
+                Err(error) => Err(format!("the node at {bus} does not answer: {error}")),
+            };
+        }
+        Err(format!(
+            "{WAS_REMOVED}, or the nodes with the most recent log were. Stop the nodes {:?}",
+            best.keys()
+        ))
     }
 
     async fn until_elected(&self) -> Result<(), String> {

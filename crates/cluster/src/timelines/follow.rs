@@ -58,7 +58,8 @@ pub(super) fn learn_lineage(identity: &Identity, other: &Announcement) -> io::Re
     let is_same_cluster = other.cluster == identity.cluster();
     identity.update_timeline(|own| {
         if is_same_cluster && own.term == other.timeline.term && own.lineage == Lineage::default() {
-            (own.lineage, own.ancestry) = (other.timeline.lineage.clone(), other.timeline.ancestry.clone());
+            (own.lineage, own.ancestry) =
+                (other.timeline.lineage.inherited(), other.timeline.ancestry.clone());
         }
     })
 }

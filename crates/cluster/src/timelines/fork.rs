@@ -49,6 +49,20 @@ fn check_recovery(survey: &Survey, lost: &[NodeId], needs_all: bool) -> Result<(
     Ok(())
 }
 
+/// A silent region may have taken over. A fork would discard its writes, so the operator must give it up by name.
+fn check_other_region(survey: &Survey, me: NodeId, lost: &[NodeId]) -> Result<(), String> {
+    let region = survey.own.members.get(&me).map(|member| &member.region);
+    let mut members = survey.own.members.iter().chain(&survey.newest().members);
+    match members
+        .find(|(id, it)| Some(&it.region) != region && !lost.contains(id) && survey.report_of(it).is_none())
+    {
+        Some((id, _)) => Err(format!(
+            "node {id} does not respond, and its region may have taken over. Restore the link, or name it as lost"
+        )),
+        None => Ok(()),
+    }
+}
+
 impl Cluster {
     /// The first step of `QUORATE RECOVER ACCEPT-LOSS`: moves the other members to a timeline that fences the `lost` ones.
     ///
@@ -81,6 +95,7 @@ impl Cluster {
         if logs.is_empty() && !lost.iter().any(|id| survey.own.members.contains_key(id)) {
             return Ok(());
         }
+        check_other_region(&survey, self.node_id(), lost).map_err(unchanged)?;
         // The fork fences the lost nodes for good, so every refusal must precede it.
         self.check_copies(&logs).map_err(unchanged)?;
         self.fork(&survey, lost).await

@@ -21,7 +21,8 @@ const TERMS_PER_NODE: u64 = 1024;
 const ANCESTRY_MAX: usize = 256;
 /// A timeline remembers this many former addresses, clusters and timelines.
 const LINEAGE_MAX: usize = 64;
-/// As a predecessor: any cluster that has the same secret, and that expects one of its members at this node's address.
+/// As a predecessor: any cluster that has the same secret, and that expects one of its members at this node's address. Only the
+/// node that the operator has placed there announces it.
 pub(crate) const ANY_CLUSTER: u64 = 0;
 
 /// The part of the log that a timeline has inherited: each term with its last index, oldest first.
@@ -56,6 +57,14 @@ impl Lineage {
     #[must_use]
     pub fn is_separate_database(&self) -> bool {
         self.created > 0 && self.predecessors.is_empty()
+    }
+
+    /// What another node adopts of it.
+    #[must_use]
+    pub fn inherited(&self) -> Self {
+        let mut lineage = self.clone();
+        lineage.predecessors.retain(|id| *id != ANY_CLUSTER);
+        lineage
     }
 
     /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced before all members have
@@ -188,7 +197,11 @@ impl Timeline {
     /// Moves to a later timeline, which ends any promise.
     pub(crate) fn follow(&mut self, later: &Self) {
         let (promised, peers) = (later.term, std::mem::take(&mut self.peers));
+        let keeps_wildcard = self.lineage.predecessors.contains(&ANY_CLUSTER);
+        let mut lineage = later.lineage.inherited();
+        lineage.predecessors.extend(keeps_wildcard.then_some(ANY_CLUSTER));
         *self = Self {
+            lineage,
             promised,
             peers,
             is_fenced: false,
@@ -422,6 +435,13 @@ mod tests {
             (node(7, &first), 9, fork(20, &[]).replacing([]), true, None),
             (node(7, &first), 9, restored.clone(), true, Some(Transition::Stop)),
             (node(7, &first), 9, restored.clone(), false, None),
+            (
+                node(7, &first),
+                9,
+                Timeline { lineage: restored.lineage.inherited(), ..restored.clone() },
+                true,
+                None,
+            ),
             (node(9, &restored), 11, fork(30, &[]).replacing([ANY_CLUSTER]), false, None),
         ] {
             assert_eq!(

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::Env;
+use quorate_keyspace::Keyspace;
 
 use super::unsafe_recovery::inspect;
 use crate::identity::Identity;
@@ -74,9 +75,19 @@ impl Predecessor {
     /// The cluster of a data directory, whether or not it still serves. Blocks.
     pub fn named_by_operator(env: &Env, dir: &Path) -> io::Result<Self> {
         let mut this = Self::of_directory(env, dir)?;
-        // An earlier recovery of this directory may have made it a separate database.
-        this.clusters.push(ANY_CLUSTER);
+        // An earlier recovery of this directory has forgotten the ID of its cluster.
+        if this.timeline.lineage.is_separate_database() {
+            this.clusters.push(ANY_CLUSTER);
+        }
         Ok(this)
+    }
+
+    /// Adds the cluster that has created the restored data, if only a secret names the predecessor. Its replacements know that ID too.
+    pub(super) fn with_origin_of(mut self, state: &Keyspace) -> Self {
+        if let Some(id) = state.cluster_id().filter(|_| self.clusters == [ANY_CLUSTER]) {
+            self.clusters.push(u128::from_le_bytes(id) as u64);
+        }
+        self
     }
 
     fn of_directory(env: &Env, dir: &Path) -> io::Result<Self> {

@@ -80,7 +80,7 @@ pub async fn restore_replacing(
     // The membership lists no old member, so the node never contacts one.
     let alone = only_voter(id, &Membership::default(), incarnation)?;
     let last = (state.term(), state.index());
-    let predecessor = predecessor.unwrap_or_default();
+    let predecessor = predecessor.unwrap_or_default().with_origin_of(&state);
     let term = fork_term(last.0.max(predecessor.last_fork()), wall_ms(), id, state.level().level);
     state.prepare_tokens_for_fork(term);
     let last_log_id = Some(log_id(last.0, last.1));

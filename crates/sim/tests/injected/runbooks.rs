@@ -1,5 +1,5 @@
 //! Bugs that the simulated operator finds without a scenario. Each search starts at a seed that has found the bug, and tries later ones
-//! if a change to the nodes has changed that run.
+//! if a change to the nodes has changed that run. That can take minutes, so `make test` leaves out the bugs that also have a scenario.
 
 use quorate_inject::Bug;
 use quorate_sim::checkers::{Promise, Violation};
@@ -22,11 +22,13 @@ fn find(bug: Bug, promise: Promise, first: u64) {
 }
 
 #[test]
+#[ignore = "make operator-bugs"]
 fn the_operator_finds_a_lost_log_tail() {
     find(Bug::LostTailIsTrusted, Promise::NoLostAck, 16);
 }
 
 #[test]
+#[ignore = "make operator-bugs"]
 fn the_operator_finds_a_takeover_that_does_nothing() {
     find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 42);
 }
@@ -37,11 +39,13 @@ fn the_operator_finds_backups_that_stop_after_a_recovery() {
 }
 
 #[test]
+#[ignore = "make operator-bugs"]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
     find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 13);
 }
 
 #[test]
+#[ignore = "make operator-bugs"]
 fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
     find(Bug::RecoveryFencesNobody, Promise::OneWriter, 1);
 }

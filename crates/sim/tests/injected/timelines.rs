@@ -1,11 +1,12 @@
-//! Emergency commands at nodes whose view of the cluster is stale (R197).
+//! Forks of the history, and emergency commands at nodes whose view of the cluster is stale (R194, R195, R197).
 
 use quorate_inject::Bug;
 use quorate_resp::Value;
 use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{Settings, SimCluster};
 
-use super::lab::SECOND;
+use super::lab::{MS, SECOND};
+use crate::simulation::regions::{EAST, TwoRegions, WEST};
 
 /// Sends commands on one connection, and returns the last reply.
 fn call(c: &mut SimCluster, node: usize, lines: &[&str]) -> Option<Value> {
@@ -47,15 +48,70 @@ fn standby_grows_without_its_first_node(seed: u64) -> Vec<Violation> {
     call(&mut c, 4, &["QUORATE REGION TAKEOVER east"]);
     c.run_for(SECOND);
     let is_lost = is_confirmed && call(&mut c, 4, &["EXISTS order"]) == Some(Value::Int(0));
-    Vec::from_iter(
-        is_lost
-            .then(|| Violation { promise: Promise::HonestRpo, what: "a confirmed write is lost".to_owned() }),
-    )
+    violated_if(is_lost, Promise::HonestRpo, "a confirmed write is lost")
+}
+
+fn violated_if(is_violated: bool, promise: Promise, what: &str) -> Vec<Violation> {
+    Vec::from_iter(is_violated.then(|| Violation { promise, what: what.to_owned() }))
+}
+
+fn token(c: &mut SimCluster, node: usize) -> Option<i64> {
+    call(c, node, &["LOCK report 1"])?.as_int()
+}
+
+/// West takes over and fails. East returns, and takes over without knowing of that.
+fn each_region_takes_over_alone(seed: u64) -> Vec<Violation> {
+    let mut c = SimCluster::down(seed, 6, Settings { learners: 3, has_standby: true, ..Settings::default() });
+    start(&mut c, [1, 4]);
+    c.crash(1);
+    call(&mut c, 4, &["QUORATE REGION TAKEOVER east"]);
+    let first = token(&mut c, 4).expect("west serves");
+    c.crash(4);
+    start(&mut c, [1]);
+    call(&mut c, 1, &["QUORATE REGION TAKEOVER west"]);
+    let second = token(&mut c, 1).expect("east serves");
+    violated_if(second <= first, Promise::TokensGrow, "the later takeover has lower tokens")
+}
+
+/// The nodes that a recovery has given up return, with a majority of their own.
+fn lost_nodes_return(seed: u64) -> Vec<Violation> {
+    let mut c = SimCluster::with(seed, 3, Settings::default());
+    [1, 2].into_iter().for_each(|n| c.crash(n));
+    c.run_for(2 * SECOND);
+    call(&mut c, 3, &["QUORATE RECOVER ACCEPT-LOSS 1 2"]);
+    cut(&mut c, &[1, 2], &[3]);
+    start(&mut c, [1, 2]);
+    c.world().network().heal();
+    c.run_for(5 * SECOND);
+    token(&mut c, 3).expect("the recovered node serves");
+    violated_if(token(&mut c, 1).is_some(), Promise::OneWriter, "a lost node grants a lock")
+}
+
+/// West takes over automatically. East returns, reaches only the arbiter, and is told to remove west.
+fn deposed_region_removes_the_other(seed: u64) -> Vec<Violation> {
+    let settings = Settings { learners: 3, has_standby: true, ..Settings::default() };
+    let c = &mut SimCluster::down(seed, 6, settings.with("region-arbiter", "n200:6379"));
+    c.start_arbiter();
+    start(c, [1, 4]);
+    c.run_for(3 * SECOND);
+    cut(c, &[1], &[4]);
+    c.crash(1);
+    c.run_for(15 * SECOND);
+    start(c, [1]);
+    c.run_for(5 * SECOND);
+    call(c, 1, &["QUORATE REGION REMOVE west"]);
+    c.run_for(2 * SECOND);
+    token(c, 4).expect("west serves");
+    violated_if(token(c, 1).is_some(), Promise::OneWriter, "both regions grant a lock")
 }
 
 /// The bug that each scenario is for.
-pub(crate) const SCENARIOS: &[super::Scenario] =
-    &[(Bug::TakeoverTrustsLocalMembers, standby_grows_without_its_first_node, 1)];
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::TakeoverTrustsLocalMembers, standby_grows_without_its_first_node, 1),
+    (Bug::TakeoverTrustsLocalRole, each_region_takes_over_alone, 1),
+    (Bug::RecoveryFencesNobody, lost_nodes_return, 1),
+    (Bug::RemovalIgnoresTimeline, deposed_region_removes_the_other, 1),
+];
 
 #[test]
 fn a_recovery_is_refused_while_a_reachable_node_has_a_leader() {
@@ -95,4 +151,31 @@ fn a_refused_recovery_fences_no_node() {
     assert!(why.contains("nothing was changed: no reachable node has a copy"), "{why}");
     start(&mut c, [1, 2]);
     assert_eq!(call(&mut c, 2, &["EXISTS order"]), Some(Value::Int(1)));
+}
+
+#[test]
+fn a_recovery_must_name_a_silent_region() {
+    let mut c = SimCluster::down(0, 6, Settings { learners: 3, has_standby: true, ..Settings::default() });
+    start(&mut c, 1..=4);
+    cut(&mut c, &[1, 2, 3], &[4]);
+    c.crash(3);
+    call(&mut c, 4, &["QUORATE REGION TAKEOVER east", "SET order paid"]);
+    let why = refusal(&mut c, 1, "QUORATE RECOVER ACCEPT-LOSS 3");
+    assert!(why.contains("nothing was changed") && why.contains("may have taken over"), "{why}");
+    c.world().network().heal();
+    c.run_for(5 * SECOND);
+    assert_eq!(call(&mut c, 4, &["EXISTS order"]), Some(Value::Int(1)));
+}
+
+#[test]
+fn a_lost_removal_of_one_standby_node_prevents_no_takeover() {
+    let mut regions = TwoRegions::new(0, true, 5 * MS, Settings::default());
+    regions.c.run_for(3 * SECOND);
+    regions.cut(&EAST.1, &WEST.1);
+    let first = WEST.1.into_iter().filter_map(|n| regions.c.member_id(n)).min().expect("they are members");
+    regions.insist(1, &["QUORATE", "NODE", "REMOVE", &first.to_string()]);
+    EAST.1.into_iter().for_each(|n| regions.c.crash(n));
+    regions.c.run_for(15 * SECOND);
+    // No second takeover has made a node restart.
+    assert!(WEST.1.into_iter().all(|n| token(&mut regions.c, n).is_some()), "{}", regions.c.describe());
 }
