@@ -175,6 +175,10 @@ fn newer_writes_survive() {
             "",
         ),
         ("SET k old", "\0evict k", "SET k new", "GET k", "new"),
+        ("SET k 1", "EXPIRE k 0 NX", "SET k 2 EX 900", "GET k", "2"),
+        ("", "SET k a NX PX 900; EVAL redis.call('PEXPIRE','k',2000) 0", "SET k mine", "TTL k", ":-1"),
+        ("RPUSH l a; EXPIRE l 100", "EXPIRE l 900; LPOP l", "RPUSH l b", "TTL l", ":840"),
+        ("SET k 1 EX 100", "EXPIRE k 900; SET k 2 IFEQ 1", "INCRBY k 5", "TTL k", ":840"),
         ("SET k 1", "PEXPIRE k 900 NX", "SET k 2 EX 900", "GET k", "2"),
         ("SET k 1 PX 900", "PEXPIRE k 1000", "SET k 2 EX 900", "GET k", "2"),
         ("ZADD z -inf a 1 b", "ZREMRANGEBYSCORE z -inf 5", "ZADD z 9 b 2 c", "ZRANGE z 0 -1", "c b"),
@@ -216,6 +220,9 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         ("RPUSH a job", MOVE, MOVE, "LLEN b", ":1"),
         ("SADD free seat", "SMOVE free ann seat", "SMOVE free bob seat", "EXISTS ann bob", ":1"),
         ("SET lock ann EX 900", "EVAL redis.call('DEL','lock') 0", "SET lock bob", "GET lock", "bob"),
+        ("SET k 1", "SET k 2 IFNE done", "SET k done", "GET k", "done"),
+        ("", "SET k 1 IFNE xx", "SET k xx", "GET k", "xx"),
+        ("HSET h f 1", "HSETEX h FIELDS 1 f 2 FXX EX 900", "DEL h", "EXISTS h", ":0"),
         ("SET k 1", "SET k 2 XX", "DEL k", "EXISTS k", ":0"),
         ("SET k 1 PX 900", "SET k 2 IFEQ 1", "SET k 3", "GET k", "3"),
         ("SET k 1 EX 900", "SET k 2 IFEQ 1 EX 900", "DEL k", "EXISTS k", ":0"),
@@ -230,6 +237,36 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
         let _injected = inject(Some(Bug::LostWritesOmitConditions));
         assert_ne!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn a_skipped_write_does_not_skip_other_writes() {
+    const REQUEST: &str =
+        "EVAL redis.call('SETNX','id',1)redis.call('INCR','n')redis.call('EXPIRE','k',900) 0";
+    for (before, after, read, expected) in [
+        ("XADD k * other client", "PING", "XLEN k", ":1"),
+        ("SET k v PX 900", "PERSIST k", "TTL k", ":-1"),
+        ("SET k v EX 100", "EXPIRE k 5000", "TTL k", ":4940"),
+    ] {
+        let mut fork = Fork::of("", &format!("{before}; {REQUEST}; {after}"), "SET id 1");
+        assert_eq!([fork.read("EXISTS n"), fork.read(read)], [":0", expected], "{before}");
+    }
+}
+
+#[test]
+fn unchanged_keys_cause_no_conflict() {
+    for (shared, lost) in [
+        ("SET k old", "\0evict k; SET k new NX"),
+        ("RPUSH k a", "\0evict k; RPUSH k a"),
+        ("SET k stale", "\0evict k; DEL k"),
+        ("", "XADD k * a b; SET k 1 XX"),
+        (
+            "XCFGSET x CAPTURE k; XGROUP CREATE x g 0; SET k 1",
+            "XTRIM x MAXLEN 0; EVAL redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') 0",
+        ),
+    ] {
+        assert_eq!(Fork::of(shared, lost, "").differences(), [""; 0], "{lost}");
     }
 }
 

@@ -30,6 +30,8 @@ pub(super) enum Repeat {
     Elements,
     /// By the new values of the members that it names.
     Members,
+    /// By deleting the key if it has not changed. Later writes have found it missing.
+    Eviction,
     /// By the new TTL.
     Expiry,
     /// By the change of a stream.
@@ -81,16 +83,19 @@ impl WriteCtx<'_> {
         let name = command.map_or("", |command| command.name);
         // The commands that a script calls are recorded one by one.
         let runs_script = command.is_some_and(is_script);
-        let is_implicit =
-            runs_script || matches!(args[0], b"\0reclaim" | b"\0evict" | b"\0leave" | b"\0arrive");
-        let repeat = if is_implicit { Repeat::Implicit } else { Repeat::of(name) };
+        let repeat = match args[0] {
+            b"\0evict" => Repeat::Eviction,
+            b"\0reclaim" | b"\0leave" | b"\0arrive" => Repeat::Implicit,
+            _ if runs_script => Repeat::Implicit,
+            _ => Repeat::of(name),
+        };
         if let Some(journal) = self.keyspace.journal() {
             // A string that is shared is copied whole for each change.
             journal.keeps_values = !matches!(name, "append" | "setrange" | "setbit" | "bitfield");
         }
         if name == "swapdb" || name.starts_with("flush") {
             self.keyspace.put_deferred_if(|at| name != "flushdb" || at.0 == db);
-        } else if args[0] == b"\0evict" {
+        } else if repeat == Repeat::Eviction {
             self.keyspace.with_journal(|keyspace, journal| {
                 args[1..].iter().for_each(|key| keyspace.put_deferred(journal, &(db, (*key).into())));
             });
@@ -103,10 +108,10 @@ impl WriteCtx<'_> {
                 if repeat == Repeat::Rename || !has_deferred_ttl {
                     // A lock is acquired only under its final name.
                     let lock = journal.deferred().locks.take(&at);
-                    keyspace.put_deferred(journal, &at);
+                    journal.unconditionally(|journal| keyspace.put_deferred(journal, &at));
                     journal.deferred().locks.extend(lock);
                 } else if name == "xcfgset" {
-                    keyspace.put_deferred_stream(journal, &at);
+                    journal.unconditionally(|journal| keyspace.put_deferred_stream(journal, &at));
                 }
             });
         }

@@ -60,16 +60,28 @@ impl Change<'_> {
 impl Cause<'_> {
     /// The position of an option. Keys and values are not searched.
     fn option_at(&self, name: &str) -> Option<usize> {
-        let first = match self.name {
+        let mut at = match self.name {
             "delex" | "hsetex" => 2,
             "set" | "copy" | "expire" | "pexpire" | "expireat" | "pexpireat" => 3,
             "restore" => 4,
             "msetex" => 2 + 2 * parse_i64(self.args[1])? as usize,
             _ => return None,
         };
-        let is = |at: &usize, name: &str| self.args[*at].eq_ignore_ascii_case(name.as_bytes());
-        let ends = |at: &usize| self.name == "hsetex" && is(at, "FIELDS");
-        (first..self.args.len()).find(|at| is(at, name) || ends(at)).filter(|at| is(at, name))
+        loop {
+            at += match &self.args.get(at)?.to_ascii_uppercase()[..] {
+                word if word == name.as_bytes() => return Some(at),
+                b"FIELDS" => 2 + 2 * parse_i64(self.args.get(at + 1)?)? as usize,
+                b"IFEQ" | b"IFNE" | b"IFDEQ" | b"IFDNE" => 2,
+                _ => 1,
+            };
+        }
+    }
+
+    /// The fields of HSETEX.
+    fn fields(&self) -> impl Iterator<Item = &[u8]> {
+        let words = self.option_at("FIELDS").map_or(&[][..], |at| &self.args[at + 1..]);
+        let count = words.first().and_then(|count| parse_i64(count)).unwrap_or(0);
+        words.iter().copied().skip(1).step_by(2).take(count as usize)
     }
 
     pub(super) fn has_option(&self, name: &str) -> bool {
@@ -81,23 +93,28 @@ impl Cause<'_> {
         self.name == "setnx" || self.name == "set" && self.has_option("NX")
     }
 
-    /// Whether the command changes a string only if it has a certain value.
+    /// Whether the command depends on the value of a string.
     pub(super) fn compares(&self) -> bool {
-        self.name == "delifeq" || self.has_option("IFEQ") || self.has_option("IFDEQ")
+        self.name == "delifeq" || ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| self.has_option(name))
     }
 
     /// The conditions of the command on one of its keys, except those that its effects state themselves.
     pub(super) fn conditions(&self, change: &Change<'_>, in_script: bool) -> Vec<Condition> {
         let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
-        let fields =
-            || self.args.iter().skip(self.option_at("FIELDS").map_or(usize::MAX, |at| at + 2)).step_by(2);
         let if_new = || (!change.old.existed).then(|| change.is_missing());
         Vec::from_iter(match self.name {
             "hsetex" if self.has_option("FNX") => {
-                return fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
+                return self.fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
             }
             "hsetex" if self.has_option("FXX") => {
-                return fields().map(|field| change.has("HEXISTS", Some(field))).collect();
+                return self.fields().map(|field| change.has("HEXISTS", Some(field))).collect();
+            }
+            // The file does not create these if they are overwritten.
+            "set" | "msetex"
+                if matches!(old, Some(Value::Stream(_) | Value::Queue(_) | Value::Lock(_)))
+                    && self.has_option("XX") =>
+            {
+                None
             }
             "set" | "msetex" if self.has_option("XX") => Some(change.has("EXISTS", None)),
             "set" if self.compares() || self.has_option("IFTOKEN") => change.has_old_string().or_else(if_new),
@@ -133,6 +150,10 @@ impl DeferredEffects {
 
     /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to another consumer.
     pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &Change<'_>) {
+        if let (old, Some(Value::Stream(_))) = change.values() {
+            let last = old.and_then(|old| old.as_stream().ok()).map(|old| old.last_id());
+            self.shared_ids.entry(change.at.clone()).or_insert(last.unwrap_or_default());
+        }
         // A key with a TTL may be missing during the replay.
         let condition = match (cause.name, change.values()) {
             _ if self.acknowledgements.is_none() || change.old.expiry_ms > 0 => None,
@@ -165,8 +186,10 @@ impl DeferredEffects {
         let (from, to) = (position_in(change.values().0)?, position_in(change.values().1)?);
         let Some(base) = self.streams.get(change.at) else {
             // The target captures the replayed changes under new IDs, and delivers them again.
-            let [from, to] = [from, to].map(|id| id.to_string());
-            return Some(change.condition(&[PRELUDE, IS_AT], &[group, from.as_bytes(), to.as_bytes()]));
+            let lost = (to > self.shared_ids[change.at]).then(|| to.to_string());
+            let from = from.to_string();
+            let args = [group, from.as_bytes()].into_iter().chain(lost.as_ref().map(String::as_bytes));
+            return Some(change.condition(&[PRELUDE, IS_AT], &Vec::from_iter(args)));
         };
         let base = base.as_ref()?.as_stream().ok()?;
         let position = base.group(group).filter(|_| to <= base.last_id())?.last_id().to_string();

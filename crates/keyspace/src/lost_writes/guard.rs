@@ -2,30 +2,35 @@
 //!
 //! One script checks the conditions and then executes the effects. Scripts cannot call scripts, so it contains those as functions.
 
+use std::collections::BTreeSet;
+
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Decoder, Limits};
 
 use super::fits_script;
+use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
 use crate::state::deferred_effects::Condition;
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent, Line};
 
-/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `IF function keys …` or
-/// `CALL function keys …`.
-const RUN_STEPS: &[u8] = b"local at, failure = 1 while ARGV[at] do local verb, last, reply = ARGV[at + 1], at + ARGV[at] \
-    if verb == 'IF' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
+/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `IF function keys …`,
+/// `CALL function keys …` or `ELSE`.
+const RUN_STEPS: &[u8] = b"local at, failure, skips = 1 while ARGV[at] do local verb, last, reply = ARGV[at + 1], at + ARGV[at] \
+    if verb == 'ELSE' then skips = not skips elseif skips then \
+    elseif verb == 'IF' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
     reply = f[ARGV[at + 2] + 0]({unpack(ARGV, at + 4, keys)}, {unpack(ARGV, keys + 1, last)}) \
+    if verb == 'IF' and not reply then skips = true \
+    reply = redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
     else reply = redis.pcall(unpack(ARGV, at + 1, last)) end \
-    if verb == 'IF' and not reply then \
-    return redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
-    if type(reply) == 'table' and reply.err then failure = reply end at = last + 1 end return failure";
+    if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 end return failure";
 
 /// The script for one write, while it is built.
 #[derive(Default)]
 struct GuardedScript {
     functions: Vec<Vec<u8>>,
     steps: Vec<Vec<u8>>,
+    keys: BTreeSet<Vec<u8>>,
     db: usize,
 }
 
@@ -57,6 +62,7 @@ impl GuardedScript {
         let request = decoder.next().ok()??;
         let words = Vec::from_iter(request.iter());
         self.select(line.db);
+        self.keys.extend(keys_of(&words).map(<[u8]>::to_vec));
         match &words[..] {
             [b"EVAL", source, args @ ..] => self.call(b"CALL", source, args),
             _ if named(&words)?.flags.contains(Flags::NOSCRIPT) => return None,
@@ -74,6 +80,19 @@ impl GuardedScript {
 }
 
 impl Journal {
+    /// Runs `write`, whose commands are executed even if the current write is skipped.
+    pub(super) fn unconditionally(&mut self, write: impl FnOnce(&mut Self)) {
+        let start = self.events.len();
+        write(self);
+        for at in start..self.events.len() {
+            if let (JournalEvent::Command(line), Some(deferred)) = (&self.events[at], &mut self.deferred)
+                && !deferred.is_finished
+            {
+                deferred.unconditional.push((at, line.clone()));
+            }
+        }
+    }
+
     /// Replaces the events from `start` on by a script that first checks the conditions. Effects that fit no script stay unconditional.
     pub(super) fn guard(&mut self, start: usize, conditions: &[Condition]) {
         if conditions.is_empty() || start >= self.events.len() || is_injected(Bug::LostWritesOmitConditions) {
@@ -85,14 +104,24 @@ impl Journal {
             script.select(at.0);
             let args = [&b"1"[..], &at.1].into_iter().chain(args.iter().map(Vec::as_slice));
             script.call(b"IF", source, &Vec::from_iter(args));
+            script.keys.insert(at.1.to_vec());
         }
-        let is_whole = self.events[start..]
+        let mut is_whole = self.events[start..]
             .iter()
             .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
         script.select(db);
-        let source = script.source();
-        let line = [&b"EVAL"[..], &source, b"0"].into_iter().chain(script.steps.iter().map(Vec::as_slice));
-        let line = Vec::from_iter(line);
+        script.step(&[b"ELSE"]);
+        if conditions.iter().any(|condition| condition.at.0 != db) {
+            script.step(&[b"SELECT", db.to_string().as_bytes()]);
+        }
+        for (at, line) in self.deferred().unconditional.iter_mut().filter(|(at, _)| *at >= start) {
+            *at = start;
+            is_whole &= script.effect(line).is_some();
+        }
+        script.select(db);
+        let (source, count) = (script.source(), script.keys.len().to_string());
+        let args = script.keys.iter().chain(&script.steps).map(Vec::as_slice);
+        let line = Vec::from_iter([&b"EVAL"[..], &source, count.as_bytes()].into_iter().chain(args));
         if is_whole && fits_script(&line) {
             self.events.truncate(start);
             self.line(db, &line);

@@ -8,6 +8,7 @@ use quorate_data::rdb::Version;
 use quorate_data::types::list::End;
 use quorate_data::types::sample::sample;
 use quorate_data::value::Value;
+use quorate_script::Sha;
 
 use super::commands::{Cause, Repeat};
 use super::strings::put_string;
@@ -24,12 +25,20 @@ pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;
 /// Executes a command. If that creates the key, it gets the expiry time in the first argument.
 const KEEP_TTL: &[u8] = b"if redis.call('EXISTS', KEYS[1]) == 1 then return redis.call(unpack(ARGV, 2)) end \
     redis.pcall(unpack(ARGV, 2)) redis.call('PEXPIREAT', KEYS[1], ARGV[1])";
-/// Restores a missing key from the given time on. Before that time, a client has deleted it.
+/// Restores a missing key from the time in the first argument on. Before that time, a client has deleted it.
 const REVIVE: &[u8] = b"local now = redis.call('TIME') \
-    if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], 0, ARGV[2]) end";
-/// Removes the TTL, unless the target has extended it beyond the given time.
+    if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
+/// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
+const SUSPENDED_MS: u64 = 253_402_300_798_765;
+/// Sets the second expiry time, unless the target has extended the TTL beyond the first.
 const SUSPEND_TTL: &[u8] =
-    b"if redis.call('PEXPIRETIME', KEYS[1]) <= tonumber(ARGV[1]) then redis.call('PERSIST', KEYS[1]) end";
+    b"if redis.call('PEXPIRETIME', KEYS[1]) <= tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end";
+/// Sets the second expiry time if the key has the first.
+const RESUME_TTL: &[u8] =
+    b"if redis.call('PEXPIRETIME', KEYS[1]) == tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end";
+/// Deletes a key whose payload has the given SHA-1.
+const EVICT: &[u8] = b"local payload = redis.pcall('DUMP', KEYS[1]) \
+    if type(payload) == 'string' and redis.sha1hex(payload) == ARGV[1] then redis.call('DEL', KEYS[1]) end";
 /// Removes the members that still have their scores. The arguments are pairs of a member and its score.
 const REMOVE_SCORED: &[u8] = b"for i = 1, #ARGV, 2 do \
     if tonumber(redis.call('ZSCORE', KEYS[1], ARGV[i]) or '') == tonumber(ARGV[i + 1]) then redis.call('ZREM', KEYS[1], ARGV[i]) end end";
@@ -62,8 +71,9 @@ impl KeyWriter<'_> {
 
     /// Ends [`SUSPEND_TTL`].
     fn resume_ttl(&mut self, ms: u64) {
-        if ms > 0 {
-            self.line("PEXPIREAT", &[ms.to_string().as_bytes(), b"NX"]);
+        match ms {
+            0 => self.line("PERSIST", &[]),
+            _ => self.script(RESUME_TTL, &[SUSPENDED_MS.to_string().as_bytes(), ms.to_string().as_bytes()]),
         }
     }
 
@@ -95,7 +105,7 @@ impl Change<'_> {
         let deferred = journal.deferred();
         match self.new {
             None => _ = deferred.ttls.remove(self.at),
-            Some(_) if deferred.ttls.contains(self.at) => {}
+            Some(_) if deferred.ttls.contains(self.at) => deferred.expiry_ms = SUSPENDED_MS,
             Some(record) => deferred.expiry_ms = record.expire_at_ms(),
         }
         let result = write(&mut self.writer(journal));
@@ -123,12 +133,15 @@ impl Keyspace {
         journal.keeps_values = true;
         for (at, old) in touched.iter_mut().filter(|(_, old)| is_past(old.expiry_ms, self.time_ms())) {
             let (has_ttl, queue) = (journal.deferred().ttls.remove(at), journal.deferred().queues.remove(at));
-            let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
-            if has_ttl {
-                out.resume_ttl(old.expiry_ms);
-            } else if queue.is_some_and(|queue| queue.base.is_some() && queue.expiry_ms != old.expiry_ms) {
-                out.expire_at(old.expiry_ms);
-            }
+            journal.unconditionally(|journal| {
+                let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
+                if has_ttl {
+                    out.resume_ttl(old.expiry_ms);
+                } else if queue.is_some_and(|queue| queue.base.is_some() && queue.expiry_ms != old.expiry_ms)
+                {
+                    out.expire_at(old.expiry_ms);
+                }
+            });
             journal.deferred().streams.remove(at);
             *old = OldKey::default();
         }
@@ -152,8 +165,11 @@ impl Keyspace {
         }
         let (start, in_script) = (journal.events.len(), journal.deferred().in_script);
         journal.deferred().note_request_id(cause, &changes, start);
+        let suspended =
+            Vec::from_iter(changes.iter().filter(|change| journal.deferred().ttls.contains(change.at)));
         match cause.repeat {
             Repeat::Implicit => {}
+            Repeat::Eviction => changes.iter().for_each(|change| self.put_eviction(journal, change)),
             Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
             Repeat::Rename => self.put_rename(journal, cause, &changes),
             Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, cause, change)),
@@ -174,6 +190,12 @@ impl Keyspace {
             start,
             &Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script))),
         );
+        // The command has replaced these TTLs, but the target may skip it, or keep other elements in the key.
+        for change in suspended {
+            if !journal.deferred().ttls.contains(change.at) {
+                journal.unconditionally(|journal| change.writer(journal).resume_ttl(change.old.expiry_ms));
+            }
+        }
     }
 
     /// Handles the change of a lock or within a queue or a stream. Returns false for any other change.
@@ -237,7 +259,12 @@ impl Keyspace {
             (Value::Queue(new), Some(changed)) => {
                 let is_extended = changed.expiry_ms > 0 && !(1..=changed.expiry_ms).contains(&until_ms);
                 if let Some(base) = changed.base.as_ref().filter(|_| is_extended) {
-                    self.put_if_missing(&mut out, &Value::Queue(Box::new(base.clone())), changed.expiry_ms);
+                    self.put_if_missing(
+                        &mut out,
+                        &Value::Queue(Box::new(base.clone())),
+                        changed.expiry_ms,
+                        0,
+                    );
                     out.line("PERSIST", &[]);
                 }
                 self.put_queue(&mut out, changed, new);
@@ -267,40 +294,55 @@ impl Keyspace {
         }
     }
 
-    /// Creates a key, without a TTL, if the target lacks it after `from_ms`.
-    pub(super) fn put_if_missing(&self, out: &mut KeyWriter<'_>, value: &Value, from_ms: u64) {
-        let payload = self.payload_of(value);
-        if fits_script(&[&payload]) {
-            out.script(REVIVE, &[from_ms.to_string().as_bytes(), &payload]);
+    /// Creates a key if the target lacks it after `from_ms`. `expiry_ms` may be 0.
+    pub(super) fn put_if_missing(
+        &self,
+        out: &mut KeyWriter<'_>,
+        value: &Value,
+        from_ms: u64,
+        expiry_ms: u64,
+    ) {
+        let (payload, from, expiry) = (self.payload_of(value), from_ms.to_string(), expiry_ms.to_string());
+        let args = [from.as_bytes(), expiry.as_bytes(), &payload, b"ABSTTL"];
+        if fits_script(&args) {
+            out.script(REVIVE, &args);
         } else if payload.len() <= PAYLOAD_BYTES_MAX {
-            out.line("RESTORE", &[b"0", &payload]);
+            out.line("RESTORE", &args[1..]);
         }
     }
 
     fn put_expiry(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
-        let Some(record) = change.new else {
-            journal.deferred().ttls.remove(change.at);
-            return change.writer(journal).line("DEL", &[]);
-        };
-        let (old_ms, new_ms) = (change.old.expiry_ms, record.expire_at_ms());
-        if journal.deferred().ttls.contains(change.at) {
-            return;
-        }
+        let (old_ms, new_ms) = (change.old.expiry_ms, change.new.map_or(1, Record::expire_at_ms));
         if old_ms == new_ms {
             return;
         }
-        if old_ms == 0 || (1..old_ms).contains(&new_ms) {
+        let is_suspended = journal.deferred().ttls.remove(change.at);
+        let is_extended = old_ms > 0 && !(1..old_ms).contains(&new_ms);
+        let Some(record) = change.new.filter(|_| is_suspended || is_extended) else {
             let expiry = new_ms.to_string();
             let options = ["NX", "XX", "LT"].into_iter().filter(|option| cause.has_option(option));
             let words = [expiry.as_str()].into_iter().chain(options).map(str::as_bytes);
             return change.writer(journal).line("PEXPIREAT", &Vec::from_iter(words));
+        };
+        if new_ms == 0 {
+            if !is_suspended {
+                self.put_if_missing(&mut change.writer(journal), &record.value, old_ms, 0);
+            }
+            return change.writer(journal).line("PERSIST", &[]);
         }
         journal.deferred().ttls.insert(change.at.clone());
-        let mut out = change.writer(journal);
-        self.put_if_missing(&mut out, &record.value, old_ms);
-        match new_ms {
-            0 => out.line("PERSIST", &[]),
-            _ => out.script(SUSPEND_TTL, &[new_ms.to_string().as_bytes()]),
+        if !is_suspended {
+            journal.unconditionally(|journal| {
+                self.put_if_missing(&mut change.writer(journal), &record.value, old_ms, SUSPENDED_MS);
+            });
+        }
+        let times = [old_ms.max(new_ms), SUSPENDED_MS].map(|ms| ms.to_string());
+        change.writer(journal).script(SUSPEND_TTL, &times.each_ref().map(String::as_bytes));
+    }
+
+    fn put_eviction(&self, journal: &mut Journal, change: &Change<'_>) {
+        if let (Some(old), None) = change.values() {
+            change.writer(journal).script(EVICT, &[Sha::of(&self.payload_of(old)).to_string().as_bytes()]);
         }
     }
 
@@ -313,6 +355,7 @@ impl Keyspace {
                 &mut KeyWriter { journal, db: cause.db, key: cause.args[1] },
                 &record.value,
                 record.expire_at_ms(),
+                0,
             );
         }
         journal.deferred().ttls.remove(to.at);

@@ -1,7 +1,7 @@
 //! Translates log entries that a rewind drops into commands that repeat their effects on another timeline (R196).
 //!
 //! It uses the journal of [`crate::psync`]. Unlike a Redis replica, the target has received other writes meanwhile, and its clock has
-//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, eviction, change data capture, and
+//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, change data capture, and
 //! the jobs with CALL that it has too.
 //!
 //! | module | contents |
@@ -64,6 +64,7 @@ impl LostWrites {
             Some(_) => {}
             None => self.0.apply_blank(index, term),
         }
+        self.0.journal()?.deferred().unconditional.clear();
         let mut events = std::mem::take(&mut self.0.journal()?.events);
         let starts = boundaries.0.into_iter().rev().chain([0]);
         let mut writes = Vec::from_iter(starts.map(|at| commands_of(events.split_off(at.min(events.len())))));
@@ -122,7 +123,7 @@ impl Keyspace {
                     .filter(|at| is_due(at))
                     .cloned(),
             ) {
-                keyspace.put_deferred(journal, &at);
+                journal.unconditionally(|journal| keyspace.put_deferred(journal, &at));
             }
         });
     }

@@ -34,7 +34,7 @@ impl Keyspace {
     pub(super) fn put_stream(&self, out: &mut KeyWriter<'_>, old: Option<&Value>, new: &Value) {
         let (Ok(stream), empty) = (new.as_stream(), Stream::new()) else { return };
         if old.is_none() && stream.is_empty() {
-            self.put_if_missing(out, new, 0);
+            self.put_if_missing(out, new, 0, 0);
         }
         let (old, new) = (old.and_then(|old| old.as_stream().ok()).unwrap_or(&empty), stream);
         let added = put_entries(out, old, new);

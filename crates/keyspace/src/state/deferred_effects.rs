@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_data::types::queue::Queue;
+use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
+
+use super::psync_journal::Line;
 
 /// A database and a key.
 pub(crate) type DbKey = (usize, Box<[u8]>);
@@ -37,7 +40,7 @@ pub(crate) struct Condition {
 pub(crate) struct DeferredEffects {
     /// When the file is written, in Unix milliseconds.
     pub(crate) now_ms: u64,
-    /// The keys whose TTL was extended. They have none during the replay.
+    /// The keys whose TTL was extended. They do not expire during the replay.
     pub(crate) ttls: BTreeSet<DbKey>,
     /// The locks that were acquired or extended.
     pub(crate) locks: BTreeSet<DbKey>,
@@ -53,6 +56,10 @@ pub(crate) struct DeferredEffects {
     pub(crate) request_id: Option<(usize, Condition)>,
     /// The conditions of the running transaction or script.
     pub(crate) acknowledgements: Option<Vec<Condition>>,
+    /// The commands of this entry that later or earlier writes need, each with the position of its event. No condition skips them.
+    pub(crate) unconditional: Vec<(usize, Line)>,
+    /// The last ID of each changed stream at the fork.
+    pub(crate) shared_ids: BTreeMap<DbKey, StreamId>,
     /// Whether all entries have been applied.
     pub(crate) is_finished: bool,
 }

@@ -16,7 +16,7 @@ pub(crate) const PENDING_BYTES_MAX: usize = 256 << 20;
 pub(crate) const EVENT_BYTES: usize = 96;
 
 /// An encoded Redis command.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) db: usize,
     pub(crate) bytes: Vec<u8>,
