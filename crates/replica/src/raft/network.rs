@@ -208,12 +208,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Rpc<BoxStream<'s, Appended>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        // The search may see the end of the stream before the pump does. openraft's stream panics if it is polled after that.
+        let mut input = input.fuse();
         Box::pin(async move {
             let is_silent = self.is_silent.clone();
             let silence = move || match is_silent.load(Ordering::Relaxed) {
@@ -282,7 +284,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
             };
             tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
-            Ok(response_stream(rx, unprocessed).boxed())
+            Ok(response_stream(rx, unprocessed).fuse().boxed())
         })
     }
 

@@ -501,7 +501,7 @@ impl RpcServer {
     {
         let (tx, rx) = mpsc::channel(64);
         let input = futures_util::stream::unfold(rx, |mut rx| async { rx.recv().await.map(|r| (r, rx)) });
-        let mut output = Box::pin(self.raft.stream_append(Box::pin(input)));
+        let mut output = Box::pin(self.raft.stream_append(Box::pin(input.fuse())));
         loop {
             tokio::select! {
                 biased;

@@ -132,6 +132,7 @@ impl Operator {
             reply = connection.reply();
             reply.is_some() || connection.ended().is_some() || !this.is_running(n)
         });
+        self.is_interrupted = reply.is_none() && self.is_running(n);
         let text =
             reply.as_ref().map_or("no reply", |reply| reply.as_error().or(reply.as_str()).unwrap_or("done"));
         self.note(format!("{}: {text}", name(n)));

@@ -75,6 +75,8 @@ pub(super) struct History {
     /// When the last forced timeline appeared.
     last_forced: Duration,
     confirmed: BTreeSet<WriteId>,
+    /// When a timeline removed a host with its region.
+    removals: BTreeMap<(usize, TimelineId), Duration>,
     sessions: BTreeSet<String>,
     /// The last write of each host, as an index of `writes`.
     latest: BTreeMap<usize, usize>,
@@ -148,6 +150,10 @@ impl History {
         self.confirmed.insert(id);
     }
 
+    pub(super) fn record_removal(&mut self, host: usize, timeline: TimelineId) {
+        self.removals.entry((host, timeline)).or_insert(self.now);
+    }
+
     pub(super) fn record_session(&mut self, session: String) {
         if let Some(session) = self.sessions.replace(session) {
             self.report(Promise::TokensGrow, &format!("the ONCE session {session} was issued twice"));
@@ -178,6 +184,11 @@ impl History {
             return;
         }
         let is_lost = !write.follows(earlier);
+        // Without an arbiter, a region cannot know that it was removed. Another standby has confirmed the write, which must be listed.
+        let removal = self.removals.get(&(write.host, earlier.timeline));
+        if is_lost && !self.has_arbiter && removal.is_some_and(|at| *at < earlier.sent) {
+            self.confirmed.remove(&earlier.id);
+        }
         // Only an offline recovery or a restore leads to another cluster ID.
         let has_only_takeovers = self.last_forced <= epoch.min(earlier_epoch)
             && write.timeline.cluster == earlier.timeline.cluster;

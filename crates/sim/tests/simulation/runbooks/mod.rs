@@ -73,6 +73,8 @@ struct Operator {
     is_healed: bool,
     /// No node was added or removed since then.
     has_same_members: bool,
+    /// The last command got no reply from a running node.
+    is_interrupted: bool,
     faults: Faults,
     history: History,
     backups: Backups,
@@ -107,6 +109,7 @@ impl Operator {
             config,
             primary: EAST,
             is_healed: false,
+            is_interrupted: false,
             has_same_members: false,
             faults: Faults::default(),
             history: History::new(has_arbiter),

@@ -78,7 +78,11 @@ impl Operator {
 
     /// Repeats a command that has failed, as the runbooks advise.
     pub(super) fn insist(&mut self, hosts: &[usize], line: &str) -> Option<(usize, Value)> {
-        for _ in 0..if self.is_intact() { ATTEMPTS_MAX } else { 2 } {
+        let attempts = if self.is_intact() { ATTEMPTS_MAX } else { 2 };
+        for attempt in 0..ATTEMPTS_MAX {
+            if attempt >= attempts && !self.is_interrupted {
+                break;
+            }
             if let Some(done) = self.attempt(hosts, line) {
                 return Some(done);
             }
@@ -226,7 +230,9 @@ impl Operator {
         self.has_same_members = false;
         removed.iter().for_each(|n| self.hosts[*n].may_be_removed = true);
         for _ in 0..self.rng.u8(1..=2) {
-            self.attempt(&hosts, &format!("QUORATE REGION REMOVE {}", other(kept)));
+            if let Some((at, _)) = self.attempt(&hosts, &format!("QUORATE REGION REMOVE {}", other(kept))) {
+                removed.iter().for_each(|n| self.history.record_removal(*n, self.hosts[at].timeline));
+            }
         }
     }
 

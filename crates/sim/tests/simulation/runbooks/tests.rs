@@ -7,6 +7,12 @@ fn runbooks_keep_the_promises() {
     (0..6).for_each(|seed| _ = run(seed));
 }
 
+/// In this seed, a deposed leader's replication stream ends during the search for a follower's last entry.
+#[test]
+fn a_replication_stream_may_end_before_its_first_request() {
+    run(415);
+}
+
 /// A cluster with one node in west, which has the last host.
 fn cluster(east: usize, has_arbiter: bool) -> Operator {
     let mut operator =
