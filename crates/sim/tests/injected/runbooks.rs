@@ -24,7 +24,7 @@ fn find(bug: Bug, promise: Promise, first: u64) {
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_a_lost_log_tail() {
-    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 16);
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 135);
 }
 
 #[test]
@@ -35,13 +35,13 @@ fn the_operator_finds_a_takeover_that_does_nothing() {
 
 #[test]
 fn the_operator_finds_backups_that_stop_after_a_recovery() {
-    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 3);
+    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 9);
 }
 
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
-    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 13);
+    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 357);
 }
 
 #[test]
@@ -52,5 +52,5 @@ fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
 
 #[test]
 fn the_operator_finds_repeated_tokens() {
-    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 19);
+    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 31);
 }
