@@ -50,13 +50,13 @@ if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region 
 redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', claimant)
 return 0";
 
-/// Arguments: timeline, region, node. Returns 0, or why the removal is refused.
-const REMOVE: &str = "\
+/// Arguments: timeline, region, and optionally a node to record as removed. Returns 0, or why the region may not act as the primary.
+const CONFIRM: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
   return 'the arbiter knows of a later takeover, so this region is no longer the primary'
 end
-redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1])
+if ARGV[3] then redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1]) end
 return 0";
 
 /// The refusal of a claim that another node of the region may still make.
@@ -81,7 +81,7 @@ impl Inner {
         if !self.regions.has_arbiter() || !view.is_standby(id) {
             return Ok(());
         }
-        let reply = self.run_at_arbiter(REMOVE, &[id.to_string()]).await.map_err(no_answer)?;
+        let reply = self.run_at_arbiter(CONFIRM, &[id.to_string()]).await.map_err(no_answer)?;
         if is_injected(Bug::RemovalIgnoresTimeline) { Ok(()) } else { granted(&reply) }
     }
 
@@ -117,12 +117,16 @@ impl Inner {
         let (consensus, began) = (self.consensus(), Instant::now());
         loop {
             let term = consensus.fork_term(used);
-            // A leader that serves records the timeline with its next renewal.
-            if !self.regions.has_arbiter()
-                || names(&consensus.view()).len() < 2
-                || consensus.is_current().await
-            {
+            if !self.regions.has_arbiter() || names(&consensus.view()).len() < 2 {
                 return Ok(term);
+            }
+            // A leader that serves records the timeline with its next renewal. That must not replace a recovery of other nodes.
+            if consensus.is_current().await {
+                return self
+                    .run_at_arbiter(CONFIRM, &[])
+                    .await
+                    .map_or(Ok(()), |reply| granted(&reply))
+                    .map(|()| term);
             }
             let args = [
                 term.to_string(),

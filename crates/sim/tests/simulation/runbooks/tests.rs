@@ -104,3 +104,24 @@ fn a_takeover_from_a_removed_region_is_refused_at_a_lagging_node() {
     let reply = connection.reply().expect("the node replies");
     assert!(reply.as_error().is_some_and(|why| why.contains("no region")), "{reply:?}");
 }
+
+#[test]
+fn a_serving_region_does_not_supersede_a_recovery_that_the_arbiter_knows() {
+    let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
+    operator.create_cluster(1, 3);
+    // The majority of west renews the lease of east.
+    operator.cut_off(&[0, 1, 2], false);
+    operator.run_for(2 * SECOND);
+    let lost: String =
+        (0..3).map(|n| format!(" {}", operator.hosts[n].member.expect("it has joined").0)).collect();
+    operator.call(3, &format!("QUORATE RECOVER ACCEPT-LOSS{lost}")).expect("the lease at the arbiter ends");
+    operator.cut_off(&[1, 2, 3], true);
+    operator.run_for(2 * SECOND);
+    assert!(operator.is_serving(0));
+    operator.call(0, "QUORATE REGION TAKEOVER west");
+    assert!(
+        operator.events.last().is_some_and(|reply| reply.contains("the arbiter knows")),
+        "{:?}",
+        operator.events
+    );
+}
