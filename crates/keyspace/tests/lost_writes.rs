@@ -175,6 +175,16 @@ fn newer_writes_survive() {
             "",
         ),
         ("SET k old", "\0evict k", "SET k new", "GET k", "new"),
+        ("RPUSH l a; PEXPIRE l 800", "PEXPIRE l 900; LPOP l", "RPUSH l b", "TTL l", ":-1"),
+        ("SET k a PX 800", "PEXPIRE k 900; DELEX k IFEQ a", "SET k mine", "TTL k", ":-1"),
+        ("HSET h a 1; EXPIRE h 100", "PERSIST h; PEXPIRE h 500; PERSIST h", "HSET h b 2", "HLEN h", ":2"),
+        (
+            "HSET h a 1; EXPIRE h 100",
+            "EXPIRE h 900; HPEXPIRE h 5 FIELDS 1 a; PING; PING",
+            "HSET h b 2",
+            "TTL h",
+            ":840",
+        ),
         ("SET k 1", "EXPIRE k 0 NX", "SET k 2 EX 900", "GET k", "2"),
         ("", "SET k a NX PX 900; EVAL redis.call('PEXPIRE','k',2000) 0", "SET k mine", "TTL k", ":-1"),
         ("RPUSH l a; EXPIRE l 100", "EXPIRE l 900; LPOP l", "RPUSH l b", "TTL l", ":840"),
@@ -246,6 +256,8 @@ fn a_skipped_write_does_not_skip_other_writes() {
         "EVAL redis.call('SETNX','id',1)redis.call('INCR','n')redis.call('EXPIRE','k',900) 0";
     for (before, after, read, expected) in [
         ("XADD k * other client", "PING", "XLEN k", ":1"),
+        (&["XADD k * a b"; 500].join("; "), "PING", "XLEN k", ":500"),
+        ("SETRANGE k 5000000 x; EXPIRE k 100", "PING", "STRLEN k", ":5000001"),
         ("SET k v PX 900", "PERSIST k", "TTL k", ":-1"),
         ("SET k v EX 100", "EXPIRE k 5000", "TTL k", ":4940"),
     ] {
@@ -260,6 +272,8 @@ fn unchanged_keys_cause_no_conflict() {
         ("SET k old", "\0evict k; SET k new NX"),
         ("RPUSH k a", "\0evict k; RPUSH k a"),
         ("SET k stale", "\0evict k; DEL k"),
+        ("HSET k a 1; EXPIRE k 100", "EXPIRE k 900; HPEXPIRE k 5 FIELDS 1 a; PING; PING; SET k v EX 500"),
+        ("QADD k a", "EXPIRE k 900; EXPIRE k 0 XX"),
         ("", "XADD k * a b; SET k 1 XX"),
         (
             "XCFGSET x CAPTURE k; XGROUP CREATE x g 0; SET k 1",

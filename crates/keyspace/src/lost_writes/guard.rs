@@ -110,6 +110,7 @@ impl Journal {
             .iter()
             .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
         script.select(db);
+        is_whole &= fits_script(&Vec::from_iter(script.steps.iter().map(Vec::as_slice)));
         script.step(&[b"ELSE"]);
         if conditions.iter().any(|condition| condition.at.0 != db) {
             script.step(&[b"SELECT", db.to_string().as_bytes()]);
@@ -122,7 +123,7 @@ impl Journal {
         let (source, count) = (script.source(), script.keys.len().to_string());
         let args = script.keys.iter().chain(&script.steps).map(Vec::as_slice);
         let line = Vec::from_iter([&b"EVAL"[..], &source, count.as_bytes()].into_iter().chain(args));
-        if is_whole && fits_script(&line) {
+        if is_whole {
             self.events.truncate(start);
             self.line(db, &line);
         }

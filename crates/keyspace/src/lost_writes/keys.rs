@@ -30,12 +30,13 @@ const REVIVE: &[u8] = b"local now = redis.call('TIME') \
     if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
 /// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
 const SUSPENDED_MS: u64 = 253_402_300_798_765;
-/// Sets the second expiry time, unless the target has extended the TTL beyond the first.
-const SUSPEND_TTL: &[u8] =
-    b"if redis.call('PEXPIRETIME', KEYS[1]) <= tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end";
-/// Sets the second expiry time if the key has the first.
+/// Sets the second expiry time, unless the target has extended the TTL beyond the first. A key without a TTL gets one millisecond more.
+const SUSPEND_TTL: &[u8] = b"local ms = redis.call('PEXPIRETIME', KEYS[1]) \
+    if ms <= tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
+/// The arguments are [`SUSPENDED_MS`], and the expiry time or 0 for a key that had a TTL and for one that had none.
 const RESUME_TTL: &[u8] =
-    b"if redis.call('PEXPIRETIME', KEYS[1]) == tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end";
+    b"local ms = ({ARGV[2], ARGV[3]})[redis.call('PEXPIRETIME', KEYS[1]) - ARGV[1] + 1] \
+    if ms == '0' then redis.call('PERSIST', KEYS[1]) elseif ms then redis.call('PEXPIREAT', KEYS[1], ms) end";
 /// Deletes a key whose payload has the given SHA-1.
 const EVICT: &[u8] = b"local payload = redis.pcall('DUMP', KEYS[1]) \
     if type(payload) == 'string' and redis.sha1hex(payload) == ARGV[1] then redis.call('DEL', KEYS[1]) end";
@@ -69,12 +70,10 @@ impl KeyWriter<'_> {
         self.journal.line(self.db, &[&head, args].concat());
     }
 
-    /// Ends [`SUSPEND_TTL`].
-    fn resume_ttl(&mut self, ms: u64) {
-        match ms {
-            0 => self.line("PERSIST", &[]),
-            _ => self.script(RESUME_TTL, &[SUSPENDED_MS.to_string().as_bytes(), ms.to_string().as_bytes()]),
-        }
+    /// Ends [`SUSPEND_TTL`]. A key that had no TTL at the target gets `persistent_ms`.
+    fn resume_ttl(&mut self, ms: u64, persistent_ms: u64) {
+        let times = [SUSPENDED_MS, ms, persistent_ms].map(|ms| ms.to_string());
+        self.script(RESUME_TTL, &times.each_ref().map(String::as_bytes));
     }
 
     pub(super) fn expire_at(&mut self, ms: u64) {
@@ -105,7 +104,9 @@ impl Change<'_> {
         let deferred = journal.deferred();
         match self.new {
             None => _ = deferred.ttls.remove(self.at),
-            Some(_) if deferred.ttls.contains(self.at) => deferred.expiry_ms = SUSPENDED_MS,
+            Some(record) if record.expire_at_ms() > 0 && deferred.ttls.contains(self.at) => {
+                deferred.expiry_ms = SUSPENDED_MS
+            }
             Some(record) => deferred.expiry_ms = record.expire_at_ms(),
         }
         let result = write(&mut self.writer(journal));
@@ -136,7 +137,7 @@ impl Keyspace {
             journal.unconditionally(|journal| {
                 let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
                 if has_ttl {
-                    out.resume_ttl(old.expiry_ms);
+                    out.resume_ttl(old.expiry_ms, old.expiry_ms);
                 } else if queue.is_some_and(|queue| queue.base.is_some() && queue.expiry_ms != old.expiry_ms)
                 {
                     out.expire_at(old.expiry_ms);
@@ -186,14 +187,21 @@ impl Keyspace {
                 }
             }
         }
+        // Only the last event of an expiry command is conditional. The script would contain the payload of the one before twice.
+        let start = if cause.repeat == Repeat::Expiry {
+            start.max(journal.events.len().saturating_sub(1))
+        } else {
+            start
+        };
         journal.guard(
             start,
             &Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script))),
         );
         // The command has replaced these TTLs, but the target may skip it, or keep other elements in the key.
         for change in suspended {
-            if !journal.deferred().ttls.contains(change.at) {
-                journal.unconditionally(|journal| change.writer(journal).resume_ttl(change.old.expiry_ms));
+            if change.new.is_none() || !journal.deferred().ttls.contains(change.at) {
+                journal.deferred().ttls.remove(change.at);
+                journal.unconditionally(|journal| change.writer(journal).resume_ttl(change.old.expiry_ms, 0));
             }
         }
     }
@@ -250,7 +258,12 @@ impl Keyspace {
         let deferred = journal.deferred();
         let (queue, has_ttl, is_lock) =
             (deferred.queues.remove(at), deferred.ttls.remove(at), deferred.locks.remove(at));
-        let (Some(record), now_ms) = (self.record_at(at), deferred.now_ms) else { return };
+        let (Some(record), now_ms) = (self.record_at(at), deferred.now_ms) else {
+            if has_ttl {
+                KeyWriter { journal, db: at.0, key: &at.1 }.resume_ttl(0, 0);
+            }
+            return;
+        };
         let (mut out, until_ms) = (KeyWriter { journal, db: at.0, key: &at.1 }, record.expire_at_ms());
         match (&record.value, queue) {
             (Value::Lock(lock), _) if is_lock && until_ms > now_ms => {
@@ -270,7 +283,7 @@ impl Keyspace {
                 self.put_queue(&mut out, changed, new);
                 out.expire_at(until_ms);
             }
-            _ if has_ttl => out.resume_ttl(until_ms),
+            _ if has_ttl => out.resume_ttl(until_ms, until_ms),
             _ => {}
         }
     }
@@ -320,21 +333,21 @@ impl Keyspace {
         let is_extended = old_ms > 0 && !(1..old_ms).contains(&new_ms);
         let Some(record) = change.new.filter(|_| is_suspended || is_extended) else {
             let expiry = new_ms.to_string();
-            let options = ["NX", "XX", "LT"].into_iter().filter(|option| cause.has_option(option));
+            // The target has not got the TTL of a queue yet.
+            let is_queue = matches!(change.old.value, Some(Value::Queue(_)));
+            let options =
+                ["NX", "XX", "LT"].into_iter().filter(|option| !is_queue && cause.has_option(option));
             let words = [expiry.as_str()].into_iter().chain(options).map(str::as_bytes);
             return change.writer(journal).line("PEXPIREAT", &Vec::from_iter(words));
         };
-        if new_ms == 0 {
-            if !is_suspended {
-                self.put_if_missing(&mut change.writer(journal), &record.value, old_ms, 0);
-            }
-            return change.writer(journal).line("PERSIST", &[]);
-        }
         journal.deferred().ttls.insert(change.at.clone());
         if !is_suspended {
             journal.unconditionally(|journal| {
                 self.put_if_missing(&mut change.writer(journal), &record.value, old_ms, SUSPENDED_MS);
             });
+        }
+        if new_ms == 0 {
+            return change.writer(journal).line("PERSIST", &[]);
         }
         let times = [old_ms.max(new_ms), SUSPENDED_MS].map(|ms| ms.to_string());
         change.writer(journal).script(SUSPEND_TTL, &times.each_ref().map(String::as_bytes));
