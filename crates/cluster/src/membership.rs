@@ -388,8 +388,15 @@ impl Inner {
             return Outcome::NotLeader(None);
         }
         let outcome = match request {
-            Admin::Promote(id) => self.promote(&view, id).await,
-            Admin::Remove(id) => self.remove(&view, id).await,
+            // The request may repeat one that was interrupted between the two steps of its change.
+            Admin::Promote(_) | Admin::Remove(_)
+                if view.joint
+                    && let Err(outcome) = self.leave_joint().await =>
+            {
+                outcome
+            }
+            Admin::Promote(id) => self.promote(&self.consensus().view(), id).await,
+            Admin::Remove(id) => self.remove(&self.consensus().view(), id).await,
             Admin::Transfer(to) => self.transfer(to).await,
             Admin::Readdress(id, member) => self.readdress(&view, id, member).await,
             Admin::Upgrade { now } => self.upgrade(now).await,
@@ -398,6 +405,15 @@ impl Inner {
             Outcome::Failed(why) if why.ends_with(NOT_LEADING) => Self::not_leader(&self.consensus().view()),
             outcome => outcome,
         }
+    }
+
+    /// Waits for the current joint-consensus change, and completes it if it was interrupted.
+    async fn leave_joint(&self) -> Result<(), Outcome> {
+        let _one = self.change_lock.lock().await;
+        if self.catch_up().await?.joint {
+            self.consensus().finish_change().await.map_err(Outcome::Failed)?;
+        }
+        Ok(())
     }
 
     async fn promote(&self, view: &RaftView, id: NodeId) -> Outcome {

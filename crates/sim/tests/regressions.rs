@@ -121,6 +121,32 @@ fn a_change_of_the_voters_that_its_leader_does_not_live_to_end_is_ended() {
     assert!(joint > 0, "no leader was lost in the middle of a change");
 }
 
+/// A node repeats a removal that a change of the leader has interrupted. The new leader refused it because of its own first step.
+#[test]
+fn a_repeated_removal_completes_its_interrupted_change_of_the_voters() {
+    let mut repeated = 0;
+    for seed in 0..12 {
+        let mut c = SimCluster::new(seed, 3);
+        let leader = c.leader().unwrap();
+        let (removed, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let id = removed.to_string();
+        let line: [&[u8]; 4] = [b"QUORATE", b"NODE", b"REMOVE", id.as_bytes()];
+        let (mut first, mut second) = (c.connect(leader), c.connect(third));
+        c.run_until(|_| first.is_connected() && second.is_connected(), SECOND);
+        first.send(&line);
+        c.run_until(|c| c.view(leader).is_some_and(|v| v.joint), SECOND);
+        c.run_for(seed as u32 % 3 * MS / 4);
+        c.crash(leader);
+        c.start(leader);
+        if c.run_until(|c| c.numbers().any(|n| c.view(n).is_some_and(|v| v.joint && v.is_leader)), 5 * SECOND)
+        {
+            repeated += 1;
+            assert_eq!(c.call(&mut second, &line, 10 * SECOND).unwrap().as_error(), None, "seed {seed}");
+        }
+    }
+    assert!(repeated > 0, "no leader has inherited the change");
+}
+
 /// Freshly started nodes of the released version do not know the other nodes' start counts yet, and admit an older copy of a data
 /// directory. The copy finds the record of its later start in the log. If it kept running, every write of its clients would be skipped as
 /// belonging to an earlier run.
