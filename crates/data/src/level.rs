@@ -90,6 +90,8 @@ pub struct Behaviour {
     pub supports_regions: bool,
     /// Every forced recovery starts a timeline, and the first entry of a timeline derives the fencing tokens from its time.
     pub forks_by_timeline: bool,
+    /// The size limits of apply depend only on the contents of values, and a reply is measured before it is built.
+    pub measures_contents: bool,
 }
 
 impl Behaviour {
@@ -136,6 +138,7 @@ impl Behaviour {
             scales_out: seven,
             supports_regions: seven,
             forks_by_timeline: eight,
+            measures_contents: eight,
         }
     }
 }

@@ -520,6 +520,20 @@ ProxyRepeatsWrites,
     IsolatedNodeKeepsClients,
     /// A log whose copies are all lost starts again without its slots (R200).
     LostLogForgetsSlots,
+    /// Deleted values wait to be freed until the end of the entry, however large they are (R201).
+    LazyFreeUnbounded,
+    /// The nodes that a write copies from a shared collection are not counted (R202).
+    CopiedNodesUncounted,
+    /// A speculative execution continues beyond its memory limit (R201).
+    SpeculationUnbounded,
+    /// A reply is built before its size is compared with the limit (R203).
+    ReplyBuiltBeforeLimit,
+    /// A region reads forwarded replies although its client does not read (R203).
+    ForwardingWithoutBackPressure,
+    /// Change data capture decides by the allocated size of a value (R204).
+    CaptureDependsOnLayout,
+    /// One replica changes a value without changing the running digest (R205).
+    SilentDivergence,
 }
 
 /// Whether processes of this build inject the bug that the environment names; see [`inject_from_environment`].
