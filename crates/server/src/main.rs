@@ -62,6 +62,7 @@ fn main() -> ExitCode {
         Command::Manual(command) => manual::write_man_pages(&command).map(|()| ExitCode::SUCCESS),
         Command::Tls(command) => quorate_tls::ca::run(&command).map(|()| ExitCode::SUCCESS),
     };
+    process::log_limit::end_period();
     result.unwrap_or_else(|error| {
         // If stderr is closed, the exit code still reports the failure.
         let _ = writeln!(std::io::stderr(), "quorate: {}", without_passwords(&format!("{error:#}")));
@@ -109,6 +110,7 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
         && let Some(remedy) = remedy_by_restart(error)
     {
         tracing::error!("{error:#}: this node restarts, and {remedy}");
+        process::log_limit::end_period();
         let mut words = std::env::args_os();
         let mut again = std::process::Command::new(std::env::current_exe()?);
         return Err(again.arg0(words.next().unwrap_or_default()).args(words).exec())

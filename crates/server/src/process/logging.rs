@@ -18,6 +18,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt, reload};
 
+use super::log_limit::RateLimit;
+
 /// A file to which whole lines are appended.
 #[derive(Debug, Clone)]
 pub(crate) struct LogFile {
@@ -107,7 +109,12 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<Option<LogFile>> {
         Some("json") => Box::new(lines.json().flatten_event(true)),
         _ => Box::new(lines.compact()),
     };
-    tracing_subscriber::registry().with(filter).with(lines).try_init().context("cannot set up logging")?;
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .with(RateLimit::start()?)
+        .try_init()
+        .context("cannot set up logging")?;
     config.add_validator(|changes| match changes.iter().find(|change| change.name == LEVELS) {
         Some(change) => parse_levels(&change.value).map(|_| ()).map_err(|why| (LEVELS, why)),
         None => Ok(()),

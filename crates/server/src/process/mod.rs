@@ -4,11 +4,13 @@
 //! - `crash_marker`: records which log entry was being applied at a crash.
 //! - `limits`, `resources`: the limit on open files, and the available memory and CPUs.
 //! - `logging`, `panics`, `signals`: log output, the panic hook and signal handling.
+//! - `log_limit`: the rate limit for warnings.
 //! - `systemd`: readiness notification.
 
 pub(crate) mod allocator;
 pub(crate) mod crash_marker;
 pub(crate) mod limits;
+pub(crate) mod log_limit;
 pub(crate) mod logging;
 pub(crate) mod panics;
 pub(crate) mod resources;
