@@ -85,7 +85,13 @@ impl Listing {
             let (mut missing, mut sizes) = (Vec::new(), Vec::new());
             for cluster in clusters {
                 // Backups that were copied here may have no head file.
-                let head = store.get(&head_name(store, cluster), HEAD_BYTES_MAX)?.unwrap_or_default();
+                let file = head_name(store, cluster);
+                let head = store.get(&file, HEAD_BYTES_MAX + 1)?.unwrap_or_default();
+                anyhow::ensure!(
+                    head.len() as u64 <= HEAD_BYTES_MAX,
+                    "{} is larger than {HEAD_BYTES_MAX} bytes, so it is damaged. It has no data: delete it",
+                    store.display_path(&file)
+                );
                 let head = String::from_utf8_lossy(&head);
                 missing.extend(head.lines().filter_map(Name::parse));
                 sizes.extend(head.lines().filter_map(Sizes::parse));

@@ -297,6 +297,19 @@ impl Config {
         Ok(())
     }
 
+    /// Checks the limits on all configured users together. Each of them was validated when it was read.
+    ///
+    /// # Errors
+    /// The first user that does not fit, and the limit.
+    pub fn check_users(&self) -> Result<(), String> {
+        let mut all = quorate_keyspace::acl::Acl::default();
+        self.lock().users.iter().try_for_each(|user| {
+            let name = String::from_utf8_lossy(&user.name);
+            user.apply_to(&mut all)
+                .map_err(|why| format!("the configured users exceed a limit at user {name}: {why}"))
+        })
+    }
+
     /// The users defined in the configuration file.
     #[must_use]
     pub fn users(&self) -> Vec<UserLine> {

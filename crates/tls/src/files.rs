@@ -16,7 +16,10 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     let describe = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
     let length = std::fs::metadata(path).map_err(describe)?.len();
     if length > FILE_BYTES_MAX {
-        return Err(format!("{} has {length} bytes: that is no certificate or key", path.display()));
+        return Err(format!(
+            "{} has {length} bytes: that is no certificate or key, which has at most 16 MiB",
+            path.display()
+        ));
     }
     std::fs::read(path).map_err(describe).map(decode_text)
 }

@@ -108,6 +108,7 @@ impl NodeArgs {
         };
         let data_dir = std::path::absolute(&data_dir)
             .with_context(|| format!("the data directory {}", data_dir.display()))?;
+        notes.extend(check_users(&config, &data_dir)?);
         set_resolved(&config, &bind, listen, &data_dir)?;
         check_ports(&bind, listen, config.tls_port(), bus, http)?;
         check_dir(&data_dir)?;
@@ -224,12 +225,26 @@ impl SecretFile {
             let mut bytes = Vec::new();
             // Reads one extra byte, so that an oversized file is rejected and not truncated.
             file.take(SECRET_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+            ensure!(
+                bytes.len() as u64 <= SECRET_FILE_BYTES_MAX,
+                "it is larger than {SECRET_FILE_BYTES_MAX} bytes, and a cluster secret has 16 to 1024 bytes"
+            );
             Ok((Secret::parse(&bytes).map_err(anyhow::Error::msg)?, is_world_readable))
         };
         let (secret, is_world_readable) =
             read().with_context(|| format!("--cluster-secret-file {}", path.display()))?;
         Ok(Self { path: path.to_path_buf(), secret, is_world_readable })
     }
+}
+
+/// Refuses users beyond the limits. Earlier releases have accepted them, so a node that has run before starts with a warning.
+fn check_users(config: &Config, data_dir: &Path) -> anyhow::Result<Option<String>> {
+    let Err(why) = config.check_users() else { return Ok(None) };
+    ensure!(
+        data_dir.join("identity").exists(),
+        "{why}. Remove users from the configuration file or the ACL file"
+    );
+    Ok(Some(format!("{why}. The cluster keeps its users, and none is added until the configured ones fit")))
 }
 
 fn listen_address(

@@ -73,7 +73,8 @@ impl UserCache {
 pub(crate) fn read(env: &Env, path: &Path) -> io::Result<Bytes> {
     match env.disk.len(path)? {
         Some(bytes @ 1..=BYTES_MAX) => env.disk.read(path, 0, usize::try_from(bytes).unwrap_or(0)),
-        _ => Ok(Bytes::new()),
+        None | Some(0) => Ok(Bytes::new()),
+        Some(_) => Err(io::Error::other(format!("{} is larger than {BYTES_MAX} bytes", path.display()))),
     }
 }
 

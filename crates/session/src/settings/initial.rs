@@ -57,6 +57,14 @@ pub(crate) async fn write_user(replica: &Replica, user: &UserLine) -> Vec<u8> {
     write(replica, &line).await
 }
 
+/// Writes a user, and logs a failure.
+async fn create_user(replica: &Replica, user: &UserLine) {
+    if let Some(why) = write_user(replica, user).await.strip_prefix(b"-") {
+        let [name, why] = [&user.name, why.trim_ascii_end()].map(String::from_utf8_lossy);
+        tracing::error!("cannot create the configured user {name}: {why}");
+    }
+}
+
 /// Bootstraps a new cluster before the first client: writes the users, the cluster secret and the configured parameters. A single entry
 /// completes the bootstrap, so an interrupted node repeats all of it.
 pub(crate) async fn bootstrap_cluster(env: &Env, replica: &Replica, config: &Config) {
@@ -80,7 +88,7 @@ pub(crate) async fn bootstrap_cluster(env: &Env, replica: &Replica, config: &Con
             write(replica, &[b"\0directory.set".to_vec(), name, value]).await;
         }
         for user in &users {
-            write_user(replica, user).await;
+            create_user(replica, user).await;
         }
         let mut secret = env.random.next_u64().to_le_bytes().to_vec();
         secret.extend(env.random.next_u64().to_le_bytes());
@@ -157,8 +165,9 @@ async fn set_cluster_password(node: &Rc<Node>) {
         let (users, known) = (config.users(), node.access.users());
         let (default, others): (Vec<&UserLine>, Vec<&UserLine>) =
             users.iter().partition(|user| user.name == DEFAULT_USER);
-        for user in others.into_iter().filter(|user| known.get(&user.name).is_none()) {
-            write_user(replica, user).await;
+        let do_users_fit = config.check_users().is_ok();
+        for user in others.into_iter().filter(|user| do_users_fit && known.get(&user.name).is_none()) {
+            create_user(replica, user).await;
         }
         let answer = match (
             default.first(),

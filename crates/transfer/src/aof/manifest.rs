@@ -116,7 +116,11 @@ pub(crate) fn manifests(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
 fn parts(manifest: &Path) -> anyhow::Result<Vec<String>> {
     let mut text = Vec::new();
     InputFile::open(manifest)?.reader()?.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut text)?;
-    ensure!(text.len() as u64 <= MANIFEST_BYTES_MAX, "{} is too long for a manifest", manifest.display());
+    ensure!(
+        text.len() as u64 <= MANIFEST_BYTES_MAX,
+        "{} is too long for a manifest, which has at most {MANIFEST_BYTES_MAX} bytes",
+        manifest.display()
+    );
     parse(&text).with_context(|| format!("the AOF manifest {}", manifest.display()))
 }
 

@@ -266,6 +266,11 @@ fn rewrite_file(path: &Path, config: &Config, users: &Arc<Acl>) -> anyhow::Resul
     else {
         return Ok(());
     };
+    ensure!(
+        text.len() as u64 <= FILE_BYTES_MAX,
+        "{} stays as it was: it would be larger than 16 MiB, and the node could not start with it",
+        what()
+    );
     let dir = path.parent().unwrap_or(Path::new("/"));
     let replace = || -> io::Result<()> {
         let metadata = fs::metadata(&path)?;

@@ -111,7 +111,15 @@ impl Configured {
         // A node that has just joined has changed nothing. Without a record, a newer file may or may not differ from the last one.
         let may_be_changed = self.sources.is_file_newer && !node.replica.consensus().identity().is_new();
         let mut record = Record::new();
+        let do_users_fit = node.config.check_users().is_ok();
         for name in self.names(&node.config) {
+            // Of users beyond the limits, none is created, rather than the first ones. The node has warned of it.
+            if !do_users_fit && name.starts_with(USER_PREFIX) && present.get(&name).is_empty() {
+                record.extend(
+                    last.as_ref().and_then(|last| last.get(&name).cloned()).map(|entry| (name, entry)),
+                );
+                continue;
+            }
             let default = digest(defaults.get(&name));
             let configured = self.values.get(&name).map(|value| digest(value));
             let entry = match &last {

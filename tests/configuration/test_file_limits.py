@@ -1,0 +1,33 @@
+"""A file beyond a limit is refused, and never used in part."""
+
+import subprocess
+
+import pytest
+from cluster import binary, eventually, free_ports
+
+# With the default user, this is one too many.
+USERS = "".join(f"user u{n} on\n" for n in range(10_000))
+
+
+@pytest.mark.parametrize("kind", ["config", "aclfile", "secret"])
+def test_a_new_node_names_the_limit(tmp_path, kind):
+    files = {"users.acl": USERS, "config": USERS, "aclfile": f"aclfile {tmp_path}/users.acl\n", "secret": "s" * 32 + " " * 5000 + "more"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    option, limit = ("--cluster-secret-file", "4096 bytes") if kind == "secret" else ("--config", "10000 users")
+    command = [binary(), "server", "--listen", f"127.0.0.1:{next(free_ports())}", "--data-dir", tmp_path / "data", option, tmp_path / kind]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1 and limit in done.stderr, done.stderr
+
+
+def test_a_node_with_data_starts_and_adds_none_of_too_many_users(make_cluster, tmp_path):
+    file = tmp_path / "quorate.conf"
+    file.write_text("user app on\n")
+    node = make_cluster().add("--config", str(file))
+    eventually(lambda: node.call("SET", "k", "v"), "the node serves")
+    node.terminate()
+    file.write_text("user app off\n" + USERS)
+    node.launch()
+    assert eventually(lambda: node.call("GET", "k"), "the node serves again", timeout=120) == b"v"
+    assert "10000 users" in node.log() and node.call("ACL", "USERS") == [b"app", b"default"]
+    assert node.call("ACL", "LIST")[0].startswith(b"user app off")
