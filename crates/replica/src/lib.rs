@@ -92,6 +92,7 @@ pub use raft::heartbeat::next_beat;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;
 pub use raft::timelines::TimelineClient;
+pub use replica::apply::reports::EntryReports;
 pub use replica::apply::script_log::report as report_script_line;
 pub use replica::backup::{Backup, PinnedSnapshot};
 pub use replica::events::{EventSink, OnEvents, PendingMessages};

@@ -150,6 +150,8 @@ pub struct Options {
     pub on_metadata: OnMetadata,
     /// Called when the ACL users change.
     pub on_users: OnUsers,
+    /// Receives the reports of an entry that has any. It must not call back into the replica.
+    pub on_reports: Rc<dyn Fn(apply::reports::EntryReports)>,
     /// Receives the commands that need keys of other shards.
     pub on_rerouted: Rc<dyn Fn(Rerouted)>,
     /// Called when the leader changes. It must not call back into the replica.
@@ -180,6 +182,7 @@ impl Default for Options {
             executor: Rc::new(Inline),
             on_metadata: Rc::new(|_| ()),
             on_users: Rc::new(|_| ()),
+            on_reports: Rc::new(|_| ()),
             on_rerouted: Rc::new(|_| unreachable!("a single shard reroutes nothing")),
             on_leader: Rc::new(|_| ()),
             on_milestone: Rc::new(|_| ()),
@@ -279,6 +282,8 @@ pub(crate) struct Inner {
     stats: Stats,
     /// When this replica was created, in Unix milliseconds.
     started_ms: u64,
+    /// The last term in which this node has applied an entry as the leader.
+    led_term: Option<u64>,
     /// The latest timestamp in the log from before that.
     time_before_start: u64,
     /// The latencies of writes and of reads.
@@ -400,6 +405,7 @@ impl Replica {
             writes_seen: 0,
             stats: Stats::default(),
             started_ms: wall_ms(),
+            led_term: None,
             time_before_start,
             latencies: Default::default(),
             last_snapshot_ms: consensus.clock().now_ms(),

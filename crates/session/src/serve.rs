@@ -132,6 +132,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         on_users: Rc::new(move |users| follows.set_users(users)),
         on_leader: announcer(config.clone(), cluster.clone(), channels.clone(), node_cell.clone()),
         on_milestone: on_lap,
+        on_reports: crate::stats::jobs::callback(node_cell.clone()),
         tracer: process.tracer.clone(),
         event_sink: event_sink(channels.clone(), tracking.clone()),
         memory: memory::memory_probe(
@@ -327,7 +328,6 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
         clock::sleep(Duration::from_millis(5)).await;
     }
     node.forget_replay();
-    crate::stats::jobs::skip_replay(&node);
     node.access.caught_up();
     if !node.is_witness {
         reconcile_settings(&node).await;
@@ -514,7 +514,6 @@ async fn run_cron(node: Rc<Node>) {
         node.sampler.adapt(c.ops_per_second.get());
         node.stats.hot_keys.stop_if_due();
         last = now;
-        crate::stats::jobs::collect(&node);
         maintenance::send_due_notices(&node);
         if !node.is_cron_paused.get() {
             node.clients_cron();

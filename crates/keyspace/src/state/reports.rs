@@ -8,8 +8,10 @@ use std::{
 
 use crate::state::{keyspace::Keyspace, users::Name};
 
-/// The most reports that are buffered. Further ones are only counted.
+/// The most reports of one entry, apart from audit records. Further ones are only counted.
 const EVENTS_MAX: usize = 1000;
+/// The most memory for the audit records of one entry. Further ones are counted by user and command.
+const AUDIT_BYTES_MAX: usize = 4 << 20;
 
 /// One event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +20,8 @@ pub enum Report {
     Audited {
         /// The user of the job.
         user: Name,
+        /// The name of the command.
+        command: &'static str,
         /// The command line, without secrets.
         line: String,
         /// `done`, or the error.
@@ -57,13 +61,27 @@ pub struct Reported {
     pub calls: BTreeMap<&'static str, Calls>,
     /// The reports, oldest first.
     pub events: Vec<Report>,
-    /// Events that did not fit.
+    /// The audit records that did not fit, by user and command.
+    pub summarized: BTreeMap<(Name, &'static str), u64>,
+    /// Other events that did not fit.
     pub dropped: u64,
+    audit_bytes: usize,
+    other_events: usize,
 }
 
 impl Reported {
     fn push(&mut self, report: Report) {
-        if self.events.len() < EVENTS_MAX { self.events.push(report) } else { self.dropped += 1 }
+        match &report {
+            Report::Audited { user, command, .. } if self.audit_bytes >= AUDIT_BYTES_MAX => {
+                return *self.summarized.entry((user.clone(), command)).or_default() += 1;
+            }
+            Report::Audited { line, outcome, .. } => {
+                self.audit_bytes += size_of::<Report>() + line.len() + outcome.len()
+            }
+            _ if self.other_events >= EVENTS_MAX => return self.dropped += 1,
+            _ => self.other_events += 1,
+        }
+        self.events.push(report);
     }
 
     fn count(&mut self, command: &'static str, more: Calls) {
@@ -94,6 +112,7 @@ impl Reports {
         let (new, mut all) = (others.take(), self.lock());
         new.calls.into_iter().for_each(|(command, calls)| all.count(command, calls));
         new.events.into_iter().for_each(|report| all.push(report));
+        new.summarized.into_iter().for_each(|(of, count)| *all.summarized.entry(of).or_default() += count);
         all.dropped += new.dropped;
     }
 
@@ -103,6 +122,12 @@ impl Reports {
 }
 
 impl Keyspace {
+    /// Whether there is anything to take. The exclusive reference avoids the lock.
+    pub fn has_reports(&mut self) -> bool {
+        let reported = self.reports.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        !reported.calls.is_empty() || !reported.events.is_empty()
+    }
+
     /// Takes the reports since the last call.
     #[must_use]
     pub fn take_reports(&self) -> Reported {

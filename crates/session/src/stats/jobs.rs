@@ -1,6 +1,10 @@
 //! Reports the commands that jobs have executed to this node's statistics, audit log and ACL log.
 
-use quorate_keyspace::{Keyspace, Report, Reported};
+use std::cell::OnceCell;
+use std::rc::{Rc, Weak};
+
+use quorate_keyspace::{Report, Reported};
+use quorate_replica::EntryReports;
 
 use super::audit;
 use crate::acl::{AclEvent, Context};
@@ -9,11 +13,14 @@ use crate::node::Node;
 /// Shown in place of a client address.
 const JOB: &str = "job";
 
-/// Collects from all shards. Every replica executes a job; the leader of its shard reports it.
-pub(crate) fn collect(node: &Node) {
-    for shard in node.shards.all() {
-        report(node, shard.with_keyspace(Keyspace::take_reports), shard.leads() && node.is_ready());
-    }
+/// The callback for the reports of each entry. Every replica executes a job, and the leader of its shard reports it. What the node
+/// replays at startup was reported in an earlier run.
+pub(crate) fn callback(node: Rc<OnceCell<Weak<Node>>>) -> Rc<dyn Fn(EntryReports)> {
+    Rc::new(move |EntryReports { reported, is_leader, predates_start }| {
+        if let Some(node) = node.get().and_then(Weak::upgrade) {
+            report(&node, reported, is_leader && (!predates_start || node.is_configured.get()));
+        }
+    })
 }
 
 /// Reports what one keyspace has collected.
@@ -26,7 +33,7 @@ pub(crate) fn report(node: &Node, reported: Reported, with_jobs: bool) {
                 "a command that panicked left this key damaged, and the key was removed. See docs/operations/runbooks/internal-error.md"
             ),
             _ if !with_jobs => {}
-            Report::Audited { user, line, outcome } => audit(&user, &JOB, &line, &outcome),
+            Report::Audited { user, line, outcome, .. } => audit(&user, &JOB, &line, &outcome),
             Report::Denied { user, reason, object } => {
                 let context = Context::TopLevel;
                 node.access.acl_log.record(AclEvent {
@@ -41,15 +48,12 @@ pub(crate) fn report(node: &Node, reported: Reported, with_jobs: bool) {
     }
     if with_jobs {
         reported.calls.iter().for_each(|(command, calls)| node.stats.called_by_jobs(command, *calls));
-        if reported.dropped > 0 {
-            tracing::warn!(target: "quorate_audit", "{} more events of jobs are not listed", reported.dropped);
+        for ((user, command), count) in reported.summarized {
+            let line = format!("{} ({count} more calls)", command.replace('|', " ").to_uppercase());
+            audit(&user, &JOB, &line, "not recorded");
         }
-    }
-}
-
-/// Drops the job reports from log replay at startup. They were reported in an earlier run.
-pub(crate) fn skip_replay(node: &Node) {
-    for shard in node.shards.all() {
-        report(node, shard.with_keyspace(Keyspace::take_reports), false);
+        if reported.dropped > 0 {
+            tracing::warn!("{} more events of jobs are not listed", reported.dropped);
+        }
     }
 }

@@ -18,7 +18,9 @@ use crate::state::users::Name;
 const ELEMENT_STEPS: u64 = 20;
 /// This many bytes of a string count as one step.
 const BYTES_PER_STEP: u64 = 16;
-/// The most bytes of a command line or a key in a report.
+/// The most bytes of a command line in an audit record.
+const AUDIT_LINE_BYTES_MAX: usize = 64 << 10;
+/// The most bytes of a key in a report.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Commands whose work grows with the size of their keys, whatever the size of their arguments and of their reply.
@@ -142,10 +144,21 @@ impl Meter for JobMeter {
         self.reports.count(command.name, Calls { total: 1, failed: error.is_some().into() });
         if is_audited(command) {
             // Apply cannot ask the parameter table, so every value counts as a secret.
-            let (mut line, outcome) = audit_line(command, args, error, |_| true);
-            // It is ASCII.
-            line.truncate(TEXT_BYTES_MAX);
-            self.reports.push(Report::Audited { user: self.user.clone(), line, outcome });
+            let (line, outcome) = audit_line(command, args, error, |_| true);
+            let (line, outcome) = (abbreviated(line), abbreviated(outcome));
+            self.reports.push(Report::Audited {
+                user: self.user.clone(),
+                command: command.name,
+                line,
+                outcome,
+            });
         }
+    }
+}
+
+fn abbreviated(text: String) -> String {
+    match text.split_at(text.floor_char_boundary(AUDIT_LINE_BYTES_MAX)) {
+        (_, "") => text,
+        (start, rest) => format!("{start}... ({} more bytes)", rest.len()),
     }
 }

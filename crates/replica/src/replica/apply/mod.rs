@@ -1,7 +1,9 @@
 //! Applies committed entries to the keyspace, and replies to this node's clients that wait for them.
 //!
+//! - `reports`: delivers the reports of jobs.
 //! - `script_log`: writes the output of `redis.log`.
 
+pub(crate) mod reports;
 pub(crate) mod script_log;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -418,6 +420,7 @@ impl Inner {
         }
         host.count(&mut self.stats, &mut self.latencies.0);
         let (pause, parked) = (Duration::from_millis(host.pause_ms), host.parked);
+        self.deliver_reports(entry.term, header.time_ms);
         match applied.outcome {
             Outcome::Applied | Outcome::Damaged => {}
             Outcome::WrongTerm | Outcome::OutOfSequence => self.outbox.on_skipped(&header),
