@@ -45,6 +45,7 @@ PYTHON_SOURCES := \
 	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
 	tests/raft/test_missing_files.py tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
 	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
+	tests/configuration/test_file_limits.py tests/memory/test_relayed_replies.py \
 	tests/clients/bus_relay.py tests/clients/test_unavailable_leader.py tests/security/test_secret_parameters.py \
 	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
 	tests/transfer.py tests/upgrade/*.py tests/variety.py

@@ -188,6 +188,21 @@ def test_each_user_sees_what_it_may(make_cluster, browser):
     browser.sees(".job button", "Retry")
 
 
+def test_a_value_is_shown_in_pages(make_cluster, browser):
+    node = make_cluster().start(1).nodes[0]
+    node.call("RPUSH", "list", "x" * 100_000, *(f"item{n}" for n in range(1, 150)))
+    browser.open(node)
+    browser.go("keys")
+    browser.do("click", "#search button")
+    browser.do("click", "#key-list button")
+    browser.sees("#key", "the start of")
+    browser.assert_fits()
+    browser.do("click", "#key .next")
+    assert "Next page" not in browser.sees("#key", "item149")
+    browser.do("click", "#key .previous")
+    browser.sees("#key", "item99")
+
+
 def test_another_site_cannot_act_and_new_fields_are_shown(make_cluster, browser):
     node = make_cluster().start(1).nodes[0]
     node.call("QADD", "mail", "payload")

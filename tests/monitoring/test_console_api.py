@@ -166,3 +166,49 @@ def test_both_ends_of_the_window_can_be_restored(make_cluster, tmp_path):
             assert done.returncode == 0, done.stderr
         node.call("SET", f"key{number}", "value")
         node.call("QUORATE", "BACKUP", "NOW")
+
+
+def pages(node, name):
+    cursor = "0"
+    while True:
+        status, page = ask(node, f"key?name={name}&cursor={cursor}")
+        assert status == 200, page
+        yield page
+        if (cursor := page["cursor"]) == "0":
+            return
+
+
+def test_the_pages_of_a_value_have_each_element_once(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    words, text = [f"w{n:03}" for n in range(650)], "aЖ€" * 2000
+    with node.connect() as c:
+        c.call("SET", "string", text)
+        for n, word in enumerate(words):
+            c.send("XADD", "stream", f"{n + 1}-0", "f", word)
+        assert all(c.receive() for _ in words)
+        pairs = [part for word in words for part in (word, 1)]
+        c.pipeline([("RPUSH", "list", *words), ("SADD", "set", *words), ("HSET", "hash", *pairs), ("ZADD", "zset", *pairs[::-1])])
+    assert "".join(page["value"] for page in pages(node, "string")) == text
+    assert [fields[1] for page in pages(node, "stream") for _, fields in page["value"]] == words[::-1]
+    for name, step in [("list", 1), ("set", 1), ("hash", 2), ("zset", 2)]:
+        found = [page["value"][::step] for page in pages(node, name)]
+        assert len(found) == 7 and sorted(word for page in found for word in page) == words, name
+    for name in ("string", "list", "set", "stream"):
+        assert {ask(node, f"key?name={name}&cursor={cursor}")[0] for cursor in ("x", "-1", 2**64)} == {400}
+
+
+def test_long_elements_and_names_are_truncated(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    long = "€" * 100_000
+    with node.connect() as c:
+        c.pipeline([("RPUSH", "list", long), ("SADD", "set", long), ("HSET", "hash", long, 1), ("ZADD", "zset", 1, long), ("QADD", "queue", long)])
+        c.pipeline([("XADD", "stream", "1-1", long, *range(9999)), ("QADD", long, "job")])
+    for name in ("list", "set", "hash", "zset"):
+        (page,) = pages(node, name)
+        assert (page["value"][0], page["cut"]) == (long[:1365], {"/0": 300_000})
+        assert name == "list" or page["member_ttls_ms"] == [None]
+    assert next(pages(node, "stream"))["cut"] == {"/0/1": 10_000, "/0/1/0": 300_000}
+    assert ask(node, "key?name=queue")[1]["value"][0]["job"] == long[:1365]
+    assert ask(node, "jobs?name=queue&state=waiting")[1]["jobs"][0]["cut"] == {"job": 300_000}
+    listed = ask(node, "keys")[1]["keys"]
+    assert [(key["name"], key["cut"], key["id"]) for key in listed if key["type"] != key["name"]] == [(long[:341], 300_000, None)]

@@ -33,6 +33,7 @@ use tokio::task::AbortHandle;
 use crate::auth::Caller;
 use crate::dashboard::{self, Dashboard};
 use crate::metrics::as_prometheus_text;
+use crate::pacing::take_turn;
 use crate::status::{NodeStatus, StatusFn};
 
 /// The maximum number of open connections. A new one evicts the longest idle one, so idle connections cannot block a health check.
@@ -196,6 +197,9 @@ impl Endpoints for NodeEndpoints {
 
     async fn get(&self, request: Request<()>, caller: Caller) -> HttpResponse {
         let Self { status, metrics, dashboard } = self;
+        if !request.uri().path().starts_with("/health/") {
+            take_turn().await;
+        }
         match request.uri().path() {
             "/health/live" => text(StatusCode::OK, "live\n".into()),
             path @ ("/health/ready" | "/health/serving") => match status() {

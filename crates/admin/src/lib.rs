@@ -8,6 +8,7 @@
 //! | [`metrics`] | Prometheus metrics |
 //! | [`dashboard`] | the console: a web UI for the whole cluster |
 //! | `history` | the last hour of samples, for the dashboard's charts |
+//! | `pacing` | spreads requests over iterations of the event loop |
 //! | [`traces`] | OpenTelemetry traces of writes |
 //!
 //! The thread that serves clients publishes its statistics once a second. Scrapes and the charts read that copy and do not wait for a
@@ -18,5 +19,6 @@ pub mod dashboard;
 pub(crate) mod history;
 pub mod http;
 pub mod metrics;
+mod pacing;
 pub mod status;
 pub mod traces;

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::io;
 
-use quorate_env::Stream;
-use quorate_resp::{Decoder, Limits, encode_command};
+use quorate_env::{Budget, Charge, MemoryUse, Stream};
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::{Decoder, Limits, QUERY_BYTES_MAX, encode_command};
 use smallvec::SmallVec;
 
 use crate::Proxy;
@@ -14,6 +15,13 @@ use crate::session_state::Kind;
 /// The most commands, and bytes, that are sent to a node in one batch.
 const BATCH_MAX: usize = 1024;
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Replies are always accepted for a client with fewer unread bytes than this.
+const OUTPUT_SOFT_BYTES: usize = 256 << 10;
+/// They are accepted up to this size while all replies together use at most 1/16 of the memory budget.
+const OUTPUT_AHEAD_BYTES: usize = 16 << 20;
+const OUTPUT_AHEAD_SHARE: usize = 16;
+/// The input that is read ahead from all clients that do not read may use 1/8 of the budget.
+const INPUT_AHEAD_SHARE: usize = 8;
 
 /// A batch of pipelined commands that go to one node together.
 #[derive(Default)]
@@ -45,6 +53,9 @@ impl Batch {
 pub(crate) struct Client {
     pub(crate) wire: BufferedStream,
     decoder: Decoder,
+    budget: Budget,
+    /// The input that waits for earlier commands.
+    read_ahead: Charge,
     /// The command that ended the previous batch because it must be sent alone.
     next: Option<Batch>,
     /// The protocol error after which no more input is parsed.
@@ -56,6 +67,8 @@ impl Client {
         Self {
             wire: BufferedStream::new(proxy, stream),
             decoder: Decoder::new(Limits::default()),
+            budget: proxy.options.memory.clone(),
+            read_ahead: proxy.options.memory.charge(MemoryUse::Queries),
             next: None,
             protocol_error: None,
         }
@@ -65,11 +78,27 @@ impl Client {
         self.wire.out.extend_from_slice(format!("-{text}\r\n").as_bytes());
     }
 
+    /// Whether the client must read before the proxy accepts more replies for it.
+    pub(crate) fn is_behind(&self) -> bool {
+        let unread = self.wire.out.len();
+        unread > OUTPUT_SOFT_BYTES
+            && (unread > OUTPUT_AHEAD_BYTES
+                || self.budget.used_by(MemoryUse::Replies) > self.budget.limit() / OUTPUT_AHEAD_SHARE)
+            && !is_injected(Bug::ForwardingWithoutBackPressure)
+    }
+
     /// Makes progress on writing or reading. While commands are in flight, read-ahead is limited. Cancel safe.
     pub(crate) async fn drive_io(&mut self, is_idle: bool) -> io::Result<()> {
-        self.wire.charge_memory(self.decoder.buffered_bytes())?;
+        let buffered = self.decoder.buffered_bytes();
+        let ahead = if is_idle { 0 } else { buffered };
+        self.read_ahead.set(ahead);
+        self.wire.charge_memory(buffered - ahead)?;
+        // A client may read nothing until it has sent its whole pipeline.
+        let may_be_sending = self.wire.out.len() > OUTPUT_SOFT_BYTES
+            && buffered < QUERY_BYTES_MAX / 2
+            && self.budget.used_by(MemoryUse::Queries) < self.budget.limit() / INPUT_AHEAD_SHARE;
         let reads =
-            self.protocol_error.is_none() && (is_idle || self.decoder.buffered_bytes() < BATCH_BYTES_MAX);
+            self.protocol_error.is_none() && (is_idle || buffered < BATCH_BYTES_MAX || may_be_sending);
         self.wire.drive_io(reads.then(|| self.decoder.buffer())).await
     }
 

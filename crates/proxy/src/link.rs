@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_env::{Charge, MemoryUse, Stream, timeout};
-use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command, parse_integer};
+use quorate_resp::{ReplyScanner, Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use crate::Proxy;
@@ -125,7 +125,9 @@ impl BufferedStream {
 pub(crate) struct Link {
     pub(crate) wire: BufferedStream,
     pub(crate) input: BytesMut,
-    frames: Frames,
+    scanner: ReplyScanner,
+    /// How much of `input` the scanner has seen.
+    scanned: usize,
     pub(crate) node: u64,
     /// The node's start number, which changes with each restart.
     pub(crate) start: u64,
@@ -140,8 +142,8 @@ impl Link {
     /// Connects on behalf of `peer`, and checks that the node belongs to the proxy's cluster.
     pub(crate) async fn open(proxy: &Proxy, addr: &str, peer: Peer) -> io::Result<Self> {
         let wire = BufferedStream::new(proxy, with_timeout((proxy.options.dial)(addr.to_owned())).await?);
-        let (input, frames, node, start, timeline, is_logged_in, position) = Default::default();
-        let mut link = Self { wire, input, frames, node, start, timeline, is_logged_in, position };
+        let (input, scanner, scanned, node, start, timeline, is_logged_in, position) = Default::default();
+        let mut link = Self { wire, input, scanner, scanned, node, start, timeline, is_logged_in, position };
         let response = link.query(&["QUORATE", "VIA", if peer.is_local { "LOCAL" } else { "REMOTE" }]).await;
         let response = response.or_else(|error| {
             if error.to_string().starts_with("ERR unknown") { Ok(Value::Null) } else { Err(error) }
@@ -190,9 +192,20 @@ impl Link {
         }
     }
 
+    /// As [`Self::drive_io`], but only writes unless `reads` is set. The replies then wait at the node, which limits them.
+    pub(crate) async fn drive_io_if(&mut self, reads: bool) -> io::Result<()> {
+        if reads { self.drive_io().await } else { self.wire.drive_io(None).await }
+    }
+
     /// The next reply, if it has arrived completely.
     pub(crate) fn take_reply(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(length) = self.frames.next(&self.input)? else { return Ok(None) };
+        let end = self.scanner.scan(&self.input[self.scanned..]);
+        let Some(end) = end.map_err(|_| io::Error::other("the server does not speak the Redis protocol"))?
+        else {
+            self.scanned = self.input.len();
+            return Ok(None);
+        };
+        let length = std::mem::take(&mut self.scanned) + end;
         let reply = self.input.split_to(length).freeze();
         if length > SMALL_BYTES {
             self.input = BytesMut::from(&self.input[..]);
@@ -222,44 +235,6 @@ impl Link {
     }
 }
 
-/// Finds the boundaries of RESP replies. Attributes and pushes count as part of the reply that follows them.
-#[derive(Default)]
-struct Frames {
-    at: usize,
-    /// The elements of the current reply that start at or after `at`.
-    missing: usize,
-}
-
-impl Frames {
-    /// The length of the first reply, if it is complete. Until then the caller may only append to `bytes`.
-    fn next(&mut self, bytes: &[u8]) -> io::Result<Option<usize>> {
-        if self.at == 0 {
-            self.missing = 1;
-        }
-        while self.missing > 0 {
-            let rest = bytes.get(self.at..).unwrap_or_default();
-            let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
-            let count = || {
-                rest.get(1..end.saturating_sub(1))
-                    .and_then(parse_integer)
-                    .and_then(|n| u32::try_from(n).ok())
-                    .map(|n| n as usize)
-            };
-            let (body, elements) = match rest[0] {
-                b'$' | b'=' | b'!' => (count().map_or(0, |n| n + 2), 0),
-                b'*' | b'~' => (0, count().unwrap_or(0)),
-                b'%' => (0, 2 * count().unwrap_or(0)),
-                b'|' => (0, 2 * count().unwrap_or(0) + 1),
-                b'>' => (0, count().unwrap_or(0) + 1),
-                b'+' | b'-' | b':' | b'_' | b',' | b'#' | b'(' => (0, 0),
-                _ => return Err(io::Error::other("the server does not speak the Redis protocol")),
-            };
-            (self.at, self.missing) = (self.at + end + 1 + body, self.missing - 1 + elements);
-        }
-        Ok((self.at <= bytes.len()).then(|| std::mem::take(&mut self.at)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -272,26 +247,5 @@ mod tests {
         assert!(!passes(false, false, Some(1)));
         assert!(passes(false, true, Some(1)) && passes(true, false, Some(1)));
         assert!(passes(false, false, Some(0)) && passes(false, false, None));
-    }
-
-    #[test]
-    fn a_reply_ends_with_its_last_byte_however_it_arrives() {
-        let mut frames = Frames::default();
-        for reply in [
-            "+OK\r\n",
-            "$-1\r\n",
-            "*-1\r\n",
-            "*0\r\n",
-            "$4\r\n\r\n+\n\r\n",
-            "|1\r\n_\r\n_\r\n%1\r\n:1\r\n~1\r\n$0\r\n\r\n",
-            ">1\r\n_\r\n#t\r\n",
-        ] {
-            assert!(
-                (0..reply.len()).all(|end| frames.next(&reply.as_bytes()[..end]).unwrap().is_none()),
-                "{reply:?}"
-            );
-            assert_eq!(frames.next(format!("{reply}+next\r\n").as_bytes()).unwrap(), Some(reply.len()));
-        }
-        assert!(frames.next(b"HTTP/1.1 400\r\n").is_err());
     }
 }

@@ -162,6 +162,9 @@ impl Relay {
     }
 
     async fn next_batch(&mut self) -> Result<Batch, Disconnect> {
+        while self.client.is_behind() {
+            self.client.drive_io(false).await?;
+        }
         loop {
             match self.client.take_batch(self.session.is_logged_in) {
                 Some(batch) => return Ok(batch),
@@ -406,15 +409,12 @@ impl Relay {
                 link.wire.shutdown().await?;
             }
             // Backpressure: unread replies stay at the node, which enforces its output buffer limits.
-            let (id, has_room, is_idle) = (
-                link.node,
-                client.wire.out.len() < BATCH_BYTES_MAX || !link.wire.is_written(),
-                link.wire.is_written(),
-            );
+            let (id, has_room, is_idle) =
+                (link.node, client.wire.out.len() < BATCH_BYTES_MAX, link.wire.is_written());
             tokio::select! {
                 biased;
                 turned = client.drive_io(is_idle) => turned?,
-                turned = link.drive_io(), if has_room => turned?,
+                turned = link.drive_io_if(has_room) => turned?,
                 () = until_lost(&self.proxy, id, FAILOVER_TIMEOUT) => return Err(Disconnect),
             }
         }
@@ -451,9 +451,10 @@ async fn next_reply(
         if waits && client.wire.has_ended {
             return Ok(None);
         }
+        let has_room = !client.is_behind();
         tokio::select! {
             biased;
-            turned = link.drive_io() => if turned.is_err() { return Ok(None) },
+            turned = link.drive_io_if(has_room) => if turned.is_err() { return Ok(None) },
             turned = client.drive_io(false) => turned?,
             () = &mut is_lost => return Ok(None),
         }

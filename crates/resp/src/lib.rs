@@ -11,7 +11,7 @@
 //! that a peer actually sends, not the lengths that it announces, up to configured limits.
 //!
 //! The modules are `request`, `split` and `inline` (commands), `reply` (the writer), `value` and `value_decoder` (the client side), `number`
-//! (integers and doubles) and `inbox` (the input buffer).
+//! (integers and doubles), `reply_scanner` (the ends of relayed replies) and `inbox` (the input buffer).
 //!
 //! ```
 //! use quorate_resp::{Decoder, Limits, Protocol, Writer};
@@ -30,6 +30,7 @@ mod inbox;
 mod inline;
 mod number;
 mod reply;
+mod reply_scanner;
 mod request;
 mod split;
 mod value;
@@ -38,6 +39,7 @@ mod value_decoder;
 pub use inline::words;
 pub use number::{DoubleText, parse_integer};
 pub use reply::Writer;
+pub use reply_scanner::ReplyScanner;
 pub use request::{
     ARGS_MAX, Args, BULK_BYTES_MAX, Decoder, INLINE_BYTES_MAX, Limits, ProtocolError, QUERY_BYTES_MAX,
     Request, UNAUTHENTICATED_ARGS_MAX, UNAUTHENTICATED_BULK_BYTES_MAX,

@@ -100,9 +100,10 @@ impl Session {
         Self { stream, decoder, state: State::new(node, connection) }
     }
 
-    /// Turns redirects off, whatever `redirect` says, for a client that cannot follow MOVED.
+    /// Adapts the session to the console, which cannot follow MOVED, and gets [previews](quorate_keyspace::Reply::preview) as replies.
     #[must_use]
-    pub fn without_redirects(self) -> Self {
+    pub fn for_console(self) -> Self {
+        self.state.connection.wants_previews.set(true);
         self.state.connection.redirects.set(false);
         self
     }

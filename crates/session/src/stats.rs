@@ -81,7 +81,7 @@ fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
         return;
     }
     let (line, outcome) = audit_line(metered.command, metered.args, metered.error, is_redacted);
-    audit(&connection.user_name.borrow(), &connection.addr, &line, &outcome);
+    audit(&connection.user_name.borrow(), &connection.client_addr(), &line, &outcome);
 }
 
 /// The command statistics of a node, shared with its connections.

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_env::timeout;
-use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
+use quorate_resp::encode_command;
 use quorate_session::{Node, Session, refusal};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncWriteExt, BufReader, DuplexStream, ReadHalf, WriteHalf, duplex};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
+use super::preview::{Preview, Reader};
 use crate::auth::{Caller, Login};
+use crate::pacing::take_turn;
 
 /// The buffer size of the in-process pipe.
 const PIPE_BYTES: usize = 64 << 10;
@@ -42,7 +44,7 @@ pub async fn serve_sessions(mut requests: UnboundedReceiver<SessionRequest>, nod
                         "dashboard".to_owned(),
                         caller.secured,
                     );
-                    session.without_redirects().run().await;
+                    session.for_console().run().await;
                 }
             }
         });
@@ -62,8 +64,8 @@ pub(super) async fn record_failed_login(
 
 /// The client's end of an in-process session.
 pub(super) struct InProcessClient {
-    stream: DuplexStream,
-    decoder: ValueDecoder,
+    reader: Reader<BufReader<ReadHalf<DuplexStream>>>,
+    writer: WriteHalf<DuplexStream>,
 }
 
 impl InProcessClient {
@@ -77,7 +79,8 @@ impl InProcessClient {
             .send(SessionRequest { stream: other_end, caller, has_failed })
             .ok()
             .context("the node is stopping")?;
-        Ok(Self { stream, decoder: ValueDecoder::new(ValueLimits::default()) })
+        let (reader, writer) = tokio::io::split(stream);
+        Ok(Self { reader: Reader::new(BufReader::with_capacity(PIPE_BYTES, reader)), writer })
     }
 
     pub(super) async fn log_in(&mut self, login: &Login) -> anyhow::Result<()> {
@@ -85,7 +88,7 @@ impl InProcessClient {
     }
 
     /// Executes a command. An error reply becomes an error.
-    pub(super) async fn call(&mut self, command: &[&[u8]]) -> anyhow::Result<Value> {
+    pub(super) async fn call(&mut self, command: &[&[u8]]) -> anyhow::Result<Preview> {
         let reply = self.pipeline(&[command.to_vec()]).await?.pop().context("no reply")?;
         match reply.as_error() {
             Some(text) => bail!("{text}"),
@@ -93,27 +96,24 @@ impl InProcessClient {
         }
     }
 
-    pub(super) async fn pipeline(&mut self, commands: &[Vec<&[u8]>]) -> anyhow::Result<Vec<Value>> {
+    pub(super) async fn pipeline(&mut self, commands: &[Vec<&[u8]>]) -> anyhow::Result<Vec<Preview>> {
         let mut out = Vec::new();
         commands.iter().for_each(|command| encode_command(&mut out, command));
-        let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
-        let decoder = &mut self.decoder;
         let read = async {
             let mut replies = Vec::with_capacity(commands.len());
-            let mut chunk = vec![0; PIPE_BYTES];
             while replies.len() < commands.len() {
-                match decoder.next()? {
-                    Some(reply) => replies.push(reply),
-                    None => match reader.read(&mut chunk).await? {
-                        0 => bail!("the node closed the connection"),
-                        count => decoder.feed(&chunk[..count]),
-                    },
-                }
+                replies.push(self.reader.reply().await?);
             }
             Ok(replies)
         };
         // The write may fail, because the node does not read from a client that it refuses.
-        let (_, replies) = tokio::join!(writer.write_all(&out), read);
+        let (_, replies) = tokio::join!(self.writer.write_all(&out), read);
+        take_turn().await;
         replies
+    }
+
+    /// The size of all replies so far, in bytes.
+    pub(super) fn received(&self) -> usize {
+        self.reader.received
     }
 }

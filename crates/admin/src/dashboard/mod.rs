@@ -10,11 +10,13 @@
 //! | `private` | the endpoints that need a user |
 //! | `values`, `queues`, `actions` | keys; queues and their jobs; retry, cancel and pause |
 //! | `request`, `client`, `replies` | parameters and the cross-site check; the in-process session; RESP as JSON |
+//! | `preview` | reads replies in bounded memory |
 
 mod actions;
 mod client;
 mod cluster;
 mod files;
+mod preview;
 mod private;
 mod queues;
 mod replies;

@@ -133,7 +133,9 @@ async fn read(
         Query::Keys => {
             values::list(client, &request.text("cursor", "0"), &request.text("match", "*")).await?
         }
-        Query::Key => values::describe(client, &request.required("name")?).await?,
+        Query::Key => {
+            values::describe(client, &request.required("name")?, &request.text("cursor", "0")).await?
+        }
         Query::HotKeys => {
             json!({ "keys": to_objects(&client.call(&[b"QUORATE", b"HOTKEYS", HOT_KEYS_COUNT]).await?) })
         }

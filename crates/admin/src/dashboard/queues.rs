@@ -5,20 +5,18 @@ use std::collections::BTreeMap;
 
 use anyhow::bail;
 use quorate_keyspace::acl::User;
-use quorate_resp::Value;
 use serde_json::{Map, Value as Json, json};
 
 use super::Dashboard;
 use super::client::InProcessClient;
-use super::replies::{bytes_of, fields, show, show_start, to_json, to_object, url_encoded};
+use super::preview::Preview;
+use super::replies::{fields, show, to_json, to_object, url_encoded};
 use super::request::Request;
 
 /// The number of queues in the list.
 const QUEUES_MAX: usize = 100;
 /// The number of jobs on a page.
 const JOBS: &[u8] = b"20";
-/// The bytes that are shown of each field of a job.
-const FIELD_BYTES_MAX: usize = 16 << 10;
 
 /// The body of `/dashboard/queues`: the largest queues that the user could find with SCAN, with their current counts.
 pub(super) async fn list(
@@ -49,7 +47,7 @@ pub(super) async fn list(
         let commands: Vec<Vec<&[u8]>> = keys.iter().map(|(key, _)| vec![&b"QINFO"[..], key]).collect();
         for ((key, oldest_ms), reply) in keys.iter().zip(client.pipeline(&commands).await?) {
             // A queue may have been deleted since the statistics.
-            if reply != Value::Null {
+            if reply != Preview::Null {
                 let (counts, error) = (counts(&reply, *oldest_ms), reply.as_error());
                 queues.push(json!({ "db": db, "name": show(key), "id": url_encoded(key), "counts": counts, "error": error }));
             }
@@ -70,7 +68,7 @@ pub(super) async fn describe(
     let (db, key_hex) = (request.text("db", "0").parse(), hex::encode(&name));
     let summaries = dashboard.view()?.queues().await;
     let summary = summaries.iter().find(|queue| Ok(queue.db) == db && queue.key_hex == key_hex);
-    let counts = (reply != Value::Null).then(|| counts(&reply, summary.map_or(0, |queue| queue.oldest_ms)));
+    let counts = (reply != Preview::Null).then(|| counts(&reply, summary.map_or(0, |queue| queue.oldest_ms)));
     let is_allowed =
         |action: &&str| dashboard.auth.may_execute(user, &[b"qjob", action.as_bytes(), &name, b"*"]);
     let allowed: Vec<&str> = ["retry", "cancel", "pause", "resume"].into_iter().filter(is_allowed).collect();
@@ -79,7 +77,7 @@ pub(super) async fn describe(
 
 /// The reply of QINFO. Its `oldest-ms` counts up to the last log entry, and so stands still in an idle cluster. That of the statistics
 /// counts up to now.
-fn counts(reply: &Value, oldest_ms: u64) -> Map<String, Json> {
+fn counts(reply: &Preview, oldest_ms: u64) -> Map<String, Json> {
     let mut counts = to_object(reply);
     if let Some(oldest) = counts.get_mut("oldest-ms") {
         *oldest = oldest.as_u64().unwrap_or(0).max(oldest_ms).into();
@@ -92,13 +90,13 @@ pub(super) async fn jobs(client: &mut InProcessClient, request: &Request) -> any
     let name = request.required("name")?;
     if let Some(id) = request.bytes("id") {
         let job = client.call(&[b"QINFO", &name, b"ID", &id]).await?;
-        let jobs = Vec::from_iter((job != Value::Null).then(|| describe_job(&job)));
+        let jobs = Vec::from_iter((job != Preview::Null).then(|| describe_job(&job)));
         return Ok(json!({ "cursor": "0", "jobs": jobs }));
     }
     let (state, cursor) = (request.required("state")?, request.text("cursor", "0"));
     let page = client.call(&[b"QINFO", &name, b"LIST", &state, cursor.as_bytes(), b"COUNT", JOBS]).await?;
     match page.as_array() {
-        Some([next, Value::Array(jobs)]) => {
+        Some([next, Preview::Array(jobs, _)]) => {
             Ok(json!({ "cursor": to_json(next), "jobs": jobs.iter().map(describe_job).collect::<Vec<_>>() }))
         }
         None => Ok(json!({ "cursor": "0", "jobs": [] })),
@@ -107,19 +105,16 @@ pub(super) async fn jobs(client: &mut InProcessClient, request: &Request) -> any
 }
 
 /// All fields of a job, whatever their names. `cut` has the full length of those that are too long to show.
-fn describe_job(job: &Value) -> Json {
+fn describe_job(job: &Preview) -> Json {
     let (mut shown, mut cut, mut id) = (Map::new(), Map::new(), None);
     for (name, value) in fields(job) {
-        let bytes = bytes_of(value);
         if name == "id" {
-            id = bytes.map(url_encoded);
+            id = value.whole().map(url_encoded);
         }
-        if let Some(long) = bytes.filter(|bytes| bytes.len() > FIELD_BYTES_MAX) {
-            cut.insert(name.clone(), long.len().into());
-            shown.insert(name, show_start(long, FIELD_BYTES_MAX).into());
-        } else {
-            shown.insert(name, to_json(value));
+        if let (Preview::Bulk(_, length), None) = (value, value.whole()) {
+            cut.insert(name.clone(), (*length).into());
         }
+        shown.insert(name, to_json(value));
     }
     json!({ "id": id, "fields": shown, "cut": cut })
 }

@@ -199,7 +199,7 @@ impl SharedStats {
         let figures = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut queues = BTreeMap::<_, Jobs>::new();
         for queue in &figures.queues {
-            let name = if may_see(&queue.key) { label(&queue.key) } else { HIDDEN.to_owned() };
+            let name = queue.whole_key().filter(|key| may_see(key)).map_or_else(|| HIDDEN.to_owned(), label);
             let jobs = queues.entry((queue.db, name)).or_default();
             jobs.counts.iter_mut().zip(queue.jobs).for_each(|(sum, count)| *sum += count);
             jobs.oldest_ms = jobs.oldest_ms.max(queue.oldest_ms);

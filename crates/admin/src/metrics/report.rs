@@ -104,7 +104,7 @@ impl SharedStats {
         };
         let (mut queues, mut room) = (Vec::new(), QUEUE_NAMES_BYTES_MAX);
         for queue in &stats.queues {
-            let Some(rest) = room.checked_sub(queue.key.len()) else { continue };
+            let Some(rest) = queue.whole_key().and_then(|key| room.checked_sub(key.len())) else { continue };
             room = rest;
             let (key_hex, jobs) = (hex::encode(&queue.key), queue.jobs.iter().sum());
             queues.push(QueueSummary { db: queue.db, key_hex, jobs, oldest_ms: queue.oldest_ms });

@@ -1,6 +1,7 @@
 //! [`Reply`]: the writer to which a command sends its reply.
 
 mod neutral;
+mod preview;
 
 use std::cell::Cell;
 
@@ -37,6 +38,8 @@ pub struct Reply<'a> {
     is_truncated: bool,
     /// See [`Reply::neutral`].
     is_neutral: bool,
+    /// See [`Reply::preview`].
+    is_preview: bool,
 }
 
 struct Out<'a> {
@@ -126,6 +129,7 @@ impl<'a> Reply<'a> {
             refused: Cell::default(),
             is_truncated: false,
             is_neutral: false,
+            is_preview: false,
         }
     }
 
@@ -294,6 +298,9 @@ impl<'a> Reply<'a> {
 
     /// A bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
+        if self.is_preview && bytes.len() > Self::PREVIEW_BYTES {
+            return self.truncated_bulk(bytes);
+        }
         self.account(Element::Bulk, bytes);
         self.write(|w| w.bulk(bytes));
     }

@@ -16,12 +16,23 @@ const EXAMINED_MAX: usize = 1000;
 pub struct QueueStats {
     /// The number of its database.
     pub db: usize,
-    /// Its key.
+    /// Its key, or only the start: see [`Self::whole_key`].
     pub key: Vec<u8>,
     /// The numbers of jobs that are due, delayed, claimed, dead-lettered, and stuck in compensation.
     pub jobs: [usize; 5],
     /// How long the oldest due job has been due, in milliseconds.
     pub oldest_ms: u64,
+}
+
+impl QueueStats {
+    /// Longer keys are not copied, because the statistics are taken on the event loop.
+    const KEY_BYTES_MAX: usize = 16 << 10;
+
+    /// Its key, unless that is too long.
+    #[must_use]
+    pub fn whole_key(&self) -> Option<&[u8]> {
+        (self.key.len() <= Self::KEY_BYTES_MAX).then_some(&self.key)
+    }
 }
 
 /// The status of a job.
@@ -62,7 +73,8 @@ impl Keyspace {
         let figures = |(db, key): &(usize, Box<[u8]>)| {
             let queue = self.queue(*db, key)?;
             let oldest_ms = queue.oldest_due(now).map_or(0, |due| now.ms - due);
-            Some(QueueStats { db: *db, key: key.to_vec(), jobs: queue.counts(now), oldest_ms })
+            let key = key[..key.len().min(QueueStats::KEY_BYTES_MAX + 1)].to_vec();
+            Some(QueueStats { db: *db, key, jobs: queue.counts(now), oldest_ms })
         };
         let mut queues: Vec<_> = self.timers.keys().take(EXAMINED_MAX).filter_map(figures).collect();
         queues.sort_by_key(|queue| std::cmp::Reverse(queue.jobs.iter().sum::<usize>()));

@@ -6,6 +6,7 @@
 //! | `PROOF proof` | this node's proof. The other requests need this one first |
 //! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
 //! | `AS user db protocol epoch version caller number` | OK, once that changeset of the caller is applied. The commands that follow run as those of a client |
+//! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console. `b60eeed` replies with an error |
 //! | `SCRIPT source` | OK, once the script is cached |
 //! | `POSITION` | the number of the changeset that will contain all writes so far |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
@@ -68,6 +69,11 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         [b"AS", user, db, protocol, epoch, version, caller, changeset] => {
             let applied = wait_for_caller(&node, caller, changeset).await;
             applied.and_then(|()| act_as(&node, &connection, user, [db, protocol, epoch, version]))
+        }
+        [b"FOR", addr, previews] => {
+            connection.link.borrow_mut().client_addr = Some(String::from_utf8_lossy(addr).into_owned());
+            connection.wants_previews.set(previews == b"1");
+            return connection.reply(&mut |reply| reply.ok());
         }
         [b"SCRIPT", source] => {
             // If this fails, the command that needs the script reports NOSCRIPT.

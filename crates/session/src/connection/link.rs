@@ -17,6 +17,8 @@ pub(crate) struct LinkState {
     pub(crate) is_trusted: bool,
     /// For forwarded commands: the region table by which the caller has sent them here.
     pub(crate) table: Option<TableId>,
+    /// For forwarded commands: the address of their client, unless the caller is too old to send it.
+    pub(crate) client_addr: Option<String>,
     /// The copy that a new region is fetching.
     pub(crate) copy: Option<Box<Copying>>,
 }

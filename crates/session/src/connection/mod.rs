@@ -2,6 +2,7 @@
 //!
 //! - `input`: memory admission for large commands.
 //! - `output`: writes replies to the socket.
+//! - `relay`: back-pressure for replies from another region.
 //! - `describe`: the format of CLIENT LIST.
 //! - `snapshot`: reads in a snapshot.
 
@@ -9,6 +10,7 @@ pub(crate) mod describe;
 pub(crate) mod input;
 pub(crate) mod link;
 pub(crate) mod output;
+mod relay;
 pub(crate) mod snapshot;
 
 use std::cell::{Cell, RefCell};
@@ -207,6 +209,10 @@ pub struct Connection {
     tracked_commands: RefCell<VecDeque<u64>>,
     /// QUORATE LINK.
     pub(crate) link: RefCell<link::LinkState>,
+    /// Its replies from other regions.
+    pub(crate) relay: relay::Relay,
+    /// It serves the console, so its replies are [previews](Reply::preview).
+    pub(crate) wants_previews: Cell<bool>,
     /// The backup that the client is fetching.
     pub(crate) backup: RefCell<Option<Rc<Backup>>>,
     /// Its channels and patterns.
@@ -308,6 +314,8 @@ impl Connection {
             finished: Cell::new(0),
             tracked_commands: RefCell::default(),
             link: RefCell::default(),
+            relay: relay::Relay::new(memory),
+            wants_previews: Cell::new(false),
             backup: RefCell::default(),
             subscriptions: RefCell::default(),
             deferred: RefCell::default(),
@@ -505,6 +513,11 @@ impl Connection {
         self.addr.parse().ok()
     }
 
+    /// The address of the client whose commands these are. On a link, that is a client of another region.
+    pub(crate) fn client_addr(&self) -> String {
+        self.link.borrow().client_addr.as_ref().unwrap_or(&self.addr).clone()
+    }
+
     /// Whether the client is on this host.
     pub(crate) fn is_local(&self) -> bool {
         !self.is_remote.get() && self.tcp_addr().is_none_or(|addr| addr.ip().to_canonical().is_loopback())
@@ -602,7 +615,9 @@ impl Client for Connection {
     }
 
     fn reply_format(&self) -> Option<ReplyFormat> {
-        Some(ReplyFormat { protocol: self.protocol.get(), is_monitored: self.stats.monitors.is_active() })
+        let format =
+            ReplyFormat { protocol: self.protocol.get(), is_monitored: self.stats.monitors.is_active() };
+        (!self.wants_previews.get()).then_some(format)
     }
 
     fn is_tracking(&self) -> bool {
@@ -626,7 +641,8 @@ impl Client for Connection {
             self.reply_start.set(Some(out.len()));
         }
         let start = out.len();
-        let mut reply = Reply::new(&mut out, self.protocol.get()).metered(Some(self));
+        let mut reply =
+            Reply::new(&mut out, self.protocol.get()).metered(Some(self)).preview(self.wants_previews.get());
         run(&mut reply);
         if reply.is_too_large() {
             // Copy the buffer, so that the memory of the discarded reply is freed.
@@ -642,7 +658,8 @@ impl Client for Connection {
     fn write_deferred(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.has_buffered_reply.set(true);
         let start = out.len();
-        let mut reply = Reply::new(out, self.protocol.get()).metered(Some(self));
+        let mut reply =
+            Reply::new(out, self.protocol.get()).metered(Some(self)).preview(self.wants_previews.get());
         run(&mut reply);
         if reply.is_too_large() || out.len() > OUTPUT_BYTES_MAX {
             out.truncate(start);

@@ -22,7 +22,7 @@ const OUTPUT_AHEAD_BYTES: usize = 16 << 20;
 /// All such output together may use 1/16 of the node's memory budget.
 const OUTPUT_AHEAD_SHARE: usize = 16;
 /// The read-ahead of all such clients may use 1/8 of the budget, which leaves space for other clients' commands.
-const INPUT_AHEAD_SHARE: usize = 8;
+pub(super) const INPUT_AHEAD_SHARE: usize = 8;
 /// A larger output buffer is freed once it has been written.
 pub(crate) const OUTPUT_KEEP_BYTES: usize = 64 << 10;
 /// The size of the first read from a client that was idle.
@@ -145,6 +145,9 @@ pub(crate) async fn wait_for_event(
             return Poll::Ready(Ok(None));
         }
         match &mut decoder {
+            Some(decoder) if connection.relay.has_input() => {
+                Poll::Ready(Ok(Some(connection.relay.feed(decoder))))
+            }
             // An idle connection allocates no buffer just to wait for input.
             Some(decoder) if decoder.has_no_buffer() => {
                 let mut first = [0; FIRST_BYTES];
@@ -153,6 +156,9 @@ pub(crate) async fn wait_for_event(
                 Poll::Ready(Ok(Some(n)))
             }
             Some(decoder) => pin!(stream.read_buf(decoder.buffer())).poll(cx).map_ok(Some),
+            None if connection.relay.wants_input() => {
+                connection.relay.poll_input(stream, cx).map_ok(|()| None)
+            }
             None => Poll::Pending,
         }
     })
@@ -171,6 +177,7 @@ fn poll_send(stream: &mut Stream, connection: &Connection, cx: &mut Context<'_>)
         sending.sent += n;
         connection.writing.set(sending.bytes.len() - sending.sent);
         connection.charge_output(connection.output_bytes());
+        connection.relay.on_sent();
         connection.last_active.set(clock::Instant::now());
         connection.bytes_out.set(connection.bytes_out.get() + n as u64);
     }

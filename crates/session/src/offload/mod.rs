@@ -114,6 +114,8 @@ fn rules_of(state: &State) -> Option<Rules> {
     let is_special = depends_on_slot
         || state.node.stats.hot_keys.is_active()
         || c.no_touch.get()
+        || c.wants_previews.get()
+        || c.relay.has_input()
         || c.exceeds_hard_limit(OUTPUT_BYTES_MAX);
     state.fast_path_rules().filter(|_| !is_special)
 }

@@ -2,6 +2,8 @@
 //!
 //! The commands that a client has pipelined go as one batch. Each batch starts with `QUORATE LINK AS`, which gives the link the client's
 //! user, database and protocol. A link then returns to the node's pool, unless it holds the client's WATCH.
+//!
+//! A link serves one client at a time, and is read only while that client has room. The home thus sees a slow client as if it were its own.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::{RegionId, TableId};
 use quorate_replica::Client;
@@ -21,6 +24,8 @@ use crate::node::Node;
 
 /// The most idle links to one region.
 const IDLE_LINKS_MAX: usize = 64;
+/// A larger reply is relayed in parts of this size, and a larger command is not copied into its batch.
+const PART_BYTES: usize = 1 << 20;
 /// Stands for no time limit.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 
@@ -128,8 +133,14 @@ impl Forwarding {
                 if watching == Watching::Begins {
                     self.unwatch();
                 }
-                // The other idle links have probably broken too.
-                node.regions.idle.borrow_mut().remove(&region);
+                if !client.closing.get() {
+                    // The other idle links have probably broken too.
+                    node.regions.idle.borrow_mut().remove(&region);
+                }
+                if client.relay.is_partial() {
+                    // The client would take an error for the rest of its reply.
+                    client.close();
+                }
                 let name = node
                     .placement()
                     .map(|placement| placement.name_of(region).to_owned())
@@ -147,6 +158,7 @@ impl Forwarding {
                 }
             }
         }
+        client.relay.set_arriving(0);
         client.set_blocked_across_shards(false);
         self.region.set(None);
     }
@@ -189,12 +201,19 @@ async fn relay(
         &mut request,
         &[&[&b"AS"[..], &user][..], &numbers.each_ref().map(String::as_bytes)].concat(),
     );
+    let names_client = put_client(&mut request, client, link);
     for command in batch.iter_mut() {
         for source in command.scripts.drain(..).filter(|source| link.scripts.insert(source.clone())) {
             put_request(&mut request, &[b"SCRIPT", &source]);
             command.skipped += 1;
         }
-        request.extend(std::mem::take(&mut command.bytes));
+        let bytes = std::mem::take(&mut command.bytes);
+        if bytes.len() > PART_BYTES {
+            link.send(std::mem::take(&mut request));
+            link.send(bytes);
+        } else {
+            request.extend(bytes);
+        }
     }
     // A blocking command is the last one. A request behind it would hide from the home that the client has left.
     let reads_back = batch.iter().any(|command| command.uses_copies && command.may_write);
@@ -204,23 +223,22 @@ async fn relay(
     }
     // An invalidation must not overtake the value that it is for.
     client.write_deferred(&mut Vec::new(), &mut |_| ());
-    link.send(&request).await?;
+    link.send(request);
     // The home may wait for a change of writers, and then for its own quorum.
     let pause_max = LINK_TIMEOUT + 2 * node.config.write_timeout();
-    if let Some(error) = link.receive(LINK_TIMEOUT).await?.0.as_error() {
+    if let Some(error) = link.receive(LINK_TIMEOUT).await?.as_error() {
         // The home closes the connection without running the rest.
         batch.iter_mut().for_each(|command| command.may_write = false);
         return Err(io::Error::other(error.to_owned()));
     }
+    if names_client {
+        link.names_clients = link.receive(pause_max).await?.as_error().is_none();
+    }
     while let Some(command) = batch.front() {
         for _ in 0..command.skipped {
-            link.receive(pause_max).await?;
+            link.skip(pause_max).await?;
         }
-        let bytes = if command.may_block {
-            receive_blocked(client, link, pause_max).await?
-        } else {
-            link.receive(pause_max).await?.1
-        };
+        let bytes = receive_reply(node, client, link, command.may_block, pause_max).await?;
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
@@ -229,36 +247,102 @@ async fn relay(
         } else {
             Ok(())
         };
-        client.write_reply(client.seen.get(), &mut |reply| reply.raw(&bytes));
+        client.relay.set_arriving(0);
+        client.finish_forwarded(&bytes, batch.len() > 1);
         batch.pop_front();
         caught_up?;
     }
     Ok(())
 }
 
+/// Appends the request that names the client, if the home needs it. Returns whether it does.
+fn put_client(request: &mut Vec<u8>, client: &Connection, link: &mut Link) -> bool {
+    let named = (client.client_addr(), client.wants_previews.get());
+    let is_needed = link.names_clients && link.client.as_ref() != Some(&named);
+    if is_needed {
+        put_request(request, &[b"FOR", named.0.as_bytes(), if named.1 { b"1" } else { b"0" }]);
+        link.client = Some(named);
+    }
+    is_needed
+}
+
+/// Receives a reply. Of a large one, it writes all parts to the client except the last, which it returns.
+async fn receive_reply(
+    node: &Node,
+    client: &Connection,
+    link: &mut Link,
+    may_block: bool,
+    pause_max: Duration,
+) -> io::Result<BytesMut> {
+    wait_for_room(node, client, link).await?;
+    let (mut bytes, mut is_complete) = if may_block {
+        receive_blocked(client, link, pause_max).await?
+    } else {
+        link.receive_part(pause_max).await?
+    };
+    while !is_complete {
+        if bytes.len() >= PART_BYTES {
+            client.relay.set_arriving(0);
+            client.write_forwarded_part(&std::mem::take(&mut bytes));
+            tokio::task::yield_now().await;
+            wait_for_room(node, client, link).await?;
+        }
+        client.relay.set_arriving(bytes.capacity());
+        let (more, is_last) = link.receive_part(pause_max).await?;
+        bytes.extend_from_slice(&more);
+        is_complete = is_last;
+    }
+    Ok(bytes)
+}
+
+/// Waits until the client has read enough of its replies, and meanwhile sends the rest of the batch.
+async fn wait_for_room(node: &Node, client: &Connection, link: &mut Link) -> io::Result<()> {
+    if client.has_room_for_forwarded() {
+        return Ok(());
+    }
+    let sending = async {
+        // The next read reports a broken link.
+        let _ = link.flush(FOREVER).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        () = client.until_room_for_forwarded(node.config.client_query_buffer_limit()) => {}
+        () = sending => {}
+    }
+    if client.closing.get() { Err(io::Error::other("the client has disconnected")) } else { Ok(()) }
+}
+
 /// Waits until this node has applied the writes of a batch, so that the client reads them here. A lagging region gives up.
 async fn catch_up(node: &Node, link: &mut Link, region: RegionId, has_asked: bool) -> io::Result<()> {
     let position =
-        if has_asked { link.receive(LINK_TIMEOUT).await?.0 } else { link.call(&[b"POSITION"]).await? };
+        if has_asked { link.receive(LINK_TIMEOUT).await? } else { link.call(&[b"POSITION"]).await? };
     node.wait_for_changeset(region, position.as_int().unwrap_or(0).unsigned_abs()).await;
     Ok(())
 }
 
-/// The reply to a command that may block. If the client leaves or is unblocked, the home is told so, and may still have served it.
-async fn receive_blocked(client: &Connection, link: &mut Link, pause_max: Duration) -> io::Result<Vec<u8>> {
+/// The first part of the reply to a command that may block.
+/// If the client leaves or is unblocked, the home is told so, and may still have served it.
+async fn receive_blocked(
+    client: &Connection,
+    link: &mut Link,
+    pause_max: Duration,
+) -> io::Result<(BytesMut, bool)> {
+    link.flush(pause_max).await?;
     client.postpone();
     client.set_blocked_across_shards(true);
     let reason = tokio::select! {
         biased;
-        received = link.receive(FOREVER) => return Ok(received?.1),
+        received = link.receive_part(FOREVER) => return received,
         reason = client.unblock_requested() => reason,
     };
     link.shut_down().await?;
     let null: &[u8] = if client.protocol.get() == Protocol::Resp3 { b"_\r\n" } else { b"*-1\r\n" };
-    match link.receive(pause_max).await {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(reason
-            .error()
-            .map_or_else(|| null.to_vec(), |error| format!("-{}\r\n", error.text()).into_bytes())),
-        received => Ok(received?.1),
+    match link.receive_part(pause_max).await {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            let error = reason.error().map(|error| format!("-{}\r\n", error.text()));
+            Ok((error.as_ref().map_or(null, String::as_bytes).into(), true))
+        }
+        received => received,
     }
 }

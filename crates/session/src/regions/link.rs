@@ -2,17 +2,21 @@
 //!
 //! Both ends prove `region-secret` with an HMAC over two nonces, the caller first. The secret is never sent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use quorate_env::{Keepalive, Stream, timeout};
 use quorate_replica::Secret;
-use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use quorate_resp::{ReplyScanner, Value, ValueDecoder, ValueLimits, encode_command};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::node::Node;
 
@@ -21,6 +25,7 @@ pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Detects a vanished peer while a forwarded command blocks.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
+const READ_BYTES_MIN: usize = 8 << 10;
 
 /// The words that each end proves.
 pub(crate) const CALLER: &[u8] = b"quorate region caller";
@@ -60,8 +65,18 @@ pub(crate) fn put_request(out: &mut Vec<u8>, words: &[&[u8]]) {
 pub(crate) struct Link {
     stream: Stream,
     decoder: ValueDecoder,
-    /// The bytes that the decoder has got since the last reply.
-    raw: Vec<u8>,
+    scanner: ReplyScanner,
+    /// The received bytes that the scanner has not seen.
+    input: BytesMut,
+    /// The size of the next read.
+    read_bytes: usize,
+    /// The requests that are not written yet. They are written while replies are read, because the other end has back-pressure too.
+    output: VecDeque<Bytes>,
+    is_flushed: bool,
+    /// The arguments of the last `FOR`.
+    pub(super) client: Option<(String, bool)>,
+    /// False once the other end has refused `FOR`.
+    pub(super) names_clients: bool,
     /// The scripts that were sent over it.
     pub(super) scripts: BTreeSet<Arc<[u8]>>,
     is_shut_down: bool,
@@ -99,8 +114,19 @@ impl Link {
             reply_bytes: READ_BYTES,
             ..ValueLimits::default()
         });
-        let mut link =
-            Self { stream, decoder, raw: Vec::new(), scripts: BTreeSet::new(), is_shut_down: false };
+        let mut link = Self {
+            stream,
+            decoder,
+            scanner: ReplyScanner::default(),
+            input: BytesMut::new(),
+            read_bytes: READ_BYTES_MIN,
+            output: VecDeque::new(),
+            is_flushed: true,
+            client: None,
+            names_clients: true,
+            scripts: BTreeSet::new(),
+            is_shut_down: false,
+        };
         let theirs = link.call(&[b"HELLO", node.config.region().as_bytes(), &own]).await?;
         let theirs = theirs.as_bytes().unwrap_or_default();
         let proof = link.call(&[b"PROOF", &secret.prove(&[CALLER, &own, theirs])]).await?;
@@ -111,7 +137,7 @@ impl Link {
             ));
         }
         let limits = ValueLimits { elements: usize::MAX, depth: 1024, ..ValueLimits::default() };
-        Ok(Self { decoder: ValueDecoder::new(limits), raw: Vec::new(), ..link })
+        Ok(Self { decoder: ValueDecoder::new(limits), ..link })
     }
 
     /// Whether an idle link is still open, as far as this end knows.
@@ -119,13 +145,48 @@ impl Link {
         !self.is_shut_down && self.stream.read(&mut [0]).now_or_never().is_none()
     }
 
-    pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(READ_BYTES) {
-            timeout(LINK_TIMEOUT, self.stream.write_all(piece))
+    /// Queues requests. They are written by the calls that wait.
+    pub(super) fn send(&mut self, bytes: Vec<u8>) {
+        self.output.extend((!bytes.is_empty()).then(|| bytes.into()));
+        self.is_flushed = false;
+    }
+
+    /// Ready when some of the queued requests have been written.
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let stream = Pin::new(&mut self.stream);
+        match self.output.front_mut() {
+            Some(bytes) => match ready!(stream.poll_write(cx, &bytes[..bytes.len().min(READ_BYTES)]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                n if n == bytes.len() => drop(self.output.pop_front()),
+                n => bytes.advance(n),
+            },
+            None => {
+                ready!(stream.poll_flush(cx))?;
+                self.is_flushed = true;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes all queued requests. Fails if nothing is written for `pause_max`. Cancelling it loses nothing.
+    pub(super) async fn flush(&mut self, pause_max: Duration) -> io::Result<()> {
+        while !self.is_flushed {
+            timeout(pause_max, poll_fn(|cx| self.poll_write(cx)))
                 .await
                 .map_err(|_| io::ErrorKind::TimedOut)??;
         }
-        timeout(LINK_TIMEOUT, self.stream.flush()).await.map_err(|_| io::ErrorKind::TimedOut)?
+        Ok(())
+    }
+
+    /// Ready when something has been written or read.
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_flushed && self.poll_write(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        self.input.reserve(self.read_bytes);
+        let n = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))?;
+        self.read_bytes = (2 * n).clamp(READ_BYTES_MIN, READ_BYTES);
+        Poll::Ready(if n == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
     }
 
     /// Closes the sending side, which ends a blocked command.
@@ -134,28 +195,31 @@ impl Link {
         self.stream.shutdown().await
     }
 
-    /// The next reply, and its bytes. Fails if nothing arrives for `pause_max`. Cancelling it loses nothing.
-    pub(super) async fn receive(&mut self, pause_max: Duration) -> io::Result<(Value, Vec<u8>)> {
-        loop {
-            if let Some(reply) = self.decoder.next().map_err(io::Error::other)? {
-                let len = self.raw.len() - self.decoder.undecoded_bytes();
-                let bytes = if len == self.raw.len() {
-                    std::mem::take(&mut self.raw)
-                } else {
-                    self.raw.drain(..len).collect()
-                };
-                return Ok((reply, bytes));
-            }
-            self.raw.reserve(READ_BYTES / 8);
-            let known = self.raw.len();
-            if timeout(pause_max, self.stream.read_buf(&mut self.raw))
+    /// The next bytes of a reply, and whether they are its last. Fails if the link is idle for `pause_max`. Cancelling it loses nothing.
+    pub(super) async fn receive_part(&mut self, pause_max: Duration) -> io::Result<(BytesMut, bool)> {
+        while self.input.is_empty() {
+            timeout(pause_max, poll_fn(|cx| self.poll_io(cx)))
                 .await
-                .map_err(|_| io::ErrorKind::TimedOut)??
-                == 0
-            {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+                .map_err(|_| io::ErrorKind::TimedOut)??;
+        }
+        let end = self.scanner.scan(&self.input).map_err(io::Error::other)?;
+        Ok((self.input.split_to(end.unwrap_or(self.input.len())), end.is_some()))
+    }
+
+    /// Discards the next reply.
+    pub(super) async fn skip(&mut self, pause_max: Duration) -> io::Result<()> {
+        while !self.receive_part(pause_max).await?.1 {}
+        Ok(())
+    }
+
+    /// Decodes the next reply.
+    pub(super) async fn receive(&mut self, pause_max: Duration) -> io::Result<Value> {
+        loop {
+            let (bytes, _) = self.receive_part(pause_max).await?;
+            self.decoder.feed(&bytes);
+            if let Some(reply) = self.decoder.next().map_err(io::Error::other)? {
+                return Ok(reply);
             }
-            self.decoder.feed(&self.raw[known..]);
         }
     }
 
@@ -167,8 +231,8 @@ impl Link {
     pub(crate) async fn call_within(&mut self, words: &[&[u8]], pause_max: Duration) -> io::Result<Value> {
         let mut request = Vec::new();
         put_request(&mut request, words);
-        self.send(&request).await?;
-        let (reply, _) = self.receive(pause_max).await?;
+        self.send(request);
+        let reply = self.receive(pause_max).await?;
         reply.as_error().map(str::to_owned).map_or(Ok(reply), |error| Err(io::Error::other(error)))
     }
 }

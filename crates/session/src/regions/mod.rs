@@ -54,6 +54,12 @@ impl Node {
         self.replica.with_keyspace(|k| k.regions().map(f))
     }
 
+    /// The bytes of replies from other regions that this node holds for its clients.
+    #[must_use]
+    pub fn forwarded_reply_bytes(&self) -> usize {
+        self.clients().iter().map(|client| client.forwarded_reply_bytes()).sum()
+    }
+
     /// The placement of keys, if this cluster is an active-active region.
     pub(crate) fn placement(&self) -> Option<Arc<Placement>> {
         self.replica.with_keyspace(|k| k.placement().cloned())

@@ -2,9 +2,10 @@
 
 /** @import { Content } from "./dom.js" */
 /**
- * @typedef {{ name: string, type: string, length: number, value: any, ttl_ms: number, member_ttls_ms?: number[],
- *   member_ttls_error?: string }} Key
- * @typedef {{ name: string, id: string, type: string, ttl_ms: number | string, bytes: number | string }} ListedKey
+ * @typedef {{ name: string, type: string, length: number, value: any, ttl_ms: number, member_ttls_ms?: (number | null)[],
+ *   member_ttls_error?: string, cursor?: string, cut: Record<string, number> }} Key
+ *   `cut` has the full length of each truncated part of `value`, by its JSON pointer.
+ * @typedef {{ name: string, cut: number | null, id: string | null, type: string, ttl_ms: number | string, bytes: number | string }} ListedKey
  *   A figure is an error text if the user lacks the permission for it.
  * @typedef {{ db: string, match: string, cursor: string, rows: Content[][] }} Search
  */
@@ -17,47 +18,76 @@ import { queueLink } from "./queues.js";
 /** One search continues until it has this many keys, or has made this many requests. Each request scans about 100 keys. */
 const KEYS_WANTED = 50;
 const REQUESTS_MAX = 200;
-/** The bytes that the node sends of a string. */
-const STRING_BYTES_MAX = 4096;
 
 /** @type {Search | null} */
 let current = null;
 
-/** The caption and the contents of a key. @param {Key} key @returns {Element[]} */
-function describe(key) {
+/** Counts the requests for a value, so that a late answer does not replace a newer one. */
+let shownRequest = 0;
+
+/** @param {string} text @param {number | null | undefined} length The full length, if the text is truncated. */
+function marked(text, length) {
+    return length ? `${text}… (the start of ${bytes(length)})` : text;
+}
+
+/** @param {Key} key @param {[string, string[]]} entry @param {number} at */
+function streamRow({ cut }, [id, fields], at) {
+    const words = fields.map((text, field) => marked(text, cut[`/${at}/1/${field}`]));
+    const all = cut[`/${at}/1`];
+    return [code(id), code(words.join(" ") + (all ? ` … (the first ${fields.length / 2} of ${all / 2} fields)` : ""))];
+}
+
+/** The caption and the contents of one page of a key. @param {Key} key @param {string} cursor @returns {Element[]} */
+function describe(key, cursor) {
     const { type, length, value } = key;
     if (type === "lock") {
         return [note(`lock, ${key.ttl_ms >= 0 ? `expires in ${duration(key.ttl_ms)}` : "no TTL"}; its fencing token is not shown`)];
     }
     if (type === "string") {
-        return [note(`string, ${plural(length, "byte")}${length > STRING_BYTES_MAX ? `; the first ${STRING_BYTES_MAX} are shown` : ""}`), make("pre", {}, value)];
+        const range = cursor === key.cursor ? "" : `; bytes ${Number(cursor) + 1} to ${Number(key.cursor) || length} are shown`;
+        return [note(`string, ${plural(length, "byte")}${range}`), make("pre", {}, value)];
     }
     if (type === "stream") {
-        const rows = value.map((/** @type {[string, string[]]} */ [id, fields]) => [code(id), code(fields.join(" "))]);
-        return [note(`stream, ${length} entries; the newest ${rows.length} are shown, consumer groups and producers are not`), table([], rows)];
+        const rows = /** @type {[string, string[]][]} */ (value).map((entry, at) => streamRow(key, entry, at));
+        return [note(`stream, ${length} entries; ${rows.length} shown, newest first, without consumer groups and producers`), table([], rows)];
     }
     const step = type === "hash" || type === "zset" ? 2 : 1;
+    const cells = /** @type {string[]} */ (value).map((text, at) => code(marked(text, key.cut[`/${at}`])));
     const rows = [];
-    for (let at = 0; at < value.length; at += step) {
-        const ttl = key.member_ttls_ms?.[at / step] ?? -1;
-        rows.push([...value.slice(at, at + step).map(String).map(code), ttl >= 0 ? `expires in ${duration(ttl)}` : ""]);
+    for (let at = 0; at < cells.length; at += step) {
+        const ttl = key.member_ttls_ms?.[at / step];
+        rows.push([...cells.slice(at, at + step), ttl === null ? "TTL unknown" : ttl !== undefined && ttl >= 0 ? `expires in ${duration(ttl)}` : ""]);
     }
     const ttls = key.member_ttls_error ? `; their TTLs are not: ${key.member_ttls_error}` : "";
     return [note(`${type}, ${plural(length, "element")}; ${rows.length} shown${ttls}`), table([], rows)];
 }
 
-/** @param {string} db @param {ListedKey} listed */
-async function showKey(db, listed) {
-    const shown = await get(`key?db=${db}&name=${listed.id}`).then(describe).catch((error) => [explain(error, "this key")]);
+/** @param {string} db @param {ListedKey} listed @param {string[]} cursors Those of all pages up to the wanted one. */
+async function showKey(db, listed, cursors = ["0"]) {
+    const [request, cursor] = [++shownRequest, cursors.at(-1) ?? "0"];
+    const turns = cursors.length > 1 ? [button("Previous page", "previous", () => showKey(db, listed, cursors.slice(0, -1)))] : [];
+    let shown;
+    try {
+        /** @type {Key} */
+        const key = await get(`key?db=${db}&name=${listed.id}&cursor=${cursor}`);
+        const next = key.cursor ?? "0";
+        shown = describe(key, cursor);
+        if (next !== "0") turns.push(button("Next page", "next", () => showKey(db, listed, [...cursors, next])));
+    } catch (error) {
+        shown = [explain(error, "this key")];
+    }
+    if (request !== shownRequest) return;
     const place = find("#key");
+    const pager = turns.length ? note(`Page ${cursors.length}`, ...turns.flatMap((turn) => [" ", turn])) : "";
     place.hidden = false;
-    place.replaceChildren(make("h2", {}, code(listed.name)), ...shown);
+    place.replaceChildren(make("h2", {}, code(marked(listed.name, listed.cut))), pager, ...shown);
     place.scrollIntoView({ block: "nearest" });
 }
 
 /** @param {string} db @param {ListedKey} key */
 function row(db, key) {
-    const name = code(key.name || "(empty name)");
+    const name = code(marked(key.name, key.cut) || "(empty name)");
+    if (key.id === null) return [name, "unknown", "unknown", "unknown"];
     return [
         key.type === "queue" ? make("a", { href: queueLink(db, key.id) }, name) : button(name, "link", () => showKey(db, key)),
         key.type,
@@ -90,6 +120,7 @@ async function scan(search) {
 /** Searches for the pattern in the form. */
 function search() {
     forgetRefusals();
+    shownRequest++;
     current = { db: encodeURIComponent(valueOf("#db")), match: encodeURIComponent(valueOf("#match")), cursor: "0", rows: [] };
     find("#key-list").replaceChildren();
     find("#key").replaceChildren();

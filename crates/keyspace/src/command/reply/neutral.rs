@@ -53,6 +53,7 @@ impl<'a> Reply<'a> {
                         self.verbatim([*a, *b, *c], text);
                     }
                 }
+                b'$' if self.is_preview => self.bulk(&element[end + 1..length - 2]),
                 NULL_ARRAY => self.null_array(),
                 PAIRS => self.pairs(n),
                 PAIR => self.pair(),
