@@ -37,6 +37,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::auth::{Authentication, Authenticator, Caller};
 use crate::metrics::SharedStats;
+use crate::pacing::on_worker;
 
 pub use client::{SessionRequest, serve_sessions};
 pub use cluster::ClusterView;
@@ -79,7 +80,10 @@ impl Dashboard {
         }
         let since_ms = request.text("since", "0").parse().unwrap_or(0);
         Some(match (path.strip_prefix("/dashboard/")?, self.cluster.get()) {
-            ("history", _) => json(StatusCode::OK, &self.stats.history(since_ms)),
+            ("history", _) => {
+                let history = self.stats.history(since_ms);
+                on_worker(move || json(StatusCode::OK, &history)).await
+            }
             ("cluster" | "samples", None) => failure(StatusCode::SERVICE_UNAVAILABLE, STARTING),
             ("cluster", Some(view)) => json(StatusCode::OK, &view.describe().await),
             ("samples", Some(view)) => match request.text("node", "").parse() {

@@ -11,16 +11,21 @@ use hyper::{Response, StatusCode};
 use quorate_env::timeout;
 use quorate_keyspace::acl::User;
 use serde_json::{Value as Json, json};
+use tokio::sync::Semaphore;
 
 use super::client::InProcessClient;
 use super::replies::{show, to_json, to_object, to_objects};
 use super::request::{BadRequest, Request};
 use super::{Dashboard, STARTING, actions, failure, json as answer, queues, values};
 use crate::auth::{Authentication, Login};
+use crate::pacing::on_worker;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOWLOG_COUNT: &[u8] = b"100";
 const HOT_KEYS_COUNT: &[u8] = b"10";
+
+/// The requests that read keys, values or jobs at one time. Each can hold a few megabytes.
+static PAGE_READS: Semaphore = Semaphore::const_new(4);
 
 /// An endpoint that only reads.
 #[derive(Clone, Copy)]
@@ -60,9 +65,11 @@ impl Query {
 pub(super) async fn get(dashboard: &Dashboard, query: Query, request: &Request) -> Response<Full<Bytes>> {
     let found = within_timeout(async {
         let (mut client, user) = open(dashboard, request).await?;
+        let reads_page = matches!(query, Query::Keys | Query::Key | Query::Jobs);
+        let _permit = if reads_page { Some(PAGE_READS.acquire().await?) } else { None };
         read(dashboard, query, request, &mut client, &user).await
     });
-    respond(request, found.await)
+    respond(request, found.await).await
 }
 
 /// Handles `POST /dashboard/qjob`.
@@ -76,7 +83,7 @@ pub(super) async fn post(dashboard: &Dashboard, request: &Request) -> Response<F
         let (client, user) = within_timeout(open(dashboard, request)).await?;
         actions::execute(client, &user, request, command).await
     };
-    respond(request, done.await)
+    respond(request, done.await).await
 }
 
 async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -149,9 +156,9 @@ async fn read(
     })
 }
 
-fn respond(request: &Request, found: anyhow::Result<Json>) -> Response<Full<Bytes>> {
+async fn respond(request: &Request, found: anyhow::Result<Json>) -> Response<Full<Bytes>> {
     let error = match found {
-        Ok(found) => return answer(StatusCode::OK, &found),
+        Ok(found) => return on_worker(move || answer(StatusCode::OK, &found)).await,
         Err(error) => error,
     };
     let text = format!("{error:#}");

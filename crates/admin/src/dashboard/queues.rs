@@ -12,6 +12,7 @@ use super::client::InProcessClient;
 use super::preview::Preview;
 use super::replies::{fields, show, to_json, to_object, url_encoded};
 use super::request::Request;
+use crate::pacing::on_worker;
 
 /// The number of queues in the list.
 const QUEUES_MAX: usize = 100;
@@ -95,6 +96,10 @@ pub(super) async fn jobs(client: &mut InProcessClient, request: &Request) -> any
     }
     let (state, cursor) = (request.required("state")?, request.text("cursor", "0"));
     let page = client.call(&[b"QINFO", &name, b"LIST", &state, cursor.as_bytes(), b"COUNT", JOBS]).await?;
+    on_worker(move || describe_page(&page)).await
+}
+
+fn describe_page(page: &Preview) -> anyhow::Result<Json> {
     match page.as_array() {
         Some([next, Preview::Array(jobs, _)]) => {
             Ok(json!({ "cursor": to_json(next), "jobs": jobs.iter().map(describe_job).collect::<Vec<_>>() }))

@@ -7,6 +7,7 @@ use super::client::InProcessClient;
 use super::preview::Preview;
 use super::replies::{show, show_start, to_json, to_object, truncate, url_encoded, whole_characters};
 use super::request::BadRequest;
+use crate::pacing::on_worker;
 
 /// The COUNT of each SCAN call.
 const SCAN_COUNT: &str = "100";
@@ -39,8 +40,13 @@ pub(super) async fn list(client: &mut InProcessClient, cursor: &str, pattern: &s
         .flat_map(|name| [vec![&b"TYPE"[..], name], vec![b"PTTL", name], vec![b"MEMORY", b"USAGE", name]])
         .collect();
     let answers = client.pipeline(&commands).await?;
+    Ok(on_worker(move || json!({ "cursor": next, "keys": describe_keys(&found, &answers) })).await)
+}
+
+/// `answers` has three replies for each name that is not truncated.
+fn describe_keys(names: &[Preview], answers: &[Preview]) -> Vec<Json> {
     let (mut answers, mut keys) = (answers.chunks(3), Vec::new());
-    for name in &found {
+    for name in names {
         let Preview::Bulk(start, length) = name else { continue };
         let about = name.whole().and_then(|_| answers.next());
         let [kind, ttl, bytes] = [0, 1, 2].map(|at| about.map(|about| to_json(&about[at])));
@@ -51,7 +57,7 @@ pub(super) async fn list(client: &mut InProcessClient, cursor: &str, pattern: &s
             json!({ "name": shown, "cut": cut, "id": id, "type": kind, "ttl_ms": ttl, "bytes": bytes }),
         );
     }
-    Ok(json!({ "cursor": next, "keys": keys }))
+    keys
 }
 
 /// The body of `/dashboard/key`: the page at `cursor`.
@@ -157,9 +163,12 @@ async fn collection(
             Err(error) => found["member_ttls_error"] = error.to_string().into(),
         }
     }
-    found["cut"] = truncate(&mut elements).into();
-    found["value"] = elements.iter().map(to_json).collect();
-    Ok(found)
+    let convert = move || {
+        found["cut"] = truncate(&mut elements).into();
+        found["value"] = elements.iter().map(to_json).collect();
+        found
+    };
+    Ok(on_worker(convert).await)
 }
 
 /// A page of a list, set, hash or sorted set.
@@ -227,6 +236,9 @@ async fn queue(client: &mut InProcessClient, name: &[u8]) -> anyhow::Result<Json
             jobs.extend(scanned(page)?.0);
         }
     }
-    let is_cut = !truncate(&mut jobs).is_empty();
-    Ok(json!({ "counts": counts, "value": jobs.iter().map(to_object).collect::<Json>(), "is_cut": is_cut }))
+    let convert = move || {
+        let is_cut = !truncate(&mut jobs).is_empty();
+        json!({ "counts": counts, "value": jobs.iter().map(to_object).collect::<Json>(), "is_cut": is_cut })
+    };
+    Ok(on_worker(convert).await)
 }
