@@ -31,6 +31,19 @@ tests:
               summary: "a has repaired a damaged file: check its disk"
               runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
       - {eval_time: 2h, alertname: QuorateRepairedData}
+  - name: a divergence is not repaired
+    interval: 1m
+    input_series:
+      - {series: 'quorate_diverged_shards{instance="a"}', values: "1x10"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: QuorateReplicasDiverged}
+      - eval_time: 6m
+        alertname: QuorateReplicasDiverged
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a}
+            exp_annotations:
+              summary: "The data of a differs from another replica's, and is not repaired"
+              runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
   - name: two of three nodes fail, one after the other
     interval: 10s
     input_series:

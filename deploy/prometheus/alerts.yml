@@ -52,6 +52,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired a damaged file: check its disk"
           runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
+      - alert: QuorateReplicasDiverged
+        expr: "quorate_diverged_shards > 0"
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The data of {{ $labels.instance }} differs from another replica's, and is not repaired"
+          runbook_url: https://github.com/quorate/quorate/blob/main/docs/operations/repair.md
       - alert: QuorateWritesRefused
         expr: "quorate_writes_refused == 1"
         for: 10s

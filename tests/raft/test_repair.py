@@ -1,12 +1,14 @@
 """Damaged files are repaired without an operator: at startup from other nodes, and by scrubbing while the node runs."""
 
 import random
+import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from cluster import PATIENCE, eventually
+from cluster import PATIENCE, binary, eventually
 
 KEYS = 200
 SMALL_LOG = ["segment-size=1mb", "log-keep-size=0"]
@@ -250,3 +252,40 @@ def test_a_replica_that_differs_from_the_majority_is_copied_again(cluster):
     node.wait_answers()
     assert (node.call("GET", "k"), repairs(node)) == (b"right", 1)
     cluster.assert_digests_equal()
+
+
+def test_a_silent_divergence_is_repaired_and_its_state_can_be_restored(make_cluster):
+    cluster = make_cluster(["shards=1", "scrub-compare-interval=1"]).start(3)
+    leader = cluster.leader()
+    node = cluster.others(leader)[0]
+    key = f"diverges-on-{node.number}"
+    node.kill()
+    node.environment["QUORATE_INJECT_BUG"] = "SilentDivergence"
+    node.restart()
+    if "BREAKS ITS PROMISES" not in node.log():
+        pytest.skip("this build has no injected bugs")
+    leader.call("SET", key, "value")
+    eventually(lambda: "differed from the majority's; a snapshot was copied" in node.log(), "the node has restarted itself")
+    node.wait_answers()
+    eventually(lambda: node.info("stats")["quorate_content_comparisons"] != "0", "the contents are compared again")
+    assert (node.call("GET", key), repairs(node), node.info("stats")["quorate_diverged_shards"]) == (b"value", 1, "0")
+    leader.call("DEL", key)
+    node.kill()
+    [copy] = node.folder.glob("quarantine/*.diverged")
+    subprocess.run([binary(), "restore", copy, "--into", f"{leader.host}:{leader.port}", "--match", "*"], check=True, timeout=PATIENCE)
+    assert leader.call("GET", key) == b"value and more"
+
+
+@pytest.mark.extended
+def test_a_comparison_is_skipped_if_it_would_retain_too_much_memory(make_cluster):
+    cluster = make_cluster(["shards=1", "scrub-rate=1mb", "enable-debug-command=yes"]).start(3)
+    leader = cluster.leader()
+    leader.call("DEBUG", "POPULATE", 100, "k", 1 << 20)
+    index = leader.digest()[0]
+    leader.call("CONFIG", "SET", "scrub-compare-interval", "1")
+    eventually(lambda: leader.digest()[0] > index, "the comparison begins")
+    # Another internal entry may have advanced the index. The scan would take 100 seconds.
+    time.sleep(3)
+    leader.call("DEL", *(f"k:{n}" for n in range(100)))
+    eventually(lambda: all(node.info("stats")["quorate_incomplete_comparisons"] == "1" for node in cluster.nodes), "the scans end")
+    assert all(node.info("stats")["quorate_diverged_shards"] == "0" for node in cluster.nodes)

@@ -272,3 +272,36 @@ def test_a_lost_tail_is_detected_after_a_rollback_and_a_second_upgrade(make_clus
     node.launch()
     node.dies_with = node.process.wait(60)
     assert f"the log is damaged: {newest}" in node.log()
+
+
+def test_a_divergence_from_a_release_is_repaired_before_the_version_is_raised(make_cluster, released, released_level):
+    if released_level != 7:
+        pytest.skip("the list is built for cluster version 7")
+    cluster = start_released(make_cluster, released, 1)
+    first, second, restored = cluster.nodes
+
+    def upgrade(node):
+        node.terminate()
+        node.program, node.args = None, [*node.args, "--set", "scrub-compare-interval=1"]
+        node.restart()
+
+    def entries():
+        return {repr(node.call("XRANGE", "changes", "-", "+")) for node in cluster.nodes}
+
+    # The list keeps a chunk for each element, except on a node that loads it from a snapshot.
+    first.call("EVAL", "for i = 1, 3500 do redis.call('RPUSH', KEYS[1], ARGV[1]) end", 1, "u:l", "x" * 4100)
+    first.call("EVAL", "for i = 0, 3499 do redis.call('LSET', KEYS[1], i, 'done') end", 1, "u:l")
+    restored.call("XCFGSET", "changes", "CAPTURE", "u:*", "VALUES")
+    restored.call("SAVE")
+    upgrade(restored)
+    restored.call("RPUSH", "u:l", "y")
+    upgrade(second)
+    if cluster.leader() is first:
+        first.call("QUORATE", "FAILOVER")
+    eventually(lambda: restored.info("stats")["quorate_diverged_shards"] == "1", "the two upgraded nodes compare their contents")
+    cluster.assert_digests_equal()
+    assert len(entries()) == 2
+    upgrade(first)
+    eventually(lambda: "a snapshot was copied" in restored.log(), "three nodes decide")
+    restored.wait_answers()
+    assert (len(entries()), first.status()["level"]) == (1, 7)

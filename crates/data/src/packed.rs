@@ -61,7 +61,7 @@ impl Packed {
         self.0.is_empty()
     }
 
-    /// Approximate memory usage in bytes.
+    /// Approximate memory usage in bytes. It selects encodings, so it must depend only on the strings (R204).
     pub fn memory_bytes(&self) -> usize {
         /// Allocator overhead.
         const OVERHEAD_BYTES: usize = 8;

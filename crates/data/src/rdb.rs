@@ -12,6 +12,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `save`, `load` | serialization and deserialization of values |
+//! | `size` | rejects a large value without serializing it |
 //! | `stream`, `member_ttl`, `functions` | streams, values with member TTLs, and function libraries |
 //! | `reader`, `lzf`, `ziplist` | primitives, decompression, and the encodings before Redis 7 |
 //! | [`file`](mod@file) | the framing of RDB files |
@@ -22,6 +23,7 @@ mod load;
 mod lzf;
 mod reader;
 mod save;
+mod size;
 mod stream;
 mod ziplist;
 
@@ -35,6 +37,7 @@ use crate::types::stream::Stream;
 use crate::value::Value;
 
 pub use self::functions::{dump_functions, restore_functions};
+pub use self::size::may_fit;
 
 /// An RDB version that values can be written in. Every later Redis can read it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -98,6 +98,7 @@ impl Value {
 
     /// Approximate memory usage in bytes, excluding the record that holds the value.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "the lint applies to its callers")]
     pub fn memory_bytes(&self) -> usize {
         match self {
             Self::String(string) => string.memory_bytes(),

@@ -106,6 +106,7 @@ pub use entry::workspace::{BlockedCommand, RunResult, Workspace};
 pub use restore::key_chunks::{PENDING_KEYS_SETTING, open_chunk, seal_chunk};
 pub use state::access_set::AllKeys;
 pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
+pub use state::digest::COMPARE_CONTENTS;
 pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
 pub use state::locked_keys::ParticipantWrites;
 pub use state::metadata_only::{Position, ShardMetadata};

@@ -34,6 +34,7 @@ mod incrbyfloat;
 mod injected;
 mod jobs;
 mod keys;
+mod layout;
 mod leases;
 mod lists;
 mod locks;

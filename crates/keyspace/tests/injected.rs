@@ -19,6 +19,10 @@ enum Test {
 }
 
 const BUGS: &[(Bug, Test)] = &[
+    (
+        Bug::CaptureDependsOnLayout,
+        Test::Rule(crate::layout::a_fragmented_list_is_captured_like_a_restored_one),
+    ),
     (Bug::JobsRunInEveryRegion, Test::Rule(regions::a_job_runs_only_in_the_home_of_its_queue)),
     (Bug::VoidWritesStay, Test::Rule(regions::void_writes_are_listed_and_undone_when_a_region_joins_again)),
     (

@@ -266,6 +266,7 @@ fn cjson_ends_a_text_that_no_script_could_hold() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "it tests a figure of INFO")]
 fn members_with_a_ttl_are_counted() {
     let mut r = Replica::new(1);
     for line in [

@@ -84,6 +84,7 @@ fn migrates_from(node: &Gateway, shard: usize) -> bool {
 }
 
 /// Executes the next step. Returns false if there is nothing to do.
+#[expect(clippy::disallowed_methods, reason = "one node plans a migration, and the log has its steps")]
 async fn step(node: &Rc<Gateway>) -> Result<bool, TxnError> {
     let (layout, wanted) = (Layout::of_logs(node), wanted_logs(node));
     let Layout { slot_map, plan } = &layout;

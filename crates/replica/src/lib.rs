@@ -81,7 +81,7 @@ pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::secret::Secret;
 pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
-pub use integrity::Integrity;
+pub use integrity::{Comparisons, Integrity};
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
 pub use quorate_keyspace::STACK_BYTES;
@@ -95,6 +95,7 @@ pub use raft::timelines::TimelineClient;
 pub use replica::apply::reports::EntryReports;
 pub use replica::apply::script_log::report as report_script_line;
 pub use replica::backup::{Backup, PinnedSnapshot};
+pub use replica::comparison::ComparisonPace;
 pub use replica::events::{EventSink, OnEvents, PendingMessages};
 pub use replica::executor::{Executor, Inline, Work, on_executor};
 pub use replica::full_digest::FullDigest;

@@ -17,12 +17,14 @@
 //! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
 //! | `backup` | streams a backup |
 //! | `full_digest` | computes a digest of all contents |
+//! | `comparison` | compares that digest with the other replicas in the background |
 //! | `stall_detection` | reports disk and CPU stalls |
 //! | `non_hosting` | serves a shard of which this node has no copy |
 //! | `witness` | the replica of a witness |
 
 pub(crate) mod apply;
 pub(crate) mod backup;
+pub(crate) mod comparison;
 pub(crate) mod event_loop;
 pub(crate) mod events;
 pub(crate) mod executor;

@@ -7,6 +7,7 @@
 //! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one, and `transfer` receives one.
 //! `expected` remembers which one must exist.
 
+pub(crate) mod divergence_mark;
 mod expected;
 pub(crate) mod load;
 mod read;
@@ -150,14 +151,16 @@ impl SnapshotStore {
         u64::from_str_radix(index, 16).ok().zip(u64::from_str_radix(term, 16).ok())
     }
 
-    /// Makes the next start replace all snapshots by one that covers `index`. Blocks.
-    pub(crate) fn mark_diverged(&self, index: u64) -> io::Result<()> {
-        let path: Arc<Path> = self.dir.join(DIVERGED_FILE).into();
+    /// Makes the next start replace all snapshots by one of the majority. Blocks.
+    pub(crate) fn mark_diverged(&self, mark: &divergence_mark::DivergenceMark) -> io::Result<()> {
+        let to = self.dir.join(DIVERGED_FILE);
+        let path: Arc<Path> = to.with_extension("new").into();
         self.env.disk.run(vec![
             Op::Create { path: path.to_path_buf(), len: 0 },
-            Op::Write { path: path.clone(), offset: 0, bufs: vec![index.to_string().into()] },
+            Op::Write { path: path.clone(), offset: 0, bufs: vec![mark.text().into()] },
             Op::Sync { path: path.clone() },
-            Op::Close { path },
+            Op::Close { path: path.clone() },
+            Op::Rename { from: path.to_path_buf(), to },
             Op::SyncDir { path: self.dir.clone() },
         ])
     }

@@ -26,7 +26,7 @@ use crate::acl::Access;
 use crate::commands::{announcer, revalidate_logins, write_snapshot};
 use crate::node::tls_address::publish_tls_address;
 use crate::node::{
-    Node, Process, advertising, isolation, maintenance, memory, protected_mode_error, scrubber,
+    Node, Process, advertising, comparison, isolation, maintenance, memory, protected_mode_error, scrubber,
     standby_clients,
 };
 use crate::origins::{Origins, send_writes};
@@ -209,6 +209,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         spawn_local(limit_clients(node.clone()));
         spawn_local(run_cleanup(node.clone()));
         spawn_local(scrubber::run(node.clone()));
+        spawn_local(comparison::run(node.clone()));
         spawn_local(become_ready(node.clone(), on_ready));
         // Dropping the set ends the accept tasks and closes their ports.
         let mut accepting = JoinSet::new();

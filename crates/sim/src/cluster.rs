@@ -755,6 +755,12 @@ impl SimCluster {
         self.report(Promise::RightTime, self.clocks(leader).check_leader_time(leader, now_ms.unwrap_or(0)));
     }
 
+    /// The results of a node's own comparisons of contents since it started.
+    pub fn comparisons(&self, n: usize) -> quorate_replica::Comparisons {
+        self.with_node(n, |node| node.replica().consensus().identity().integrity().comparisons())
+            .unwrap_or_default()
+    }
+
     /// Checks that nodes at the same applied index have the same contents.
     pub fn check_contents(&mut self) {
         self.next_content_check = self.now() + CONTENT_CHECK_INTERVAL;
@@ -764,6 +770,12 @@ impl SimCluster {
                 node.replicas().iter().try_for_each(|shard| shard.with_keyspace(has_own_keys))
             });
             self.report(Promise::NoLostAck, foreign.unwrap_or(Ok(())));
+            if let Some(shard) = self.comparisons(n).diverged.first() {
+                self.report(
+                    Promise::EqualDigests,
+                    Err(format!("node {n} reports that shard {shard} has diverged")),
+                );
+            }
             let look = |replica: &Replica| replica.with_keyspace(|k| (place_in_log(k), k.content_digest()));
             let seen = self.with_node(n, |node| node.replicas().iter().map(look).collect::<Vec<_>>());
             for (shard, (index, digest)) in seen.into_iter().flatten().enumerate() {

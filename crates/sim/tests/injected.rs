@@ -9,6 +9,7 @@ mod batches;
 mod blocking;
 mod change_capture;
 mod clocks;
+mod comparison;
 mod cross_shard;
 mod dirs;
 mod disks;

@@ -398,6 +398,11 @@ impl Collector for NodeMetrics {
                 figures.backups.snapshot.map_or(0.0, |(done, all)| all.saturating_sub(done) as f64),
             ),
             ("uptime_seconds", "Time since the process started", status.uptime_ms as f64 / 1000.0),
+            (
+                "diverged_shards",
+                "Shards whose contents differ from another replica's and are not repaired",
+                figures.tally.diverged_shards as f64,
+            ),
             ("connected_clients", "Number of client connections", figures.clients as f64),
             ("memory_bytes", "Resident memory (RSS) of the process", figures.memory_bytes as f64),
             (
@@ -507,6 +512,16 @@ impl Collector for NodeMetrics {
             ("snapshots_installed", "Snapshots installed from a leader", stats.installs),
             ("repairs", "Repairs of damaged files in this node's data directory", figures.tally.repairs),
             ("scrubbed_bytes", "Bytes that scrubbing has read back from disk", figures.tally.scrubbed_bytes),
+            (
+                "content_comparisons",
+                "Comparisons of a shard's contents with other replicas",
+                figures.tally.content_comparisons,
+            ),
+            (
+                "incomplete_comparisons",
+                "Comparisons of contents that had no result",
+                figures.tally.incomplete_comparisons,
+            ),
             ("backups", "Backups that this node has written to backup-to", figures.backups.backups),
             ("backup_bytes", "Bytes written to backup-to, before compression", figures.backups.bytes),
             ("backup_failures", "Failed attempts to write to backup-to", figures.backups.failures),

@@ -266,6 +266,8 @@ getters! {
     scrub_interval: Duration = "scrub-interval" seconds;
     /// The bytes per second that scrubbing reads.
     scrub_rate: u64 = "scrub-rate" bytes;
+    /// The least pause between two comparisons of the replicas' contents; zero disables them.
+    scrub_compare_interval: Duration = "scrub-compare-interval" seconds;
     /// The maximum bytes of log retained for a slow follower.
     follower_log_max: u64 = "follower-log-max" bytes;
     /// The maximum bytes of uncommitted writes.

@@ -804,7 +804,16 @@ const GENERAL: &[Parameter] = &[
         kind: bytes(MB, i64::MAX),
         default: "8mb",
         mutability: Mutability::Live,
-        doc: "Sets the maximum amount of data that scrubbing reads per second.",
+        doc: "Sets the maximum amount of data that scrubbing reads per second. The comparison of contents hashes at the same rate.",
+    },
+    Parameter {
+        name: "scrub-compare-interval",
+        scope: Scope::Node,
+        kind: seconds(0, INT_MAX),
+        default: "600",
+        mutability: Mutability::Live,
+        doc: "Sets the minimum pause between two [comparisons of the replicas' contents](../operations/repair.md#comparison-of-contents). \
+         The value on a shard's leader applies. 0 disables them.",
     },
     Parameter {
         name: "follower-log-max",

@@ -370,6 +370,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "it tests the allocation")]
     fn bounded_a_growing_string_reserves_at_most_a_megabyte() {
         let mut string = Str::text(&vec![0; 5 << 20]);
         string.append(b"x");

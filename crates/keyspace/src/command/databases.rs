@@ -72,6 +72,7 @@ pub(super) fn randomkey(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
 ///
 /// Rejection sampling: choose one of 2^`bits` hash ranges, with about 16 to 32 keys each. Accept it with a probability proportional to its
 /// number of keys, then choose one of them.
+#[expect(clippy::disallowed_methods, reason = "only an injected bug uses the layout")]
 pub(crate) fn random_record<'a>(
     keyspace: &'a Keyspace,
     db: usize,

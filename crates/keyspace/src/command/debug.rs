@@ -297,8 +297,9 @@ pub(super) fn stringmatch_len(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outco
 
 /// `DEBUG STRUCTSIZE`: the sizes in bytes of the per-key structures.
 pub(super) fn structsize(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let (record, value) = (size_of::<Record>(), size_of::<Value>());
-    reply.bulk(format!("bits:{} record:{record} value:{value} ", usize::BITS).as_bytes());
+    // In a transaction, every binary must give the same reply (R204).
+    const _: () = assert!(size_of::<Record>() == 64 && size_of::<Value>() == 24);
+    reply.bulk(b"bits:64 record:64 value:24 ");
     Ok(())
 }
 

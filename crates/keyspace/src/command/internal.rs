@@ -11,6 +11,7 @@ use crate::command::reply::Reply;
 use crate::state::blocked_clients::{BlockedId, UnblockReason};
 use crate::state::change_capture::{Capture, CaptureTarget};
 use crate::state::changes::RECLAIM_MAX;
+use crate::state::digest::COMPARE_CONTENTS;
 use crate::state::slot_map::table::SHARD_TABLE_SETTING;
 use crate::state::users::{DEFAULT_NAME, PASSWORD_SETTING};
 
@@ -75,6 +76,9 @@ fn set(ctx: &mut WriteCtx<'_>, name: &str, value: &[u8]) {
 /// `\0directory.remove name [name ...]`: replies with the number of removed settings.
 pub(super) fn directory_remove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_names(ctx.args[1..].iter().copied())?;
+    if ctx.args[..] == COMPARE_CONTENTS {
+        ctx.keyspace.scans.comparison_index = Some(ctx.keyspace.index());
+    }
     let mut removed = 0;
     for name in &ctx.args[1..] {
         removed += usize::from(ctx.keyspace.set_metadata(&String::from_utf8_lossy(name), None));

@@ -20,6 +20,7 @@ const LFU: CommandError = CommandError::fixed(
 );
 
 /// `OBJECT IDLETIME key`
+#[expect(clippy::disallowed_methods, reason = "only a node-local read uses access data")]
 pub(super) fn idletime(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let Some(record) = ctx.peek_in(ctx.db(), ctx.arg(2)) else {
         reply.null();
@@ -34,6 +35,7 @@ pub(super) fn idletime(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), C
 }
 
 /// `OBJECT FREQ key`
+#[expect(clippy::disallowed_methods, reason = "only a node-local read uses access data")]
 pub(super) fn freq(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let Some(record) = ctx.peek_in(ctx.db(), ctx.arg(2)) else {
         reply.null();

@@ -121,6 +121,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// If there is no inventory of the leg.
+    #[expect(clippy::disallowed_methods, reason = "one node plans a migration, and the log has its steps")]
     pub fn next_slots(&self, leg: &MigrationLeg, bytes: usize) -> Result<MigrationLeg, ChunkError> {
         let mut sum = 0;
         let done = self.take_from_leg(leg, |_, record| {
@@ -135,6 +136,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// If nothing can move now.
+    #[expect(clippy::disallowed_methods, reason = "one node plans a migration, and the log has its steps")]
     pub fn next_chunk(
         &self,
         to: &Self,
@@ -168,6 +170,7 @@ impl Keyspace {
 
     /// The memory size of the largest value with this key name in any database.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "one node plans a migration, and the log has its steps")]
     pub fn bytes_of(&self, key: &[u8]) -> usize {
         self.records_of(key).map(|(_, record)| record.memory_bytes()).max().unwrap_or(0)
     }

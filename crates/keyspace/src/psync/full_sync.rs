@@ -26,6 +26,7 @@ impl PsyncSource<'_> {
     ///
     /// # Errors
     /// If there is no full sync with this number.
+    #[expect(clippy::disallowed_methods, reason = "it only sizes a slice of node-local work")]
     pub fn slice(&mut self, number: u64) -> Result<Slice, ResyncReason> {
         let journal = self.0.scans.journal.as_mut();
         let scan =

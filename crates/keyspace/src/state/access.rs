@@ -6,6 +6,7 @@
 //! Each record has 24 access bits. Under an LFU policy they hold the minute of the node's clock and a logarithmic counter, which decreases
 //! by 1 every `lfu-decay-time` minutes (Morris, "Counting large numbers of events in small registers", CACM 1978). Otherwise they hold the
 //! second of the last access. 0 means no access since this node started tracking.
+#![allow(clippy::disallowed_methods, reason = "access data is node-local")]
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

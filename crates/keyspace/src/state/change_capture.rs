@@ -13,6 +13,7 @@ use std::sync::Arc;
 use quorate_data::error::CommandError;
 use quorate_data::glob;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
+use quorate_data::rdb;
 use quorate_data::types::queue::{Job, Queue, Settings, Task};
 use quorate_data::types::stream::{RequestedId, Stream};
 use quorate_data::value::Value;
@@ -453,10 +454,22 @@ impl Keyspace {
             Value::String(text) => ("value", text.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),
             // They change without an event, so a copy would be out of date unnoticed.
             Value::Lock(_) | Value::Queue(_) => return None,
-            value if value.memory_bytes() > 4 * VALUE_BYTES_MAX => return None,
+            value if !self.is_worth_dumping(value) => return None,
             _ => ("dump", self.dump(db, key)?.1),
         };
         Some(value).filter(|(_, bytes)| bytes.len() <= VALUE_BYTES_MAX)
+    }
+
+    /// Whether the payload of a collection may be small enough to capture.
+    ///
+    /// Below cluster version 8, the memory size decides, although that of a list or a stream depends on its history. Any other rule would
+    /// disagree with the released binaries in a mixed cluster, and replay their logs differently.
+    #[expect(clippy::disallowed_methods, reason = "released cluster versions are frozen")]
+    fn is_worth_dumping(&self, value: &Value) -> bool {
+        if self.level().measures_contents && !is_injected(Bug::CaptureDependsOnLayout) {
+            return rdb::may_fit(value, VALUE_BYTES_MAX);
+        }
+        value.memory_bytes() <= 4 * VALUE_BYTES_MAX
     }
 
     /// Whether the entry for a change can be added to the stream of a capture.

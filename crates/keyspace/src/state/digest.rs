@@ -1,5 +1,7 @@
 //! The content digest: a hash of the whole state, computed in slices (R10).
 
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::database::Database;
@@ -8,6 +10,10 @@ use super::snapshot_scan::SnapshotScan;
 use crate::state::contents::{Contents, Sink};
 use crate::state::keyspace::{Keyspace, Meta};
 use crate::state::snapshot;
+
+/// The command after whose entry all replicas compare their contents (R205). It removes a setting that never exists, so it has no effect
+/// and the same reply in every release.
+pub const COMPARE_CONTENTS: [&[u8]; 2] = [b"\0directory.remove", b"compare-contents"];
 
 /// A content digest in progress.
 #[derive(Debug)]
@@ -118,6 +124,33 @@ impl Keyspace {
             self.scans.digest = None;
         }
         done.then_some(total)
+    }
+
+    /// The bytes of old data that the digest in progress retains, or `None` if it has caught up with the writes.
+    #[must_use]
+    pub fn content_digest_backlog(&self) -> Option<usize> {
+        /// What writes may leave to the one large value that is being hashed.
+        const NEGLIGIBLE_BYTES: usize = 1 << 20;
+        let digest = self.scans.digest.as_ref()?;
+        let scan = &digest.contents.scan;
+        Some(scan.retained_bytes())
+            .filter(|bytes| *bytes > NEGLIGIBLE_BYTES || scan.has_backlog() || digest.regions.is_some())
+    }
+
+    /// Whether the last applied entry has [`COMPARE_CONTENTS`].
+    #[must_use]
+    pub fn is_comparison_due(&self) -> bool {
+        self.scans.comparison_index == Some(self.meta.index)
+    }
+
+    /// An injected bug: appends to a string in database 0 without a trace in the running digest.
+    pub fn diverge_silently(&mut self, key: &[u8], suffix: &[u8]) {
+        if is_injected(Bug::SilentDivergence)
+            && let Some(place) = self.databases[0].table.find(self.hash(key), key)
+            && let Value::String(text) = &mut self.databases[0].table.at_mut(place).value
+        {
+            text.append(suffix);
+        }
     }
 
     /// Aborts the digest in progress, if any.

@@ -2,6 +2,7 @@
 //!
 //! The leader checks memory and chooses the keys outside of apply, from its own LRU or LFU data (`state::access`). It proposes an entry
 //! that names the keys, and every replica removes them when it applies that entry.
+#![allow(clippy::disallowed_methods, reason = "only the leader chooses victims, and the log names them")]
 
 use std::collections::BTreeSet;
 

@@ -2,6 +2,7 @@
 //!
 //! The changes form one queue in log order. The changes of one key are linked from the newest to the oldest. A clone of a record shares
 //! its memory with the live one. The history is local to the node, and no result of apply depends on it.
+#![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

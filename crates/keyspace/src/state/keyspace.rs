@@ -207,6 +207,8 @@ pub struct DatabaseStats {
 pub(crate) struct Scans {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
+    /// The index of the last entry that asked the replicas to compare their contents.
+    pub(crate) comparison_index: Option<u64>,
     pub(crate) undo: Option<Box<UndoLog>>,
     pub(crate) journal: Option<Box<Journal>>,
     pub(crate) views: ReadViews,

@@ -4,6 +4,7 @@
 //! bytes. A record that has changed or was created since the moment is recognized by its version. A view of the past finds the changes
 //! from before it opened in the [history](super::history). Rollback needs no support: it restores a record that equals the saved one
 //! (R180). Views are local to the node, and no result of apply depends on them.
+#![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};

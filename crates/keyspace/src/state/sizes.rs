@@ -1,5 +1,6 @@
 //! Memory estimates for rebalancing. Sampling alone misses a few large values among many small ones, so a node with several shards
 //! periodically scans all keys, in slices. Not replicated state.
+#![expect(clippy::disallowed_methods, reason = "these sizes serve only monitoring and the balancer")]
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

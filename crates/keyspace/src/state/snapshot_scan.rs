@@ -2,6 +2,7 @@
 //!
 //! The scan visits each table in hash order. A record that changes before the scan reaches it is saved first; the clone shares its bytes. A
 //! record that has changed since the start is recognised by its version and skipped. Table splits do no harm, because the cursor is a hash.
+#![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -167,6 +168,11 @@ impl SnapshotScan {
             }
         }
         true
+    }
+
+    /// Whether the scan retains old records or a flushed table.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.saved.is_empty() || self.sections.iter().any(|section| matches!(section, Section::Flushed(..)))
     }
 
     /// Takes the flushed tables that the scan no longer needs.

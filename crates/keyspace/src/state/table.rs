@@ -62,6 +62,7 @@ impl Record {
     }
 
     /// The approximate size in bytes, including index entries.
+    #[expect(clippy::disallowed_methods, reason = "the lint applies to its callers")]
     pub(crate) fn memory_bytes(&self) -> usize {
         /// The overhead of the segment entry. The next constant is that of the expiry index.
         const PLACE_BYTES: usize = 12;

@@ -318,5 +318,7 @@ fn pausing_creates_no_queue_above_maxmemory() {
 #[test]
 fn the_steps_of_sagas_count_in_the_size_of_a_queue() {
     let r = built(&format!("QSAGA K saga STEP short STEP {}", "x".repeat(100_000)));
-    assert!(r.keyspace.bytes_of(KEY.as_bytes()) > 100_000);
+    #[expect(clippy::disallowed_methods, reason = "it tests the estimate")]
+    let bytes = r.keyspace.bytes_of(KEY.as_bytes());
+    assert!(bytes > 100_000);
 }

@@ -1,7 +1,7 @@
 //! Compares this replica's running digest with those of the voters. A replica that differs from a majority stops, and its next start
 //! replaces its snapshots (R146).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -12,7 +12,9 @@ use quorate_keyspace::level::behaviour;
 
 use super::consensus::Consensus;
 use super::state_machine::Event;
-use crate::transport::messages::{Request, Response};
+use crate::snapshot::divergence_mark::DivergenceMark;
+use crate::transport::messages::{ContentState, LogPoint, Request, Response};
+use crate::types::NodeId;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time that the other replicas get to apply an entry.
@@ -20,6 +22,8 @@ const APPLY_DELAY: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of digests that a replica keeps.
 const HISTORY_MAX: usize = 4096;
+/// The number of comparisons whose result a replica keeps for slower ones.
+const CONTENTS_MAX: usize = 8;
 
 /// The reason why a node has stopped: a replica's state differs from the majority's. A restart repairs it.
 #[derive(Debug)]
@@ -40,13 +44,18 @@ impl std::fmt::Display for Diverged {
 
 impl std::error::Error for Diverged {}
 
-/// The running digests after the most recent entries, by index.
+/// The recent digests of a replica, for which the other replicas ask.
 #[derive(Default)]
-pub(crate) struct DigestHistory(Mutex<VecDeque<(u64, u64)>>);
+pub(crate) struct DigestHistory {
+    /// The running digests after the most recent entries, by index.
+    running: Mutex<VecDeque<(u64, u64)>>,
+    /// The most recent comparisons of contents, newest first.
+    contents: Mutex<VecDeque<(LogPoint, ContentState)>>,
+}
 
 impl DigestHistory {
     pub(crate) fn record(&self, index: u64, digest: u64) {
-        let mut history = self.0.lock().expect("not poisoned");
+        let mut history = self.running.lock().expect("not poisoned");
         if history.len() == HISTORY_MAX {
             history.pop_front();
         }
@@ -54,12 +63,28 @@ impl DigestHistory {
     }
 
     pub(super) fn at(&self, index: u64) -> Option<u64> {
-        let history = self.0.lock().expect("not poisoned");
+        let history = self.running.lock().expect("not poisoned");
         history.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| history[at].1)
     }
 
+    pub(crate) fn set_contents(&self, point: LogPoint, state: ContentState) {
+        let mut contents = self.contents.lock().expect("not poisoned");
+        contents.retain(|(other, _)| *other != point);
+        contents.push_front((point, state));
+        contents.truncate(CONTENTS_MAX);
+    }
+
+    pub(crate) fn contents_at(&self, point: LogPoint) -> ContentState {
+        let contents = self.contents.lock().expect("not poisoned");
+        contents.iter().find(|(other, _)| *other == point).map_or(ContentState::Unknown, |(_, state)| *state)
+    }
+
+    pub(crate) fn forget_contents(&self) {
+        self.contents.lock().expect("not poisoned").clear();
+    }
+
     fn newest(&self) -> Option<(u64, u64)> {
-        self.0.lock().expect("not poisoned").back().copied()
+        self.running.lock().expect("not poisoned").back().copied()
     }
 }
 
@@ -74,26 +99,42 @@ impl Consensus {
             clock::sleep(APPLY_DELAY).await;
             let (voters, me) = (self.view().voters, self.identity.node_id());
             let ask = async |id| match self.call(id, Request::DigestAt(index), REQUEST_TIMEOUT).await {
-                Ok(Response::Digest(digest)) => digest,
+                Ok(Response::Digest(digest)) => Some((id, digest?)),
                 _ => None,
             };
             let answers = join_all(voters.iter().copied().filter(|id| *id != me).map(ask)).await;
-            let is_majority = |digest: &&Option<u64>| {
-                answers.iter().filter(|other| other == digest).count() * 2 > voters.len()
-            };
-            if answers
-                .iter()
-                .filter(|digest| digest.is_some_and(|digest| digest != own))
-                .any(|digest| is_majority(&digest))
+            if let Some((digest, sources)) = majority(&voters, answers.into_iter().flatten())
+                && digest != own
                 && !is_injected(Bug::DivergedReplicaServes)
+                && self.stop_as_diverged(index, &sources)
             {
-                let diverged = Diverged { shard: self.shard().0, index };
-                match self.snapshots.mark_diverged(index) {
-                    Ok(()) => return drop(self.events.tx.send(Event::Diverged(diverged))),
-                    Err(error) => tracing::error!(%error, "{diverged}, and that cannot be recorded"),
-                }
+                return;
             }
             checked = index;
         }
     }
+
+    /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.
+    pub(crate) fn stop_as_diverged(&self, index: u64, sources: &[NodeId]) -> bool {
+        let (diverged, members) = (Diverged { shard: self.shard().0, index }, self.view().members);
+        let sources = sources.iter().filter_map(|id| Some(members.get(id)?.bus.clone())).collect();
+        if let Err(error) = self.snapshots.mark_diverged(&DivergenceMark { index, sources }) {
+            tracing::error!(%error, "{diverged}, and that cannot be recorded");
+            return false;
+        }
+        let _stopping = self.events.tx.send(Event::Diverged(diverged));
+        true
+    }
+}
+
+/// The digest that more than half of `voters` report, and the voters that report it.
+pub(crate) fn majority<D: Ord>(
+    voters: &[NodeId],
+    digests: impl Iterator<Item = (NodeId, D)>,
+) -> Option<(D, Vec<NodeId>)> {
+    let mut groups = BTreeMap::<D, Vec<NodeId>>::new();
+    digests
+        .filter(|(id, _)| voters.contains(id))
+        .for_each(|(id, digest)| groups.entry(digest).or_default().push(id));
+    groups.into_iter().find(|(_, ids)| ids.len() * 2 > voters.len())
 }

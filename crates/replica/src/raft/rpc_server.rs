@@ -425,6 +425,10 @@ impl RpcServer {
             ),
             Request::CopyStatus => Response::CopyStatus(self.host_state.status(&self.raft)),
             Request::DigestAt(index) => Response::Digest(self.digests.at(index)),
+            Request::ContentsAt(point) => Response::Contents {
+                state: self.digests.contents_at(point),
+                is_restarting: self.identity.integrity().is_restarting(),
+            },
             Request::Force(r) => force(&self.raft, &self.trust, r)
                 .await
                 .map_or_else(Response::Failed, |()| Response::Done(String::new())),

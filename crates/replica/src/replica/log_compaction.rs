@@ -417,7 +417,6 @@ impl Replica {
         }
         inner.dispatcher.deliver(index);
         inner.reset_for_new_keyspace();
-        inner.digests.restart();
         self.publish_copy_status(inner);
         inner.report_metadata_changes()
     }

@@ -114,6 +114,24 @@ pub(crate) enum Request {
     Region(RegionRequest),
     /// A query of the console. Since cluster version 7.
     Monitor(String),
+    /// Requests the digest of the contents for a comparison. Only for binaries that support cluster version 8.
+    ContentsAt(LogPoint),
+}
+
+/// An applied entry. The running digest distinguishes it from an entry of another history with the same index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogPoint {
+    pub(crate) index: u64,
+    pub(crate) running_digest: u64,
+}
+
+/// What a replica knows about its contents at a [`LogPoint`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ContentState {
+    /// It has not applied the entry, has aborted the scan, or has lost the result.
+    Unknown,
+    Scanning,
+    Digest(u128),
 }
 
 /// A membership that a node must append without a leader.
@@ -218,6 +236,11 @@ pub(crate) enum Response {
     Digest(Option<u64>),
     Region(RegionResponse),
     Monitor(Option<String>),
+    Contents {
+        state: ContentState,
+        /// The node is about to restart for the repair of one of its shards.
+        is_restarting: bool,
+    },
 }
 
 /// The leader's response to a read index request.

@@ -346,6 +346,9 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "quorate_io_thread_reads": c.io_thread_reads,
         "quorate_repairs": c.repairs,
         "quorate_scrubbed_bytes": c.scrubbed_bytes,
+        "quorate_content_comparisons": c.content_comparisons,
+        "quorate_incomplete_comparisons": c.incomplete_comparisons,
+        "quorate_diverged_shards": c.diverged_shards,
     );
 }
 

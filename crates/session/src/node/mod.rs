@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `advertising` | withdraws this node as an advertised replica while it restarts |
 //! | `call` | commands that the node submits to its own replicas |
+//! | `comparison` | compares the contents of the replicas in the background |
 //! | `isolation` | makes clients leave a node that has no quorum |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
@@ -17,6 +18,7 @@
 
 pub(crate) mod advertising;
 pub(crate) mod call;
+pub(crate) mod comparison;
 pub(crate) mod isolation;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
@@ -534,6 +536,7 @@ impl Node {
     /// The counters since the start.
     pub(crate) fn totals(&self) -> NodeTotals {
         let (c, integrity) = (&self.counters, self.replica.consensus().identity().integrity());
+        let comparisons = integrity.comparisons();
         let mut t = NodeTotals {
             accepted: c.accepted.get(),
             rejected: c.rejected.get(),
@@ -547,6 +550,9 @@ impl Node {
             io_thread_reads: 0,
             repairs: integrity.repairs(),
             scrubbed_bytes: integrity.scrubbed_bytes(),
+            content_comparisons: comparisons.completed,
+            incomplete_comparisons: comparisons.incomplete,
+            diverged_shards: comparisons.diverged.len(),
         };
         self.stats.add_io_threads_to(&mut t);
         for c in self.clients() {

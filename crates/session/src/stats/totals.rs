@@ -28,6 +28,12 @@ pub struct NodeTotals {
     pub repairs: u64,
     /// Bytes that scrubbing has read.
     pub scrubbed_bytes: u64,
+    /// Background comparisons of a shard's contents with other replicas.
+    pub content_comparisons: u64,
+    /// Such comparisons that had no result.
+    pub incomplete_comparisons: u64,
+    /// The shards whose contents differ now.
+    pub diverged_shards: usize,
     /// Lookups and expired keys.
     pub usage: Usage,
     /// The counters of the replicas.
@@ -52,6 +58,9 @@ impl Sub for NodeTotals {
             io_thread_reads: self.io_thread_reads - earlier.io_thread_reads,
             repairs: self.repairs,
             scrubbed_bytes: self.scrubbed_bytes - earlier.scrubbed_bytes,
+            content_comparisons: self.content_comparisons - earlier.content_comparisons,
+            incomplete_comparisons: self.incomplete_comparisons - earlier.incomplete_comparisons,
+            diverged_shards: self.diverged_shards,
             usage: Usage {
                 hits: usage.hits - then.hits,
                 misses: usage.misses - then.misses,

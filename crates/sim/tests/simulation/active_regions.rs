@@ -362,6 +362,7 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
     let (count, size) = [(3, 3), (5, 1), (4, 1), (3, 3), (3, 1), (4, 3)][seed as usize % 6];
     let settings = Settings::default()
         .with("region-history-max", ["1", "20kb", "8mb"][rng.usize(..3)])
+        .with("scrub-compare-interval", "1")
         .with("log-keep-size", "0");
     let mut regions = ActiveRegions::new(seed, count, size, MS * rng.u32(1..80), settings);
     (0..10).for_each(|_| regions.event());

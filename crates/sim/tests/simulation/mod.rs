@@ -228,6 +228,7 @@ pub(crate) fn run(plan: Plan) -> Report {
         Settings { world: world(plan.seed), memory: short.then_some(memory), ..Settings::default() }
             .with("cores", if plan.seed % 5 < 2 { "3" } else { "1" })
             .with("write-timeout", &write_timeout.as_millis().to_string())
+            .with("scrub-compare-interval", if plan.seed % 2 == 1 { "1" } else { "0" })
             .with("snapshot-log-size", "1mb")
             .with("log-keep-size", "64kb")
             .with("shards", &shards.to_string())

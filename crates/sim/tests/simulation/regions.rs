@@ -341,7 +341,8 @@ impl TwoRegions {
 /// A run with random events. Panics on a violation, and returns the simulated time and the number of acknowledged requests.
 pub(crate) fn run(seed: u64) -> (Duration, usize) {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut regions = TwoRegions::new(seed, rng.u8(..3) == 0, MS * rng.u32(1..80), Settings::default());
+    let settings = Settings::default().with("scrub-compare-interval", "1");
+    let mut regions = TwoRegions::new(seed, rng.u8(..3) == 0, MS * rng.u32(1..80), settings);
     for _ in 0..3 {
         regions.event();
         if rng.bool() {

@@ -37,6 +37,7 @@ impl RemoteRead {
 impl Keyspace {
     /// A snapshot with only the requested data. `None` if it is too large.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "it limits a message between two nodes")]
     pub fn remote_read(&self, wanted: &RemoteRead) -> Option<Vec<u8>> {
         let (mut part, mut room) = (Self::new(self.databases()), wanted.bytes_max);
         let Meta { level, version, time_ms, hash_key, cluster_id, last_token, grace_ms, timed_term, .. } =

@@ -2,6 +2,7 @@
 //!
 //! An effect before the fold point can no longer be preceded by another one. Folding runs it on the base and judges its conflicts. A key is
 //! folded when it is written again, or when the sweep reaches it. The sweep also drops the histories that nothing needs any more.
+#![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::sync::Arc;
 

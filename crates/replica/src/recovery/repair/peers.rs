@@ -17,7 +17,8 @@ use crate::identity::Identity;
 use crate::identity::credentials::HelloExtension;
 use crate::identity::secret::Secret;
 use crate::raft::repair_source::PEERS_FILE;
-use crate::recovery::data_directory::snapshot_files;
+use crate::recovery::data_directory::{snapshot_dir, snapshot_files};
+use crate::snapshot::DIVERGED_FILE;
 use crate::transport::repair::{CONNECT_TIMEOUT, Download, GoodCopy, RepairRequest, read_request, respond};
 use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, handshake, listening};
 
@@ -51,7 +52,17 @@ impl Client {
         request: RepairRequest,
         receive: impl AsyncFn(Download) -> io::Result<Option<T>>,
     ) -> Option<(T, String)> {
-        for addr in &self.addrs {
+        self.first_of(&[], request, receive).await
+    }
+
+    /// Like [`Self::first`], but asks only `sources`, unless there are none.
+    pub(super) async fn first_of<T>(
+        &self,
+        sources: &[String],
+        request: RepairRequest,
+        receive: impl AsyncFn(Download) -> io::Result<Option<T>>,
+    ) -> Option<(T, String)> {
+        for addr in sources.iter().chain(self.addrs.iter().filter(|_| sources.is_empty())) {
             let received = match self.dialer.request_repair(addr, request).await {
                 Ok(Some(download)) => receive(download).await,
                 other => other.map(|_| None),
@@ -164,7 +175,9 @@ async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Diale
         }
         RepairRequest::Snapshot { shard, index, is_for_witness: false } => {
             let newest = snapshot_files(env, identity.dir(), ShardId(shard))?.pop();
-            newest.filter(|(last, _)| last.0 >= index).map(|(_, file)| GoodCopy::File(file))
+            let mark = snapshot_dir(identity.dir(), ShardId(shard)).join(DIVERGED_FILE);
+            let is_good = env.disk.len(&mark)?.is_none();
+            newest.filter(|(last, _)| is_good && last.0 >= index).map(|(_, file)| GoodCopy::File(file))
         }
         RepairRequest::Snapshot { .. } | RepairRequest::MayDiscard => None,
     };

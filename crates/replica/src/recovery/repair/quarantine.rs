@@ -1,10 +1,12 @@
-//! The directory `quarantine`, which keeps the segments that the last cut of the log has dropped, and the snapshot that was replaced last.
+//! The directory `quarantine`, which keeps the segments that the last cut of the log has dropped, the snapshot that was replaced last,
+//! and the last diverged state of each shard.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_env::{Disk, Op};
+use quorate_log::ShardId;
 use tokio::sync::oneshot;
 
 use crate::snapshot::READ_BYTES;
@@ -25,6 +27,26 @@ pub(super) fn move_snapshot(disk: &dyn Disk, data_dir: &Path, file: &Path) -> io
     let (dir, name) = file.parent().zip(file.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     let to = make_room(disk, data_dir, ".snap")?.join(name);
     disk.run(vec![Op::Rename { from: file.to_path_buf(), to }, Op::SyncDir { path: dir.to_path_buf() }])
+}
+
+/// Moves the newest snapshot of a replica that diverged at `index` into the quarantine, where other repairs leave it alone. Blocks.
+pub(super) fn keep_diverged(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    file: &Path,
+    shard: ShardId,
+    index: u64,
+) -> io::Result<()> {
+    let suffix = format!("-shard-{}.diverged", shard.0);
+    let to = data_dir.join(QUARANTINE_DIR).join(format!("entry-{index}{suffix}"));
+    // After an interrupted repair, the newest snapshot may already be the majority's.
+    if disk.len(&to)?.is_some() {
+        return move_snapshot(disk, data_dir, file);
+    }
+    let dir = make_room(disk, data_dir, &suffix)?;
+    let synced =
+        [&dir, data_dir].into_iter().chain(file.parent()).map(|dir| Op::SyncDir { path: dir.to_path_buf() });
+    disk.run([Op::Rename { from: file.to_path_buf(), to }].into_iter().chain(synced).collect())
 }
 
 /// Durably copies the segments from which a cut at the segment `damaged` drops entries. They cannot be moved, because they are the evidence

@@ -12,6 +12,7 @@ use super::peers::Client;
 use super::{Repair, quarantine};
 use crate::durable::durable;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files, snapshots_of};
+use crate::snapshot::divergence_mark::DivergenceMark;
 use crate::snapshot::load::load_as;
 use crate::snapshot::{DIVERGED_FILE, Reader, SnapshotFile, SnapshotStore};
 use crate::transport::repair::{Download, RepairRequest};
@@ -59,11 +60,8 @@ impl Repair {
         // The index that a snapshot must cover, because the log cannot lead to it.
         let mut needed = log.state(shard).purged.map(|(index, _)| index);
         let (mut damaged, marker) = (Vec::new(), snapshot_dir(&dir, shard).join(DIVERGED_FILE));
-        let diverged = env
-            .disk
-            .read(&marker, 0, 32)
-            .ok()
-            .and_then(|text| str::from_utf8(&text).ok()?.parse::<u64>().ok());
+        let mark = DivergenceMark::read(&*env.disk, &marker);
+        let (diverged, sources) = mark.map_or((None, Vec::new()), |mark| (Some(mark.index), mark.sources));
         if diverged.is_some() {
             needed = needed.max(diverged).max(files.last().map(|(last, _)| last.0));
             damaged.extend(files.drain(..).map(|(_, file)| (file, String::new())));
@@ -100,17 +98,22 @@ impl Repair {
         let index = if is_injected(Bug::RepairTakesOldSnapshot) { 0 } else { needed };
         let request = RepairRequest::Snapshot { shard: shard.0, index, is_for_witness };
         let receive = async |download| receive(&store, download, index, is_for_witness).await;
-        let attempt = async |peers: &Client| peers.first(request, &receive).await;
+        let attempt = async |peers: &Client| peers.first_of(&sources, request, &receive).await;
         let Some(((meta, file), peer)) = self.peers.wait_for(&why, attempt).await? else { return Ok(()) };
         // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
         if let Some(last) = meta.last_log_id {
             align_log(log, shard, (last.index, term_of(&last))).await?;
         }
+        let replaced = diverged.and_then(|index| Some((index, damaged.pop()?.0)));
         damaged.iter().try_for_each(|(file, _)| self.move_to_quarantine(&file.path))?;
+        if let Some((index, file)) = replaced {
+            quarantine::keep_diverged(&*env.disk, &dir, &file.path, shard, index)?;
+        }
         store.publish(&meta, file).await?;
         if diverged.is_some() {
             env.disk
                 .run(vec![Op::Remove { path: marker }, Op::SyncDir { path: snapshot_dir(&dir, shard) }])?;
+            self.identity.integrity().note_replaced(shard);
         }
         self.identity.integrity().repaired(why, format_args!("a snapshot was copied from {peer}"));
         Ok(())

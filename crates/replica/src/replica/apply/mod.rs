@@ -395,6 +395,12 @@ impl Inner {
             self.stats.parallel += attempt.parallel_commands();
         }
         host.finish(&self.keyspace);
+        if is_injected(Bug::SilentDivergence) {
+            let key = format!("diverges-on-{}", self.identity.node_id()).into_bytes();
+            if bytes.windows(key.len()).any(|words| words == key) {
+                self.keyspace.exclusive().diverge_silently(&key, b" and more");
+            }
+        }
         self.changesets.follow(self.keyspace.exclusive());
         // Update ACL permissions first. Messages of this entry, and those that waited for it, must not reach users who lost access in it.
         if !is_injected(Bug::MessageBeforeAclChange) {
@@ -433,6 +439,7 @@ impl Inner {
     pub(super) fn finish_entry(&mut self, AfterApply { pause, parked }: AfterApply) -> io::Result<Duration> {
         if !self.keyspace.is_metadata_only() {
             self.digest_history.record(self.keyspace.index(), self.keyspace.digest());
+            self.update_compared_scan();
         }
         if !parked.is_empty() || !self.parked.is_empty() {
             self.park_or_resubmit(parked);

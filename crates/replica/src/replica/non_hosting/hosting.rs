@@ -242,6 +242,7 @@ impl Hosting {
             self.figures = ShardSize { databases: databases.collect(), ..ShardSize::of(state) };
             // Nodes that support only cluster version 6 cannot decode this message.
             if state.level().follows_redis_8_8 {
+                #[expect(clippy::disallowed_methods, reason = "the figure is for INFO")]
                 let keys =
                     self.figures.databases.keys().map(|db| (*db, state.keys_with_expiring_members(*db)));
                 let message = ToNonHost::ExpiringMembers(keys.collect());

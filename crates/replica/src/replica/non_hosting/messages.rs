@@ -69,6 +69,7 @@ pub struct ShardSize {
 }
 
 impl ShardSize {
+    #[expect(clippy::disallowed_methods, reason = "the figure is for monitoring and the balancer")]
     pub(super) fn of(shard: &Keyspace) -> Self {
         Self { keys: shard.keys() as u64, bytes: shard.approximate_bytes(), ..Self::default() }
     }

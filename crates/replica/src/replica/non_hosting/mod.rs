@@ -99,6 +99,7 @@ impl Replica {
 
     /// The number of keys in a database that have a member with a TTL. Below cluster version 7, a non-hosting node reports 0.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "the figure is for INFO")]
     pub fn keys_with_expiring_members(&self, db: usize) -> usize {
         let inner = self.shared.inner.borrow();
         match &inner.non_hosting {
@@ -117,7 +118,7 @@ impl Replica {
         tracing::info!("this node does not host this shard: other nodes serve it");
         let figures = ShardSize::of(&inner.keyspace);
         inner.keyspace.exclusive().drop_data();
-        inner.digests = Default::default();
+        inner.digests.drop_requests();
         inner.hosting.close_subscriptions();
         let subscription = spawn_local(tracing::Instrument::instrument(
             self.clone().run_subscription(),
@@ -228,6 +229,7 @@ impl Inner {
 
     /// Resets what depends on the old keyspace. The new one has its own change counts, and locks may have been released.
     pub(super) fn reset_for_new_keyspace(&mut self) {
+        self.forget_full_digests();
         for run in self.parked.take_all() {
             self.outbox.resubmit(run);
         }

@@ -1,0 +1,287 @@
+//! Compares the full contents of the replicas in the background, and repairs a replica that differs from the majority (R205).
+//!
+//! The leader proposes [`COMPARE_CONTENTS`]. Each replica hashes its contents as of that entry, asks the others for their digests, and
+//! judges only itself. The repair is that of [`crate::raft::divergence`]: the node restarts and copies a snapshot.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_env::{Instant, clock, timeout};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::COMPARE_CONTENTS;
+
+use super::Replica;
+use crate::raft::divergence::majority;
+use crate::transport::messages::{ContentState, LogPoint, Request, Response};
+use crate::types::NodeId;
+
+/// Binaries that support this cluster version take part, whatever the version of the cluster is.
+const SINCE_LEVEL: u16 = 8;
+/// The bytes hashed at once, and the most while the scan catches up with writes.
+const SLICE_BYTES: usize = 64 << 10;
+const SLICE_BYTES_MAX: usize = 2 << 20;
+/// The pause after a comparison is at least this many times as long as its scan.
+const PAUSE_FACTOR: u32 = 9;
+/// How often an idle replica checks whether it must start a comparison.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a replica waits for those that are silent or have not started their scan.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// A shard that diverges again this soon after its repair is only reported, so that a recurring fault cannot keep a node restarting.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How often and how fast a replica compares its contents.
+#[derive(Clone, Copy, Debug)]
+pub struct ComparisonPace {
+    /// The least pause between two comparisons that this node starts as the leader. With zero, it starts none.
+    pub interval: Duration,
+    /// The bytes hashed per second.
+    pub rate: u64,
+}
+
+/// What the digests say about this replica.
+#[derive(Debug, PartialEq, Eq)]
+enum Finding {
+    /// There is nothing to compare.
+    Incomplete,
+    /// A majority has the same digest, or no replica has another.
+    Equal,
+    /// The digests differ, and no majority decides.
+    Disputed,
+    /// These voters are a majority, and agree on another digest.
+    Outvoted(Vec<NodeId>),
+}
+
+impl Finding {
+    fn of(me: NodeId, voters: &[NodeId], digests: &[(NodeId, u128)]) -> Self {
+        let Some((_, own)) = digests.iter().find(|(id, _)| *id == me && digests.len() > 1) else {
+            return Self::Incomplete;
+        };
+        // A single voter is no more credible than its learner.
+        match majority(voters, digests.iter().copied()).filter(|(_, ids)| ids.len() > 1) {
+            Some((digest, ids)) if digest != *own => Self::Outvoted(ids),
+            None if digests.iter().any(|(_, digest)| digest != own) => Self::Disputed,
+            _ => Self::Equal,
+        }
+    }
+}
+
+/// The result of asking all other replicas once.
+struct Survey {
+    finding: Finding,
+    /// The states of the other replicas.
+    states: Vec<ContentState>,
+    is_other_restarting: bool,
+}
+
+impl Replica {
+    /// Takes part in the comparisons of this shard, and starts them while it leads. Runs until the node stops.
+    pub async fn compare_contents(self, pace: impl Fn() -> ComparisonPace) {
+        let (on_begun, started) = (self.shared.inner.borrow().digests.on_begun.clone(), Instant::now());
+        let (mut last, mut scan_time) = (started, Duration::ZERO);
+        loop {
+            let begun = self.shared.inner.borrow_mut().digests.begun.take();
+            if let Some(point) = begun {
+                let began = Instant::now();
+                self.scan(point, &pace).await;
+                scan_time = began.elapsed();
+                self.conclude(point, started).await;
+                last = Instant::now();
+                continue;
+            }
+            let interval = pace().interval;
+            if self.is_non_hosting() {
+                self.set_diverged(false);
+            } else if !interval.is_zero()
+                && last.elapsed() >= interval.max(scan_time * PAUSE_FACTOR)
+                && self.may_start()
+            {
+                // If the write is lost, the next interval repeats it.
+                drop(self.write_internal(&COMPARE_CONTENTS));
+                last = Instant::now();
+            }
+            let _idle = timeout(IDLE_INTERVAL, on_begun.notified()).await;
+        }
+    }
+
+    fn may_start(&self) -> bool {
+        let identity = self.consensus().identity();
+        self.leads()
+            && !identity.is_witness()
+            && identity.max_level() >= SINCE_LEVEL
+            && self.other_replicas().iter().any(|id| identity.max_level_of(*id) >= SINCE_LEVEL)
+    }
+
+    fn other_replicas(&self) -> Vec<NodeId> {
+        let (view, me) = (self.consensus().view(), self.consensus().identity().node_id());
+        view.members.keys().copied().filter(|id| *id != me && !view.is_witness(*id)).collect()
+    }
+
+    /// Drives the scan until it is complete or aborted. It exceeds its rate while old values wait for it, because they take memory.
+    async fn scan(&self, point: LogPoint, pace: &impl Fn() -> ComparisonPace) {
+        let mut bytes = SLICE_BYTES;
+        loop {
+            let next =
+                Instant::now() + Duration::from_secs_f64(SLICE_BYTES as f64 / pace().rate.max(1) as f64);
+            let has_backlog = {
+                let _lock = self.lock_keyspace().await;
+                let mut inner = self.shared.inner.borrow_mut();
+                inner.hash_contents(bytes);
+                if inner.digests.compared != Some(point) {
+                    return;
+                }
+                inner.keyspace.content_digest_backlog().is_some()
+            };
+            bytes = if has_backlog { SLICE_BYTES_MAX.min(2 * bytes) } else { SLICE_BYTES };
+            tokio::task::yield_now().await;
+            if !has_backlog {
+                clock::sleep_until(next).await;
+            }
+        }
+    }
+
+    /// Waits for the digests of the other replicas, and acts on them. `started` is when this replica started.
+    async fn conclude(&self, point: LogPoint, started: Instant) {
+        let began = Instant::now();
+        let finding = loop {
+            let Survey { finding, states, .. } = self.survey(point).await;
+            let expects_more = states.contains(&ContentState::Scanning)
+                || states.contains(&ContentState::Unknown) && began.elapsed() < START_TIMEOUT;
+            let is_superseded = self.shared.inner.borrow().digests.begun.is_some();
+            if !expects_more || is_superseded || matches!(finding, Finding::Outvoted(_)) {
+                break finding;
+            }
+            clock::sleep(POLL_INTERVAL).await;
+        };
+        let (shard, integrity) = (self.consensus().shard(), self.consensus().identity().integrity());
+        if finding == Finding::Incomplete {
+            return integrity.update_comparisons(|comparisons| comparisons.incomplete += 1);
+        }
+        integrity.update_comparisons(|comparisons| comparisons.completed += 1);
+        let is_new = self.set_diverged(finding != Finding::Equal);
+        let repaired = match finding {
+            Finding::Incomplete | Finding::Equal => return,
+            Finding::Disputed => Err("no majority of the voters agrees on the contents"),
+            Finding::Outvoted(_) if is_injected(Bug::DivergedReplicaServes) => return,
+            Finding::Outvoted(_) if integrity.was_replaced(shard) && started.elapsed() < REPAIR_INTERVAL => {
+                Err("it was already replaced less than an hour ago")
+            }
+            Finding::Outvoted(sources) => self.repair(point, sources[0]).await,
+        };
+        if let (Err(why), true) = (repaired, is_new) {
+            tracing::error!(
+                "the contents of shard {} at entry {} differ between replicas, and this replica is not replaced: {why}",
+                shard.0,
+                point.index
+            );
+        }
+    }
+
+    /// Returns whether that is a change.
+    fn set_diverged(&self, is_diverged: bool) -> bool {
+        let (shard, integrity) = (self.consensus().shard().0, self.consensus().identity().integrity());
+        integrity.update_comparisons(|all| {
+            if is_diverged { all.diverged.insert(shard) } else { all.diverged.remove(&shard) }
+        })
+    }
+
+    async fn survey(&self, point: LogPoint) -> Survey {
+        let (consensus, others) = (self.consensus(), self.other_replicas());
+        let answers = join_all(others.iter().map(|id| self.ask_for_contents(*id, point))).await;
+        let states = Vec::from_iter(
+            answers.iter().map(|answer| answer.map_or(ContentState::Unknown, |(state, _)| state)),
+        );
+        let (me, view) = (consensus.identity().node_id(), consensus.view());
+        let all = others
+            .into_iter()
+            .zip(states.iter().copied())
+            .chain([(me, consensus.digests.contents_at(point))]);
+        let digests = Vec::from_iter(all.filter_map(|(id, state)| match state {
+            ContentState::Digest(digest) => Some((id, digest)),
+            ContentState::Unknown | ContentState::Scanning => None,
+        }));
+        // A joint configuration has no single majority.
+        let voters = if view.joint { &[] } else { &view.voters[..] };
+        let is_other_restarting = answers.iter().flatten().any(|(_, is_restarting)| *is_restarting);
+        Survey { finding: Finding::of(me, voters, &digests), states, is_other_restarting }
+    }
+
+    async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<(ContentState, bool)> {
+        let consensus = self.consensus();
+        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
+        consensus.call(id, Request::Probe, limit).await.ok()?;
+        if consensus.identity().max_level_of(id) < SINCE_LEVEL {
+            return None;
+        }
+        match consensus.call(id, Request::ContentsAt(point), limit).await {
+            Ok(Response::Contents { state, is_restarting }) => Some((state, is_restarting)),
+            _ => None,
+        }
+    }
+
+    /// Saves the diverged state, and stops the node for its repair. The error says why the replica stays until the next comparison.
+    async fn repair(&self, point: LogPoint, successor: NodeId) -> Result<(), &'static str> {
+        let (consensus, integrity) = (self.consensus(), self.consensus().identity().integrity());
+        if self.leads() {
+            // A leader would send its snapshots to followers. If the transfer fails, the restart causes an election.
+            let _failed = consensus.transfer_leadership(successor).await;
+        }
+        self.save_state_at(point).await?;
+        // Nodes that have diverged in different shards must not stop together. Each announces its restart before it asks the others, so at
+        // most one proceeds.
+        loop {
+            if !integrity.set_restarting(true) {
+                let obstacle = match self.survey(point).await {
+                    Survey { is_other_restarting: true, .. } => None,
+                    Survey { finding: Finding::Outvoted(sources), .. } => {
+                        if consensus.stop_as_diverged(point.index, &sources) {
+                            return Ok(());
+                        }
+                        Some("the data directory cannot be written")
+                    }
+                    _ => Some("the majority no longer responds"),
+                };
+                integrity.set_restarting(false);
+                obstacle.map_or(Ok(()), Err)?;
+            }
+            clock::sleep(POLL_INTERVAL + Duration::from_millis(self.seed() % 1000)).await;
+        }
+    }
+
+    /// Waits for a snapshot that covers `point`. The repair moves it into the quarantine.
+    async fn save_state_at(&self, point: LogPoint) -> Result<(), &'static str> {
+        while self.shared.inner.borrow().growth.covered < point.index {
+            if self.consensus().digests.contents_at(point) == ContentState::Unknown {
+                return Err("its digest is out of date");
+            }
+            if self.snapshots_in_progress() == 0 && !self.snapshot() {
+                return Err("the disk has no room for a copy of it");
+            }
+            clock::sleep(POLL_INTERVAL).await;
+        }
+        let has_room = self.shared.inner.borrow().fits_snapshot(self.consensus().disk_space());
+        has_room.then_some(()).ok_or("the disk has no room for the majority's snapshot")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_of_at_least_two_voters_outvotes_a_replica() {
+        let of = |voters: &[NodeId], digests: &[u128]| {
+            Finding::of(1, voters, &Vec::from_iter((1..).zip(digests.iter().copied())))
+        };
+        assert_eq!(of(&[1, 2, 3], &[7, 8, 8]), Finding::Outvoted(vec![2, 3]));
+        assert_eq!(of(&[1, 2, 3], &[7, 7, 8]), Finding::Equal);
+        assert_eq!(of(&[1, 2, 3], &[7, 8, 9]), Finding::Disputed);
+        assert_eq!(of(&[1, 2, 3], &[7]), Finding::Incomplete);
+        assert_eq!(of(&[1, 2, 3, 4, 5], &[7, 8, 8]), Finding::Disputed, "silent voters count");
+        assert_eq!(of(&[1, 2, 9], &[7, 8, 8, 8]), Finding::Disputed, "learners do not count");
+        assert_eq!(of(&[2], &[7, 8]), Finding::Disputed);
+        assert_eq!(of(&[2, 3, 4], &[7, 8, 8]), Finding::Outvoted(vec![2, 3]), "a learner is repaired");
+    }
+}

@@ -1,0 +1,30 @@
+//! The file that makes the next start replace the snapshots of a diverged replica (R146).
+//!
+//! Its first line is a log index, and each further line is a bus address.
+
+use std::path::Path;
+
+use quorate_env::Disk;
+
+/// Release b60eeed parses this many bytes as the index, so the index is padded to them.
+const INDEX_DIGITS: usize = 32;
+const FILE_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) struct DivergenceMark {
+    /// The entry at which the replica differed.
+    pub(crate) index: u64,
+    /// The nodes of the majority. Another node may have diverged too. Empty in a file of release b60eeed.
+    pub(crate) sources: Vec<String>,
+}
+
+impl DivergenceMark {
+    pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Option<Self> {
+        let bytes = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
+        let mut lines = str::from_utf8(&bytes).ok()?.lines();
+        Some(Self { index: lines.next()?.parse().ok()?, sources: lines.map(str::to_owned).collect() })
+    }
+
+    pub(super) fn text(&self) -> String {
+        format!("{:0INDEX_DIGITS$}\n{}", self.index, self.sources.join("\n"))
+    }
+}
