@@ -73,7 +73,10 @@ pub use self::command::dump::DumpedKey;
 pub use self::command::execute::ReadOutcome;
 pub use self::command::meter::{CallContext, FinishedCommand, Meter};
 pub use self::command::recorded_reply::{RecordedReply, ReplyFormat};
-pub use self::command::reply::{CommandStart, DeferredLength, Mark, Reply};
+pub use self::command::reply::{
+    CommandStart, DeferredLength, Mark, NO_MEMORY_FOR_REPLY, REFUSABLE_BYTES, REPLY_TOO_LARGE, Reply,
+    ReplyKind, ReplyMemory, Reservation,
+};
 pub use self::entry::apply::{Applied, Host, NoHost, Outcome};
 pub use self::entry::batch::{self, Element};
 pub use self::entry::jobs::DueCall;

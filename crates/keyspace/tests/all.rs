@@ -49,6 +49,7 @@ mod redis_8_8;
 mod redis_replica;
 mod regions;
 mod replica;
+mod reply_limits;
 mod rollback;
 mod scripting;
 mod sets;

@@ -2,7 +2,7 @@
 
 use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::command::{Flags, Handler, resolve};
-use quorate_keyspace::{Host, Keyspace, ReadView, Reply, Workspace};
+use quorate_keyspace::{Keyspace, ReadView, Reply, Workspace};
 use quorate_resp::Protocol;
 
 use crate::families::lines::Lines;
@@ -22,21 +22,18 @@ const VARIABLE: [&str; 9] = [
     "clusterscan",
 ];
 
-#[derive(Default)]
-struct Buffer(Vec<u8>);
-
-impl Host for Buffer {
-    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(&mut Reply::new(&mut self.0, Protocol::Resp2));
-    }
-}
-
 fn read_bytes(keyspace: &Keyspace, view: &ReadView, db: usize, args: &[&[u8]]) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
     batch.command(db, args);
     let payload = batch.finish_alone();
-    match Workspace::new().read_in_view(&[(keyspace, view)], &only_element(&payload), 1, Buffer::default) {
-        Ok(buffer) => buffer.0,
+    let mut out = Vec::new();
+    match Workspace::new().read_in_view(
+        &[(keyspace, view)],
+        &only_element(&payload),
+        1,
+        &mut Reply::new(&mut out, Protocol::Resp2),
+    ) {
+        Ok(()) => out,
         Err(error) => format!("-{}\r\n", error.text()).into_bytes(),
     }
 }
@@ -131,6 +128,7 @@ pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines
             compare(db, &[b"PTTL", key]);
         }
     }
+    let mut lines_in_scripts = 3;
     for _ in 0..300 {
         let line = lines.next();
         let args: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
@@ -138,6 +136,17 @@ pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines
         let is_read = command.flags.contains(Flags::READONLY) && matches!(command.handler, Handler::Read(_));
         if is_read && !VARIABLE.contains(&command.name) {
             compare(0, &args);
+            if !command.flags.contains(Flags::NOSCRIPT) && lines_in_scripts > 0 {
+                lines_in_scripts -= 1;
+                let script =
+                    [&[&b"EVAL_RO"[..], b"return redis.pcall(unpack(ARGV))", b"0"], &args[..]].concat();
+                let loaded = b"redis.call('DBSIZE') return redis.pcall(unpack(ARGV))";
+                let with_all_keys = [&[&b"EVAL_RO"[..], loaded, b"0"], &args[..]].concat();
+                assert_eq!(
+                    read_bytes(keyspace, view, 0, &script),
+                    read_bytes(keyspace, view, 0, &with_all_keys)
+                );
+            }
         }
     }
 }
@@ -251,4 +260,30 @@ pub(crate) fn a_view_has_all_entries_of_its_millisecond() {
     tick(&mut replica);
     replica.run(0, "SET k later");
     assert_eq!(read(&replica, &view, 0, "GET k"), "\"same\"");
+}
+
+#[test]
+fn a_script_runs_once_whatever_keys_it_discovers() {
+    let mut replica = Replica::new(1);
+    for line in
+        ["MSET a b b l w1 2 w2 1 o1 one o2 two", "RPUSH l 1 2", "HSET h f v g w", "HPEXPIRE h 5 FIELDS 1 f"]
+    {
+        replica.run(0, line);
+    }
+    replica.run(1, "SET a other");
+    replica.time_ms += 10;
+    tick(&mut replica);
+    let view = open(&mut replica, UNLIMITED);
+    replica.run(0, "FLUSHALL");
+    // A run that lacked a key would fail at `assert`.
+    let script = b"redis.log(redis.LOG_WARNING, 'started') local call = redis.call
+        local list = assert(call('GET', assert(call('GET', 'a'))))
+        local found = {call('SORT_RO', list, 'BY', 'w*', 'GET', 'o*', 'LIMIT', 0, 1)[1], call('HLEN', 'h')}
+        call('SELECT', 1) found[3] = call('GET', 'a') call('SELECT', 0) found[4] = call('DBSIZE') return found";
+    let (mut batch, mut workspace, mut out) = (BatchBuilder::new(), Workspace::new(), Vec::new());
+    batch.command(0, &[&b"EVAL_RO"[..], script, b"0"]);
+    let (payload, reply) = (batch.finish_alone(), &mut Reply::new(&mut out, Protocol::Resp2));
+    workspace.read_in_view(&[(&replica.keyspace, &view)], &only_element(&payload), 1, reply).unwrap();
+    assert_eq!(describe(&out), r#"["two", 1, "other", 8]"#);
+    assert_eq!(workspace.take_script_lines().len(), 1);
 }

@@ -65,11 +65,6 @@ pub trait Client {
     /// Reports that the current command has no reply yet. Nothing was written.
     fn postpone(&self);
 
-    /// Reserves memory for a reply of about this size. Returns false if there is not enough.
-    fn reserve_reply(&self, _bytes: usize) -> bool {
-        true
-    }
-
     /// Accepts the reply just written for a read, and returns its length in bytes. Returns `None` if there is no memory for it: the reply
     /// is discarded, and the caller writes an error instead.
     fn accept_reply(&self) -> Option<usize> {

@@ -16,6 +16,20 @@ const REPLY_BYTES: usize = 32;
 /// Executes a command and appends its encoded reply.
 pub(crate) type Call<'a> = dyn FnMut(&[&[u8]], &SharedState, &mut Vec<u8>) + 'a;
 
+/// Starts the placeholder of an oversized reply. No RESP type has this byte.
+const OVERSIZED: u8 = 0;
+
+/// Appends the placeholder of a reply of `bytes` bytes that was not built. The script is charged for them, and gets an error.
+pub fn put_oversized_reply(out: &mut Vec<u8>, bytes: usize) {
+    out.push(OVERSIZED);
+    out.extend(bytes.to_le_bytes());
+}
+
+/// The size of the reply that a placeholder stands for. `None` for any other reply.
+pub(super) fn oversized_len(reply: &[u8]) -> Option<usize> {
+    Some(usize::from_le_bytes(reply.strip_prefix(&[OVERSIZED])?.try_into().ok()?))
+}
+
 scoped_thread_local!(
     /// The current run of this thread. The interpreter's long-lived callbacks find it here, because creating new callbacks for each run
     /// would dominate the time of a short script.
@@ -77,7 +91,8 @@ impl Replies {
                 let start = self.bytes.len();
                 call(args, shared, &mut self.bytes);
                 self.ends.push(self.bytes.len());
-                if self.bytes.len() + self.ends.len() * REPLY_BYTES > RECORDED_BYTES_MAX {
+                let end = oversized_len(&self.bytes[start..]).map_or(self.bytes.len(), |bytes| start + bytes);
+                if end + self.ends.len() * REPLY_BYTES > RECORDED_BYTES_MAX {
                     shared.outgrow();
                 }
                 &self.bytes[start..]

@@ -24,6 +24,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Resul
     match decoder.next() {
         Ok(Some(Resp::Error(text))) => Ok(Err(text)),
         Ok(Some(reply)) => value_to_lua(lua, &reply, resp3).map(Ok),
+        // The reply is incomplete, exceeds a limit of the decoder, or is a placeholder.
         Ok(None) | Err(_) => Ok(Err("ERR the reply is too large for a script".to_owned())),
     }
 }

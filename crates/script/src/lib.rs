@@ -41,6 +41,7 @@ pub use mlua;
 pub use self::log::{LogLevel, LogLine};
 pub use self::{
     budget::SharedState,
+    calls::put_oversized_reply,
     convert::ordered_len,
     errors::ScriptError,
     interpreter::{Code, Interpreter, Invocation},

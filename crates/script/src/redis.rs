@@ -181,7 +181,7 @@ fn execute_command(
     }
     shared.charge(steps)?;
     calls::execute(&bytes, shared, |reply| {
-        shared.charge(reply.len() as u64 / 16)?;
+        shared.charge(calls::oversized_len(reply).unwrap_or(reply.len()) as u64 / 16)?;
         let value = |value| (Either::Right(value), LimitRestorer::default());
         if let Some(number) = convert::number(reply) {
             return Ok(Ok(value(number)));

@@ -38,6 +38,7 @@ use quorate_replica::{Client, Failure, Replica, Transaction};
 
 use crate::commands::multi::{Queue, Watches};
 use crate::commands::{self, Action};
+use crate::connection::replies::{is_compound, is_quick};
 use crate::connection::snapshot::is_read as is_snapshot_read;
 use crate::connection::{Connection, LARGE_BYTES, Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::Node;
@@ -342,6 +343,9 @@ impl State {
 
     /// Executes or submits a command that has passed all checks.
     fn execute(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
+        if is_compound(command) && self.connection.fills_compound_window() {
+            return Dispatch::WhenIdle;
+        }
         if let Some(open) = &*self.connection.snapshot.borrow()
             && is_snapshot_read(command, args)
         {
@@ -590,21 +594,26 @@ impl State {
     fn read_locally(&self, command: &Command, args: &[&[u8]]) -> Dispatch {
         let (seed, c) = (self.node.replica.seed(), self.connection.clone());
         c.begin_command();
-        let read = move |k: &Keyspace, args: &[&[u8]]| {
-            let read = || {
-                c.reply(&mut |reply| {
-                    k.read_local_copy(c.user.get(), c.db.get(), args, seed, reply);
-                });
+        // Returns false if the read needs the executor.
+        let read = move |k: &Keyspace, args: &[&[u8]], is_on_executor: bool| {
+            let mut is_done = true;
+            let mut read = || {
+                let run = &mut |reply: &mut Reply<'_>| {
+                    k.read_local_copy(c.user.get(), c.db.get(), args, seed, reply)
+                };
+                if is_on_executor { c.reply(run) } else { is_done = c.try_short_reply(run) }
             };
             match c.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {
                 true => k.without_touch(read),
                 false => read(),
             }
-            c.seen.set(k.index());
-            c.finish_command();
+            if is_done {
+                c.seen.set(k.index());
+                c.finish_command();
+            }
+            is_done
         };
-        if command.flags.contains(Flags::FAST) {
-            self.replica().with_keyspace(|k| read(k, args));
+        if is_quick(command, args) && self.replica().with_keyspace(|k| read(k, args, false)) {
             return Dispatch::Done;
         }
         let (replica, owned, c) = (self.replica().clone(), owned(args), self.connection.clone());
@@ -615,7 +624,7 @@ impl State {
                 if k.slot_map().is_some() && k.cannot_serve_read(&args) {
                     return Some(owned);
                 }
-                read(k, &args);
+                read(k, &args, true);
                 None
             };
             if let Some(owned) = replica.with_keyspace_on_executor(look).await {

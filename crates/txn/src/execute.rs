@@ -201,8 +201,10 @@ async fn attempt(
             let _late = request.with_timeout(commits).await;
         }
     }
-    if ran.blocked.is_none() {
-        request.deliver(&replies);
+    match ran.blocked {
+        None if replies.is_large() => request.on_executor(move |request| request.deliver(&replies)).await,
+        None => request.deliver(&replies),
+        Some(_) => {}
     }
     Ok(ran.blocked)
 }

@@ -11,7 +11,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{BatchBuilder, Header, elements};
 use quorate_keyspace::command::resolve;
-use quorate_keyspace::{AllKeys, CommandError, Element, Host, Keyspace, Reply, RunResult};
+use quorate_keyspace::{AllKeys, CommandError, Element, Host, Keyspace, REFUSABLE_BYTES, Reply, RunResult};
 use quorate_replica::{Client, Failure, LocalStep, report_script_line};
 use tokio::sync::Notify;
 
@@ -47,6 +47,13 @@ pub(crate) struct Replies {
     bytes: Vec<u8>,
     /// The end offset of each reply.
     ends: Vec<usize>,
+}
+
+impl Replies {
+    /// Whether copying them takes too long for the event loop (R20).
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes.len() > REFUSABLE_BYTES
+    }
 }
 
 impl Request {
@@ -197,7 +204,7 @@ impl Request {
     }
 
     /// Executes the commands one after the other, each in the shard of its first key.
-    pub(crate) async fn execute_individually(&self) {
+    pub(crate) async fn execute_individually(self: &Rc<Self>) {
         for element in self.elements() {
             let Element::Command { db, args, .. } = &element else {
                 unreachable!("a transaction is never batched with other commands")
@@ -210,7 +217,8 @@ impl Request {
             });
             self.node.shards.opened()[shard].write(&(step.clone() as Rc<dyn Client>), *db, args);
             step.done.notified().await;
-            self.reply(&mut |reply| reply.raw(&step.reply.borrow()));
+            self.on_executor(move |request| request.reply(&mut |reply| reply.raw(&step.reply.borrow())))
+                .await;
         }
     }
 

@@ -204,14 +204,16 @@ impl Keyspace {
         let ctx = if is_node_local { ctx.node_local() } else { ctx };
         let run = || {
             panic_if_injected(ctx.arg(1));
-            handler(&ctx, reply)
+            ctx.call(handler, reply)
         };
         let result = contain(run).unwrap_or(Err(INTERNAL_ERROR));
         if let Some(deadline_ms) = ctx.needs_ms() {
             reply.rollback(mark);
             return ReadOutcome::NeedsTime(deadline_ms);
         }
-        self.count_lookups(ctx.lookups(), reply);
+        if !reply.must_repeat() {
+            self.count_lookups(ctx.lookups(), reply);
+        }
         if let Err(error) = result {
             reply.rollback(mark);
             reply.error(&error);
@@ -247,6 +249,7 @@ impl Keyspace {
         if self.access_set.is_none() {
             return self.execute_logged(db, args, seed, may_block, reply);
         }
+        self.load_from_view(db, args, seed);
         self.begin_step();
         let executed = self.execute_logged(db, args, seed, may_block, reply);
         self.end_step(db, args, seed);

@@ -4,6 +4,7 @@
 //! command is not executed again.
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
@@ -196,27 +197,20 @@ impl Keyspace {
             self.replay_reply(&answer, reply);
             return Ok(());
         }
-        let (mut out, version) = (Vec::new(), self.version());
-        let inner = match self.level().checks_nested_commands {
-            true => Reply::neutral(&mut out),
-            false => Reply::new(&mut out, Protocol::Resp3),
+        let (version, mut has_reply, level) = (self.version(), false, self.level());
+        let run = |reply: &mut Reply<'_>| has_reply = run(self, reply);
+        let recorded = match level.measures_contents {
+            true => reply.record_short(REPLY_BYTES_MAX, run),
+            false => record_whole(level, reply, run),
         };
-        let mut inner = inner.bounded(self.level()).metered(reply.meter());
-        if !run(self, &mut inner) {
+        if !has_reply {
             return Ok(());
         }
-        let is_over = inner.is_too_large() && self.level().checks_nested_commands;
-        let is_error = if is_over {
-            reply.set_too_large();
-            // The reply is truncated. Make it too large to be recorded, so that it is never replayed.
-            out.resize(out.len().max(REPLY_BYTES_MAX + 1), 0);
-            false
-        } else {
-            self.replay_reply(&out, reply)
-        };
+        let is_error = recorded.as_ref().is_some_and(|bytes| self.replay_reply(bytes, reply));
         // A request that failed without changing anything is not recorded, so it can be retried.
         if !is_error || self.version() != version {
-            let done = OnceResult::new(user, hash, out);
+            let done = recorded
+                .map_or(OnceResult { user, hash, reply: None }, |bytes| OnceResult::new(user, hash, bytes));
             self.put_once_result(number.pair(), &done);
             self.meta.sessions.record(number.session, number.n, done);
         }
@@ -235,6 +229,30 @@ impl Keyspace {
         put(reply, &value);
         value.as_error().is_some()
     }
+}
+
+/// Before cluster version 8: every replica builds the reply, because the digest covers its bytes. `None` if it is too large, and was answered.
+fn record_whole(
+    level: &Behaviour,
+    reply: &mut Reply<'_>,
+    run: impl FnOnce(&mut Reply<'_>),
+) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    let inner = match level.checks_nested_commands {
+        true => Reply::neutral(&mut out),
+        false => Reply::new(&mut out, Protocol::Resp3),
+    };
+    let mut inner = inner.bounded(level).metered(reply.meter());
+    run(&mut inner);
+    if inner.is_too_large() && level.checks_nested_commands {
+        reply.set_too_large();
+    } else if inner.is_truncated() {
+        // Version 6 decodes an incomplete reply as null.
+        reply.null();
+    } else {
+        return Some(out);
+    }
+    None
 }
 
 fn decode(bytes: &[u8]) -> Value {

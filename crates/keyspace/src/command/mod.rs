@@ -6,7 +6,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | definitions | [`table`], `lookup`, [`introspect`] (COMMAND), [`compatibility`] |
-//! | execution | `execute`, `context`, `reply`, `meter`, `panic_isolation`, `client_pause` |
+//! | execution | `execute`, `context`, `reply`, `meter`, `panic_isolation`, `client_pause`, `view_keys` |
 //! | parallel execution | `speculation`, `recorded_reply` |
 //! | access control | [`admission`], `permissions`, `acl`, `origins` |
 //! | data types | `strings`, `bitmaps`, `hyperloglog`, `lists`, `sets`, `hashes`, `sorted_sets`, `geo`, `streams`, `member_ttl` |
@@ -75,6 +75,7 @@ pub(crate) mod speculation;
 mod streams;
 mod strings;
 pub(crate) mod two_phase_commit;
+pub(crate) mod view_keys;
 
 use bitflags::bitflags;
 use quorate_data::error::CommandError;

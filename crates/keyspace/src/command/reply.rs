@@ -1,5 +1,6 @@
 //! [`Reply`]: the writer to which a command sends its reply.
 
+mod limits;
 mod neutral;
 mod preview;
 
@@ -12,6 +13,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::command::{
     Command,
     meter::{CallContext, FinishedCommand, Meter},
+};
+
+pub use limits::{
+    NO_MEMORY_FOR_REPLY, REFUSABLE_BYTES, REPLY_TOO_LARGE, ReplyKind, ReplyMemory, Reservation,
 };
 
 /// The maximum size of a reply's elements, in bytes. Anything beyond it is dropped, and costs neither memory nor time.
@@ -34,8 +39,18 @@ pub struct Reply<'a> {
     meter: Option<&'a dyn Meter>,
     /// See [`Reply::refuse`].
     refused: Cell<bool>,
+    /// The encoded size of the elements that were measured and not written.
+    omitted: usize,
+    /// An element was dropped because the reply is too large.
+    is_cut: bool,
     /// See [`Reply::draft`].
-    is_truncated: bool,
+    is_draft: bool,
+    /// See [`Reply::unhashed`].
+    is_unhashed: bool,
+    /// See [`Reply::require`].
+    is_required: bool,
+    /// See [`Reply::unmeasured`].
+    is_unmeasured: bool,
     /// See [`Reply::neutral`].
     is_neutral: bool,
     /// See [`Reply::preview`].
@@ -45,8 +60,9 @@ pub struct Reply<'a> {
 struct Out<'a> {
     buf: &'a mut Vec<u8>,
     protocol: Protocol,
-    /// Writing stops once `buf` is longer than this.
+    /// Writing stops once `buf` is longer than this, unless `memory` grants more.
     end: usize,
+    memory: Option<&'a dyn ReplyMemory>,
 }
 
 /// A position in a reply to which it can be rolled back.
@@ -55,6 +71,8 @@ pub struct Mark {
     len: usize,
     hash: Option<u64>,
     bytes_left: Option<usize>,
+    omitted: usize,
+    is_cut: bool,
 }
 
 /// The start of a metered command: the meter's value, and the offset of the reply.
@@ -99,10 +117,10 @@ enum Element {
 }
 
 impl<'a> Reply<'a> {
-    /// A reply appended to `buf`.
+    /// A reply appended to `buf`. For a client, use [`Reply::produce`].
     #[must_use]
     pub fn new(buf: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out: Some(Out { buf, protocol, end: usize::MAX }), ..Reply::discard() }
+        Self { out: Some(Out { buf, protocol, end: usize::MAX, memory: None }), ..Reply::discard() }
     }
 
     /// Attaches a meter that observes the commands which write to this reply.
@@ -127,7 +145,12 @@ impl<'a> Reply<'a> {
             hashes_error_codes: false,
             meter: None,
             refused: Cell::default(),
-            is_truncated: false,
+            omitted: 0,
+            is_cut: false,
+            is_draft: false,
+            is_unhashed: false,
+            is_required: false,
+            is_unmeasured: false,
             is_neutral: false,
             is_preview: false,
         }
@@ -147,20 +170,7 @@ impl<'a> Reply<'a> {
     /// Marks the reply as [too large](Reply::is_too_large), on behalf of one that was written elsewhere.
     pub fn set_too_large(&mut self) {
         self.bytes_left = Some(0);
-    }
-
-    /// Writes only about the first `bytes` bytes, and measures the rest. The caller learns the size of a reply before it reserves memory
-    /// for it.
-    pub fn draft(&mut self, bytes: usize) {
-        if let Some(out) = &mut self.out {
-            out.end = out.buf.len().saturating_add(bytes);
-        }
-    }
-
-    /// Whether the reply was longer than its [draft](Reply::draft).
-    #[must_use]
-    pub fn is_truncated(&self) -> bool {
-        self.is_truncated
+        self.is_cut = true;
     }
 
     /// The approximate size of the elements in bytes, excluding those that were rolled back.
@@ -178,7 +188,13 @@ impl<'a> Reply<'a> {
     pub(crate) fn start_hash(&mut self, hash: u64, level: &Behaviour) {
         self.hashes_error_codes = level.hashes_error_codes;
         self.bytes_left = level.bounds_replies.then_some(BYTES_MAX);
-        self.hash = Some(hash);
+        self.hash = Some(hash).filter(|_| !self.is_unhashed);
+    }
+
+    /// Saves the time of hashing a reply that is part of no digest, such as one in a read view.
+    pub fn unhashed(&mut self) -> &mut Self {
+        self.is_unhashed = true;
+        self
     }
 
     /// Switches the protocol for the following elements. HELLO replies in the new protocol.
@@ -190,7 +206,7 @@ impl<'a> Reply<'a> {
 
     /// Writes encoded bytes. They are not hashed, so use this only for replies that the session generates itself.
     pub fn raw(&mut self, bytes: &[u8]) {
-        self.write(|w| w.raw(bytes));
+        self.write_sized(bytes.len(), || 0, |w| w.raw(bytes));
     }
 
     /// The hash of the elements since [`Reply::start_hash`].
@@ -205,6 +221,8 @@ impl<'a> Reply<'a> {
             len: self.out.as_ref().map_or(0, |out| out.buf.len()),
             hash: self.hash,
             bytes_left: self.bytes_left,
+            omitted: self.omitted,
+            is_cut: self.is_cut,
         }
     }
 
@@ -225,8 +243,7 @@ impl<'a> Reply<'a> {
         sleep_ms: u64,
     ) {
         let (Some(meter), Some(out)) = (self.meter, &self.out) else { return };
-        if self.is_truncated && !self.is_too_large() {
-            // The draft was truncated, so the command will be executed again.
+        if self.must_repeat() {
             return;
         }
         let error = out.buf.get(begun.from..).and_then(|written| written.strip_prefix(b"-"));
@@ -264,7 +281,7 @@ impl<'a> Reply<'a> {
         }
         self.hash = mark.hash;
         self.bytes_left = mark.bytes_left;
-        self.is_truncated = false;
+        (self.omitted, self.is_cut) = (mark.omitted, mark.is_cut);
     }
 
     /// A simple string: one line.
@@ -302,7 +319,8 @@ impl<'a> Reply<'a> {
             return self.truncated_bulk(bytes);
         }
         self.account(Element::Bulk, bytes);
-        self.write(|w| w.bulk(bytes));
+        let framing = || "$\r\n\r\n".len() + itoa::Buffer::new().format(bytes.len()).len();
+        self.write_sized(bytes.len(), framing, |w| w.bulk(bytes));
     }
 
     /// A null in place of a string (`$-1` in RESP2).
@@ -478,14 +496,32 @@ impl<'a> Reply<'a> {
     }
 
     fn write(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
-        if !self.is_too_large()
-            && let Some(out) = &mut self.out
-        {
-            if out.buf.len() > out.end {
-                self.is_truncated = true;
-                return;
-            }
+        if self.is_too_large() {
+            self.is_cut = true;
+        } else if let Some(out) = &mut self.out {
+            let at = out.buf.len();
             write(&mut Writer::new(out.buf, out.protocol));
+            if at > out.end {
+                self.grow_or_omit_from(at);
+            }
+        }
+    }
+
+    /// Like [`Self::write`], for an element of `bytes` plus `framing` bytes. It is not copied unless it fits.
+    fn write_sized(
+        &mut self,
+        bytes: usize,
+        framing: impl FnOnce() -> usize,
+        write: impl FnOnce(&mut Writer<'_>),
+    ) {
+        if self.is_too_large() {
+            self.is_cut = true;
+        } else if let Some(out) = &mut self.out {
+            if out.buf.len() + bytes <= out.end || self.omitted == 0 && out.grow(bytes) {
+                write(&mut Writer::new(out.buf, out.protocol));
+            } else {
+                self.omitted += bytes + framing();
+            }
         }
     }
 
@@ -530,12 +566,12 @@ mod tests {
         assert!(!reply.is_truncated());
         assert_eq!(out, b"before");
 
-        // An element that starts within the draft is written whole.
+        // A string that ends beyond the draft is not copied.
         let mut reply = Reply::new(&mut out, Protocol::Resp3);
         reply.draft(100);
         reply.bulk(&[b'x'; 200]);
-        assert!(!reply.is_truncated());
-        assert_eq!(out.len(), 6 + 200 + 8);
+        assert_eq!((reply.is_truncated(), reply.encoded_len()), (true, 6 + 200 + 8));
+        assert_eq!(out.len(), 6);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Converts the Lua result of a script to a reply.
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_script::mlua::{self, Table, Value};
 use quorate_script::ordered_len;
 
@@ -14,12 +15,19 @@ const DEPTH_MAX: usize = 500;
 ///
 /// # Errors
 /// If Lua runs out of memory. Part of the reply may have been written.
-pub(super) fn to_reply(value: &Value, resp3: bool, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    Writer { resp3, reply }.put(value, 0)
+pub(super) fn to_reply(
+    value: &Value,
+    resp3: bool,
+    level: &Behaviour,
+    reply: &mut Reply<'_>,
+) -> mlua::Result<()> {
+    Writer { resp3, stops_at_limit: level.measures_contents, reply }.put(value, 0)
 }
 
 struct Writer<'a, 'b> {
     resp3: bool,
+    /// Tables can contain each other many times, so a small result can have any number of elements.
+    stops_at_limit: bool,
     reply: &'a mut Reply<'b>,
 }
 
@@ -35,6 +43,7 @@ impl Writer<'_, '_> {
             Value::Boolean(true) => self.reply.int(1),
             Value::Integer(n) => self.reply.int(*n),
             Value::Number(n) => self.reply.int(truncated(*n)),
+            Value::Table(_) if self.stops_at_limit && self.reply.is_too_large() => self.reply.null(),
             Value::Table(table) => return self.put_table(table, depth),
             _ => self.reply.null(),
         }

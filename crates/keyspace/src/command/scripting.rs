@@ -1,5 +1,7 @@
 //! EVAL, its variants, and SCRIPT. Also executes the commands that scripts and functions call.
 
+use std::cell::Cell;
+
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_data::random::Random;
@@ -7,6 +9,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::Protocol;
 use quorate_script::{
     Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, Sha, SharedState,
+    put_oversized_reply,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -16,7 +19,7 @@ use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::execute::reject;
 use crate::command::meter::{CallContext, Meter};
-use crate::command::reply::Reply;
+use crate::command::reply::{Reply, ReplyKind};
 use crate::command::{self, Command, Flags, Handler, shebang};
 use crate::state::keyspace::Keyspace;
 
@@ -186,14 +189,19 @@ pub(super) fn run(
     let mut interpreter = ctx.keyspace.scripts.take_interpreter(ctx.keyspace.level());
     let mut lines = reply.has_client().then(LogBuffer::default);
     ctx.keyspace.scripts.running = true;
+    let (kind, level) = (Cell::new(ReplyKind::Read), ctx.keyspace.level());
     let mut calls = ScriptCalls::new(ctx, declared_flags, reply.meter());
     let run = calls.run();
-    let mut call = |args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>| calls.call(args, shared, out);
+    let mut call = |args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>| {
+        calls.call(args, shared, out);
+        kind.set(calls.kind);
+    };
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
         match result {
             Ok((value, resp3)) => {
                 let mark = reply.mark();
-                let put = script_results::to_reply(value, resp3, reply);
+                let put = reply
+                    .measured(kind.get(), |reply, _| script_results::to_reply(value, resp3, level, reply));
                 return put.inspect_err(|_| reply.rollback(mark));
             }
             Err(error) => reply.error(&failed(&error)),
@@ -264,6 +272,8 @@ pub(super) struct ScriptCalls<'a> {
     sleep_ms: u64,
     /// A hash of all write commands so far.
     written: u64,
+    /// Whether the script has only read so far.
+    kind: ReplyKind,
     /// Observes the calls.
     meter: Option<&'a dyn Meter>,
 }
@@ -291,6 +301,7 @@ impl<'a> ScriptCalls<'a> {
             denies_writes,
             sleep_ms: 0,
             written: 0,
+            kind: ReplyKind::Read,
             meter,
         }
     }
@@ -304,7 +315,10 @@ impl<'a> ScriptCalls<'a> {
     /// Executes one command and appends its encoded reply.
     pub(super) fn call(&mut self, args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>) {
         let protocol = if shared.resp.get() == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let mut reply = Reply::new(out, protocol).bounded(self.keyspace.level()).metered(self.meter);
+        let (start, level) = (out.len(), self.keyspace.level());
+        let bytes_max =
+            if level.measures_contents { self.keyspace.settings.script_memory_max } else { usize::MAX };
+        let mut reply = Reply::new(out, protocol).bounded(level).limited(bytes_max).metered(self.meter);
         if shared.is_acl_check.get() {
             return self.acl_check_cmd(args, &mut reply);
         }
@@ -313,7 +327,14 @@ impl<'a> ScriptCalls<'a> {
             Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
             Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
         }
-        if self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted) {
+        let bytes = reply.encoded_len() - start;
+        if reply.is_truncated() || bytes > bytes_max {
+            out.truncate(start);
+            put_oversized_reply(out, bytes);
+        }
+        if self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted)
+            || self.keyspace.has_view_failed()
+        {
             shared.abandon();
         }
     }
@@ -387,11 +408,13 @@ impl<'a> ScriptCalls<'a> {
             self.written = args.iter().fold(self.written, |hash, arg| xxh3_64_with_seed(arg, hash));
         }
         let (db, seed) = (self.db, Random::for_command(self.seed, self.count, 0));
+        self.keyspace.load_from_view(db, args, seed);
         self.keyspace.begin_step();
         self.keyspace.end_leases_for(command, self.db, args);
         let mark = reply.mark();
         let run = || match command.handler {
             Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
+                self.kind = ReplyKind::Write;
                 let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
                 let result = ctx.call(handler, reply);
                 panic_if_injected(ctx.arg(1));
@@ -402,7 +425,7 @@ impl<'a> ScriptCalls<'a> {
             | Handler::Connection(handler)
             | Handler::ReadOrBlock { read: handler, .. } => {
                 let now_ms = self.keyspace.time_ms();
-                handler(&ReadCtx::new(self.keyspace, self.db, args, now_ms, seed), reply)
+                ReadCtx::new(self.keyspace, self.db, args, now_ms, seed).call(handler, reply)
             }
             Handler::Session | Handler::Container => {
                 let now_ms = self.keyspace.time_ms();

@@ -226,7 +226,7 @@ pub(super) fn sort_any(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     let view = View { get: &|key| ctx.get(key), rules: ctx.rules(), in_script: ctx.keyspace.scripts.running };
     let elements = sorted(&view, ctx.arg(1), &mut options)?;
     let Some(destination) = options.store else {
-        reply_sorted(&view, &elements, &options, reply);
+        reply.measured_write(|reply| reply_sorted(&view, &elements, &options, reply));
         return Ok(());
     };
     let mut list = List::new();

@@ -500,19 +500,28 @@ impl Keyspace {
         }
     }
 
+    /// Executes a command of a transaction. Returns whether its client's output is large.
     fn apply_command(
         &mut self,
         db: usize,
         args: &Args<'_>,
         seed: u64,
+        only_reads: bool,
         replies: &mut Replies,
         host: &mut dyn Host,
-    ) {
-        let mut sleep_ms = 0;
-        replies.write(host, |reply| sleep_ms = self.execute(db, args, seed, reply));
+    ) -> bool {
+        let (mut sleep_ms, mut is_large) = (0, false);
+        replies.write(host, |reply| {
+            if !only_reads {
+                reply.require();
+            }
+            sleep_ms = self.execute(db, args, seed, reply);
+            is_large = reply.is_large();
+        });
         if sleep_ms > 0 {
             host.debug_sleep(sleep_ms);
         }
+        is_large
     }
 
     fn apply_transaction(
@@ -564,8 +573,11 @@ impl Keyspace {
                     return Err(NOT_ON_DATA);
                 }
                 self.execute_once(number, hash, reply, |keyspace, reply| {
+                    if !level.measures_contents {
+                        reply.unmeasured();
+                    }
                     let mut inner = Replies { n, hash: 0, level };
-                    keyspace.apply_transaction_now(watches, steps, seed, &mut inner, &mut Captured(reply));
+                    keyspace.apply_transaction_now(watches, steps, seed, &mut inner, reply);
                     true
                 })
             });
@@ -620,9 +632,12 @@ impl Keyspace {
             });
             return;
         }
+        let (n, mut only_reads, mut measured) = (replies.n as u64, false, 0);
+        let seed_of = |i: usize| Random::for_command(seed, n, 1 + i as u64);
         replies.write(host, |reply| {
             begun = reply.begin();
             reply.array(steps.len());
+            only_reads = reply.has_client() && steps.iter().all(|step| self.read_of(step).is_some());
         });
         for (i, step) in steps.iter().enumerate() {
             if i.is_multiple_of(GROUP)
@@ -632,8 +647,10 @@ impl Keyspace {
             }
             match step {
                 Step::Command { db, args } => {
-                    let seed = Random::for_command(seed, replies.n as u64, 1 + i as u64);
-                    self.apply_command(*db, args, seed, replies, host);
+                    if self.apply_command(*db, args, seed_of(i), only_reads, replies, host) && i >= measured {
+                        let rest = || steps[i + 1..].iter().zip((i + 1..).map(seed_of));
+                        replies.write(host, |reply| measured = i + 1 + self.reserve_for_reads(rest(), reply));
+                    }
                 }
                 Step::Local(number) => host.local(replies.n, *number),
             }
@@ -692,12 +709,10 @@ impl Progress<'_> {
     }
 }
 
-/// A host that writes all replies into an existing reply.
-struct Captured<'a, 'b>(&'a mut Reply<'b>);
-
-impl Host for Captured<'_, '_> {
+/// As a host, a reply receives the replies of all commands.
+impl Host for Reply<'_> {
     fn reply(&mut self, _n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(self.0);
+        run(self);
     }
 }
 

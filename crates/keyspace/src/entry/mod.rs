@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
+//! | `transaction_reads` | measuring the reads of a transaction ahead |
 //! | `parallel` | executing expensive commands on several threads |
 //! | `lock_conflict` | rejecting or rerouting commands that need locked keys or other shards |
 //! | `unblock`, `fetch` | serving blocked clients; leaving data for the clients of other gateway nodes |
@@ -24,6 +25,7 @@ pub(crate) mod parallel;
 pub(crate) mod prefetch;
 pub(crate) mod prepared;
 pub(crate) mod timers;
+mod transaction_reads;
 pub(crate) mod txn_records;
 pub(crate) mod unblock;
 pub(crate) mod workspace;

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use quorate_keyspace::{
-    BlockedId, CommandError, Keyspace, ParallelRead, RUN_MAX, Random, ReadOutcome, RecordedReply, Workers,
+    BlockedId, Keyspace, NO_MEMORY_FOR_REPLY, ParallelRead, RUN_MAX, Random, ReadOutcome, RecordedReply,
+    Workers,
 };
 
 use super::parallel::Attempt;
@@ -28,15 +29,6 @@ enum Executed {
     /// The next read depends on whether a key has expired.
     NeedsTime,
 }
-
-/// Replaces a large reply for which there is no memory (R21).
-const REPLY_TOO_LARGE: CommandError = CommandError::fixed(
-    "CLUSTERDOWN OVERLOADED this node has no memory for so large a reply now, because clients are slow to read theirs: try \
-     again, or raise queue-memory-limit. A read changes nothing",
-);
-
-/// How much of a reply is written before its size must be reserved. Most replies are smaller, and are written only once.
-const DRAFT_BYTES: usize = 16 << 20;
 
 /// Executes the read at the start of `lines`. Returns the number of bytes after it, and the length of the reply. Returns `None`, without a
 /// reply, if the log's time must advance first.
@@ -63,34 +55,18 @@ pub(super) fn write_read_reply(
     now_ms: u64,
     seed: u64,
 ) -> Option<usize> {
-    // Returns the outcome, and the size of a reply that is too large to write without a reservation.
-    let read = |draft: usize| {
-        let (mut outcome, mut size) = (ReadOutcome::Done, None);
-        let mut read = || {
-            client.write(&mut |reply| {
-                let begin = reply.mark();
-                reply.draft(draft);
-                outcome = keyspace.read_as_user(client.user(), db, args, now_ms, seed, reply);
-                if reply.is_truncated() && !reply.is_too_large() {
-                    size = Some(reply.size());
-                    reply.rollback(begin);
-                }
-            });
-        };
-        if client.touches() || args[0].eq_ignore_ascii_case(b"touch") {
-            read();
-        } else {
-            keyspace.without_touch(read);
-        }
-        (outcome, size)
+    let mut outcome = ReadOutcome::Done;
+    let mut read = || {
+        client
+            .write(&mut |reply| outcome = keyspace.read_as_user(client.user(), db, args, now_ms, seed, reply))
     };
-    let (mut outcome, size) = read(DRAFT_BYTES);
-    let has_room = size.is_none_or(|size| client.reserve_reply(size));
-    if size.is_some() && has_room {
-        (outcome, _) = read(usize::MAX);
+    if client.touches() || args[0].eq_ignore_ascii_case(b"touch") {
+        read();
+    } else {
+        keyspace.without_touch(read);
     }
     if outcome == ReadOutcome::Done {
-        return Some(accept(client, has_room));
+        return Some(accept(client));
     }
     client.postpone();
     None
@@ -98,10 +74,10 @@ pub(super) fn write_read_reply(
 
 /// Accepts the reply just written and returns its length, or replaces it by an error if there is no memory for it.
 #[inline]
-fn accept(client: &dyn Client, has_room: bool) -> usize {
-    let length = if has_room { client.accept_reply() } else { None };
+fn accept(client: &dyn Client) -> usize {
+    let length = client.accept_reply();
     if length.is_none() {
-        client.write(&mut |reply| reply.error(&REPLY_TOO_LARGE));
+        client.write(&mut |reply| reply.error(&NO_MEMORY_FOR_REPLY));
     }
     length.unwrap_or(0)
 }
@@ -217,7 +193,7 @@ impl Inner {
                         && let Some(forwarded) = self.forwarded_replies.1.pop_front() =>
                 {
                     client.write(&mut |reply| forwarded.play(reply));
-                    accept(&*client, true);
+                    accept(&*client);
                     client.done(index);
                     chunk.done = chunk.lines.len() - command_buffer::take(&chunk.lines[chunk.done..]).2.len();
                     self.stats.reads += 1;
@@ -246,7 +222,7 @@ impl Inner {
                         None => execute_read(&self.keyspace, &*client, index, lines, now_ms, seed),
                         Some(recorded) => {
                             client.write(&mut |reply| recorded.replay(reply));
-                            let length = accept(&*client, true);
+                            let length = accept(&*client);
                             client.done(index);
                             Some((command_buffer::take(lines).2.len(), length))
                         }

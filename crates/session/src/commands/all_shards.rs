@@ -135,6 +135,7 @@ fn try_reply(
             let is_done = agrees
                 && k.read_as_user(connection.user(), db, args, now_ms, node.random(), reply)
                     == ReadOutcome::Done;
+            reply.finish(0);
             let mut answer = is_done.then(|| parsed(&bytes))?;
             if let Some(own) = own {
                 own.filter(command.name, &mut answer, Some((k, db)), node.random());

@@ -1,6 +1,7 @@
 //! The state of a client connection that the rest of the node shares, above all its output buffer.
 //!
 //! - `input`: memory admission for large commands.
+//! - `replies`: produces replies within the memory limits.
 //! - `output`: writes replies to the socket.
 //! - `relay`: back-pressure for replies from another region.
 //! - `describe`: the format of CLIENT LIST.
@@ -11,6 +12,7 @@ pub(crate) mod input;
 pub(crate) mod link;
 pub(crate) mod output;
 mod relay;
+pub(crate) mod replies;
 pub(crate) mod snapshot;
 
 use std::cell::{Cell, RefCell};
@@ -24,7 +26,9 @@ use quorate_env::{Budget, Charge, Instant, MemoryUse};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::{DEFAULT_NAME, DEFAULT_USER, Denial, Name};
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{BlockedId, CallContext, CommandError, FinishedCommand, Meter, Reply, UnblockReason};
+use quorate_keyspace::{
+    BlockedId, CallContext, FinishedCommand, Meter, REFUSABLE_BYTES, Reply, UnblockReason,
+};
 use quorate_replica::{Backup, Client, Replica, ReplyFormat, TraceParent};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
@@ -42,17 +46,10 @@ use output::Sending;
 /// A connection whose unread replies exceed this is closed. `client-output-buffer-limit` may set a lower limit.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 1 << 30;
 
-pub(crate) const REPLY_TOO_LARGE: CommandError = CommandError::fixed(
-    "ERR the reply has more than 1 GB and is not sent: ask for less at a time. What the command has written stays",
-);
-
 /// The maximum number of commands in flight.
 const PENDING_MAX: usize = 16 << 10;
 /// The pipelining window is sized so that the replies in flight total about this much.
 const WINDOW_BYTES: usize = 16 << 20;
-
-/// A larger reply to a read is refused when the memory budget has no space for it.
-pub(crate) const REFUSABLE_BYTES: usize = 1 << 20;
 
 /// The lane of the replica in which a connection's commands are in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -183,6 +180,7 @@ pub struct Connection {
     pub(crate) writing: Cell<usize>,
     /// The charge of unread replies against the node's memory budget.
     charge: RefCell<Charge>,
+    budget: Budget,
     /// The size of that charge.
     charged: Cell<usize>,
     /// Since when the output has exceeded the soft limit.
@@ -221,6 +219,9 @@ pub struct Connection {
     deferred: RefCell<Vec<u8>>,
     /// The size of the largest recent reply, which determines the pipelining window.
     pub(crate) largest_reply: Cell<usize>,
+    /// See [`Self::compound_window`].
+    compound_window: Cell<usize>,
+    has_filled_window: Cell<bool>,
 }
 
 impl Connection {
@@ -299,6 +300,7 @@ impl Connection {
             sending: RefCell::default(),
             writing: Cell::new(0),
             charge: RefCell::new(memory.charge(MemoryUse::Replies)),
+            budget: memory.clone(),
             charged: Cell::new(0),
             over_soft_limit: Cell::new(None),
             bytes_in: Cell::new(0),
@@ -320,6 +322,8 @@ impl Connection {
             subscriptions: RefCell::default(),
             deferred: RefCell::default(),
             largest_reply: Cell::new(0),
+            compound_window: Cell::new(READS_PENDING_MAX),
+            has_filled_window: Cell::new(false),
         })
     }
 
@@ -328,7 +332,7 @@ impl Connection {
         self.stats.restart_timer();
         let mut out = self.out.borrow_mut();
         let start = out.len();
-        run(&mut Reply::new(&mut out, self.protocol.get()).metered(Some(self)));
+        self.produce(&mut out, false, run);
         self.complete_reply(&mut out, start);
     }
 
@@ -640,16 +644,7 @@ impl Client for Connection {
         if self.reply_start.get().is_none() {
             self.reply_start.set(Some(out.len()));
         }
-        let start = out.len();
-        let mut reply =
-            Reply::new(&mut out, self.protocol.get()).metered(Some(self)).preview(self.wants_previews.get());
-        run(&mut reply);
-        if reply.is_too_large() {
-            // Copy the buffer, so that the memory of the discarded reply is freed.
-            *out = out[..start].to_vec();
-            Reply::new(&mut out, self.protocol.get()).error(&REPLY_TOO_LARGE);
-        } else if out.len() > OUTPUT_BYTES_MAX {
-            // Many large replies, of a transaction or a pipeline.
+        if !self.produce(&mut out, self.wants_previews.get(), run) {
             self.reply_start.set(None);
             self.check_output(&mut out);
         }
@@ -657,14 +652,7 @@ impl Client for Connection {
 
     fn write_deferred(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.has_buffered_reply.set(true);
-        let start = out.len();
-        let mut reply =
-            Reply::new(out, self.protocol.get()).metered(Some(self)).preview(self.wants_previews.get());
-        run(&mut reply);
-        if reply.is_too_large() || out.len() > OUTPUT_BYTES_MAX {
-            out.truncate(start);
-            Reply::new(out, self.protocol.get()).error(&REPLY_TOO_LARGE);
-        }
+        self.produce(out, self.wants_previews.get(), run);
     }
 
     fn set_blocked_across_shards(&self, begins: bool) {
@@ -725,19 +713,6 @@ impl Client for Connection {
             }
         }
         self.wake.notify_one();
-    }
-
-    fn reserve_reply(&self, bytes: usize) -> bool {
-        let mut out = self.out.borrow_mut();
-        let admitted = self.charge.borrow_mut().try_set(self.writing.get() + out.len() + bytes);
-        self.charged.set(self.charge.borrow().bytes());
-        if admitted {
-            out.reserve(bytes);
-        } else {
-            // Free the memory that the start of the reply took.
-            out.shrink_to_fit();
-        }
-        admitted
     }
 
     fn accept_reply(&self) -> Option<usize> {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::command::{Command, Flags, Handler};
-use quorate_keyspace::{Host, ReadView, Reply, Workspace};
+use quorate_keyspace::{CommandError, Host, ReadView, Reply, Workspace};
 use quorate_replica::{Client as _, LocalStep, Replica};
 
 use super::Connection;
@@ -31,39 +31,48 @@ impl Snapshot {
 
     /// Executes the command or transaction in `payload`, and replies. The connection has no command in flight.
     pub(crate) fn read(&self, connection: &Connection, payload: &[u8], locals: Vec<LocalStep>, seed: u64) {
-        let locals = RefCell::new(locals);
-        let new_host = || {
-            connection.stats.restart_timer();
-            BufferedReply { connection, locals: &locals, bytes: Vec::new() }
-        };
+        connection.stats.restart_timer();
         connection.begin_exclusive();
-        let mut workspace = self.workspace.borrow_mut();
-        let result = Replica::with_keyspaces(&self.logs, |keyspaces| {
+        if let Err(error) = self.execute(payload, seed, &mut ToConnection { connection, locals }) {
+            connection.discard_reply();
+            connection.write(&mut |reply| reply.error(&error));
+        }
+        connection.done(connection.written.get());
+    }
+
+    /// Like [`Self::read`], for a quick command outside the executor. Returns false, without a reply, if that is not short.
+    pub(crate) fn try_short_read(&self, connection: &Connection, payload: &[u8], seed: u64) -> bool {
+        connection.try_short_reply(&mut |reply| {
+            let mark = reply.mark();
+            if let Err(error) = self.execute(payload, seed, reply.unhashed()) {
+                reply.rollback(mark);
+                reply.error(&error);
+            }
+        })
+    }
+
+    fn execute(&self, payload: &[u8], seed: u64, host: &mut dyn Host) -> Result<(), CommandError> {
+        Replica::with_keyspaces(&self.logs, |keyspaces| {
             let views = Vec::from_iter(keyspaces.iter().copied().zip(&self.views));
-            workspace.read_in_view(&views, &only_element(payload), seed, new_host)
-        });
-        connection.write_reply(connection.written.get(), &mut |reply| match &result {
-            Ok(buffered) => reply.raw(&buffered.bytes),
-            Err(error) => reply.error(error),
-        });
+            self.workspace.borrow_mut().read_in_view(&views, &only_element(payload), seed, host)
+        })
     }
 }
 
-/// Collects the reply of one run, which is discarded if the run lacks keys.
-struct BufferedReply<'a> {
+/// Writes the replies of a workspace to a connection.
+struct ToConnection<'a> {
     connection: &'a Connection,
-    locals: &'a RefCell<Vec<LocalStep>>,
-    bytes: Vec<u8>,
+    locals: Vec<LocalStep>,
 }
 
-impl Host for BufferedReply<'_> {
+impl Host for ToConnection<'_> {
     fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        self.connection.write_deferred(&mut self.bytes, run);
+        self.connection.write(&mut |reply| run(reply.unhashed()));
     }
 
     fn local(&mut self, _: usize, number: u64) {
-        if let Some(local) = self.locals.borrow_mut().get_mut(number as usize) {
-            self.connection.write_deferred(&mut self.bytes, local);
+        if let Some(local) = self.locals.get_mut(number as usize) {
+            self.connection.write(local);
         }
     }
 }

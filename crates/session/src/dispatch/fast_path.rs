@@ -51,6 +51,8 @@ impl Kind {
 pub(crate) struct Rules {
     pub(crate) user: u64,
     pub(crate) db: usize,
+    /// The most commands in flight before a script.
+    compound_window: usize,
     users: Option<Arc<Acl>>,
     renames: Option<Arc<Renames>>,
     routes: Option<Arc<Routes>>,
@@ -132,12 +134,17 @@ impl Run {
             if !fits || !rules.allows(command, &args) {
                 return;
             }
+            if command.categories.contains(Categories::SCRIPTING) {
+                if in_flight >= rules.compound_window {
+                    return;
+                }
+                self.has_scripts = true;
+            }
             match (*self.kind.get_or_insert(kind), kind) {
                 (Kind::Write, Kind::Write) => self.encoded.write(rules.user, rules.db, &args),
                 (Kind::Write, _) => self.encoded.read(rules.db, &args),
                 _ => {}
             }
-            self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
             (self.count, self.bytes, self.last_name) = (self.count + 1, self.bytes + length, command.name);
         }
     }
@@ -184,6 +191,7 @@ impl State {
         (is_node_plain && is_connection_plain).then(|| Rules {
             user: c.user.get(),
             db: c.db.get(),
+            compound_window: c.compound_window(),
             users: node.access.restrictions(c.user.get()),
             renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
             routes: c.redirects.get().then(|| node.current_routes()),
@@ -226,6 +234,9 @@ impl State {
         c.begun.set(c.begun.get() + run.count as u64);
         c.pending.set(c.pending.get() + run.count);
         c.pending_bytes.set(c.pending_bytes.get() + run.bytes);
+        if run.has_scripts {
+            c.fills_compound_window();
+        }
         self.count_commands(run.count);
         self.observe(run, input);
         true
@@ -260,6 +271,7 @@ mod tests {
         let rules = Rules {
             user: DEFAULT_USER,
             db: 0,
+            compound_window: 10,
             users: None,
             renames: Some(renames.into()),
             routes: None,
@@ -282,6 +294,7 @@ mod tests {
     #[test]
     fn a_run_ends_at_the_window() {
         assert_eq!(run_of(&["SET a 1"; 5], 98), (Some(Kind::Write), 2));
+        assert_eq!(run_of(&["EVAL s 0"; 5], 7), (Some(Kind::Write), 3));
         assert_eq!(run_of(&["SET a 1", "GET a", "GET a"], READS_PENDING_MAX - 2), (Some(Kind::Write), 2));
     }
 

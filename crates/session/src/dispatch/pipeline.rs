@@ -240,10 +240,6 @@ impl Client for Interleaver {
         self.connection.write(run);
     }
 
-    fn reserve_reply(&self, bytes: usize) -> bool {
-        self.connection.reserve_reply(bytes)
-    }
-
     fn accept_reply(&self) -> Option<usize> {
         self.connection.accept_reply()
     }

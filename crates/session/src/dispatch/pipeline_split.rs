@@ -9,16 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 
-use quorate_env::{Charge, MemoryUse};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::Reply;
 use quorate_keyspace::batch::{BatchBuilder, HEADER_LEN};
+use quorate_keyspace::{REFUSABLE_BYTES, Reply, ReplyKind, ReplyMemory, Reservation};
 use quorate_replica::{Args, Client, CommandBuffer, Failure, ReplyFormat, TraceParent};
 use quorate_txn::{PipelinePart, execute_pipeline};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use crate::connection::{Connection, REFUSABLE_BYTES};
+use crate::connection::Connection;
 use crate::node::Node;
 
 /// The log and the kind of a single-shard command.
@@ -40,7 +39,6 @@ struct Replies {
     missing: Cell<usize>,
     /// Notified when the last of them has arrived, and the applied index at that time.
     complete: (Notify, Cell<u64>),
-    charge: RefCell<Charge>,
 }
 
 /// The sub-batch for one shard.
@@ -77,7 +75,6 @@ impl SplitPipeline {
             begin: Cell::new(0),
             missing: Cell::new(0),
             complete: Default::default(),
-            charge: RefCell::new(node.replica.memory().charge(MemoryUse::Replies)),
         });
         Self { node: node.clone(), lines, routes, replies }
     }
@@ -99,7 +96,7 @@ impl SplitPipeline {
         drop(lines);
         spawn_local(async move {
             self.replies.complete.0.notified().await;
-            self.deliver(&*client, self.routes.len());
+            self.deliver(client, self.routes.len()).await;
         });
     }
 
@@ -118,7 +115,7 @@ impl SplitPipeline {
         drop(lines);
         spawn_local(async move {
             if execute_pipeline(&self.node.gateway, parts).await {
-                return self.deliver(&*client, self.routes.len());
+                return self.deliver(client, self.routes.len()).await;
             }
             self.replies.missing.set(0);
             self.submit_in_order(client);
@@ -141,7 +138,7 @@ impl SplitPipeline {
                     break;
                 }
             }
-            self.deliver(&*client, done);
+            self.deliver(client, done).await;
         });
     }
 
@@ -175,14 +172,18 @@ impl SplitPipeline {
     }
 
     /// Passes on the replies to the first `done` commands, and fails the others.
-    fn deliver(&self, client: &dyn Client, done: usize) {
+    async fn deliver(&self, client: Rc<dyn Client>, done: usize) {
         let (bytes, index) = (self.replies.bytes.take(), self.replies.complete.1.get());
-        for (number, range) in self.replies.ranges.take().into_iter().enumerate() {
-            client.write_reply(index, &mut |reply| match number < done {
-                true => reply.raw(&bytes[range.clone()]),
-                false => reply.error(&Failure::NoQuorum.error()),
-            });
-        }
+        let (ranges, is_large) = (self.replies.ranges.take(), bytes.len() > REFUSABLE_BYTES);
+        let copy = move || {
+            for (number, range) in ranges.into_iter().enumerate() {
+                client.write_reply(index, &mut |reply| match number < done {
+                    true => reply.raw(&bytes[range.clone()]),
+                    false => reply.error(&Failure::NoQuorum.error()),
+                });
+            }
+        };
+        if is_large { self.node.replica.with_keyspace_on_executor(|_| copy()).await } else { copy() }
     }
 }
 
@@ -215,14 +216,11 @@ impl Client for SubBatch {
         self.replies.connection.write_deferred(out, run);
     }
 
-    fn reserve_reply(&self, bytes: usize) -> bool {
-        self.replies.charge.borrow_mut().try_set(self.replies.begin.get() + bytes)
-    }
-
     fn accept_reply(&self) -> Option<usize> {
         let (mut bytes, begin) = (self.replies.bytes.borrow_mut(), self.replies.begin.get());
         let length = bytes.len() - begin;
-        let has_room = length <= REFUSABLE_BYTES || self.reserve_reply(length);
+        let has_room = length <= REFUSABLE_BYTES
+            || self.replies.connection.reserve(bytes.len(), ReplyKind::Read) == Reservation::Granted;
         if !has_room {
             *bytes = bytes[..begin].to_vec();
         }

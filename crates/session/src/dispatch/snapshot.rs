@@ -8,6 +8,7 @@ use quorate_keyspace::{CommandError, keys_of};
 use quorate_replica::Transaction;
 
 use super::{Dispatch, State, runs_within_multi};
+use crate::connection::replies::is_quick;
 use crate::connection::snapshot::{Snapshot, is_read};
 
 /// The error for a command that would change data, or read the current keys. A transaction may contain only reads, because it is not
@@ -45,9 +46,7 @@ impl State {
         let mut batch = BatchBuilder::new();
         batch.command_by(c.user.get(), c.db.get(), args);
         let (payload, seed) = (batch.finish_alone(), replica.seed());
-        // A snapshot of the past has to count its keys.
-        if command.flags.contains(Flags::FAST) && command.name != "dbsize" {
-            snapshot.read(&c, &payload, Vec::new(), seed);
+        if is_quick(command, args) && snapshot.try_short_read(&c, &payload, seed) {
             return Dispatch::Done;
         }
         Dispatch::Async(Box::pin(async move {

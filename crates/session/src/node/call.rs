@@ -6,13 +6,16 @@ use std::rc::Rc;
 use quorate_env::{Budget, Charge, MemoryUse};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::{BlockedId, CommandError, Meter, Reply, UnblockReason};
+use quorate_keyspace::{
+    BlockedId, CommandError, Meter, REFUSABLE_BYTES, Reply, ReplyKind, ReplyMemory, Reservation,
+    UnblockReason,
+};
 use quorate_replica::{Client, Replica, ReplyFormat, TraceParent, Transaction};
 use quorate_resp::Protocol;
 use tokio::sync::Notify;
 
 use super::Node;
-use crate::connection::{Connection, LARGE_BYTES, REFUSABLE_BYTES, REPLY_TOO_LARGE};
+use crate::connection::{Connection, LARGE_BYTES, OUTPUT_BYTES_MAX};
 
 /// An internal command in flight.
 pub(crate) struct Call {
@@ -113,6 +116,19 @@ impl Call {
     }
 }
 
+impl ReplyMemory for Call {
+    fn reserve(&self, bytes: usize, kind: ReplyKind) -> Reservation {
+        if bytes > OUTPUT_BYTES_MAX {
+            Reservation::OverLimit
+        } else if kind == ReplyKind::Read && self.client.is_some() && !self.charge.borrow_mut().try_set(bytes)
+        {
+            Reservation::Overloaded
+        } else {
+            Reservation::Granted
+        }
+    }
+}
+
 impl Client for Call {
     fn id(&self) -> u64 {
         self.client.as_ref().map_or(0, |client| client.id)
@@ -134,12 +150,7 @@ impl Client for Call {
         let mut answer = self.answer.borrow_mut();
         let protocol = self.client.as_ref().map_or(Protocol::Resp2, |client| client.protocol.get());
         let meter = self.client.as_deref().map(|client| client as &dyn Meter);
-        let mut reply = Reply::new(&mut answer, protocol).metered(meter);
-        run(&mut reply);
-        if reply.is_too_large() {
-            *answer = Vec::new();
-            Reply::new(&mut answer, protocol).error(&REPLY_TOO_LARGE);
-        }
+        Reply::produce(&mut answer, (protocol, false), meter, self, run);
     }
 
     fn write_deferred(&self, out: &mut Vec<u8>, run: &mut dyn FnMut(&mut Reply<'_>)) {

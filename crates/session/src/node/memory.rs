@@ -168,7 +168,12 @@ impl Drop for ConnectionMemory {
 impl Connection {
     /// The connection's class for `client-output-buffer-limit`.
     pub(crate) fn class(&self) -> Class {
-        if self.subscriptions.borrow().is_empty() { Class::Normal } else { Class::PubSub }
+        // They are borrowed while a subscriber's command writes its reply.
+        if self.subscriptions.try_borrow().is_ok_and(|all| all.is_empty()) {
+            Class::Normal
+        } else {
+            Class::PubSub
+        }
     }
 
     /// The connection's approximate memory in bytes, given `output` bytes of replies.

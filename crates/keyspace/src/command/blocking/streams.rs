@@ -61,7 +61,7 @@ pub(in crate::command) fn xread(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -
             ctx.block(wait)
         }
         _ => {
-            read(ctx, &args, reply);
+            reply.measured_write(|reply| read(&*ctx, &args, reply));
             Ok(())
         }
     }

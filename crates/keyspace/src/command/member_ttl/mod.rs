@@ -237,9 +237,16 @@ fn get_and_change(ctx: &mut WriteCtx<'_>, request: &Request<'_>, reply: &mut Rep
     let rules = ctx.rules();
     ctx.count_as_read(ctx.arg(1));
     reply.array(request.members.len());
-    HASH.change(ctx, request, |value, field, _| {
+    let put = |value: Option<&Value>, field: &[u8], reply: &mut Reply<'_>| {
         reply_value(value.and_then(|value| value.as_hash().ok()?.get(&rules, field)), reply);
-    });
+    };
+    if request.members.len() == 1 || matches!(request.expiry, Some(Expiry::At(ms)) if ms <= ctx.time_ms()) {
+        return HASH.change(ctx, request, |value, field, _| put(value, field, reply));
+    }
+    // The fields stay, so one that is named many times is returned as often.
+    let value = ctx.peek(ctx.arg(1));
+    reply.measured_write(|reply| request.members.iter().for_each(|field| put(value, field, reply)));
+    HASH.change(ctx, request, |_, _, _| ());
 }
 
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields field value [field value ...]`

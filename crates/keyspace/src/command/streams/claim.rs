@@ -146,8 +146,10 @@ pub(in crate::command) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
     let (stream, group) = group_of(ctx)?;
     let args = ClaimArgs::parse(ctx.args, now_ms)?;
     let plan = plan_claim(stream, group, &args, now_ms);
-    reply.array(plan.claimed.len());
-    plan.claimed.iter().for_each(|&id| reply_claimed(reply, stream, id, args.just_id));
+    reply.measured_write(|reply| {
+        reply.array(plan.claimed.len());
+        plan.claimed.iter().for_each(|&id| reply_claimed(reply, stream, id, args.just_id));
+    });
     let change = |pending: &mut Pending| {
         pending.delivered_ms = args.delivered_ms;
         pending.deliveries = match args.deliveries {

@@ -156,7 +156,8 @@ impl Keyspace {
 
     fn execute_call(&mut self, call: &Call<'_>) -> CallResult {
         let mut out = Vec::new();
-        let reply = Reply::new(&mut out, Protocol::Resp2).bounded(self.level());
+        // Only an error matters, and that is written whole.
+        let reply = Reply::new(&mut out, Protocol::Resp2).bounded(self.level()).limited(1 << 20);
         call.meter.record_command(call.db, unwrap_once(call.args));
         self.execute(call.db, call.args, call.seed, &mut reply.metered(Some(&call.meter)));
         if !self.has_rerouted() {

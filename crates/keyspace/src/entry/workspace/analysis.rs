@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use quorate_data::level::{NEWEST, behaviour};
 
 use crate::command::idempotent_retries::RequestId;
-use crate::command::{self, Categories, Command, Flags, KeyFlags};
+use crate::command::view_keys::has_undeclared_keys;
+use crate::command::{self, Categories};
 use crate::entry::batch::{BatchBuilder, Element, Step};
 use crate::state::slot_map::SlotMap;
 
@@ -87,16 +88,6 @@ impl Needs {
         let shard = |key: &Option<Box<[u8]>>| key.as_ref().map_or(0, |key| slot_map.shard_of(key));
         self.numbers.iter().map(|(number, key)| (*number, shard(key))).collect()
     }
-}
-
-/// Whether a command may access keys that it does not name.
-fn has_undeclared_keys(command: &Command) -> bool {
-    let is_on_data = command.flags.intersects(Flags::READONLY | Flags::WRITE);
-    command.categories.contains(Categories::SCRIPTING)
-        || command.keys.iter().any(|spec| spec.flags.contains(KeyFlags::INCOMPLETE))
-        || is_on_data && command.keys.is_empty()
-        // BY and GET patterns build key names from elements.
-        || command.name.starts_with("sort")
 }
 
 /// Adds an element to a batch, without its watches.

@@ -214,19 +214,7 @@ impl Workspace {
                 ..RunResult::default()
             };
         }
-        access_set.publisher = coordinator.shard();
-        self.load_shard_state(coordinator, coordinator.shard());
-        let semantics = coordinator.meta.level;
-        let header = Header {
-            semantics,
-            term: TERM,
-            gateway_node: 0,
-            gateway_start: 1,
-            gateway_epoch: 0,
-            gateway_seq: 1,
-            ..*header
-        };
-        patch_header(&mut self.payload, &header);
+        self.prepare(coordinator, header);
         let mut slept_ms = 0;
         if self.needs.has_undeclared_keys || self.needs.has_locals {
             // Do a dry run first, so that statistics and the session are not affected while keys are missing.
@@ -277,6 +265,23 @@ impl Workspace {
             self.payload = BatchBuilder::new().finish(&Header::default());
         }
         self.empty();
+    }
+
+    /// Loads the coordinator's state, and completes the header of the batch.
+    fn prepare(&mut self, coordinator: &Keyspace, header: &Header) {
+        self.access_set().publisher = coordinator.shard();
+        self.load_shard_state(coordinator, coordinator.shard());
+        let semantics = coordinator.meta.level;
+        let header = Header {
+            semantics,
+            term: TERM,
+            gateway_node: 0,
+            gateway_start: 1,
+            gateway_epoch: 0,
+            gateway_seq: 1,
+            ..*header
+        };
+        patch_header(&mut self.payload, &header);
     }
 
     fn access_set(&mut self) -> &mut AccessSet {

@@ -88,7 +88,9 @@ queries! {
     /// entry.
     ReadOwn: fn read_own(state, user: u64, db: usize, args: Vec<Vec<u8>>, now_ms: u64, seed: u64) -> Option<(String, Bytes)> {
         let (mut bytes, args) = (Vec::new(), args.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        let outcome = state.read_as_user(user, db, &args, now_ms, seed, &mut Reply::new(&mut bytes, Protocol::Resp2));
+        let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
+        let outcome = state.read_as_user(user, db, &args, now_ms, seed, reply);
+        reply.finish(0);
         (outcome == ReadOutcome::Done).then_some((state.slot_map()?.to_string(), bytes.into()))
     }
 
