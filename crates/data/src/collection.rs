@@ -1,4 +1,4 @@
-//! The interface that all aggregate values share: serialization for snapshots, and incremental freeing.
+//! The interface that all aggregate values share: serialization for snapshots.
 
 use std::borrow::Cow;
 
@@ -26,12 +26,6 @@ pub trait Collection {
 
     /// Iterates over the fields from index `start`. Seeking takes at most logarithmic time, or a few microseconds.
     fn fields_from(&self, start: usize) -> Fields<'_>;
-
-    /// The approximate number of allocations that dropping the value frees.
-    fn free_effort(&self) -> usize;
-
-    /// Frees about `max` allocations and returns their number. Returns 0 when nothing is left to free.
-    fn release(&mut self, max: usize) -> usize;
 }
 
 /// Rebuilds a value from its fields, which are untrusted input.
@@ -96,14 +90,6 @@ impl Collection for List {
 
     fn fields_from(&self, start: usize) -> Fields<'_> {
         Box::new(self.iter_from(start).map(Cow::Borrowed))
-    }
-
-    fn free_effort(&self) -> usize {
-        1 + self.len()
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        Self::release(self, max)
     }
 }
 

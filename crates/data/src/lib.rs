@@ -5,7 +5,7 @@
 //! | [`value`] | the value of a key |
 //! | [`types`] | strings, lists, sets, hashes, sorted sets, streams, HyperLogLogs, locks and job queues |
 //! | [`encodings`] | the settings that select an encoding |
-//! | [`collection`] | snapshot serialization and incremental freeing of aggregate values |
+//! | [`collection`] | snapshot serialization of aggregate values |
 //! | [`member_ttl`] | TTLs of hash fields and of set and sorted set members |
 //! | [`packed`], [`small_bytes`], [`tree`] | containers: packed strings, inline byte strings, and a copy-on-write B+tree |
 //! | [`listpack`], [`rdb`] | Redis's formats, for stream nodes, `DUMP`, `RESTORE` and RDB files |

@@ -129,15 +129,6 @@ impl Collection for Value {
         let between = (start <= expirations.len()).then(Cow::default);
         Box::new(first.chain(between).chain(members.fields_from(start.saturating_sub(expirations.len() + 1))))
     }
-
-    fn free_effort(&self) -> usize {
-        let (expirations, members) = self.both_parts();
-        2 * expirations.len() + members.free_effort()
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        Self::release(self, max)
-    }
 }
 
 /// Rebuilds a value with member TTLs from its snapshot fields.

@@ -8,6 +8,7 @@ use std::{
     ops::{Deref, Range},
 };
 
+use quorate_memory::{Footprint, Visitor};
 use smallvec::SmallVec;
 
 /// A count followed by length-prefixed strings. A count or length takes 1 byte below 128, and 5 bytes otherwise.
@@ -269,6 +270,12 @@ fn encode_len(len: usize) -> ([u8; 5], usize) {
     }
     let [a, b, c, d] = u32::try_from(len).expect("packed strings are short").to_le_bytes();
     ([FIRST_BYTE_MAX, a, b, c, d], 5)
+}
+
+impl Footprint for Packed {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.0.visit(visitor);
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, sync::Arc};
 
+use quorate_memory::{Footprint, Visitor};
+
 /// The maximum length that is stored inline.
 const INLINE_LEN_MAX: usize = 22;
 
@@ -74,5 +76,14 @@ impl Borrow<[u8]> for SmallBytes {
 impl fmt::Debug for SmallBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.as_bytes().escape_ascii())
+    }
+}
+
+impl Footprint for SmallBytes {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.0 {
+            Repr::Inline { .. } => {}
+            Repr::Heap(bytes) => bytes.visit(visitor),
+        }
     }
 }

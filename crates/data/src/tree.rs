@@ -15,6 +15,8 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_memory::{Footprint, Visitor};
+
 use search::{ByKey, ByPosition, Descent};
 
 pub use range::Range;
@@ -205,18 +207,6 @@ impl<E: Clone> Tree<E> {
         self.range(0..self.len)
     }
 
-    /// Frees about `max` elements, at least one leaf, from the end of a tree that is being dropped. Returns their number. A subtree shared
-    /// with a clone is dropped whole, at no cost.
-    pub fn release(&mut self, max: usize) -> usize {
-        let mut gone = 0;
-        while gone < max && self.len > 0 {
-            let released = self.root.release_last();
-            self.len -= released;
-            gone += released;
-        }
-        gone
-    }
-
     /// The leaf that contains a position, and the position of its first element.
     fn leaf_at(&self, position: usize) -> Option<(&[E], usize)> {
         if position >= self.len {
@@ -369,36 +359,6 @@ impl<E: Clone> Node<E> {
             }
         }
     }
-
-    /// Drops the last leaf, or a whole shared subtree, and returns the number of elements dropped.
-    fn release_last(&mut self) -> usize {
-        match self {
-            Self::Leaf(elements) => {
-                let gone = elements.len();
-                *elements = Arc::default();
-                gone
-            }
-            Self::Inner(children) => match Arc::get_mut(children) {
-                Some(own) => {
-                    let last = own.last_mut().expect("no inner node is empty");
-                    let gone = last.node.release_last();
-                    last.len -= gone;
-                    if last.len == 0 {
-                        own.pop();
-                    }
-                    if own.is_empty() {
-                        *self = Self::Leaf(Arc::default());
-                    }
-                    gone
-                }
-                None => {
-                    let gone = children.iter().map(|child| child.len).sum();
-                    *self = Self::Leaf(Arc::default());
-                    gone
-                }
-            },
-        }
-    }
 }
 
 /// Inserts an element, and returns the new right sibling if the leaf split.
@@ -470,6 +430,25 @@ fn merge_children<E: Clone>(children: &mut Vec<Child<E>>, i: usize) {
         (Node::Leaf(left), Node::Leaf(right)) => Arc::make_mut(left).extend_from_slice(&right),
         (Node::Inner(left), Node::Inner(right)) => Arc::make_mut(left).extend_from_slice(&right),
         _ => unreachable!("all leaves have the same depth"),
+    }
+}
+
+impl<E: Footprint> Footprint for Tree<E> {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.root {
+            Node::Leaf(elements) => visitor.root(elements, 0),
+            Node::Inner(children) => visitor.root(children, self.root.height()),
+        }
+    }
+}
+
+impl<E: Footprint> Footprint for Child<E> {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        visitor.alias(&self.first);
+        match &self.node {
+            Node::Leaf(elements) => visitor.child(elements),
+            Node::Inner(children) => visitor.child(children),
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! [`Value`]: the value of a key, of any type.
 
+use quorate_memory::{Footprint, Visitor};
+
 use crate::{
     collection::{Collection, kind},
     error::CommandError,
@@ -172,30 +174,6 @@ impl Value {
             Self::Queue(queue) => queue.len() as u64,
         }
     }
-
-    /// The approximate number of allocations that dropping the value frees.
-    pub fn free_effort(&self) -> usize {
-        if matches!(self, Self::String(_)) {
-            return 1;
-        }
-        match self.parts() {
-            Parts::String(_) => 1,
-            Parts::Collection(collection) => collection.free_effort(),
-        }
-    }
-
-    /// Frees about `max` allocations and returns their number. Returns 0 when nothing is left to free.
-    pub fn release(&mut self, max: usize) -> usize {
-        match self {
-            Self::String(_) | Self::Lock(_) => 0,
-            Self::List(list) => list.release(max),
-            Self::Set(set) => set.release(max),
-            Self::Hash(hash) => hash.release(max),
-            Self::SortedSet(set) => set.release(max),
-            Self::Stream(stream) => stream.release(max),
-            Self::Queue(queue) => Collection::release(&mut **queue, max),
-        }
-    }
 }
 
 /// The serializable view of a value.
@@ -229,3 +207,18 @@ macro_rules! in_place {
 }
 
 in_place!(List Set Hash SortedSet);
+
+impl Footprint for Value {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match self {
+            Self::String(string) => string.visit(visitor),
+            Self::List(list) => list.visit(visitor),
+            Self::Set(set) => set.visit(visitor),
+            Self::Hash(hash) => hash.visit(visitor),
+            Self::SortedSet(set) => set.visit(visitor),
+            Self::Stream(stream) => stream.visit(visitor),
+            Self::Lock(lock) => lock.visit(visitor),
+            Self::Queue(queue) => queue.visit(visitor),
+        }
+    }
+}

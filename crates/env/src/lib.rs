@@ -2,7 +2,6 @@
 //!
 //! Crates above this one reach the outside world only through an [`Env`], so that the deterministic simulator can replace all of it.
 //!
-//! - [`allocation`]: how much memory an allocation takes.
 //! - [`budget`]: the memory limit shared by all queues of a node ([`Budget`]).
 //! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`] and [`timeout`]. The clocks are
 //!   read through a thread-local source, because the Raft library needs a `now()` without a handle.
@@ -12,7 +11,6 @@
 //! - [`random`]: the only source of randomness ([`Random`]).
 //! - [`real`]: the implementations that use the operating system.
 
-pub mod allocation;
 pub mod budget;
 pub mod clock;
 pub mod disk;
@@ -23,7 +21,6 @@ pub mod real;
 
 use std::sync::Arc;
 
-pub use allocation::allocated_bytes;
 pub use budget::{Budget, Charge, MemoryUse};
 pub use clock::{Elapsed, Instant, Sleep, Timeout, sleep, sleep_until, timeout, timeout_at, wall_ms};
 pub use disk::{Completion, Disk, Op, Queue, Space};

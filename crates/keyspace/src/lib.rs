@@ -111,9 +111,11 @@ pub use state::access_set::AllKeys;
 pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
 pub use state::digest::COMPARE_CONTENTS;
 pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
+pub use state::lazy_free::LAZY_FREE_BYTES_MAX;
 pub use state::locked_keys::ParticipantWrites;
 pub use state::metadata_only::{Position, ShardMetadata};
 pub use state::read_views::ReadView;
+pub use state::retention::Retained;
 pub use state::shard_filter::ShardFilter;
 pub use state::slot_map::moves::{MigrationLeg, SlotMigration};
 pub use state::slot_map::plan::{RebalancePlan, Weights};
@@ -122,6 +124,7 @@ pub use state::slot_map::table::{ADVERTISED_SETTING, SHARD_TABLE_SETTING, ShardT
 pub use state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
 pub use state::slot_set::{SlotSet, parse_slot};
 pub use state::txn_locks::TxnId;
+pub use state::write_set::RUN_BYTES_MAX;
 
 /// ACL users and permissions.
 pub mod acl {

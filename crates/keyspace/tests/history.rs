@@ -165,6 +165,18 @@ fn a_large_string_that_changes_in_place_is_not_kept() {
 }
 
 #[test]
+fn a_new_ttl_keeps_the_past_of_a_large_string_until_it_changes_in_place() {
+    let mut replica = with_history(UNLIMITED);
+    replica.run(0, "SETRANGE k 2000000 a");
+    let then = moment(&mut replica);
+    (0..3).for_each(|_| _ = replica.run(0, "EXPIRE k 100"));
+    assert_eq!(at(&replica, then, "STRLEN k"), "2000001");
+    replica.run(0, "APPEND k b");
+    assert!(at(&replica, then, "STRLEN k").contains("TOOOLD"));
+    assert!(replica.keyspace.history_usage().1 < 10_000);
+}
+
+#[test]
 fn an_open_snapshot_keeps_a_large_string() {
     let mut replica = with_history(UNLIMITED);
     replica.run(0, "SETRANGE k 2000000 a");
@@ -183,7 +195,7 @@ fn large_elements_that_are_replaced_or_removed_count_towards_the_limit() {
         replica.run(0, &format!("HSET h f {large}"));
         (0..30).for_each(|_| drop(replica.run(0, &format!("RPUSH l {large}"))));
         let before = replica.keyspace.history_usage().1;
-        (0..20).for_each(|_| drop(replica.run(0, &line)));
+        (0..20).for_each(|n| drop(replica.run(0, &line.replacen('v', &n.to_string(), 1))));
         let charged = replica.keyspace.history_usage().1 - before;
         assert!((20 * large.len()..30 * large.len()).contains(&charged), "{charged} for {}", &line[..4]);
     }

@@ -207,11 +207,11 @@ pub(crate) fn the_oldest_view_is_closed_beyond_the_memory_limit() {
     let mut replica = Replica::new(1);
     let set = |replica: &mut Replica, n: usize| replica.run(0, &format!("SET k{n} {}", "v".repeat(10_000)));
     (0..10).for_each(|n| drop(set(&mut replica, n)));
-    let older = open(&mut replica, 55_000);
+    let older = open(&mut replica, 50_000);
     (0..4).for_each(|n| drop(set(&mut replica, n)));
-    let newer = open(&mut replica, 55_000);
+    let newer = open(&mut replica, 50_000);
     assert!(is_kept(&mut replica, &older));
-    assert!(replica.keyspace.retained_bytes() >= 40_000, "eviction does not count old values");
+    assert!(replica.keyspace.retained().views >= 40_000, "eviction does not count old values");
     set(&mut replica, 5);
     assert!(!is_kept(&mut replica, &older) && is_kept(&mut replica, &newer));
     drop(newer);

@@ -188,6 +188,39 @@ pub(crate) fn two_absent_regions_return_one_after_the_other() {
 }
 
 #[test]
+fn a_checkpoint_counts_what_it_no_longer_shares_with_a_collection() {
+    let mut group = Group::new(2);
+    let value = "v".repeat(4000);
+    (0..200).for_each(|field| _ = group.run(EAST, &format!("HSET h {field} {value}")));
+    group.settle();
+    detach(&mut group, WEST);
+    let mut after_deleting = |fields: std::ops::Range<usize>| {
+        fields.for_each(|field| _ = group.run(EAST, &format!("HDEL h {field}")));
+        group.pass(500, 100);
+        group.regions[EAST].state().retained_bytes()
+    };
+    let (few, most) = (after_deleting(0..1), after_deleting(1..150));
+    assert!(few < 100_000 && (600_000..750_000).contains(&most), "{few}, {most}");
+    assert_eq!(group.merged("HLEN h"), "50");
+    assert_eq!(group.regions[EAST].state().retained_bytes(), 0);
+}
+
+#[test]
+fn the_effects_of_one_entry_are_limited() {
+    let mut group = Group::new(2);
+    let leader = &mut group.regions[EAST].leader;
+    leader.run(0, "SETRANGE a 9999999 x");
+    let mut batch = quorate_keyspace::batch::BatchBuilder::new();
+    (0..8).for_each(|_| _ = batch.command(0, &[b"BITOP", b"NOT", b"a", b"a"]));
+    batch.begin_transaction(&[], 1);
+    batch.step_command(0, &[b"DEL", b"a"]);
+    let replies = leader.apply(batch);
+    assert_eq!(replies[..7], ["10000000"; 7]);
+    assert!(replies[7].starts_with("-OVERLOADED") && replies[8].starts_with("-EXECABORT"), "{replies:?}");
+    assert_eq!(leader.run(0, "SETBIT a 0 0"), "1");
+}
+
+#[test]
 pub(crate) fn memory_in_a_partition_follows_the_keys_and_is_not_evictable() {
     let mut group = Group::new(2);
     let value = "v".repeat(10_000);

@@ -6,8 +6,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_env::{Completion, Op, allocated_bytes};
+use quorate_env::{Completion, Op};
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::allocated_bytes;
 
 use crate::entry::{Entry, IndexTerm, SHARDS_MAX, ShardId};
 use crate::group_commit::{ControlOp, Group, Roll, SubmitContext, Writer};

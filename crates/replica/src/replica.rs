@@ -78,7 +78,7 @@ use crate::write::blocked_clients::BlockedClientTable;
 use crate::write::command_buffer::CopyPacer;
 use crate::write::encoded_commands::EncodedCommands;
 use crate::write::gateways::GatewayMonitor;
-use crate::write::maxmemory::{Evictor, Memory, MemoryProbe};
+use crate::write::maxmemory::{Evictor, Memory, MemoryProbe, RetainedTotal};
 use crate::write::outbox::{LocalStep, Outbox, Target, Transaction, bytes_of};
 use crate::write::parked::{ParkedCommands, ParkedPipeline, Rerouted};
 use apply::report_user_changes;
@@ -166,6 +166,8 @@ pub struct Options {
     pub event_sink: EventSink,
     /// Reports the memory usage of the process.
     pub memory: MemoryProbe,
+    /// Shared by all replicas of the node.
+    pub retained: RetainedTotal,
     /// The limit on bytes of pending writes. Above it, clients get `CLUSTERDOWN OVERLOADED`.
     pub pending_bytes_max: usize,
     /// A snapshot is due when the log has grown by this many bytes since the last one, or by that snapshot's size if it is larger.
@@ -191,6 +193,7 @@ impl Default for Options {
             tracer: None,
             event_sink: EventSink::default(),
             memory: Rc::new(Memory::default),
+            retained: Rc::default(),
             pending_bytes_max: 1 << 30,
             snapshot_log_bytes: 256 << 20,
             log_keep_bytes: 64 << 20,
@@ -363,6 +366,7 @@ impl Replica {
             Outbox::new(consensus.identity.node_id(), consensus.identity.start(), options.pending_bytes_max);
         let (answers, answers_rx) = mpsc::unbounded_channel();
         let inner = Inner {
+            evictor: Evictor::new(usage_seed(&consensus.identity), options.retained.clone()),
             applied_term: keyspace.term(),
             identity: consensus.identity.clone(),
             changesets: Changesets::open(consensus.env.disk.clone(), consensus.identity.dir(), &keyspace),
@@ -384,7 +388,6 @@ impl Replica {
             blocked: BlockedClientTable::default(),
             parked: ParkedCommands::default(),
             write_timeout: consensus.timing.write_timeout,
-            evictor: Evictor::new(usage_seed(&consensus.identity)),
             gateways: GatewayMonitor::default(),
             reads: ReadQueue::new(consensus.freshness.clone()),
             queued: consensus.env.memory.charge(MemoryUse::Commands),

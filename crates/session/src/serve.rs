@@ -135,6 +135,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         on_reports: crate::stats::jobs::callback(node_cell.clone()),
         tracer: process.tracer.clone(),
         event_sink: event_sink(channels.clone(), tracking.clone()),
+        retained: Rc::default(),
         memory: memory::memory_probe(
             &process,
             config.clone(),

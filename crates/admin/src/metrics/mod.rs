@@ -58,6 +58,8 @@ struct NodeStats {
     families: BTreeMap<&'static str, (u64, u64)>,
     /// Bytes in use, and `maxmemory`.
     memory_use: (u64, u64),
+    memory_by_owner: Vec<(&'static str, u64)>,
+    speculation_peak: usize,
     /// The slow follower for which log entries are retained, and their size in bytes.
     log_kept: Option<(u64, u64)>,
     pub(crate) backups: quorate_backup::BackupStats,
@@ -131,6 +133,8 @@ impl SharedStats {
                 log: node.replica().consensus().log().stats(),
                 families: node.families(),
                 memory_use: node.memory_use(),
+                memory_by_owner: node.memory_by_owner(),
+                speculation_peak: node.speculation_peak_bytes(),
                 log_kept: node.replica().log_kept(),
                 backups: backups.stats(),
                 backups_enabled: node.cluster().backups().is_enabled,
@@ -416,6 +420,11 @@ impl Collector for NodeMetrics {
                 figures.queue_bytes as f64,
             ),
             ("queue_limit_bytes", "Limit on queued data (queue-memory-limit)", figures.queue_limit as f64),
+            (
+                "speculation_peak_bytes",
+                "Most memory that the results of one parallel execution have taken",
+                figures.speculation_peak as f64,
+            ),
             ("log_bytes", "Size of the Raft log on disk", figures.log.bytes_on_disk as f64),
             ("used_memory_bytes", "Memory in use, as counted against maxmemory", figures.memory_use.0 as f64),
             (
@@ -427,6 +436,11 @@ impl Collector for NodeMetrics {
         for (name, help, value) in gauges {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+        }
+        let help = "Memory that is not live data, by owner";
+        let mut family = encoder.encode_descriptor("retained_memory_bytes", help, None, MetricType::Gauge)?;
+        for (owner, bytes) in &figures.memory_by_owner {
+            ConstGauge::new(*bytes as f64).encode(family.encode_family(&[("owner", *owner)])?)?;
         }
         regions::encode(&figures.regions, &mut encoder)?;
         let help = "Size of the log that this leader retains for a follower that cannot keep up";

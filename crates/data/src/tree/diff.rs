@@ -51,7 +51,7 @@ fn children<'a, E>(nodes: &[&'a Node<E>]) -> Vec<&'a Node<E>> {
 }
 
 impl<E> Node<E> {
-    fn height(&self) -> usize {
+    pub(super) fn height(&self) -> usize {
         match self {
             Self::Leaf(_) => 0,
             Self::Inner(children) => 1 + children[0].node.height(),

@@ -72,20 +72,6 @@ fn a_clone_keeps_what_the_other_changes() {
     tree.check();
 }
 
-#[test]
-fn release_takes_a_leaf_at_a_time_and_ends() {
-    let mut tree = Tree::from_ordered(0..10_000_u32);
-    let shared = tree.clone();
-    assert_eq!(tree.release(1), 10_000, "a shared tree is released in one step");
-    drop(tree);
-    let mut tree = shared;
-    let mut calls = 0;
-    while tree.release(1) > 0 {
-        calls += 1;
-    }
-    assert!(calls > 100 && tree.is_empty(), "{calls}");
-}
-
 #[derive(Clone, Debug)]
 enum Step {
     Insert(usize, u32),

@@ -1,5 +1,7 @@
 //! The index of expiry times for hash fields and for the members of sets and sorted sets.
 
+use quorate_memory::{Footprint, Visitor};
+
 use crate::small_bytes::SmallBytes;
 use crate::tree::Tree;
 
@@ -104,9 +106,17 @@ impl Expirations {
             .as_ref()
             .map_or(0, |indexes| size_of::<Indexes>() + self.len() * MEMBER_BYTES + indexes.heap_bytes)
     }
+}
 
-    /// Frees about `max` entries of each index and returns the number freed. Returns 0 when nothing is left.
-    pub(crate) fn release(&mut self, max: usize) -> usize {
-        self.0.as_mut().map_or(0, |indexes| indexes.by_name.release(max) + indexes.by_time.release(max))
+impl Footprint for Expirations {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.0.visit(visitor);
+    }
+}
+
+impl Footprint for Indexes {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.by_time.visit(visitor);
+        visitor.index(&self.by_name);
     }
 }

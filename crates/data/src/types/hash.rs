@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use quorate_memory::{Footprint, Visitor};
+
 use super::expirations::Expirations;
 use crate::collection::{Builder, Collection, Fields};
 use crate::encodings::EncodingRules;
@@ -265,20 +267,6 @@ impl Collection for Hash {
             }
         }
     }
-
-    fn free_effort(&self) -> usize {
-        match &self.0 {
-            Repr::Packed(_) => 1,
-            Repr::Hashed(hashed) => hashed.free_effort(),
-        }
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        match &mut self.0 {
-            Repr::Packed(_) => 0,
-            Repr::Hashed(hashed) => hashed.release(max),
-        }
-    }
 }
 
 struct HashBuilder {
@@ -308,6 +296,15 @@ impl Builder for HashBuilder {
             _ => return None,
         };
         Some(Hash(hash).into())
+    }
+}
+
+impl Footprint for Hash {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.0 {
+            Repr::Packed(packed) => packed.visit(visitor),
+            Repr::Hashed(hashed) => hashed.visit(visitor),
+        }
     }
 }
 

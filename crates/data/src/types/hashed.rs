@@ -7,6 +7,8 @@ mod pair;
 
 use std::cmp::Ordering;
 
+use quorate_memory::footprint;
+
 use super::expirations::Expirations;
 use crate::tree::{Range, Seek, Tree};
 
@@ -165,17 +167,10 @@ impl Hashed {
             self.heap_bytes -= entry.pair.heap_bytes();
         }
     }
-
-    /// The approximate number of allocations that dropping the map frees.
-    pub fn free_effort(&self) -> usize {
-        1 + self.len()
-    }
-
-    /// Frees about `max` entries and returns their number. Returns 0 when nothing is left.
-    pub fn release(&mut self, max: usize) -> usize {
-        self.entries.release(max) + self.expirations.release(max)
-    }
 }
+
+footprint!(Hashed: entries, expirations; heap_bytes);
+footprint!(Entry: pair; hash);
 
 #[cfg(test)]
 mod tests {

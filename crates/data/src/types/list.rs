@@ -12,6 +12,8 @@ mod range;
 
 use std::fmt;
 
+use quorate_memory::{Footprint, Visitor};
+
 use long::Long;
 pub use range::Range;
 use range::Repr as RangeRepr;
@@ -292,17 +294,6 @@ impl List {
         self.long_mut().quicklist = true;
     }
 
-    /// Frees about `elements_max` elements, at least one, of a list that is being dropped. Returns their number, capped at `elements_max`,
-    /// or 0 if the rest can be dropped at once.
-    ///
-    /// A segment shared with a clone is dropped whole, at no cost.
-    pub fn release(&mut self, elements_max: usize) -> usize {
-        match &mut self.0 {
-            Repr::Short(_) => 0,
-            Repr::Long(long) => long.release(elements_max),
-        }
-    }
-
     /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -362,6 +353,15 @@ fn listpack_entry_bytes(element: &[u8]) -> usize {
         _ => 5,
     };
     encoded + backwards
+}
+
+impl Footprint for List {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.0 {
+            Repr::Short(packed) => packed.visit(visitor),
+            Repr::Long(long) => long.visit(visitor),
+        }
+    }
 }
 
 #[cfg(test)]

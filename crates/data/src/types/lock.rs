@@ -1,5 +1,7 @@
 //! The lock type. A lock stores the fencing token of its holder, and no token is issued twice.
 
+use quorate_memory::{Footprint, Visitor};
+
 use super::string::Str;
 
 /// The value of a lock key. It is boxed so that it does not enlarge the records of other keys.
@@ -29,5 +31,11 @@ impl Lock {
     #[must_use]
     pub fn as_string(&self) -> &Str {
         &self.0
+    }
+}
+
+impl Footprint for Lock {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.0.visit(visitor);
     }
 }

@@ -40,6 +40,7 @@ mod time_zone;
 use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::footprint;
 
 use crate::level::Behaviour;
 use crate::tree::Tree;
@@ -1050,3 +1051,9 @@ impl Queue {
             + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
     }
 }
+
+footprint!(
+    Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters, finished_sagas, results,
+    dependents, owned, paused, reserved; settings, last_number, ready_to, checked_until_ms, dependent_jobs, window,
+    reserves_names, cancels_schedules
+);

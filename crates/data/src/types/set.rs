@@ -12,6 +12,8 @@ mod ints;
 
 use std::borrow::Cow;
 
+use quorate_memory::{Footprint, Visitor};
+
 use self::ints::IntSet;
 use super::expirations::Expirations;
 use crate::collection::{Builder, Collection, Fields};
@@ -501,18 +503,13 @@ impl Collection for Set {
             View::Hashed(hashed) => Box::new(hashed.iter_from(start).map(|entry| Cow::Borrowed(entry.key()))),
         }
     }
+}
 
-    fn free_effort(&self) -> usize {
+impl Footprint for Set {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         match &self.0 {
-            Stored::Small(_) => 1,
-            Stored::Hashed(hashed) => hashed.free_effort(),
-        }
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        match &mut self.0 {
-            Stored::Small(_) => 0,
-            Stored::Hashed(hashed) => hashed.release(max),
+            Stored::Small(bytes) => bytes.visit(visitor),
+            Stored::Hashed(hashed) => hashed.visit(visitor),
         }
     }
 }

@@ -18,6 +18,8 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use quorate_memory::{Footprint, Visitor, footprint};
+
 use self::build::SortedSetBuilder;
 use self::large::Large;
 use self::small::Small;
@@ -285,21 +287,18 @@ impl Collection for SortedSet {
         });
         Box::new(fields.skip(start % 2))
     }
+}
 
-    fn free_effort(&self) -> usize {
+impl Footprint for SortedSet {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         match &self.0 {
-            Repr::Small(_) => 1,
-            Repr::Large(large) => large.free_effort(),
-        }
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        match &mut self.0 {
-            Repr::Small(_) => 0,
-            Repr::Large(large) => large.release(max),
+            Repr::Small(small) => small.visit(visitor),
+            Repr::Large(large) => large.visit(visitor),
         }
     }
 }
+
+footprint!(ScoredMember: member; score);
 
 #[cfg(test)]
 mod tests;

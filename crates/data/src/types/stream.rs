@@ -27,6 +27,8 @@ mod trim_entries;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use quorate_memory::footprint;
+
 use crate::encodings::EncodingRules;
 use crate::tree::Tree;
 
@@ -406,5 +408,7 @@ fn radix_nodes(keys: &[[u8; 16]], depth: usize) -> usize {
 
 pub(crate) mod idempotency;
 pub(crate) mod snapshot;
+footprint!(Stream: sealed, tail, groups, extra; len, last_id, first_id, max_deleted_id, trimmed_id, entries_added, group_changes);
+
 #[cfg(test)]
 mod tests;

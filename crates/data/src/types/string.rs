@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
+use quorate_memory::{Footprint, Visitor};
+
 use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
 
 /// Longest string, in bytes: Redis's default for `proto-max-bulk-len`.
@@ -277,6 +279,16 @@ impl Str {
         }
     }
 
+    /// Whether a clone shares the bytes.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        match &self.0 {
+            Repr::Int(_) | Repr::Inline(_) => false,
+            Repr::Shared(bytes) | Repr::Raw(bytes) => Arc::strong_count(bytes) > 1,
+            Repr::Heap(bytes) => Arc::strong_count(bytes) > 1,
+        }
+    }
+
     /// Heap usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -303,6 +315,16 @@ impl PartialEq for Str {
 }
 
 impl Eq for Str {}
+
+impl Footprint for Str {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.0 {
+            Repr::Int(_) | Repr::Inline(_) => {}
+            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.visit(visitor),
+            Repr::Heap(bytes) => visitor.buffer(bytes),
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -218,6 +218,7 @@ fn move_value(ctx: &mut WriteCtx<'_>) -> Result<(), CommandError> {
     let (value, expire_at_ms) = ctx.take(from).ok_or(CommandError::NO_SUCH_KEY)?;
     notify_replaced(ctx, ctx.db(), to);
     ctx.set(to, value, expiry(expire_at_ms));
+    ctx.keyspace.track_move((ctx.db(), from), (ctx.db(), to));
     ctx.notify(NotifyFlags::GENERIC, "rename_from", from);
     ctx.notify(NotifyFlags::GENERIC, "rename_to", to);
     Ok(())
@@ -280,6 +281,7 @@ pub(super) fn move_key(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<
     let moved = match if free { ctx.take(key) } else { None } {
         Some((value, expire_at_ms)) => {
             ctx.set_in(to_db, key, value, expiry(expire_at_ms));
+            ctx.keyspace.track_move((ctx.db(), key), (to_db, key));
             ctx.notify(NotifyFlags::GENERIC, "move_from", key);
             ctx.notify_in(to_db, NotifyFlags::GENERIC, "move_to", key);
             true

@@ -252,13 +252,13 @@ impl Keyspace {
             host.before(applied.commands, self);
         }
         if self.scans.regions.is_some() {
-            self.finish_entry_in_region();
+            self.finish_entry_in_region(payload.len());
         }
         self.update_timers();
         applied.changed = self.version() != version;
         self.extend_digest(payload, replies);
-        if self.scans.history.is_some() {
-            self.trim_history_after_entry();
+        if !self.scans.is_idle() {
+            self.bound_memory_after_entry();
         }
         applied
     }

@@ -105,14 +105,7 @@ impl WriteCtx<'_> {
         if self.keyspace.capture_count() > 0 {
             self.check_origins()?;
         }
-        if self.keyspace.scans.journal.is_none()
-            && self.keyspace.scans.history.is_none()
-            && self.keyspace.scans.regions.is_none()
-        {
-            handler(self, reply)
-        } else {
-            self.call_recorded(handler, reply)
-        }
+        if self.keyspace.scans.is_idle() { handler(self, reply) } else { self.call_recorded(handler, reply) }
     }
 
     #[inline(never)]
@@ -130,6 +123,7 @@ impl WriteCtx<'_> {
         if let Some(history) = &mut self.keyspace.scans.history {
             history.end_command();
         }
+        self.keyspace.bound_memory(self.args);
         result
     }
 

@@ -19,7 +19,12 @@ use crate::state::users::NODE_USER;
 const STREAM_SEQUENCES: u64 = 1_000_000;
 /// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.
 const TOKEN_LEAD_MAX: u64 = 60_000_000;
+/// When the effects of one entry exceed this size, its further writes are refused. A short command can have a whole collection as its effect.
+const ENTRY_EFFECT_BYTES_MAX: usize = 64 << 20;
 
+const TOO_MANY_EFFECTS: CommandError = CommandError::fixed(
+    "OVERLOADED the command was not applied: the writes before it have produced more than 64 MiB of changes for the other regions. Try again",
+);
 const JOINING: CommandError =
     CommandError::fixed("LOADING this region is loading its first copy of the data. Nothing was applied");
 const REMOVED: CommandError = CommandError::fixed(
@@ -41,6 +46,11 @@ const FOREIGN_KEYS: CommandError = CommandError::fixed(
 /// Whether only the primary region runs a command.
 fn is_for_primary(command: &Command) -> bool {
     command.is_write() && (command.name.starts_with("acl|") || command.name.starts_with("function|"))
+}
+
+/// Whether a command may have effects.
+fn may_write(command: &Command) -> bool {
+    command.is_write() && !command.flags.contains(Flags::READONLY)
 }
 
 /// Whether a command keeps state that two regions could not merge.
@@ -171,6 +181,11 @@ impl Keyspace {
         }
     }
 
+    fn has_too_many_effects(&self) -> bool {
+        self.level().measures_contents
+            && self.regions().is_some_and(|regions| regions.core.open.len() > ENTRY_EFFECT_BYTES_MAX)
+    }
+
     #[inline(never)]
     fn check_placement(
         &self,
@@ -181,6 +196,9 @@ impl Keyspace {
         args: &[&[u8]],
     ) -> Result<(), CommandError> {
         let (inner, mut keys) = subject(command, args);
+        if route == Route::Direct && self.has_too_many_effects() && may_write(inner) {
+            return Err(TOO_MANY_EFFECTS);
+        }
         let writes_all = || {
             placement.is_active()
                 && placement.table.rules.0.iter().all(|(prefix, _)| placement.may_write(prefix))
@@ -221,7 +239,10 @@ impl Keyspace {
         let scope = commands
             .chain(watched.map(|key| placement.scope_of_key(key, false)))
             .fold(Scope::ANYWHERE, Scope::and);
-        let refusal = placement.refusal(scope, Route::Transaction).filter(|_| scope != Scope::ANYWHERE)?;
+        let refusal = placement.refusal(scope, Route::Transaction);
+        let refusal = refusal
+            .or(self.has_too_many_effects().then_some(TOO_MANY_EFFECTS))
+            .filter(|_| scope != Scope::ANYWHERE)?;
         Some(CommandError::new(format!("EXECABORT Transaction discarded because of: {}", refusal.text())))
     }
 

@@ -217,7 +217,7 @@ impl Keyspace {
                 Target::Live,
                 id,
                 &self.settings.rules,
-                || (None, false),
+                || None,
                 |history, fold| history.remove_effects(fold, is_open),
             );
         }

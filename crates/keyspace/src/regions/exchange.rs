@@ -171,7 +171,7 @@ impl Regions {
                 around.events.event(class, event, db, key);
             }
             let id = KeyId { hash: around.rules.hash(key), db, key };
-            let at_rest = || (database.table.get(id.hash, key).map(Stored::from), false);
+            let at_rest = || database.table.get(id.hash, key).map(Stored::from);
             self.change_history(target, id, around.rules, at_rest, |history, fold| match target {
                 Target::Live => {
                     around
@@ -199,10 +199,9 @@ impl Regions {
             [(&mut self.live, true)].into_iter().chain(self.rebuild.as_mut().map(|rebuild| (rebuild, false)))
         {
             state.progress.advance(self.core.me);
-            state.keys.sweep(
-                is_live,
-                &mut Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.garbage),
-            );
+            state
+                .keys
+                .sweep(is_live, &mut Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases));
         }
     }
 
@@ -385,7 +384,7 @@ impl Keyspace {
                 Target::Live,
                 id,
                 rules,
-                || (None, false),
+                || None,
                 |history, _| {
                     // An expired record stays in the table until it is reclaimed, whatever the result is.
                     if record.is_some_and(|record| is_past(record.expire_at_ms(), now_ms)) {

@@ -50,15 +50,13 @@ impl Keyspace {
     }
 
     /// Called at the end of each entry.
-    pub(crate) fn finish_entry_in_region(&mut self) {
+    pub(crate) fn finish_entry_in_region(&mut self, entry_bytes: usize) {
         self.record_changes();
         let Some(regions) = &mut self.scans.regions else { return };
         regions.core.forgotten_session =
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
-        let (is_full, garbage) =
-            (regions.core.open.len() >= OPEN_BYTES_MAX, std::mem::take(&mut regions.garbage));
-        garbage.into_iter().for_each(|value| self.free_lazily(value));
-        if is_full {
+        regions.count_bases(&self.databases, entry_bytes);
+        if regions.core.open.len() >= OPEN_BYTES_MAX {
             self.close_changeset();
         }
     }
@@ -123,7 +121,7 @@ impl Keyspace {
                 key.value.take().zip(key.expiry_ms).map(|(value, expiry_ms)| Stored { value, expiry_ms });
             let origin = regions.origin.clone();
             let effects = effects.into_iter().map(|bytes| Effect { origin: origin.clone(), time_ms, bytes });
-            regions.add_own(key.id(), rules, || (old, key.is_replaced), effects);
+            regions.add_own(key.id(), rules, || old, effects);
         }
         // The lists of a FLUSHALL would keep their memory.
         staged.shrink_to(1024);

@@ -10,8 +10,8 @@ use quorate_inject::{Bug, is_injected};
 
 use super::events::NotifyFlags;
 use super::hll_cache::HllCache;
-use super::lazy_free::Garbage;
 use super::regions::history::KeyId;
+use super::retention::writes::ChangeKind;
 use super::write_set::Change;
 use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
@@ -68,7 +68,7 @@ impl Keyspace {
         if is_past(record.expire_at_ms(), self.meta.time_ms) {
             return None;
         }
-        self.scans.save_old(db, hash, record, false);
+        self.scans.save_old(db, hash, record, ChangeKind::InPlace);
         self.trace(db, hash, key, || Change::Modify);
         let version = self.record_change(Effect::Modify, db, hash);
         self.events.changed(db, key);
@@ -114,7 +114,7 @@ impl Keyspace {
         if is_past(record.expire_at_ms(), self.meta.time_ms) || !matches!(record.value, Value::Stream(_)) {
             return None;
         }
-        self.scans.save_old(db, hash, record, false);
+        self.scans.save_old(db, hash, record, ChangeKind::InPlace);
         let version = self.record_change(Effect::Modify, db, hash);
         if wakes {
             self.blocked.signal(db, key, false);
@@ -165,7 +165,7 @@ impl Keyspace {
             return;
         };
         let record = self.databases[db].table.at(place);
-        self.scans.save_old(db, hash, record, true);
+        self.scans.save_old(db, hash, record, ChangeKind::Removal);
         let is_past = is_past(record.expire_at_ms(), self.meta.time_ms);
         if is_past {
             self.counters.expired();
@@ -229,7 +229,7 @@ impl Keyspace {
         if self.is_expired(record) {
             return false;
         }
-        self.scans.save_old(db, hash, record, false);
+        self.scans.save_old(db, hash, record, ChangeKind::Expiry);
         self.trace(db, hash, key, || Change::Expire(expire_at_ms));
         let version = self.record_change(Effect::Expiry, db, hash ^ expire_at_ms);
         self.events.changed(db, key);
@@ -246,7 +246,7 @@ impl Keyspace {
         if self.is_expired(record) {
             return None;
         }
-        self.scans.save_old(db, hash, record, true);
+        self.scans.save_old(db, hash, record, ChangeKind::Removal);
         self.trace(db, hash, key, || Change::Remove);
         let version = self.record_change(Effect::Remove, db, hash);
         self.events.changed(db, key);
@@ -280,6 +280,7 @@ impl Keyspace {
         if let Some(history) = &mut self.scans.history {
             history.key_created(db, hash, key);
         }
+        self.scans.track_write(db, hash, key, None, ChangeKind::Removal);
         self.inventory.key_created(hash, key);
     }
 
@@ -287,7 +288,7 @@ impl Keyspace {
     pub(crate) fn migrate_out(&mut self, db: usize, key: &[u8]) {
         let hash = self.hash(key);
         let Some(record) = self.databases[db].remove(hash, key) else { return };
-        self.scans.save_old(db, hash, &record, true);
+        self.scans.save_old(db, hash, &record, ChangeKind::Removal);
         self.record_change(Effect::Remove, db, hash);
         if matches!(record.value, Value::Queue(_) | Value::Stream(_)) {
             self.timers.changed(db, key);
@@ -317,18 +318,19 @@ impl Keyspace {
             self.timers.flushed(db);
             return self.signal_all(db, true);
         }
-        self.garbage.extend(std::mem::take(&mut self.databases[db].member_expiries).into_garbage());
+        self.settle_writes();
+        let of_members = std::mem::take(&mut self.databases[db].member_expiries).into_indexes();
         let (table, expiries) = self.databases[db].take_contents();
-        self.garbage.push(Garbage::ExpiryIndex(expiries));
+        of_members.into_iter().chain([expiries]).for_each(|index| self.scans.garbage.push_expiries(index));
         let table = Arc::new(table);
         for scan in self.scans.all() {
             scan.flushed(db, &table);
         }
         self.scans.views.flushed(db, &table);
-        let keys_before = self.stored_keys() + table.len();
         if let Some(history) = &mut self.scans.history {
-            history.flushed(db, &table, keys_before);
+            history.flushed(db, &table);
         }
+        self.scans.flushed.insert(&table);
         self.timers.flushed(db);
         self.signal_all(db, true);
         self.free_table_lazily(table);
@@ -349,6 +351,7 @@ impl Keyspace {
         }
         let version = self.record_change(Effect::Swap, a, b as u64);
         [a, b].iter().for_each(|db| self.end_all_leases(*db));
+        self.settle_writes();
         self.save_for_swap(a, b);
         self.events.any_changed();
         self.databases.swap(a, b);
@@ -408,7 +411,7 @@ impl Keyspace {
             let record = self.expiring(KeyId { hash, db, key: key.as_bytes() }, |keyspace| {
                 let record =
                     keyspace.databases[db].remove(hash, key.as_bytes()).expect("the key was just found");
-                keyspace.scans.save_old(db, hash, &record, true);
+                keyspace.scans.save_old(db, hash, &record, ChangeKind::Removal);
                 record
             });
             // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.

@@ -195,6 +195,11 @@ pub(crate) struct SavedEvents {
 }
 
 impl EventBuffer {
+    /// The memory of the buffered events.
+    pub(crate) fn bytes(&self) -> usize {
+        self.message_bytes + self.changed_bytes
+    }
+
     /// Moves the buffered events out, so that later events can be rolled back.
     pub(crate) fn save(&mut self) -> SavedEvents {
         let (message_bytes, changed_bytes) = (self.message_bytes, self.changed_bytes);

@@ -332,12 +332,6 @@ impl Keyspace {
         self.settings.replicas_to_write
     }
 
-    /// The approximate bytes of deleted data that a snapshot or a digest in progress still retains. Eviction cannot free them.
-    #[must_use]
-    pub fn retained_bytes(&self) -> usize {
-        self.scans.retained_bytes()
-    }
-
     /// Evicts a key. Every replica does this at the same log position. Returns false if the key does not exist or must stay.
     pub(crate) fn evict(&mut self, db: usize, key: &[u8]) -> bool {
         if is_injected(Bug::EvictionDecidedLocally)

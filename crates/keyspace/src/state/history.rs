@@ -4,7 +4,7 @@
 //! its memory with the live one. The history is local to the node, and no result of apply depends on it.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -12,10 +12,13 @@ use quorate_data::types::string::Str;
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint};
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::{allocated_bytes, owned_bytes};
 
 use super::key::Key;
 use super::keyspace::Keyspace;
-use super::read_views::{BYTES_PER_CHANGE, FlushedKeys};
+use super::paged_queue::PagedQueue;
+use super::retention::measure::{RECORD_BYTES, is_large};
+use super::retention::writes::ChangeKind;
 use super::table::{Record, Table, VERSION_MAX};
 
 /// A longer string is not kept when it changes in place, because each change would copy it (R185).
@@ -27,8 +30,6 @@ const WORD_BYTES_MAX: usize = 64;
 const KEEP_MARGIN_MS: u64 = 1000;
 /// How much history is kept while it is held.
 const HOLD_MS: u64 = 3_600_000;
-/// The estimated bytes of a change beside its old record and its command: the queue entry and the index entry.
-const CHANGE_BYTES: usize = 144;
 
 /// One change of one key.
 #[derive(Debug)]
@@ -49,7 +50,9 @@ pub(crate) struct Change {
     pub(crate) db: u16,
     /// See [`History::generations`].
     pub(super) generation: u32,
+    /// Its memory without the old value, and what that value does not share with the next one.
     bytes: usize,
+    value_bytes: usize,
     /// The record before the change. It has [`VERSION_MAX`] if no moment can see it: the key was missing, or the same entry wrote it.
     pub(crate) before: Record,
     /// False if `before` lacks its value.
@@ -70,7 +73,7 @@ pub(crate) struct DatabaseChange {
 
 #[derive(Debug)]
 pub(crate) enum DatabaseChangeKind {
-    Flush { db: usize, generation: u32, table: Arc<Table>, size: FlushedKeys, keys_before: usize },
+    Flush { db: usize, generation: u32, table: Arc<Table> },
     Swap(usize, usize),
 }
 
@@ -120,7 +123,7 @@ pub(crate) struct History {
     complete_from_ms: u64,
     /// The changes up to this time are due to be dropped.
     expired_ms: u64,
-    changes: VecDeque<Change>,
+    changes: PagedQueue<Change>,
     /// The sequence number of the first change.
     first: u64,
     /// Has a record for each changed key. Its version is the sequence number of the key's newest change.
@@ -130,7 +133,8 @@ pub(crate) struct History {
     pub(super) generations: Vec<u32>,
     next_generation: u32,
     bytes: usize,
-    flushed: FlushedKeys,
+    /// By database and hash, the changes of the current segment that have a large value.
+    holders: BTreeMap<(usize, u64), u64>,
     segment: Segment,
     late: VecDeque<LateCommit>,
     /// The next sequence number before the current entry.
@@ -138,8 +142,6 @@ pub(crate) struct History {
     /// The encoded running command, and the copy that its changes share.
     command: Vec<u8>,
     author: Option<Arc<[u8]>>,
-    /// The size of its arguments. It may replace elements of that size in a collection.
-    argument_bytes: usize,
 }
 
 fn placeholder(key: Key, expire_at_ms: u64, version: u64) -> Record {
@@ -151,20 +153,19 @@ impl History {
         Self {
             complete_from_ms: time_ms,
             expired_ms: 0,
-            changes: VecDeque::new(),
+            changes: PagedQueue::new(),
             first: 1,
             newest: Table::new(),
             database_changes: VecDeque::new(),
             generations: (0..databases as u32).collect(),
             next_generation: databases as u32,
             bytes: 0,
-            flushed: FlushedKeys::default(),
+            holders: BTreeMap::new(),
             segment: Segment { time_ms, log_ms: time_ms, version },
             late: VecDeque::new(),
             entry_first: 1,
             command: Vec::new(),
             author: None,
-            argument_bytes: 0,
         }
     }
 
@@ -189,13 +190,13 @@ impl History {
         if last.time_ms < last.log_ms && last.version < version {
             self.late.push_back(LateCommit { time_ms: last.time_ms, versions: last.version + 1..=version });
         }
+        self.holders.clear();
         self.end_command();
     }
 
     /// Names the author of the changes that follow.
     pub(crate) fn begin_command(&mut self, user: u64, args: &[&[u8]]) {
         self.end_command();
-        self.argument_bytes = args.iter().map(|word| word.len()).sum();
         put_varint(&mut self.command, user);
         put_varint(&mut self.command, args.len() as u64);
         for word in args.iter().take(WORDS_MAX) {
@@ -206,7 +207,13 @@ impl History {
 
     pub(crate) fn end_command(&mut self) {
         self.command.clear();
-        (self.author, self.argument_bytes) = (None, 0);
+        self.author = None;
+    }
+
+    /// The bytes that [`Self::author`] will allocate.
+    fn new_author_bytes(&self) -> usize {
+        let is_new = self.author.is_none() && !self.command.is_empty();
+        if is_new { allocated_bytes(2 * size_of::<usize>() + self.command.len()) } else { 0 }
     }
 
     fn author(&mut self) -> Option<Arc<[u8]>> {
@@ -214,48 +221,72 @@ impl History {
         Some(Arc::clone(self.author.get_or_insert_with(|| command.into())))
     }
 
-    /// Called before a record changes or, with `is_removed`, loses its value.
-    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
+    /// Called before a record changes.
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
+        let too_long = record
+            .value
+            .as_string()
+            .ok()
+            .filter(|string| kind == ChangeKind::InPlace && string.len() > STRING_BYTES_MAX);
+        if let Some(string) = too_long.filter(|string| string.is_shared()) {
+            self.release_string(hash, record.key.as_bytes(), string);
+        }
         if record.version() > self.segment.version {
-            let is_collection = !matches!(record.value, Value::String(_));
-            return self.push_unseen(
+            self.key_created(db, hash, record.key.as_bytes());
+        } else if too_long.is_some() {
+            self.push(
                 db,
                 hash,
-                record.key.as_bytes(),
-                if is_collection { self.argument_bytes } else { 0 },
+                placeholder(record.key.clone(), record.expire_at_ms(), record.version()),
+                false,
             );
-        }
-        match (&record.value, record.memory_bytes()) {
-            (Value::String(string), _) if !is_removed && string.len() > STRING_BYTES_MAX => {
-                let before = placeholder(record.key.clone(), record.expire_at_ms(), record.version());
-                self.push(db, hash, before, false, 0);
+        } else {
+            if is_large(&record.value) {
+                self.holders.insert((db, hash), self.next());
             }
-            (Value::String(_), bytes) => self.push(db, hash, record.clone(), true, bytes),
-            (_, bytes) => {
-                let copied =
-                    if is_removed { bytes } else { bytes.min(BYTES_PER_CHANGE + self.argument_bytes) };
-                self.push(db, hash, record.clone(), true, copied);
+            self.push(db, hash, record.clone(), true);
+        }
+    }
+
+    /// Drops a string from the last changes of its key, which only changed its expiry time.
+    fn release_string(&mut self, hash: u64, key: &[u8], string: &Str) {
+        let address = |string: &Str| string.bytes(&mut [0; _]).as_ptr();
+        let seen = self.changes_of(hash, key).filter(|(_, change)| change.before.version() != VERSION_MAX);
+        let same = seen.take_while(|(_, change)| {
+            change.before.value.as_string().is_ok_and(|own| address(own) == address(string))
+        });
+        for number in Vec::from_iter(same.map(|(number, _)| number)) {
+            if let Some(change) = self.get_mut(number) {
+                (change.before.value, change.has_value) = (Str::new(b"").into(), false);
             }
         }
     }
 
+    /// Counts bytes that a write of the current segment has left to the old value of a key.
+    pub(super) fn charge(&mut self, db: usize, hash: u64, key: &[u8], bytes: usize) {
+        let is_of_key = |number: &u64| self.get(*number).is_some_and(|change| change.hash == hash);
+        let number =
+            self.holders.get(&(db, hash)).copied().into_iter().chain([self.next() - 1]).find(is_of_key);
+        let number = number.or_else(|| Some(self.newest.get(hash, key)?.version()));
+        if let Some(change) = number.and_then(|number| self.get_mut(number)) {
+            change.value_bytes += bytes;
+            self.bytes += bytes;
+        }
+    }
+
+    /// Records a change before which no moment sees the key: it was missing, or the same entry wrote it.
     pub(super) fn key_created(&mut self, db: usize, hash: u64, key: &[u8]) {
-        self.push_unseen(db, hash, key, 0);
-    }
-
-    /// Records a change before which no moment sees the key.
-    fn push_unseen(&mut self, db: usize, hash: u64, key: &[u8], bytes: usize) {
         // A command may change a key in several steps.
         let is_repeated = |change: &Change| {
             usize::from(change.db) == db
                 && change.author.as_ref().zip(self.author.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
         };
         if self.author.is_none() || !self.changes_of(hash, key).next().is_some_and(|(_, c)| is_repeated(c)) {
-            self.push(db, hash, placeholder(Key::new(key), 0, VERSION_MAX), true, bytes);
+            self.push(db, hash, placeholder(Key::new(key), 0, VERSION_MAX), true);
         }
     }
 
-    fn push(&mut self, db: usize, hash: u64, before: Record, has_value: bool, bytes: usize) {
+    fn push(&mut self, db: usize, hash: u64, before: Record, has_value: bool) {
         let next = self.next();
         let previous = match self.newest.find(hash, before.key.as_bytes()) {
             Some(place) => self.newest.at_mut(place).stamp.set_version(next),
@@ -264,9 +295,10 @@ impl History {
                 0
             }
         };
-        let own = bytes.max(size_of::<Record>() + before.key.heap_bytes());
-        let bytes = CHANGE_BYTES + own + if self.author.is_none() { self.command.len() } else { 0 };
-        self.bytes += bytes;
+        // The index has another copy of the key.
+        let bytes = size_of::<Change>() + 2 * before.key.heap_bytes() + self.new_author_bytes();
+        let value_bytes = owned_bytes(&before.value);
+        self.bytes += bytes + value_bytes;
         let (Segment { time_ms, log_ms, version }, generation, author) =
             (self.segment, self.generations[db], self.author());
         let depth = self
@@ -288,19 +320,18 @@ impl History {
             db: db as u16,
             generation,
             bytes,
+            value_bytes,
             before,
             has_value,
             author,
         });
     }
 
-    /// Called when a database is flushed. All databases together had `keys_before` keys.
-    pub(super) fn flushed(&mut self, db: usize, table: &Arc<Table>, keys_before: usize) {
+    /// Called when a database is flushed.
+    pub(super) fn flushed(&mut self, db: usize, table: &Arc<Table>) {
         let generation = std::mem::replace(&mut self.generations[db], self.next_generation);
         self.next_generation = self.next_generation.wrapping_add(1);
-        let (table, size) = (Arc::clone(table), FlushedKeys::of(table));
-        self.flushed.add(size);
-        self.push_database_change(DatabaseChangeKind::Flush { db, generation, table, size, keys_before });
+        self.push_database_change(DatabaseChangeKind::Flush { db, generation, table: Arc::clone(table) });
     }
 
     pub(super) fn swapped(&mut self, a: usize, b: usize) {
@@ -318,7 +349,6 @@ impl History {
 
     fn push_database_change(&mut self, kind: DatabaseChangeKind) {
         let (time_ms, next, author) = (self.segment.time_ms, self.next(), self.author());
-        self.bytes += CHANGE_BYTES;
         self.database_changes.push_back(DatabaseChange { time_ms, next, author, kind });
     }
 
@@ -326,14 +356,13 @@ impl History {
     pub(super) fn undo_swap(&mut self, a: usize, b: usize) {
         self.generations.swap(a, b);
         self.database_changes.pop_back();
-        self.bytes -= CHANGE_BYTES;
     }
 
     /// Drops the changes from the sequence number `next` on, which were rolled back (R180).
     pub(super) fn rollback_to(&mut self, next: u64) {
         while self.next() > next && !is_injected(Bug::HistoryKeepsRolledBackChanges) {
             let Some(change) = self.changes.pop_back() else { return };
-            self.bytes -= change.bytes;
+            self.bytes -= change.bytes + change.value_bytes;
             let key = change.before.key.as_bytes();
             match self.newest.find(change.hash, key) {
                 Some(place) if change.previous >= self.first => {
@@ -353,6 +382,10 @@ impl History {
 
     fn get(&self, number: u64) -> Option<&Change> {
         self.changes.get(number.checked_sub(self.first)? as usize)
+    }
+
+    fn get_mut(&mut self, number: u64) -> Option<&mut Change> {
+        self.changes.get_mut(number.checked_sub(self.first)? as usize)
     }
 
     /// The change that has replaced the record that a key had in this generation at a cut.
@@ -376,29 +409,26 @@ impl History {
 
     /// The cut at a moment. `version` is the current keyspace version.
     pub(super) fn cut_at(&self, time_ms: u64, version: u64) -> Cut<'_> {
-        let later = self.changes.get(self.changes.partition_point(|change| change.log_ms <= time_ms));
+        let later = self.changes.first_not(|change| change.log_ms <= time_ms);
         Cut { time_ms, version: later.map_or(version, |change| change.version), late: &self.late }
     }
 
-    /// The number of keys before the first flush that the history has.
-    fn keys_before_flush(&self) -> usize {
-        let keys_before = |change: &DatabaseChange| match change.kind {
-            DatabaseChangeKind::Flush { keys_before, .. } => Some(keys_before),
-            DatabaseChangeKind::Swap(..) => None,
-        };
-        let flushes = (self.flushed.bytes > 0).then(|| self.database_changes.iter().find_map(keys_before));
-        flushes.flatten().unwrap_or(0)
+    /// The bytes that only the history retains, without flushed tables.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+            + self.newest.len() * RECORD_BYTES
+            + self.database_changes.len() * 2 * size_of::<DatabaseChange>()
     }
 
-    /// The approximate bytes that only the history retains.
-    pub(super) fn retained_bytes(&self) -> usize {
-        self.bytes + self.flushed.bytes
+    /// The number of changes of the current entry.
+    pub(super) fn added_by_entry(&self) -> usize {
+        self.next().saturating_sub(self.entry_first) as usize
     }
 
     /// The time of the oldest change.
     fn first_ms(&self) -> Option<u64> {
         let of_databases = self.database_changes.front().map(|change| change.time_ms);
-        self.changes.front().map(|change| change.time_ms).into_iter().chain(of_databases).min()
+        self.changes.get(0).map(|change| change.time_ms).into_iter().chain(of_databases).min()
     }
 
     fn has_expired(&self) -> bool {
@@ -429,6 +459,7 @@ impl Keyspace {
 
     /// Tells the history the time of the next changes (R177).
     pub(crate) fn date_changes(&mut self, time_ms: u64, log_ms: u64) {
+        self.settle_writes();
         if let Some(history) = &mut self.scans.history {
             // The changes of the current command already have the next version.
             history.begin_segment(time_ms, log_ms, self.meta.version + u64::from(self.changed));
@@ -441,11 +472,10 @@ impl Keyspace {
         Arc::clone(&self.scans.views.holds)
     }
 
-    /// The earliest moment that the history can read, and the approximate bytes that only the history retains.
+    /// The earliest moment that the history can read, and the bytes that only the history retains.
     #[must_use]
     pub fn history_usage(&self) -> (Option<u64>, usize) {
-        let bytes = self.scans.history.as_ref().map_or(0, |history| history.retained_bytes());
-        (self.history().map(History::oldest_ms), bytes)
+        (self.history().map(History::oldest_ms), self.retained().history)
     }
 
     /// The history, if it is on.
@@ -456,77 +486,49 @@ impl Keyspace {
             .filter(|history| history.expired_ms != u64::MAX && !self.is_metadata_only())
     }
 
-    /// Whether [`Self::trim_history`] has work.
+    /// Whether the history has changes that are older than `history-keep`.
     pub(super) fn has_expired_history(&self) -> bool {
-        let is_due = |history: &History| history.has_expired() || history.bytes > self.history_room(history);
-        self.scans.history.as_deref().is_some_and(is_due)
+        self.scans.history.as_deref().is_some_and(History::has_expired)
     }
 
-    /// What the memory limit leaves for the changes. Open views and flushed keys come first (R183, R184).
-    fn history_room(&self, history: &History) -> usize {
-        let keys = self.stored_keys();
-        let flushed = history.flushed.charged_bytes(history.keys_before_flush(), keys);
-        let taken = self.scans.views.charged_bytes(keys) + flushed;
-        self.scans.views.bytes_max.saturating_sub(taken)
-    }
-
-    /// Completes the sizes of an entry's changes, and trims the history at least as fast as entries extend it.
-    #[cold]
-    pub(crate) fn trim_history_after_entry(&mut self) {
-        let Some(history) = self.scans.history.as_deref_mut() else { return };
-        let added = history.next().saturating_sub(history.entry_first);
-        // Only the history retains the elements that a collection has lost.
-        for change in history.changes.iter_mut().rev().take(added as usize) {
-            if !matches!(change.before.value, Value::String(_)) {
-                let live = self
-                    .databases
-                    .get(usize::from(change.db))
-                    .and_then(|db| db.table.get(change.hash, change.before.key.as_bytes()));
-                let whole = change.before.memory_bytes();
-                let lost = whole
-                    .saturating_sub(live.map_or(0, Record::memory_bytes))
-                    .min(whole.saturating_sub(change.bytes));
-                change.bytes += lost;
-                history.bytes += lost;
-            }
-        }
-        self.trim_history(2 * added as usize);
-    }
-
-    /// Drops the oldest changes: all that exceed the memory limit, and up to `expired_max` that are older than `history-keep`.
-    pub(super) fn trim_history(&mut self, mut expired_max: usize) {
-        let Some(mut history) = self.scans.history.take() else { return };
-        let mut room = self.history_room(&history);
-        while let Some(first_ms) = history.first_ms() {
-            if history.bytes <= room && (expired_max == 0 || first_ms > history.expired_ms) {
+    /// Drops up to `max` of those changes.
+    pub(super) fn drop_expired_history(&mut self, max: usize) {
+        for _ in 0..max {
+            if !self.has_expired_history() || !self.drop_oldest_change() {
                 break;
             }
-            expired_max = expired_max.saturating_sub(1);
-            history.complete_from_ms = history.complete_from_ms.max(first_ms);
-            let first = history.first;
-            if let Some(change) = history.database_changes.pop_front_if(|change| change.next <= first) {
-                history.bytes -= CHANGE_BYTES;
-                if let DatabaseChangeKind::Flush { table, size, .. } = change.kind {
-                    history.flushed.remove(size);
-                    self.free_table_lazily(table);
-                }
-                room = self.history_room(&history);
-            } else if let Some(change) = history.changes.pop_front() {
-                let key = change.before.key.as_bytes();
-                if history.newest.get(change.hash, key).is_some_and(|newest| newest.version() == first) {
-                    history.newest.remove(change.hash, key);
-                }
-                history.first += 1;
-                history.bytes -= change.bytes;
-                self.scans.views.inherit(&change);
-                self.free_lazily(change.before.value);
+        }
+        if let Some(history) = &mut self.scans.history {
+            let oldest = history.changes.get(0).map_or(u64::MAX, |change| change.version);
+            while history.late.pop_front_if(|late| *late.versions.end() <= oldest).is_some() {}
+        }
+    }
+
+    /// Returns false if the history is empty.
+    pub(super) fn drop_oldest_change(&mut self) -> bool {
+        let Some(history) = self.scans.history.as_deref_mut() else { return false };
+        let Some(first_ms) = history.first_ms() else { return false };
+        history.complete_from_ms = history.complete_from_ms.max(first_ms);
+        let first = history.first;
+        if let Some(change) = history.database_changes.pop_front_if(|change| change.next <= first) {
+            if let DatabaseChangeKind::Flush { table, .. } = change.kind {
+                self.free_table_lazily(table);
             }
+            return true;
         }
-        let oldest = history.changes.front().map_or(u64::MAX, |change| change.version);
-        while history.late.pop_front_if(|late| *late.versions.end() <= oldest).is_some() {}
-        if history.changes.len() < history.changes.capacity() / 4 {
-            history.changes.shrink_to(history.changes.len() * 2);
+        let Some(change) = history.changes.pop_front() else { return false };
+        let key = change.before.key.as_bytes();
+        if history.newest.get(change.hash, key).is_some_and(|newest| newest.version() == first) {
+            history.newest.remove(change.hash, key);
         }
-        self.scans.history = Some(history);
+        history.first += 1;
+        history.bytes -= change.bytes + change.value_bytes;
+        self.scans.views.inherit(&change);
+        match self.scans.views.holds(change.hash, key) {
+            true => self.scans.views.adopt(change.before.value, change.value_bytes),
+            false if matches!(change.before.value, Value::String(_)) => {}
+            false => self.scans.garbage.push_counted(change.before.value, change.value_bytes),
+        }
+        true
     }
 }

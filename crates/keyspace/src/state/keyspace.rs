@@ -15,12 +15,14 @@ use super::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
 use super::history::History;
 use super::hll_cache::HllCache;
 use super::key::KnownHash;
-use super::lazy_free::Garbage;
+use super::lazy_free::LazyFree;
 use super::migration_inventory::Inventory;
 use super::once_sessions::OnceSessions;
 use super::psync_journal::Journal;
 use super::read_views::ReadViews;
 use super::regions::Regions;
+use super::retention::flushed::FlushedTables;
+use super::retention::writes::{ChangeKind, Writes};
 use super::rollback::UndoLog;
 use super::slot_map::SlotMap;
 use super::snapshot_scan::SnapshotScan;
@@ -83,8 +85,8 @@ pub struct Keyspace {
     pub(crate) known_hash: KnownHash,
     /// The snapshot, the digest, the undo log and the PSYNC journal, where active.
     pub(crate) scans: Scans,
-    /// Deleted data that is being freed in slices.
-    pub(super) garbage: Vec<Garbage>,
+    /// The most memory that the results of one parallel run have taken; not replicated.
+    pub(crate) speculation_peak: usize,
     /// Whether the running command has changed anything.
     pub(super) changed: bool,
     /// The number of changes to the replicated settings since this keyspace was created; not replicated.
@@ -215,6 +217,10 @@ pub(crate) struct Scans {
     pub(crate) history: Option<Box<History>>,
     /// Unlike the others, this is replicated state.
     pub(crate) regions: Option<Box<Regions>>,
+    pub(super) writes: Writes,
+    pub(super) flushed: FlushedTables,
+    /// Deleted data that is being freed in slices.
+    pub(super) garbage: LazyFree,
 }
 
 impl Scans {
@@ -225,19 +231,9 @@ impl Scans {
         snapshot.into_iter().chain(digest).chain(copies)
     }
 
-    /// The approximate bytes that only the scans still retain.
-    pub(crate) fn retained_bytes(&self) -> usize {
-        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.scan.retained_bytes());
-        let digest = self.digest.as_ref().map(|digest| digest.contents.scan.retained_bytes());
-        let copies =
-            self.journal.iter().flat_map(|journal| journal.scans.values().map(SnapshotScan::retained_bytes));
-        let history = self.history.as_ref().map_or(0, |history| history.retained_bytes());
-        let regions = self.regions.as_ref().map_or(0, |regions| regions.retained_bytes());
-        snapshot.max(digest).max(copies.max()).unwrap_or(0) + self.views.retained_bytes() + history + regions
-    }
-
-    /// Whether nothing needs old values.
-    pub(super) fn is_idle(&self) -> bool {
+    /// Whether nothing needs old values, or the size of a write.
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
         self.snapshot.is_none()
             && self.digest.is_none()
             && self.undo.is_none()
@@ -245,42 +241,47 @@ impl Scans {
             && self.history.is_none()
             && self.regions.is_none()
             && self.views.is_empty()
+            && !self.garbage.is_over_limit()
     }
 
     #[inline]
-    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
         if !self.is_idle() {
-            self.save_old_for_all(db, hash, record, goes);
+            self.save_old_for_all(db, hash, record, kind);
         }
     }
 
-    fn save_old_for_all(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+    fn save_old_for_all(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
         for scan in self.all() {
-            scan.save_old(db, hash, record, goes);
+            scan.save_old(db, hash, record);
         }
+        if let Some(history) = &mut self.history {
+            history.save_old(db, hash, record, kind);
+        }
+        self.views.save_old(db, hash, record);
+        if kind != ChangeKind::Expiry {
+            self.track_write(db, hash, record.key.as_bytes(), Some(record), kind);
+        }
+        let goes = kind == ChangeKind::Removal;
         if let Some(undo) = &mut self.undo {
             undo.save_old(db, hash, record);
         }
         if let Some(journal) = &mut self.journal {
             journal.save_old(db, record, goes);
         }
-        if let Some(history) = &mut self.history {
-            history.save_old(db, hash, record, goes);
-        }
         if let Some(regions) = &mut self.regions {
             regions.save_old(db, hash, record, goes);
         }
-        self.views.save_old(db, hash, record, goes);
     }
 
     /// The rollback marks of the snapshot scan and the digest scan.
-    pub(super) fn marks(&self) -> [Option<(usize, usize)>; 2] {
+    pub(super) fn marks(&self) -> [Option<usize>; 2] {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.contents.scan.mark());
         [snapshot, self.digest.as_ref().map(|digest| digest.contents.scan.mark())]
     }
 
     /// Rolls both scans back to their marks.
-    pub(super) fn rollback_to(&mut self, [snapshot, digest]: [Option<(usize, usize)>; 2]) {
+    pub(super) fn rollback_to(&mut self, [snapshot, digest]: [Option<usize>; 2]) {
         if let (Some(of), Some(mark)) = (&mut self.snapshot, snapshot) {
             of.contents.scan.rollback_to(mark);
         }
@@ -313,7 +314,7 @@ impl Keyspace {
             due_calls: DueCalls::default(),
             known_hash: KnownHash::default(),
             scans: Scans::default(),
-            garbage: Vec::new(),
+            speculation_peak: 0,
             changed: false,
             metadata_changes: 0,
             counters: Counters::default(),

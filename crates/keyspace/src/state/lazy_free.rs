@@ -1,81 +1,225 @@
 //! Lazy freeing. Large values and flushed databases are freed in slices, because freeing them at once would stall clients.
+//!
+//! While more than [`LAZY_FREE_BYTES_MAX`] wait, each write frees twice what it has allocated, also in the middle of an entry. So the
+//! deletion of a huge value causes no pause, and the memory of the process does not grow until that value is gone (R201).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use quorate_memory::{Count, Reclaimer, unshared_size};
 
 use super::keyspace::Keyspace;
 use super::regions::MergeState;
 use super::regions::history::Bucket;
+use super::retention::measure::{TableSize, at_least_estimate, record_bytes};
 use super::table::Table;
 
-/// A value with more allocations than this is freed in slices.
-const PIECES_AT_ONCE_MAX: usize = 64;
+/// The bytes that may wait to be freed in one log before writes free them.
+pub const LAZY_FREE_BYTES_MAX: usize = 16 << 20;
+/// A value that takes up to this much work is freed at once.
+const WORK_AT_ONCE: usize = 256;
+/// The work of counting a deleted value or database: about a millisecond. A larger one counts as beyond the limit.
+const COUNT_WORK_MAX: usize = 1 << 17;
+/// The memory of one entry of an expiry index.
+const EXPIRY_BYTES: usize = 24;
 
-/// Deleted data that is not freed yet.
+/// Deleted keys or metadata.
 #[derive(Debug)]
 pub(super) enum Garbage {
     Table(Table),
     ExpiryIndex(BTreeSet<(u64, u64)>),
-    Value(Value),
     Histories(Vec<Option<Arc<Bucket>>>),
 }
 
-/// Whether a value is freed in slices.
-pub(crate) fn is_large(value: &Value) -> bool {
-    value.free_effort() > PIECES_AT_ONCE_MAX
+/// Data that is not freed yet.
+#[derive(Debug, Default)]
+pub(super) struct FreeQueue {
+    nodes: Reclaimer,
+    /// The number of values in `nodes`.
+    values: usize,
+    pub(super) garbage: Vec<Garbage>,
+    /// The number of keys and values that were freed and are not in the statistics yet.
+    freed: usize,
+}
+
+impl FreeQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.nodes.is_empty() && self.garbage.is_empty()
+    }
+
+    /// Frees a small value, or the first part of a large one. Returns the freed bytes, and whether a rest was queued.
+    pub(super) fn push(&mut self, value: Value) -> (usize, bool) {
+        let mut nodes = Reclaimer::default();
+        let freed = nodes.push(value).bytes + nodes.free(WORK_AT_ONCE).bytes;
+        let is_queued = !nodes.is_empty();
+        self.values += usize::from(is_queued);
+        self.nodes.append(nodes);
+        (freed, is_queued)
+    }
+
+    /// Frees until the work reaches `work_max`, or the freed memory `bytes_max`. Returns the freed bytes.
+    pub(super) fn free(&mut self, work_max: usize, bytes_max: usize) -> usize {
+        let mut freed = Count::default();
+        while freed.work < work_max && freed.bytes < bytes_max && !self.is_empty() {
+            freed += self.step((work_max - freed.work).min(WORK_AT_ONCE));
+        }
+        freed.bytes
+    }
+
+    fn step(&mut self, work_max: usize) -> Count {
+        let mut freed = self.nodes.free(work_max);
+        if self.nodes.is_empty() {
+            self.freed += std::mem::take(&mut self.values);
+        }
+        match self.garbage.last_mut().filter(|_| freed.work == 0) {
+            None => return freed,
+            Some(Garbage::Table(table)) => {
+                for record in table.release(work_max) {
+                    freed += Count { bytes: record_bytes(&record), work: 1 };
+                    freed += self.nodes.push(record.value);
+                    self.freed += 1;
+                }
+            }
+            Some(Garbage::ExpiryIndex(expiries)) => {
+                let work = (0..work_max).take_while(|_| expiries.pop_first().is_some()).count();
+                freed = Count { bytes: work * EXPIRY_BYTES, work };
+            }
+            Some(Garbage::Histories(buckets)) => {
+                freed.work = usize::from(!buckets.is_empty());
+                let bucket = buckets.pop().flatten().and_then(Arc::into_inner).unwrap_or_default();
+                for history in bucket.into_iter().filter_map(|(_, history)| Arc::into_inner(history)) {
+                    freed += Count { bytes: history.metadata_bytes(), work: 1 };
+                    freed += self.nodes.push(history.base.map(|base| base.value));
+                }
+            }
+        }
+        if freed.work == 0 {
+            self.garbage.pop();
+        }
+        freed
+    }
+}
+
+/// The deleted data that no other owner counts.
+#[derive(Debug, Default)]
+pub(crate) struct LazyFree {
+    queue: FreeQueue,
+    bytes: usize,
+    /// Something in the queue was too large to count.
+    has_uncounted: bool,
+    is_over_limit: bool,
+}
+
+impl LazyFree {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    #[inline]
+    pub(super) fn is_over_limit(&self) -> bool {
+        self.is_over_limit
+    }
+
+    /// Takes a value that retains `bytes`.
+    pub(super) fn push_counted(&mut self, value: Value, bytes: usize) {
+        if let (freed, true) = self.queue.push(value) {
+            self.set_bytes(self.bytes + bytes.saturating_sub(freed));
+        }
+    }
+
+    /// Takes over a queue that retains `bytes`.
+    pub(super) fn append(&mut self, mut other: FreeQueue, bytes: usize) {
+        let bytes = if other.is_empty() { 0 } else { bytes };
+        self.queue.nodes.append(other.nodes);
+        self.queue.values += other.values;
+        self.queue.garbage.append(&mut other.garbage);
+        self.set_bytes(self.bytes + bytes);
+    }
+
+    /// Takes a table, of which `size` may have counted a part.
+    pub(super) fn push_table(&mut self, table: Table, mut size: TableSize) {
+        size.count(&table, self.count_work_max(), self.count_work_max());
+        self.has_uncounted |= !size.is_exact();
+        let bytes = size.extrapolated_bytes(&table);
+        self.push(Garbage::Table(table), bytes);
+    }
+
+    pub(super) fn push_expiries(&mut self, expiries: BTreeSet<(u64, u64)>) {
+        let bytes = expiries.len() * EXPIRY_BYTES;
+        if bytes > 0 {
+            self.push(Garbage::ExpiryIndex(expiries), bytes);
+        }
+    }
+
+    /// Called after a write that has allocated `bytes`.
+    pub(super) fn offset(&mut self, bytes: usize) {
+        if self.is_over_limit && !is_injected(Bug::LazyFreeUnbounded) {
+            self.free(usize::MAX, 2 * bytes);
+        }
+    }
+
+    #[inline(never)]
+    fn push_value(&mut self, value: Value) {
+        let size = unshared_size(&value, self.count_work_max());
+        let is_cut_short = size.work > self.count_work_max();
+        let bytes = if is_cut_short { at_least_estimate(size.bytes, &value) } else { size.bytes };
+        self.has_uncounted |= is_cut_short;
+        self.push_counted(value, bytes);
+    }
+
+    /// Counting takes a part of the time of freeing, so it stops when the result no longer decides anything.
+    fn count_work_max(&self) -> usize {
+        if self.has_uncounted || self.bytes > 2 * LAZY_FREE_BYTES_MAX { WORK_AT_ONCE } else { COUNT_WORK_MAX }
+    }
+
+    fn push(&mut self, garbage: Garbage, bytes: usize) {
+        self.queue.garbage.push(garbage);
+        self.set_bytes(self.bytes + bytes);
+    }
+
+    fn free(&mut self, work_max: usize, bytes_max: usize) {
+        let freed = self.queue.free(work_max, bytes_max);
+        self.set_bytes(self.bytes.saturating_sub(freed));
+    }
+
+    fn set_bytes(&mut self, bytes: usize) {
+        (self.bytes, self.has_uncounted) =
+            if self.queue.is_empty() { (0, false) } else { (bytes, self.has_uncounted) };
+        self.is_over_limit = self.has_uncounted || self.bytes > LAZY_FREE_BYTES_MAX;
+    }
 }
 
 impl Keyspace {
-    /// Frees up to about `items_max` deleted values and keys. Returns true if more are left.
+    /// Frees about `items_max` deleted keys and elements. Returns true if more are left.
     pub fn free_garbage(&mut self, items_max: usize) -> bool {
-        self.trim_history(items_max);
-        self.close_views();
-        let mut left = items_max;
-        while left > 0 {
-            let Some(garbage) = self.garbage.last_mut() else { return false };
-            let freed = match garbage {
-                Garbage::Table(table) => {
-                    let records = table.release(left);
-                    let freed = records.len();
-                    self.counters.freed(freed);
-                    for record in records {
-                        if is_large(&record.value) {
-                            self.garbage.insert(0, Garbage::Value(record.value));
-                        }
-                    }
-                    freed
-                }
-                Garbage::ExpiryIndex(expiries) => {
-                    (0..left).take_while(|_| expiries.pop_first().is_some()).count()
-                }
-                Garbage::Histories(buckets) => {
-                    buckets.pop().map_or(0, |bucket| bucket.map_or(1, |bucket| 1 + bucket.len()))
-                }
-                Garbage::Value(value) => {
-                    let freed = value.release(left);
-                    self.counters.freed(usize::from(freed == 0));
-                    freed
-                }
-            };
-            if freed == 0 {
-                self.garbage.pop();
-            }
-            left = left.saturating_sub(freed.max(1));
+        self.scans.flushed.count(items_max.saturating_mul(16), usize::MAX);
+        self.drop_expired_history(items_max);
+        self.close_dropped_views();
+        self.enforce_history_limit();
+        if !self.scans.views.free(items_max, usize::MAX) {
+            self.scans.garbage.free(items_max, usize::MAX);
         }
-        !self.garbage.is_empty()
-    }
-
-    /// Drops all garbage at once. For values that share their memory with others.
-    pub(crate) fn drop_garbage(&mut self) {
-        self.garbage.clear();
+        self.counters.freed(std::mem::take(&mut self.scans.garbage.queue.freed));
+        self.has_garbage()
     }
 
     /// Whether anything waits for [`Keyspace::free_garbage`].
     #[must_use]
     pub fn has_garbage(&self) -> bool {
-        !self.garbage.is_empty() || self.view_to_close().is_some() || self.has_expired_history()
+        !self.scans.garbage.queue.is_empty()
+            || self.scans.garbage.queue.freed > 0
+            || self.scans.views.has_garbage()
+            || self.scans.flushed.is_counting()
+            || self.has_expired_history()
+            || self.scans.excess_bytes() > 0
+    }
+
+    /// Whether deleted data waits of which [`Keyspace::retained`] may lack a part. Writes do not increase the uncounted memory meanwhile.
+    #[must_use]
+    pub fn has_uncounted_garbage(&self) -> bool {
+        self.scans.garbage.has_uncounted || self.scans.flushed.is_counting()
     }
 
     /// How many keys and large values wait for [`Keyspace::free_garbage`].
@@ -84,9 +228,9 @@ impl Keyspace {
         let len = |garbage: &Garbage| match garbage {
             Garbage::Table(table) => table.len(),
             Garbage::ExpiryIndex(_) | Garbage::Histories(_) => 0,
-            Garbage::Value(_) => 1,
         };
-        self.garbage.iter().map(len).sum()
+        let queue = &self.scans.garbage.queue;
+        queue.values + queue.garbage.iter().map(len).sum::<usize>()
     }
 
     /// Queues the tables that a snapshot scan no longer needs for freeing.
@@ -94,19 +238,32 @@ impl Keyspace {
         tables.into_iter().for_each(|table| self.free_table_lazily(table));
     }
 
+    /// Called when one holder of a flushed table no longer needs it.
     pub(super) fn free_table_lazily(&mut self, table: Arc<Table>) {
+        let scans = self.scans.all().filter(|scan| scan.holds_table(&table)).count();
+        let size = self.scans.flushed.release(&table, scans);
         if let Some(table) = Arc::into_inner(table) {
-            self.garbage.push(Garbage::Table(table));
+            // A closed view may share nodes with the table, and does not count them.
+            self.scans.views.free(usize::MAX, usize::MAX);
+            self.scans.garbage.push_table(table, size);
         }
     }
 
     pub(crate) fn discard_state(&mut self, state: MergeState) {
-        self.garbage.push(Garbage::Histories(state.keys.buckets));
+        let bytes = state.keys.bytes();
+        // Its large base values are not part of that figure.
+        self.scans.garbage.has_uncounted = true;
+        self.scans.garbage.push(Garbage::Histories(state.keys.buckets), bytes);
+        if let Some(regions) = &mut self.scans.regions {
+            regions.bases.all_changed();
+        }
     }
 
+    /// Frees a deleted value. A worker thread does so at once.
+    #[inline]
     pub(crate) fn free_lazily(&mut self, value: Value) {
-        if is_large(&value) {
-            self.garbage.push(Garbage::Value(value));
+        if !matches!(value, Value::String(_)) && self.write_set.is_none() {
+            self.scans.garbage.push_value(value);
         }
     }
 }

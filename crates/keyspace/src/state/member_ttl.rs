@@ -13,7 +13,6 @@ use super::database::NEVER_MS;
 use super::events::NotifyFlags;
 use super::key::Key;
 use super::keyspace::Keyspace;
-use super::lazy_free::Garbage;
 use super::regions::history::KeyId;
 use super::table::Record;
 use super::txn_locks::TxnId;
@@ -65,8 +64,8 @@ impl MemberExpiries {
         self.by_time.iter().take_while(|(at_ms, _)| *at_ms <= time_ms).map(|(_, hash)| *hash).collect()
     }
 
-    pub(super) fn into_garbage(self) -> impl Iterator<Item = Garbage> {
-        [self.by_time, self.by_hash].into_iter().filter(|set| !set.is_empty()).map(Garbage::ExpiryIndex)
+    pub(super) fn into_indexes(self) -> [BTreeSet<(u64, u64)>; 2] {
+        [self.by_time, self.by_hash]
     }
 }
 

@@ -25,7 +25,8 @@
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
 //! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
-//! | `read_views`, `history` | the old records that `QUORATE SNAPSHOT` and `QUORATE AT` read |
+//! | `read_views`, `history`, `paged_queue` | the old records that `QUORATE SNAPSHOT` and `QUORATE AT` read; the history's container |
+//! | `retention` | the counts and limits of the memory that is not live data |
 //! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
 //! | `metadata_only` | the state of a witness or a non-hosting node |
 //! | `slot`, `slot_map`, `migration_inventory` | hash slots; their assignment to shards; the keys of a slot migration |
@@ -56,11 +57,13 @@ pub(crate) mod member_ttl;
 pub(crate) mod metadata_only;
 pub(crate) mod migration_inventory;
 pub(crate) mod once_sessions;
+mod paged_queue;
 pub(crate) mod psync_journal;
 pub(crate) mod read_views;
 pub(crate) mod regions;
 pub mod renames;
 pub(crate) mod reports;
+pub(crate) mod retention;
 pub(crate) mod rollback;
 pub(crate) mod settings;
 mod shard_counts;

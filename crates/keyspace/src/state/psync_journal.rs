@@ -64,7 +64,7 @@ pub(crate) struct Journal {
     /// Set if the journal records lost writes. It is then emptied after each entry, and does not overflow.
     pub(crate) deferred: Option<DeferredEffects>,
     /// The rollback mark of the current element: the number of events, and the marks of the scans.
-    mark: (usize, Vec<(usize, usize)>),
+    mark: (usize, Vec<usize>),
 }
 
 /// Whether Redis has no such type.

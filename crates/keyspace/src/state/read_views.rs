@@ -12,18 +12,18 @@ use std::sync::{Arc, Weak};
 use quorate_data::error::CommandError;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::owned_bytes;
 
 use super::history::{Change, Cut, DatabaseChangeKind, History, LateCommit};
 use super::keyspace::{Keyspace, is_past};
-use super::lazy_free::Garbage;
+use super::lazy_free::{FreeQueue, Garbage};
+use super::retention::measure::{estimate, is_large, record_bytes};
 use super::table::{Record, Table};
 
 /// Every write visits every view, so their number is limited.
 const VIEWS_MAX: usize = 256;
-/// The estimated bytes that one change copies from a collection that a view shares.
-pub(super) const BYTES_PER_CHANGE: usize = 16 << 10;
-/// The size of a flushed table is estimated from this many records.
-const SAMPLES: usize = 1024;
+/// The memory of one entry of [`View::shared`].
+const SHARED_ENTRY_BYTES: usize = 28;
 
 const TOO_OLD: CommandError = CommandError::fixed(
     "TOOOLD this node no longer keeps the snapshot: it exceeded history-memory-max, or the node has replaced its data. \
@@ -61,36 +61,6 @@ impl ReadView {
     }
 }
 
-/// The estimated size of flushed tables.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct FlushedKeys {
-    pub(super) bytes: usize,
-    keys: usize,
-}
-
-impl FlushedKeys {
-    pub(super) fn of(table: &Table) -> Self {
-        let sampled: usize = table.iter_from(0).take(SAMPLES).map(|(_, record)| record.memory_bytes()).sum();
-        Self { bytes: sampled / table.len().clamp(1, SAMPLES) * table.len(), keys: table.len() }
-    }
-
-    pub(super) fn add(&mut self, other: Self) {
-        self.bytes += other.bytes;
-        self.keys += other.keys;
-    }
-
-    pub(super) fn remove(&mut self, other: Self) {
-        self.bytes -= other.bytes;
-        self.keys -= other.keys;
-    }
-
-    /// Flushed keys count towards the memory limit only as far as new keys have replaced them (R184).
-    pub(super) fn charged_bytes(self, keys_then: usize, keys_now: usize) -> usize {
-        let replaced = self.keys.saturating_sub(keys_then.saturating_sub(keys_now));
-        self.bytes.checked_div(self.keys).unwrap_or(0) * replaced
-    }
-}
-
 /// The open views of a keyspace, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct ReadViews {
@@ -101,6 +71,12 @@ pub(crate) struct ReadViews {
     pub(super) bytes_max: usize,
     /// See [`Keyspace::hold_history`].
     pub(super) holds: Arc<()>,
+    /// What the views and `garbage` retain. Memory that several views share counts once, until it is really freed.
+    bytes: usize,
+    /// The sum of all increases of `bytes`.
+    charged: usize,
+    /// Old values that open views may share.
+    garbage: FreeQueue,
 }
 
 #[derive(Debug)]
@@ -115,10 +91,10 @@ struct View {
     sections: Vec<Section>,
     /// The section of each database, indexed by its current number.
     section_of: Vec<Option<usize>>,
-    saved_bytes: usize,
-    flushed: FlushedKeys,
-    /// The number of keys in the sources when it opened.
-    keys: usize,
+    /// The hashes of the keys whose large value the view may share, each with the bytes that writes can still leave to it.
+    shared: BTreeMap<u64, usize>,
+    /// [`ReadViews::charged`] when it opened.
+    charged_before: usize,
 }
 
 /// One database of a view.
@@ -133,14 +109,11 @@ struct Section {
     saved: Option<Box<Table>>,
     /// The hashes of the saved records that lack their value.
     without_value: BTreeSet<u64>,
-    /// By hash, the bytes that a saved collection still shares with the live one.
-    shared_bytes: BTreeMap<u64, usize>,
 }
 
 impl Section {
     fn new(source: Source, generation: Option<u32>, keys: Option<usize>) -> Self {
-        let (saved, without_value, shared_bytes) = Default::default();
-        Self { source, generation, keys, saved, without_value, shared_bytes }
+        Self { source, generation, keys, saved: None, without_value: BTreeSet::new() }
     }
 }
 
@@ -156,25 +129,28 @@ impl View {
         Cut { time_ms: self.time_ms, version: self.version, late: &self.late }
     }
 
-    fn save_old(&mut self, section: usize, hash: u64, record: &Record, is_removed: bool) {
-        let (is_in_view, section) = (self.cut().includes(record.version()), &mut self.sections[section]);
-        if is_in_view {
-            let saved = section.saved.get_or_insert_default();
-            if saved.get(hash, record.key.as_bytes()).is_none() {
-                saved.insert(hash, record.clone());
-                let bytes = record.memory_bytes();
-                if is_removed || bytes <= BYTES_PER_CHANGE || matches!(record.value, Value::String(_)) {
-                    self.saved_bytes += bytes;
-                    return;
-                }
-                section.shared_bytes.insert(hash, bytes);
-            }
+    /// Returns the bytes that it has allocated.
+    fn save_old(&mut self, section: usize, hash: u64, record: &Record) -> usize {
+        if !self.cut().includes(record.version()) {
+            return 0;
         }
-        if let Some(shared) = section.shared_bytes.get_mut(&hash) {
-            let copied = if is_removed { *shared } else { BYTES_PER_CHANGE.min(*shared) };
-            *shared -= copied;
-            self.saved_bytes += copied;
+        let saved = self.sections[section].saved.get_or_insert_default();
+        if saved.get(hash, record.key.as_bytes()).is_some() {
+            return 0;
         }
+        let record = record.clone();
+        let bytes = record_bytes(&record) + owned_bytes(&record.value);
+        let size = is_large(&record.value).then(|| estimate(&record.value));
+        saved.insert(hash, record);
+        bytes + size.map_or(0, |size| self.share(hash, 2 * size))
+    }
+
+    /// Returns the bytes that it has allocated.
+    fn share(&mut self, hash: u64, bytes: usize) -> usize {
+        let count = self.shared.len();
+        let left = self.shared.entry(hash).or_default();
+        *left = bytes.max(*left);
+        (self.shared.len() - count) * SHARED_ENTRY_BYTES
     }
 }
 
@@ -183,17 +159,16 @@ impl ReadViews {
         self.open.is_empty()
     }
 
-    /// Called before a record changes or, with `is_removed`, loses its value.
-    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
-        for view in &mut self.open {
-            if let Some(section) = view.section_of[db] {
-                view.save_old(section, hash, record, is_removed);
-            }
-        }
+    /// Called before a record changes.
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record) {
+        let save = |view: &mut View| Some(view.save_old(view.section_of[db]?, hash, record));
+        let bytes = self.open.iter_mut().filter_map(save).sum();
+        self.charge(bytes);
     }
 
     /// Takes over a change that leaves the history, for the views of earlier moments (R182).
     pub(super) fn inherit(&mut self, change: &Change) {
+        let mut bytes = 0;
         for view in self.open.iter_mut().filter(|view| view.time_ms < change.time_ms) {
             let section = view.sections.iter().position(|s| s.generation == Some(change.generation));
             let Some(section) = section.filter(|_| !is_injected(Bug::SnapshotLosesTrimmedHistory)) else {
@@ -202,11 +177,12 @@ impl ReadViews {
             let saved = view.sections[section].saved.as_ref();
             let is_saved =
                 saved.is_some_and(|saved| saved.get(change.hash, change.before.key.as_bytes()).is_some());
-            view.save_old(section, change.hash, &change.before, false);
+            bytes += view.save_old(section, change.hash, &change.before);
             if !is_saved && !change.has_value && view.cut().includes(change.before.version()) {
                 view.sections[section].without_value.insert(change.hash);
             }
         }
+        self.charge(bytes);
     }
 
     /// Called when the history has ended. A new one uses the same generations for other tables.
@@ -222,11 +198,9 @@ impl ReadViews {
         if self.is_empty() || is_injected(Bug::SnapshotLosesFlushedKeys) {
             return;
         }
-        let size = FlushedKeys::of(table);
         for view in &mut self.open {
             if let Some(section) = view.section_of[db].take() {
                 view.sections[section].source = Source::Flushed(Arc::clone(table));
-                view.flushed.add(size);
             }
         }
     }
@@ -253,15 +227,66 @@ impl ReadViews {
         }
     }
 
-    /// The approximate bytes that only the views retain.
-    pub(super) fn retained_bytes(&self) -> usize {
-        let flushed = self.open.iter().map(|view| view.flushed.bytes).max().unwrap_or(0);
-        flushed + self.open.iter().map(|view| view.saved_bytes).sum::<usize>()
+    /// Called when a value has moved from the key with one hash to that with another.
+    pub(super) fn moved(&mut self, from: u64, to: u64) {
+        let bytes =
+            self.open.iter_mut().filter_map(|view| Some(view.share(to, *view.shared.get(&from)?))).sum();
+        self.charge(bytes);
     }
 
-    /// The bytes that count towards the memory limit, while the keyspace has `keys_now` keys.
-    pub(super) fn charged_bytes(&self, keys_now: usize) -> usize {
-        self.open.iter().map(|view| view.saved_bytes + view.flushed.charged_bytes(view.keys, keys_now)).sum()
+    /// Whether a view may have an old value of this key. A closed one has its values until they are freed.
+    pub(super) fn holds(&self, hash: u64, key: &[u8]) -> bool {
+        let has_saved =
+            |section: &Section| section.saved.as_ref().is_some_and(|saved| saved.get(hash, key).is_some());
+        !self.garbage.is_empty()
+            || self
+                .open
+                .iter()
+                .any(|view| view.shared.contains_key(&hash) || view.sections.iter().any(has_saved))
+    }
+
+    /// The bytes that only the views retain, without flushed tables.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn charge(&mut self, bytes: usize) {
+        (self.bytes, self.charged) = (self.bytes + bytes, self.charged + bytes);
+    }
+
+    /// Like [`Self::charge`], for bytes that may belong to another holder of the key.
+    pub(super) fn charge_up_to_size(&mut self, hash: u64, bytes: usize) {
+        let sizes = self.open.iter_mut().filter_map(|view| view.shared.get_mut(&hash));
+        let left = sizes.map(|left| std::mem::replace(left, left.saturating_sub(bytes))).max();
+        self.charge(bytes.min(left.unwrap_or(0)));
+    }
+
+    /// Frees an old value that has `bytes` beside the newer versions. What a view shares with it stays counted.
+    pub(super) fn adopt(&mut self, value: Value, bytes: usize) {
+        let (freed, _) = self.garbage.push(value);
+        self.charge(bytes.saturating_sub(freed));
+    }
+
+    /// See [`FreeQueue::free`]. Returns false if there was nothing to free.
+    pub(super) fn free(&mut self, work_max: usize, bytes_max: usize) -> bool {
+        if self.garbage.is_empty() {
+            return false;
+        }
+        self.bytes = self.bytes.saturating_sub(self.garbage.free(work_max, bytes_max));
+        // Memory that a closed view shared with a live key, after COPY, was counted and has not become free.
+        if let Some(oldest) = self.open.first().filter(|_| self.garbage.is_empty()) {
+            self.bytes = self.bytes.min(self.charged - oldest.charged_before);
+        }
+        true
+    }
+
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.garbage.is_empty() || self.dropped().is_some()
+    }
+
+    /// The position of a view whose handle was dropped.
+    fn dropped(&self) -> Option<usize> {
+        self.open.iter().position(|view| view.handle.strong_count() == 0)
     }
 }
 
@@ -356,11 +381,6 @@ impl<'a> ViewDatabase<'a> {
 }
 
 impl Keyspace {
-    /// The number of records, including expired ones.
-    pub(super) fn stored_keys(&self) -> usize {
-        self.databases.iter().map(|database| database.table.len()).sum()
-    }
-
     /// Opens a view of a past moment, or else of the current log time. That view can be read once an entry with a later time is applied.
     ///
     /// # Errors
@@ -369,7 +389,7 @@ impl Keyspace {
         if self.is_metadata_only() {
             return Err(LACKS_LOG);
         }
-        self.close_views();
+        self.close_dropped_views();
         self.scans.views.waiting.retain(|handle| handle.strong_count() > 0);
         if self.scans.views.open.len() + self.scans.views.waiting.len() >= VIEWS_MAX {
             return Err(TOO_MANY);
@@ -407,17 +427,15 @@ impl Keyspace {
     }
 
     fn new_view(&self, handle: Weak<u64>, cut: Cut<'_>, sections: Vec<Section>) -> View {
-        let (mut section_of, mut flushed, mut keys) =
-            (vec![None; self.databases()], FlushedKeys::default(), 0);
+        let mut section_of = vec![None; self.databases()];
         for (number, section) in sections.iter().enumerate() {
-            keys += self.table_of(&section.source).len();
-            match &section.source {
-                Source::Database(db) => section_of[*db] = Some(number),
-                Source::Flushed(table) => flushed.add(FlushedKeys::of(table)),
+            if let Source::Database(db) = section.source {
+                section_of[db] = Some(number);
             }
         }
         let (Cut { time_ms, version, .. }, late) = (cut, cut.late_commits());
-        View { handle, time_ms, version, late, sections, section_of, saved_bytes: 0, flushed, keys }
+        let (shared, charged_before) = (BTreeMap::new(), self.scans.views.charged);
+        View { handle, time_ms, version, late, sections, section_of, shared, charged_before }
     }
 
     fn table_of<'a>(&'a self, source: &'a Source) -> &'a Table {
@@ -447,10 +465,10 @@ impl Keyspace {
         Ok((history, history.cut_at(time_ms, self.meta.version)))
     }
 
-    /// The number of open views, and the approximate bytes that only they retain.
+    /// The number of open views, and the bytes that only they retain.
     #[must_use]
     pub fn view_usage(&self) -> (usize, usize) {
-        (self.scans.views.open.len(), self.scans.views.retained_bytes())
+        (self.scans.views.open.len(), self.retained().views)
     }
 
     /// The databases of a view, in order. TOOOLD if the view is no longer kept (R182).
@@ -481,27 +499,31 @@ impl Keyspace {
         Ok(databases.collect())
     }
 
-    /// The position of a view that must be closed: one whose handle was dropped or, beyond the memory limit, the oldest (R183).
-    pub(super) fn view_to_close(&self) -> Option<usize> {
-        let views = &self.scans.views;
-        if views.open.is_empty() {
-            return None;
+    pub(super) fn close_dropped_views(&mut self) {
+        while let Some(position) = self.scans.views.dropped() {
+            self.close_view(position);
         }
-        let is_over = views.charged_bytes(self.stored_keys()) > views.bytes_max
-            && !is_injected(Bug::SnapshotMemoryUnbounded);
-        views.open.iter().position(|view| view.handle.strong_count() == 0).or(is_over.then_some(0))
     }
 
-    /// Closes the views that must be closed, and queues their records for lazy freeing.
-    pub(super) fn close_views(&mut self) {
-        while let Some(position) = self.view_to_close() {
-            for section in self.scans.views.open.remove(position).sections {
-                self.garbage.extend(section.saved.map(|saved| Garbage::Table(*saved)));
-                if let Source::Flushed(table) = section.source {
-                    self.free_table_lazily(table);
-                }
+    /// Closes a view, and queues its records for freeing. Returns false if there is none at this position.
+    pub(super) fn close_view(&mut self, position: usize) -> bool {
+        let views = &mut self.scans.views;
+        if position >= views.open.len() {
+            return false;
+        }
+        let mut view = views.open.remove(position);
+        views.bytes = views.bytes.saturating_sub(view.shared.len() * SHARED_ENTRY_BYTES);
+        let saved = view.sections.iter_mut().filter_map(|section| section.saved.take());
+        views.garbage.garbage.extend(saved.map(|saved| Garbage::Table(*saved)));
+        if views.open.is_empty() {
+            self.scans.garbage.append(std::mem::take(&mut views.garbage), std::mem::take(&mut views.bytes));
+        }
+        for section in view.sections {
+            if let Source::Flushed(table) = section.source {
+                self.free_table_lazily(table);
             }
         }
+        true
     }
 }
 

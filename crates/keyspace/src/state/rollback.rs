@@ -19,6 +19,7 @@ use super::hll_cache::HllCache;
 use super::job_counts::Counts;
 use super::key::Key;
 use super::keyspace::Keyspace;
+use super::retention::writes::ChangeKind;
 use super::table::Record;
 use super::users::Acl;
 
@@ -65,7 +66,7 @@ pub(crate) struct UndoLog {
     /// The replicated settings before their first change.
     metadata: Option<BTreeMap<String, Vec<u8>>>,
     /// The marks of the snapshot scans.
-    scans: [Option<(usize, usize)>; 2],
+    scans: [Option<usize>; 2],
     /// The sequence number of the next change in the history.
     history: u64,
     work: WorkMark,
@@ -154,6 +155,8 @@ impl Keyspace {
         self.meta.leases.end_undo(false);
         self.meta.sessions.end_undo(false);
         self.events.restore(undo.events, false);
+        drop(undo.changes);
+        self.bound_memory(&[]);
     }
 
     /// Rolls back all changes since [`Self::begin_undo`].
@@ -255,6 +258,9 @@ impl Keyspace {
         if let (Some(regions), Some(key)) = (&mut self.scans.regions, came) {
             regions.key_created(db, hash, key);
         }
+        if let Some(key) = came.filter(|_| !self.scans.is_idle()) {
+            self.scans.track_write(db, hash, key, None, ChangeKind::Removal);
+        }
         // A workspace and a scratch keyspace do not check WATCH.
         if self.access_set.is_none() && self.write_set.is_none() {
             self.databases[db].watch_versions.record(hash, version);
@@ -267,7 +273,7 @@ impl Keyspace {
             self.databases[db].table.iter_from(0).map(|(hash, record)| (hash, record.key.clone())).collect();
         for (hash, key) in keys {
             let Some(record) = self.databases[db].remove(hash, key.as_bytes()) else { continue };
-            self.scans.save_old(db, hash, &record, true);
+            self.scans.save_old(db, hash, &record, ChangeKind::Removal);
             self.record_existence_change(db, hash, None, version);
             self.free_lazily(record.value);
         }

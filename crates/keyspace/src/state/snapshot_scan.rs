@@ -4,10 +4,13 @@
 //! record that has changed since the start is recognised by its version and skipped. Table splits do no harm, because the cursor is a hash.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_memory::{owned_bytes, size};
+
 use super::database::Database;
+use super::retention::measure::{estimate, is_large};
 use super::table::{Record, Table};
 
 /// A scan in progress.
@@ -24,8 +27,14 @@ pub(crate) struct SnapshotScan {
     next_hash: u64,
     /// The old records of keys that changed before the scan reached them.
     saved: VecDeque<SavedRecord>,
-    /// The approximate bytes of old records that only the scan retains.
+    /// The bytes of old records that the scan retains.
     retained_bytes: usize,
+    /// By hash, the large values that the scan or its caller holds: what writes have left to each, and its approximate size.
+    shared: BTreeMap<u64, (usize, usize)>,
+    /// For each of those values that was renamed: the hash of its new key, and that of its old one.
+    renamed: BTreeMap<u64, u64>,
+    /// The hash of the record at which the caller has stopped the scan. It may hold that value until it continues.
+    stopped_at: Option<u64>,
     /// Flushed tables that the scan has finished.
     finished: Vec<Arc<Table>>,
 }
@@ -34,6 +43,7 @@ pub(crate) struct SnapshotScan {
 #[derive(Debug)]
 struct SavedRecord {
     section: usize,
+    hash: u64,
     record: Record,
     /// Its contribution to the retained bytes.
     bytes: usize,
@@ -59,33 +69,83 @@ impl SnapshotScan {
             next_hash: 0,
             saved: VecDeque::new(),
             retained_bytes: 0,
+            shared: BTreeMap::new(),
+            renamed: BTreeMap::new(),
+            stopped_at: None,
             finished: Vec::new(),
         }
     }
 
-    /// Called before a record of database `db` changes or, with `goes`, loses its value.
-    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+    /// Called before a record of database `db` changes.
+    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record) {
         let Some(section) = self.section_of[db] else { return };
         let ahead = section > self.section || section == self.section && hash >= self.next_hash;
         if ahead && record.version() <= self.version {
-            let bytes = if goes { record.memory_bytes() } else { 0 };
+            let record = record.clone();
+            let of_value = if is_large(&record.value) {
+                self.shared.entry(hash).or_default().1 += estimate(&record.value);
+                owned_bytes(&record.value)
+            } else {
+                size(&record.value, usize::MAX).bytes
+            };
+            let bytes = size_of::<SavedRecord>() + record.key.heap_bytes() + of_value;
             self.retained_bytes += bytes;
-            self.saved.push_back(SavedRecord { section, record: record.clone(), bytes });
+            self.saved.push_back(SavedRecord { section, hash, record, bytes });
         }
     }
 
+    /// Whether the scan holds a large value of the key with this hash.
+    pub(super) fn holds(&self, hash: u64) -> bool {
+        self.held_as(hash).is_some()
+    }
+
+    fn held_as(&self, hash: u64) -> Option<u64> {
+        [&hash]
+            .into_iter()
+            .chain(self.renamed.get(&hash))
+            .copied()
+            .find(|hash| self.shared.contains_key(hash))
+    }
+
+    /// Called when a value has moved from the key with one hash to that with another.
+    pub(super) fn moved(&mut self, from: u64, to: u64) {
+        self.renamed.extend(self.held_as(from).map(|old| (to, old)));
+    }
+
+    pub(super) fn holds_table(&self, table: &Arc<Table>) -> bool {
+        let is_it = |section: &Section| matches!(section, Section::Flushed(own) if Arc::ptr_eq(own, table));
+        self.sections.iter().any(is_it) || self.finished.iter().any(|own| Arc::ptr_eq(own, table))
+    }
+
+    /// Counts bytes that a write has left to the holders of a key. With `has_others`, they may belong to a later version than the scan's.
+    pub(super) fn charge(&mut self, hash: u64, bytes: usize, has_others: bool) {
+        if let Some((charged, size)) = self.held_as(hash).and_then(|hash| self.shared.get_mut(&hash)) {
+            let bytes = if has_others { bytes.min(size.saturating_sub(*charged)) } else { bytes };
+            *charged += bytes;
+            self.retained_bytes += bytes;
+        }
+    }
+
+    fn forget(&mut self, hash: u64) {
+        self.retained_bytes -= self.shared.remove(&hash).map_or(0, |(charged, _)| charged);
+    }
+
     /// A mark of the saved records, for rollback.
-    pub(crate) fn mark(&self) -> (usize, usize) {
-        (self.saved.len(), self.retained_bytes)
+    pub(crate) fn mark(&self) -> usize {
+        self.saved.len()
     }
 
     /// Drops the records saved since a mark, because rollback has restored them in the table. The scan must not have advanced meanwhile.
-    pub(crate) fn rollback_to(&mut self, (kept, retained_bytes): (usize, usize)) {
-        self.saved.truncate(kept);
-        self.retained_bytes = retained_bytes;
+    pub(crate) fn rollback_to(&mut self, mark: usize) {
+        while self.saved.len() > mark
+            && let Some(saved) = self.saved.pop_back()
+        {
+            self.retained_bytes -= saved.bytes;
+            self.forget(saved.hash);
+        }
     }
 
-    /// The approximate bytes of deleted data that stay allocated until the scan reaches them.
+    /// The bytes of old records that stay allocated until the scan has passed them.
     pub(crate) fn retained_bytes(&self) -> usize {
         self.retained_bytes
     }
@@ -129,12 +189,19 @@ impl SnapshotScan {
         steps_max: usize,
         visit: &mut impl FnMut(usize, &Record) -> bool,
     ) -> bool {
-        while let Some(SavedRecord { section, record, bytes }) = self.saved.pop_front() {
+        if let Some(hash) = self.stopped_at.take() {
+            self.forget(hash);
+        }
+        while let Some(SavedRecord { section, hash, record, bytes }) = self.saved.pop_front() {
             self.retained_bytes -= bytes;
             if !visit(section, &record) {
+                self.stopped_at = Some(hash);
                 return false;
             }
+            self.forget(hash);
         }
+        self.saved.shrink_to(1024);
+        self.renamed.clear();
         let mut steps = 0;
         while let Some(section) = self.sections.get(self.section) {
             let table = match section {
@@ -154,6 +221,10 @@ impl SnapshotScan {
                 steps += 1;
                 if record.version() <= self.version {
                     go_on &= visit(self.section, record);
+                    if !go_on && is_large(&record.value) {
+                        self.shared.insert(hash, (0, estimate(&record.value)));
+                        self.stopped_at = Some(hash);
+                    }
                 }
             }
             self.next_hash = 0;

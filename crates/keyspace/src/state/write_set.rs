@@ -3,12 +3,22 @@
 //! Only the scratch keyspace of a worker thread has one. The changes are later repeated in the real keyspace, through the same primitives.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use quorate_memory::size;
 use quorate_script::Sha;
 
 use super::key::Key;
 use super::keyspace::{Expiry, Keyspace};
+
+/// The most memory that the results of one parallel run may take. The element that exceeds it is executed serially (R201).
+pub const RUN_BYTES_MAX: usize = 32 << 20;
+/// A worker adds to the count of its run in steps of this size.
+const STEP_BYTES: usize = 64 << 10;
 
 /// A call of a primitive that changes a key.
 #[derive(Debug)]
@@ -49,11 +59,25 @@ pub(crate) struct WriteSet {
     /// By database and hash: the key, and its position in `writes.keys`.
     loaded: BTreeMap<(usize, u64), (Key, Option<usize>)>,
     writes: Writes,
-    /// The element needs state that the scratch keyspace lacks, so its result is invalid.
+    /// The element needs state that the scratch keyspace lacks, or too much memory, so its result is invalid.
     pub(crate) is_aborted: bool,
+    /// The memory of the results of all workers, and what this one has yet to add to it.
+    run_bytes: Arc<AtomicUsize>,
+    unreported_bytes: usize,
 }
 
 impl WriteSet {
+    pub(crate) fn new(run_bytes: Arc<AtomicUsize>) -> Self {
+        Self { run_bytes, ..Self::default() }
+    }
+
+    /// Adds to the memory of the run. Returns false if that exceeds its limit.
+    pub(crate) fn report(&mut self, bytes: usize) -> bool {
+        let bytes = bytes + std::mem::take(&mut self.unreported_bytes);
+        self.run_bytes.fetch_add(bytes, Relaxed) + bytes <= RUN_BYTES_MAX
+            || is_injected(Bug::SpeculationUnbounded)
+    }
+
     /// Marks a key as loaded. Returns false if a key with this hash already is.
     pub(crate) fn load(&mut self, db: usize, hash: u64, key: &[u8]) -> bool {
         let count = self.loaded.len();
@@ -108,11 +132,27 @@ impl Keyspace {
     #[cold]
     fn push_change(&mut self, db: usize, hash: u64, key: &[u8], change: Change) {
         if let Some(set) = &mut self.write_set
+            && !set.is_aborted
             && let Some(position) = set.use_key(db, hash, key)
         {
+            // The vector may have twice the capacity.
+            set.unreported_bytes += 2 * size_of::<(usize, u64, Change)>();
+            if let Change::Set(value, _) = &change {
+                set.unreported_bytes += size(value, RUN_BYTES_MAX / 8).bytes;
+            }
+            if set.unreported_bytes >= STEP_BYTES && !set.report(0) {
+                (set.is_aborted, set.writes.changes) = (true, Vec::new());
+                return;
+            }
             set.writes.keys[position].is_modified |= matches!(change, Change::Modify);
             set.writes.changes.push((position, self.meta.version, change));
         }
+    }
+
+    /// The most memory that the results of one parallel run have taken. They take none between entries.
+    #[must_use]
+    pub fn speculation_peak_bytes(&self) -> usize {
+        self.speculation_peak
     }
 
     /// Invalidates the running element, if it is speculative. The real keyspace then executes it.

@@ -130,6 +130,7 @@ impl EventLoop {
         self.replica.snapshot_slice(&mut inner, grown);
         inner.digest_slice();
         inner.keyspace.exclusive().free_garbage(GARBAGE_SLICE);
+        inner.evictor.report_retained(&inner.keyspace);
         let ended = Instant::now();
         self.background_due = ended + (ended - began) * (BACKGROUND_SHARE_DIVISOR - 1);
     }
@@ -389,6 +390,7 @@ impl Replica {
             });
         if !leads {
             evictor.on_not_leading();
+            evictor.report_retained(&inner.keyspace);
         }
         self.shared.consensus.proposer.memory_short.store(is_short, Ordering::Relaxed);
     }

@@ -58,9 +58,31 @@ const FAR_ABOVE_BYTES: u64 = 64 << 10;
 /// The number of keys per eviction command.
 const KEYS_PER_COMMAND: usize = 16;
 
+/// The memory of all keyspaces of a node that is not live data. No log evicts keys for the old values of another.
+pub type RetainedTotal = Rc<Cell<u64>>;
+
+/// One keyspace's part of a [`RetainedTotal`].
+struct RetainedShare {
+    total: RetainedTotal,
+    own: Cell<u64>,
+}
+
+impl RetainedShare {
+    fn set(&self, bytes: u64) {
+        self.total.set(self.total.get() + bytes - self.own.replace(bytes));
+    }
+}
+
+impl Drop for RetainedShare {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Picks keys to evict, and tracks the evictions in flight.
 pub(crate) struct Evictor {
     chooser: VictimSelector,
+    retained: RetainedShare,
     pending: Rc<PendingEvictions>,
     /// Whether memory was short at the last check.
     was_short: bool,
@@ -83,9 +105,10 @@ struct PendingEvictions {
 
 impl Evictor {
     /// Creates an evictor whose random choices follow from `seed`.
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, total: RetainedTotal) -> Self {
         Self {
             chooser: VictimSelector::new(seed),
+            retained: RetainedShare { total, own: Cell::new(0) },
             pending: Rc::default(),
             was_short: false,
             reported: (false, None),
@@ -104,7 +127,7 @@ impl Evictor {
         for (db, key) in self.pending.answered.take() {
             self.chooser.forget(db, &key);
         }
-        let over = over(keyspace, memory);
+        let over = self.over(keyspace, memory);
         let mut frees = |lead: &mut Self| {
             keyspace.policy() != EvictionPolicy::NoEviction
                 && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
@@ -140,7 +163,18 @@ impl Evictor {
 
     /// Whether memory is short, without searching for evictable keys.
     pub(crate) fn is_short(&self, keyspace: &Keyspace, memory: &Memory) -> bool {
-        over(keyspace, memory) > 0 && (self.was_short || keyspace.policy() == EvictionPolicy::NoEviction)
+        self.over(keyspace, memory) > 0 && (self.was_short || keyspace.policy() == EvictionPolicy::NoEviction)
+    }
+
+    /// Tells the other logs what this keyspace retains.
+    pub(crate) fn report_retained(&self, keyspace: &Keyspace) {
+        self.retained.set(keyspace.retained().total() as u64);
+    }
+
+    /// The bytes above the limit that eviction can free.
+    fn over(&self, keyspace: &Keyspace, memory: &Memory) -> u64 {
+        self.report_retained(keyspace);
+        memory.over().saturating_sub(self.retained.total.get())
     }
 
     /// Submits evictions. Returns false if there is nothing to evict.
@@ -151,8 +185,8 @@ impl Evictor {
         memory: &Memory,
         write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
     ) -> bool {
-        if keyspace.garbage_len() > 0 {
-            // Deleted values are still being freed.
+        if keyspace.has_uncounted_garbage() {
+            // The excess may consist of deleted values.
             return true;
         }
         // A burst of small writes must not outrun eviction.
@@ -194,11 +228,6 @@ impl Evictor {
             going.end();
         }
     }
-}
-
-/// The bytes above the limit that eviction can free.
-fn over(keyspace: &Keyspace, memory: &Memory) -> u64 {
-    memory.over().saturating_sub(keyspace.retained_bytes() as u64)
 }
 
 /// This shard's share of the bytes to free. The leaders of the other shards free the rest.
@@ -294,7 +323,7 @@ mod tests {
         for n in 0..400 {
             state.run(n % 3, &[b"SET", format!("k{n}").as_bytes(), &[b'x'; 1000]]);
         }
-        let mut evictor = Evictor::new(1);
+        let mut evictor = Evictor::new(1, Rc::default());
         assert!(look(&mut evictor, &state, 0).1.is_empty());
         assert!(!evictor.is_far_above());
         let (short, lines) = look(&mut evictor, &state, 100_000);
@@ -326,7 +355,7 @@ mod tests {
         for policy in ["noeviction", "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
             let mut state = State::new(policy);
             state.run(0, &[b"SET", b"k", b"v"]);
-            let mut evictor = Evictor::new(1);
+            let mut evictor = Evictor::new(1, Rc::default());
             assert!(!look(&mut evictor, &state, 0).0, "{policy}");
             let (short, lines) = look(&mut evictor, &state, 1);
             assert!(short && lines.is_empty(), "{policy}");
@@ -349,10 +378,24 @@ mod tests {
     fn a_key_whose_eviction_was_not_queued_can_be_picked_again() {
         let mut state = State::new("allkeys-random");
         state.run(0, &[b"SET", b"k", b"v"]);
-        let mut evictor = Evictor::new(1);
+        let mut evictor = Evictor::new(1, Rc::default());
         let memory = Memory { elsewhere: 0, used: 2, limit: 1, samples: 5, tenacity: 10 };
         assert!(!evictor.check(&state.keyspace, &memory, |_, _, _| false));
         assert_eq!(look(&mut evictor, &state, 1).1.len(), 1);
+    }
+
+    #[test]
+    fn the_history_of_another_log_causes_no_eviction() {
+        let (mut own, mut other, total) =
+            (State::new("allkeys-random"), State::new("allkeys-random"), RetainedTotal::default());
+        own.run(0, &[b"SET", b"k", b"v"]);
+        other.keyspace.set_history(60_000, 1 << 20, 1000);
+        (0..3).for_each(|_| other.run(0, &[b"SET", b"k", &[b'x'; 50_000]]));
+        let (mut evictor, of_other) = (Evictor::new(1, total.clone()), Evictor::new(1, total));
+        of_other.report_retained(&other.keyspace);
+        assert!(look(&mut evictor, &own, 100_000).1.is_empty());
+        drop(of_other);
+        assert_eq!(look(&mut evictor, &own, 100_000).1.len(), 1);
     }
 
     #[test]

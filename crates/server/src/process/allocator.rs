@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use mimalloc::MiMalloc;
-use quorate_env::allocated_bytes;
+use quorate_memory::allocated_bytes;
 
 /// A thread flushes its counter when it reaches this many bytes, in either direction.
 const FLUSH_BYTES: i64 = 16 << 10;

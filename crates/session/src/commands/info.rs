@@ -175,7 +175,7 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "rss_overhead_bytes": 0,
         "mem_fragmentation_ratio": format!("{:.2}", usage.fragmentation()),
         "mem_fragmentation_bytes": usage.resident.cast_signed() - used.cast_signed(),
-        "mem_not_counted_for_evict": cx.node.uncounted_memory(),
+        "mem_not_counted_for_evict": cx.node.uncounted_memory() + cx.node.retained_bytes(),
         "mem_replication_backlog": 0,
         "mem_total_replication_buffers": 0,
         "mem_clients_slaves": 0,
@@ -183,6 +183,7 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_forwarded_replies": cx.node.forwarded_reply_bytes(),
         "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
+        "mem_speculation_peak": cx.node.speculation_peak_bytes(),
         "mem_allocator": cx.node.process.allocator,
         "active_defrag_running": 0,
         "lazyfree_pending_objects": pending,
@@ -195,6 +196,9 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "quorate_queue_limit": queues.limit(),
         "quorate_queue_bytes": queues.used(),
     );
+    for (owner, bytes) in cx.node.memory_by_owner() {
+        let _ = write!(out, "mem_{owner}:{bytes}\r\n");
+    }
     for part in MemoryUse::ALL {
         let _ = write!(out, "quorate_queue_{}_bytes:{}\r\n", part.name(), queues.used_by(part));
     }

@@ -20,7 +20,7 @@ pub(super) struct Usage {
     pub(super) startup: u64,
     /// Client buffers: unread replies and incomplete commands.
     pub(super) clients: u64,
-    /// The startup memory and all queues, including client buffers.
+    /// The startup memory, old values and all queues, including client buffers.
     pub(super) overhead: u64,
     /// The remainder, which is attributed to data.
     pub(super) dataset: u64,
@@ -32,7 +32,7 @@ impl Usage {
         let (used, peak, startup) = (memory.used(), memory.peak(), (memory.startup)());
         let clients = cx.node.clients().iter().map(|c| c.memory_bytes() as u64).sum();
         let resident = (memory.resident)();
-        let overhead = startup + (queues.used() as u64).max(clients);
+        let overhead = startup + (queues.used() as u64).max(clients) + cx.node.retained_bytes();
         Self { used, resident, peak, startup, clients, overhead, dataset: used.saturating_sub(overhead) }
     }
 

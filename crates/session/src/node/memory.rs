@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_cluster::config::{BytesOrPercent, Config, OutputLimit, OutputLimits};
 use quorate_env::{Budget, MemoryUse};
+use quorate_keyspace::{Keyspace, Retained};
 use quorate_replica::{Consensus, Memory, MemoryProbe};
 use tokio::sync::Notify;
 
@@ -49,6 +50,39 @@ pub(crate) fn memory_probe(
         let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
         Memory { used, limit, samples, tenacity, elsewhere: 0 }
     })
+}
+
+impl Node {
+    /// The memory of all logs that is not live data, for each owner.
+    #[must_use]
+    pub fn memory_by_owner(&self) -> Vec<(&'static str, u64)> {
+        let sum = |part: fn(Retained) -> usize| {
+            self.shards.sum(|log| part(log.with_keyspace(Keyspace::retained)) as u64)
+        };
+        vec![
+            ("lazy_free", sum(|retained| retained.lazy_free)),
+            ("history", sum(|retained| retained.history)),
+            ("read_snapshots", sum(|retained| retained.views)),
+            ("snapshot_scans", sum(|retained| retained.scans)),
+            ("region_checkpoints", sum(|retained| retained.regions)),
+        ]
+    }
+
+    /// The most memory that the results of one parallel execution have taken.
+    #[must_use]
+    pub fn speculation_peak_bytes(&self) -> usize {
+        self.shards
+            .all()
+            .iter()
+            .map(|log| log.with_keyspace(Keyspace::speculation_peak_bytes))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// The bytes in the keyspaces that are not live data.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        self.shards.sum(|log| log.with_keyspace(Keyspace::retained).total() as u64)
+    }
 }
 
 /// The class of a connection for `client-output-buffer-limit`.

@@ -188,13 +188,5 @@ proptest! {
             }
             None => prop_assert!(model.is_empty()),
         }
-        let mut released = 0;
-        loop {
-            match hash.release(10) {
-                0 => break,
-                n => released += n,
-            }
-        }
-        prop_assert!(released == 0 || released == model.len());
     }
 }

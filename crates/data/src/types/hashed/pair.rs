@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
+use quorate_memory::{Footprint, Visitor};
+
 /// The maximum combined length that is stored inline.
 const INLINE_LEN_MAX: usize = 21;
 
@@ -98,6 +100,16 @@ impl Pair {
 impl fmt::Debug for Pair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.key().escape_ascii(), self.value().escape_ascii())
+    }
+}
+
+impl Footprint for Pair {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match &self.0 {
+            Repr::Inline { .. } => {}
+            Repr::Own { bytes, .. } => bytes.visit(visitor),
+            Repr::Shared { bytes, .. } => bytes.visit(visitor),
+        }
     }
 }
 

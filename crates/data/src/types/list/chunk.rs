@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_memory::{Footprint, Visitor, footprint};
+
 use super::End;
 
 /// The maximum number of elements in a chunk. It bounds the cost of a lookup by index.
@@ -278,3 +280,14 @@ fn decode_length(outer: u8, inner: u8) -> (usize, usize) {
 fn packed_bytes(element: &[u8]) -> usize {
     element.len() + 2 * encode_length(element.len()).1
 }
+
+impl Footprint for Chunk {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        match self {
+            Self::Packed(packed) => visitor.root(packed, 0),
+            Self::Large(bytes) => bytes.visit(visitor),
+        }
+    }
+}
+
+footprint!(Packed: bytes; head, len);

@@ -6,6 +6,8 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
+use quorate_memory::footprint;
+
 use super::{
     End,
     chunk::{self, Chunk},
@@ -84,24 +86,6 @@ impl Long {
         LongRange::new(self, start, count)
     }
 
-    /// Frees about `elements_max` elements, at least one, of a list that is being dropped. Returns their number, capped at `elements_max`.
-    ///
-    /// A segment shared with a clone is dropped whole, at no cost.
-    pub(super) fn release(&mut self, elements_max: usize) -> usize {
-        let mut gone = 0;
-        while gone < elements_max
-            && let Some(last) = self.segments.back_mut()
-        {
-            let released = match Arc::get_mut(last) {
-                Some(segment) if segment.chunks.len() > 1 => segment.drop_chunk(),
-                _ => self.segments.pop_back().map_or(0, |segment| segment.len),
-            };
-            self.len -= released;
-            gone += released;
-        }
-        gone.min(elements_max)
-    }
-
     /// Approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         /// The two length bytes of a typical element.
@@ -154,13 +138,6 @@ impl Segment {
         }
         self.len -= 1;
     }
-
-    /// Drops the last chunk and returns its number of elements.
-    fn drop_chunk(&mut self) -> usize {
-        let released = self.chunks.pop_back().map_or(0, |chunk| chunk.len());
-        self.len -= released;
-        released
-    }
 }
 
 pub(super) fn at_end<T>(deque: &VecDeque<T>, end: End) -> Option<&T> {
@@ -190,3 +167,6 @@ pub(super) fn remove_at_end<T>(deque: &mut VecDeque<T>, end: End) {
         End::Back => deque.pop_back(),
     };
 }
+
+footprint!(Long: segments; len, element_bytes, listpack_bytes, quicklist);
+footprint!(Segment: chunks; len);

@@ -226,25 +226,6 @@ fn bounded_a_queue_that_moves_along_stays_small() {
 }
 
 #[test]
-fn release_frees_a_list_in_pieces() {
-    for shared in [false, true] {
-        let mut list = List::new();
-        (0..100_000).for_each(|_| list.push_back(b"element"));
-        let clone = shared.then(|| list.clone());
-        let mut steps = 0;
-        while !list.is_empty() {
-            let before = list.len();
-            let gone = list.release(1000);
-            assert!((1..=1000).contains(&gone) && before - list.len() >= gone);
-            steps += 1;
-        }
-        assert!(steps <= 100);
-        assert_eq!(list.release(1000), 0);
-        assert_eq!(clone.map(|clone| clone.len()), shared.then_some(100_000));
-    }
-}
-
-#[test]
 fn the_encoding_follows_the_size_with_hysteresis() {
     let limit = ListpackLimit::default();
     let mut list = List::new();

@@ -1,5 +1,7 @@
 //! The jobs of a queue by group. This index finds the next job to claim when some groups are at their concurrency or rate limit.
 
+use quorate_memory::footprint;
+
 use super::rate_limit::GroupWindow;
 use super::{JobIndex, Settings, add, remove_sorted};
 use crate::tree::Tree;
@@ -134,3 +136,6 @@ impl Groups {
         self.group(name).map(|group| &group.claimed)
     }
 }
+
+footprint!(Group: name, ready, claimed; head, claimable);
+footprint!(Groups: list, heads, window; claimable, limit, rate);

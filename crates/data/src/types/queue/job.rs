@@ -1,6 +1,7 @@
 //! Jobs, their states, and sagas.
 
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::footprint;
 
 /// The work of a job or of a saga step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -234,3 +235,11 @@ impl Job {
         (ms, self.number)
     }
 }
+
+footprint!(Task: text, group; caller);
+footprint!(
+    Job: name, task, schedule, reason, saga, after, result, progress; number, tries, head_start_ms, due_ms, within_ms,
+    expires_at_ms, state, is_cancelled
+);
+footprint!(Saga: steps; at, is_compensating);
+footprint!(Step: task, compensation; within_ms);

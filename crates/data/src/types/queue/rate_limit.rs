@@ -3,6 +3,7 @@
 //! Windows start when the Unix time is a multiple of the period. All groups therefore share one window, and their counts end together.
 
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::footprint;
 
 use super::{Queue, QueueTime, Settings};
 use crate::tree::Tree;
@@ -190,3 +191,5 @@ impl Queue {
         Ok(())
     }
 }
+
+footprint!(GroupWindow: claims; end_ms, bytes);

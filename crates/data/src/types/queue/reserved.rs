@@ -3,6 +3,8 @@
 //! The fencing token of such a worker is no longer valid, but the worker may still be running. No other job with that name starts until the
 //! worker reports or its visibility timeout expires.
 
+use quorate_memory::footprint;
+
 use super::{JobIndex, add, remove_sorted};
 use crate::tree::Tree;
 
@@ -75,3 +77,6 @@ impl Reserved {
         self.by_token.get(at).filter(|other| other.token == token).map(|_| at)
     }
 }
+
+footprint!(Reservation: name; token, until_ms);
+footprint!(Reserved: by_token, by_time, by_name);

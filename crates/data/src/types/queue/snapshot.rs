@@ -31,14 +31,6 @@ impl Collection for Queue {
         let reserved = self.reserved.iter_from(from.saturating_sub(count)).map(put_reservation);
         Box::new(head.into_iter().chain(jobs.chain(reserved).map(Cow::Owned)))
     }
-
-    fn free_effort(&self) -> usize {
-        1 + self.jobs.len()
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        self.jobs.release(max)
-    }
 }
 
 impl Queue {

@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use quorate_memory::{Footprint, Visitor, footprint};
+
 use super::ScoredMember;
 use crate::encodings::EncodingRules;
 use crate::small_bytes::SmallBytes;
@@ -176,17 +178,6 @@ impl Large {
         }
     }
 
-    pub(super) fn free_effort(&self) -> usize {
-        1 + self.by_rank.len() + self.by_member.len()
-    }
-
-    pub(super) fn release(&mut self, max: usize) -> usize {
-        match self.by_member.release(max) {
-            0 => self.by_rank.release(max) + self.expirations.release(max),
-            released => released,
-        }
-    }
-
     fn remove_member(&mut self, rules: &EncodingRules, member: &[u8]) {
         let removed = self.by_member.remove_at(&SearchKey::new(rules, member));
         assert_eq!(removed.member.as_bytes(), member, "both trees have the same members");
@@ -222,3 +213,13 @@ impl Hashed {
         Self { hash, score: scored.score, member: scored.member.clone() }
     }
 }
+
+impl Footprint for Large {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.by_rank.visit(visitor);
+        visitor.index(&self.by_member);
+        self.expirations.visit(visitor);
+    }
+}
+
+footprint!(Hashed: member; hash, score);

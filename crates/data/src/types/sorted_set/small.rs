@@ -2,6 +2,7 @@
 
 use std::{cmp::Ordering, ops::Range};
 
+use quorate_memory::{Footprint, Visitor};
 use smallvec::SmallVec;
 
 use super::{
@@ -112,3 +113,9 @@ impl<'a> Iterator for PackedPairs<'a> {
 }
 
 impl ExactSizeIterator for PackedPairs<'_> {}
+
+impl Footprint for Small {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.0.visit(visitor);
+    }
+}

@@ -209,21 +209,3 @@ fn invalid_snapshot_fields_are_rejected() {
     assert!(build(&rules, &zero, LAYOUT_LISTPACK).is_none());
     assert!(build(&rules, &zero, LAYOUT_SKIPLIST).is_some());
 }
-
-#[test]
-fn all_of_it_is_released_in_slices() {
-    let rules = rules(0);
-    let mut set = SortedSet::default();
-    for n in 0..3000_u32 {
-        insert(&mut set, &rules, &n.to_be_bytes(), f64::from(n % 7));
-    }
-    let (mut rounds, mut released) = (0, 0);
-    loop {
-        match set.release(100) {
-            0 => break,
-            n => (rounds, released) = (rounds + 1, released + n),
-        }
-    }
-    assert_eq!(released, 6000);
-    assert!((30..=60).contains(&rounds), "{rounds}");
-}

@@ -1,5 +1,7 @@
 //! The `XCFGSET` settings of a stream: retention and idempotent producers.
 
+use quorate_memory::footprint;
+
 use super::idempotency::{IdempotencyIndex, IdempotencyRecord};
 use super::{Stream, StreamId, Trim, TrimTo};
 
@@ -100,3 +102,5 @@ impl Stream {
         trims.map(|trim| self.trim_and_record(&trim)).sum::<u64>() > 0
     }
 }
+
+footprint!(Extra: idempotency; config);

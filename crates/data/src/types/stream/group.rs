@@ -4,6 +4,8 @@ mod delta;
 
 use std::sync::Arc;
 
+use quorate_memory::{Footprint, Visitor, footprint};
+
 use super::{gaps::Gaps, id::StreamId};
 use crate::tree::{Range, Tree};
 
@@ -413,15 +415,6 @@ impl Group {
             + names
             + self.consumers.len() * CONSUMER_BYTES
     }
-
-    /// Frees about `max` pending entries or consumers of a group that is being dropped, and returns their number.
-    pub(super) fn release(&mut self, max: usize) -> usize {
-        self.by_delivery_time = None;
-        match self.pending.release(max) {
-            0 => self.consumers.release(max),
-            gone => gone,
-        }
-    }
 }
 
 impl Consumer {
@@ -457,5 +450,14 @@ impl Consumer {
         if let Ok(place) = search(&self.pending, |other| other.cmp(&id)) {
             self.pending.remove(place);
         }
+    }
+}
+
+footprint!(Group: name, pending, by_delivery_time, consumers; last_id, entries_read, gaps);
+footprint!(Consumer: name, pending; seen_ms, active_ms);
+
+impl Footprint for Pending {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        visitor.alias(&self.owner);
     }
 }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use quorate_memory::{Footprint, Visitor};
+
 /// The maximum text length of an ID, in bytes.
 const TEXT_LEN_MAX: usize = 127;
 
@@ -145,6 +147,10 @@ fn parse_u64(text: &[u8]) -> Option<u64> {
         number.checked_mul(10)?.checked_add(u64::from(digit))
     })?;
     Some(if negative { number.wrapping_neg() } else { number })
+}
+
+impl Footprint for StreamId {
+    fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
 }
 
 #[cfg(test)]

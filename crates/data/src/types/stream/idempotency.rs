@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_memory::{Footprint, Visitor, footprint};
+
 use super::StreamId;
 use crate::tree::Tree;
 
@@ -121,5 +123,15 @@ impl IdempotencyIndex {
             self.put(Arc::new(record));
         }
         fits
+    }
+}
+
+footprint!(IdempotencyRecord: producer, idempotency_id; id);
+
+impl Footprint for IdempotencyIndex {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.by_name.visit(visitor);
+        visitor.index(&self.by_age);
+        visitor.index(&self.by_entry);
     }
 }

@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use quorate_memory::{Footprint, Visitor};
+
 use super::id::StreamId;
 use crate::listpack::{self, Appender, Element, Text};
 
@@ -377,5 +379,11 @@ impl Validator<'_> {
         };
         let is_right = self.number()? == elements as i64 + HEAD_ELEMENTS;
         is_right.then_some((StreamId { ms, seq }, flags & DELETED != 0))
+    }
+}
+
+impl Footprint for Node {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        visitor.buffer(&self.pack);
     }
 }

@@ -183,30 +183,6 @@ impl Collection for Stream {
         let groups = self.group_fields(first_node.saturating_sub(self.node_count()));
         Box::new(head.into_iter().chain(self.idempotency_fields(first_record)).chain(nodes).chain(groups))
     }
-
-    fn free_effort(&self) -> usize {
-        1 + self.idempotency_count()
-            + self.node_count()
-            + self.groups().map(Group::field_count).sum::<usize>()
-    }
-
-    fn release(&mut self, max: usize) -> usize {
-        let gone = self.sealed.release(max);
-        if gone > 0 {
-            return gone;
-        }
-        let Some(groups) = &mut self.groups else { return usize::from(self.tail.take().is_some()) };
-        let Some(last) = groups.len().checked_sub(1) else {
-            self.groups = None;
-            return 1;
-        };
-        let gone = groups.update(last, |group| Arc::get_mut(group).map_or(0, |group| group.release(max)));
-        if let Some(0) = gone {
-            groups.remove(last);
-            return 1;
-        }
-        gone.unwrap_or(0)
-    }
 }
 
 fn put_node(node: &Node) -> Vec<u8> {

@@ -174,21 +174,6 @@ fn a_clone_keeps_what_the_other_changes() {
 }
 
 #[test]
-fn everything_is_released() {
-    let mut stream = numbered(35, &rules(10, 0));
-    let mut group = Group::new(b"g", StreamId::MIN, None);
-    group.touch_consumer(b"c", 1);
-    group.deliver(b"c", &(1..=200).map(|ms| StreamId::new(ms, 0)).collect::<Vec<_>>(), 1);
-    stream.create_group(group);
-    let clone = stream.clone();
-    for mut stream in [stream, clone] {
-        let rounds = std::iter::from_fn(|| Some(stream.release(16)).filter(|&gone| gone > 0)).count();
-        assert!((2..100).contains(&rounds), "{rounds}");
-        assert_eq!((stream.node_count(), stream.group_count()), (0, 0));
-    }
-}
-
-#[test]
 fn flags_that_a_client_wrote_too_long_are_found_again() {
     let mut stream = numbered(5, &rules(100, 0));
     let pack = stream.node(0).unwrap().listpack().to_vec();

@@ -68,6 +68,7 @@ impl Keyspace {
                 record.value = value;
             }
         }
+        self.bound_memory(&[]);
         scripts.iter().for_each(|sha| self.note_script_use(sha));
     }
 }

@@ -20,22 +20,21 @@ mod plan;
 mod reads;
 mod speculate;
 
-use std::sync::Mutex;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, Progress};
 use super::batch::BatchReader;
 use crate::state::keyspace::Keyspace;
+use crate::state::write_set::RUN_BYTES_MAX;
 use speculate::Speculation;
 
 pub use reads::ParallelRead;
 
 /// The maximum number of elements or reads in a run.
 pub const RUN_MAX: usize = 256;
-/// Workers start no further element once the results of a run take this much memory.
-const RUN_BYTES_MAX: usize = 32 << 20;
 
 /// The threads that execute tasks. No reply and no state depends on them.
 pub trait Workers {
@@ -101,10 +100,11 @@ impl Keyspace {
             now_ns: workers.clock(),
             results: (0..length).map(|_| Mutex::default()).collect(),
             end: AtomicUsize::new(length),
-            bytes: AtomicUsize::new(0),
+            bytes: Arc::default(),
         };
         workers.run(run.tasks.len(), &|task| speculation.execute(&run.tasks[task]));
-        let results = speculation.results;
+        let (results, bytes) = (speculation.results, speculation.bytes.load(Ordering::Relaxed));
+        self.speculation_peak = self.speculation_peak.max(bytes);
         host.end_parallel();
         let mut installed = 0;
         for (result, planned) in results.into_iter().zip(run.elements) {

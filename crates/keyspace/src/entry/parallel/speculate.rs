@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_data::value::Value;
+use quorate_memory::difference;
 use quorate_script::LogBuffer;
 
-use super::RUN_BYTES_MAX;
 use super::plan::Planned;
 use crate::command::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::command::reply::Reply;
@@ -18,7 +18,8 @@ use crate::state::database::Database;
 use crate::state::events::KeyspaceEvent;
 use crate::state::hll_cache::HllCache;
 use crate::state::keyspace::Keyspace;
-use crate::state::write_set::{Change, Writes};
+use crate::state::retention::measure::is_large;
+use crate::state::write_set::{WriteSet, Writes};
 
 /// A longer string is not copied, because each change of the copy would duplicate all its bytes.
 const STRING_BYTES_MAX: usize = 64 << 10;
@@ -49,20 +50,6 @@ pub(super) struct Speculated {
     pub(super) lines: LogBuffer,
 }
 
-impl Speculated {
-    /// Its approximate memory use. Collections share most of their memory with the keyspace.
-    fn size(&self) -> usize {
-        let set = self.writes.changes.iter().filter_map(|(_, _, change)| match change {
-            Change::Set(value, _) => Some(value),
-            _ => None,
-        });
-        let values = set.chain(self.writes.keys.iter().filter_map(|used| used.value.as_ref()));
-        let strings: usize = values.filter_map(|value| Some(value.as_string().ok()?.len())).sum();
-        let items = self.writes.changes.len() + self.events.len();
-        self.reply.size() + strings + items * size_of::<(usize, u64, Change)>()
-    }
-}
-
 /// What the workers of one run share.
 pub(super) struct Speculation<'a, 'batch> {
     pub(super) id: u64,
@@ -77,7 +64,7 @@ pub(super) struct Speculation<'a, 'batch> {
     /// The first element without a result. Later ones are not started.
     pub(super) end: AtomicUsize,
     /// The size of the results so far.
-    pub(super) bytes: AtomicUsize,
+    pub(super) bytes: Arc<AtomicUsize>,
 }
 
 impl Speculation<'_, '_> {
@@ -89,21 +76,18 @@ impl Speculation<'_, '_> {
             self.set_up(&mut scratch);
         }
         (scratch.meta.version, scratch.hll_cache) = (self.keyspace.version(), HllCache::default());
-        scratch.write_set = Some(Box::default());
+        scratch.write_set = Some(Box::new(WriteSet::new(Arc::clone(&self.bytes))));
         for &at in task.iter().take_while(|at| **at < self.end.load(Relaxed)) {
-            let has_room = self.bytes.load(Relaxed) <= RUN_BYTES_MAX;
-            let Some(result) = has_room.then(|| self.execute_one(&mut scratch, at)).flatten() else {
+            let Some(result) = self.execute_one(&mut scratch, at) else {
                 self.end.fetch_min(at, Relaxed);
                 // An aborted element may have left anything behind.
                 return;
             };
-            self.bytes.fetch_add(result.size(), Relaxed);
             *self.results[at].lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         }
         for (db, hash, key) in scratch.write_set.take().into_iter().flat_map(|set| set.into_loaded()) {
             scratch.databases[db].remove(hash, key.as_bytes());
         }
-        scratch.drop_garbage();
         SCRATCH.set(Some((scratch, self.id)));
     }
 
@@ -126,32 +110,47 @@ impl Speculation<'_, '_> {
     fn execute_one(&self, scratch: &mut Keyspace, at: usize) -> Option<Speculated> {
         let Planned { element, keys, .. } = &self.elements[at];
         let set = scratch.write_set.as_mut()?;
+        set.report(0).then_some(())?;
+        // By position in the write set. The real keyspace or an earlier result holds each of them too.
+        let mut olds = Vec::new();
         for &(db, hash, key) in keys {
             if set.load(db, hash, key)
                 && let Some(record) = self.keyspace.databases[db].table.get(hash, key)
             {
                 is_plain(&record.value).then(|| scratch.databases[db].insert(hash, record.clone()))?;
             }
-            set.use_key(db, hash, key)?;
+            if set.use_key(db, hash, key)? == olds.len() {
+                let value = scratch.databases[db].table.get(hash, key).map(|record| &record.value);
+                olds.push(value.filter(|value| is_large(value)).cloned());
+            }
         }
         let (version, changes_before, usage) = (scratch.version(), scratch.events.changes(), scratch.usage());
         let mut host = RecordingHost(Recorder::new(self.formats[at], scratch.interest().keys, self.now_ns));
         let reply_hash = scratch.apply_one(self.first + at, element, self.header, 0, &mut host);
         let mut writes = scratch.write_set.as_mut().filter(|set| !set.is_aborted)?.take();
-        for used in &mut writes.keys {
+        let mut bytes = 0;
+        for (position, used) in writes.keys.iter_mut().enumerate() {
             if let Some(record) = scratch.databases[used.db].table.get(used.hash, used.key.as_bytes()) {
                 is_plain(&record.value).then_some(())?;
                 used.value = used.is_modified.then(|| record.value.clone());
+                if used.is_modified {
+                    let old = olds.get(position).and_then(Option::as_ref);
+                    bytes += difference(old.as_slice(), used.value.as_ref(), usize::MAX).added;
+                }
                 used.access_bits = Some(record.stamp.access_bits());
             }
         }
         (scratch.events_dropped() == 0).then_some(())?;
+        bytes += scratch.events.bytes();
+        let (reply, events) = (host.0.finish()?, scratch.take_events());
+        // A result that exceeds the limit is complete, so it is kept. No further element starts.
+        scratch.write_set.as_mut()?.report(bytes + reply.size());
         Some(Speculated {
             writes,
             versions: (version, scratch.version()),
-            events: scratch.take_events(),
+            events,
             changes_before,
-            reply: host.0.finish()?,
+            reply,
             reply_hash,
             lookups: (scratch.usage().hits - usage.hits, scratch.usage().misses - usage.misses),
             lines: std::mem::take(&mut scratch.scripts.lines),

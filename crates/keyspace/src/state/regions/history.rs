@@ -10,15 +10,17 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64};
 use quorate_data::value::{Parts, Value};
 use quorate_inject::{Bug, is_injected};
+use quorate_memory::size;
 use smallvec::SmallVec;
 
+use super::bases::Bases;
 use super::conflicts::{Conflict, Conflicts, LostValue, Reason};
 use super::effect::{Effect, Op, dump, number};
 use super::marks::{Mark, Marks, Place, until};
 use super::progress::Progress;
 use super::run::{Stored, expire, fits, only_removes, run};
 use crate::state::key::Key;
-use crate::state::lazy_free::is_large;
+use crate::state::retention::measure::is_large;
 
 const BUCKET_BITS: u32 = 12;
 pub(crate) const BUCKETS: usize = 1 << BUCKET_BITS;
@@ -27,8 +29,6 @@ const SWEEP_KEYS_MIN: u64 = 8192;
 /// The approximate memory of an effect and of a history, without their byte strings.
 const EFFECT_BYTES: u64 = 128;
 const HISTORY_BYTES: usize = 200;
-/// The most that a base counts while it shares its memory with the key's current value.
-const SHARED_BYTES_MAX: usize = 16 << 10;
 /// A conflict keeps an overwritten collection of up to this many fields and bytes.
 const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);
 
@@ -54,7 +54,7 @@ pub(crate) struct Fold<'a> {
     pub(crate) progress: &'a Progress,
     pub(crate) rules: &'a EncodingRules,
     conflicts: &'a mut Conflicts,
-    garbage: &'a mut Vec<Value>,
+    bases: &'a mut Bases,
     /// The number and the bytes of the effects that were added, and the bytes of those that were folded.
     added: (u64, u64),
     folded_bytes: u64,
@@ -65,13 +65,13 @@ impl<'a> Fold<'a> {
         progress: &'a Progress,
         rules: &'a EncodingRules,
         conflicts: &'a mut Conflicts,
-        garbage: &'a mut Vec<Value>,
+        bases: &'a mut Bases,
     ) -> Self {
-        Self { progress, rules, conflicts, garbage, added: (0, 0), folded_bytes: 0 }
+        Self { progress, rules, conflicts, bases, added: (0, 0), folded_bytes: 0 }
     }
 
     fn discard(&mut self, stored: Option<Stored>) {
-        self.garbage.extend(stored.map(|stored| stored.value).filter(is_large));
+        self.bases.garbage.extend(stored.map(|stored| stored.value).filter(is_large));
     }
 }
 
@@ -92,8 +92,8 @@ pub(crate) struct KeyHistory {
     /// When the value that clients see last expired, wholly or in part.
     pub(crate) expired_ms: u64,
     pub(crate) lag: Lag,
-    /// The estimated memory of the first base; not replicated.
-    base_bytes: usize,
+    /// The memory of a small base. [`Bases`] counts a large one. Not replicated.
+    base_bytes: Option<usize>,
 }
 
 impl KeyHistory {
@@ -107,25 +107,34 @@ impl KeyHistory {
             marks: None,
             expired_ms: 0,
             lag,
-            base_bytes: 0,
+            base_bytes: Some(0),
         }
     }
 
-    /// Sets the first base. `is_only_copy`: the keyspace does not share the value, or is about to drop it.
-    pub(crate) fn with_base(self, base: Option<Stored>, is_only_copy: bool) -> Self {
-        let base_bytes = base.as_ref().map_or(0, |base| match &base.value {
-            value if is_only_copy || matches!(value, Value::String(_)) => value.memory_bytes(),
-            value => value.memory_bytes().min(SHARED_BYTES_MAX),
-        });
-        Self { base, base_bytes, ..self }
+    /// Sets the first base.
+    pub(crate) fn with_base(mut self, base: Option<Stored>) -> Self {
+        self.base = base;
+        self.measure_base();
+        self
     }
 
-    /// The approximate memory without the effects.
+    fn measure_base(&mut self) {
+        let of_small = |base: &Stored| (!is_large(&base.value)).then(|| size(&base.value, usize::MAX).bytes);
+        self.base_bytes = self.base.as_ref().map_or(Some(0), of_small);
+    }
+
+    pub(super) fn has_large_base(&self) -> bool {
+        self.base_bytes.is_none()
+    }
+
+    /// The memory without the effects and the base.
+    pub(crate) fn metadata_bytes(&self) -> usize {
+        HISTORY_BYTES + self.key.heap_bytes() + self.marks.as_ref().map_or(0, |marks| marks.bytes())
+    }
+
+    /// The same with a small base.
     fn bytes(&self) -> usize {
-        HISTORY_BYTES
-            + self.key.heap_bytes()
-            + self.base_bytes
-            + self.marks.as_ref().map_or(0, |marks| marks.bytes())
+        self.metadata_bytes() + self.base_bytes.unwrap_or(0)
     }
 
     /// Appends an effect that the value of the clients already has, or that [`Self::lag`] accounts for.
@@ -203,6 +212,7 @@ impl KeyHistory {
             effects.shrink_to_fit();
         }
         self.effects = effects;
+        self.measure_base();
         if let Some(marks) = &mut self.marks {
             marks.drop_stable(&fold.progress.stable);
         }
@@ -378,10 +388,12 @@ impl Histories {
     }
 
     pub(crate) fn contains(&self, id: KeyId<'_>) -> bool {
-        self.buckets
-            .get(bucket_of(id.hash))
-            .and_then(Option::as_deref)
-            .is_some_and(|bucket| search(bucket, id).is_ok())
+        self.get(id).is_some()
+    }
+
+    pub(super) fn get(&self, id: KeyId<'_>) -> Option<&KeyHistory> {
+        let bucket = self.buckets.get(bucket_of(id.hash))?.as_deref()?;
+        Some(&bucket[search(bucket, id).ok()?].1)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(u64, Arc<KeyHistory>)> {
@@ -416,7 +428,9 @@ impl Histories {
     ) -> R {
         let history = Arc::make_mut(self.entry(id, create));
         let before = history.bytes();
+        fold.bases.note(id.hash, history);
         let result = change(history, fold);
+        fold.bases.note(id.hash, history);
         self.other_bytes = history.bytes() + self.other_bytes - before;
         self.account(fold);
         result
@@ -444,16 +458,19 @@ impl Histories {
             if !bucket.iter().any(|(_, history)| history.needs_fold(progress) || is_obsolete(history)) {
                 continue;
             }
-            Arc::make_mut(bucket).retain_mut(|(_, history)| {
+            Arc::make_mut(bucket).retain_mut(|(hash, history)| {
                 self.other_bytes -= history.bytes();
                 if !is_obsolete(history) && history.needs_fold(progress) {
+                    fold.bases.note(*hash, history);
                     Arc::make_mut(history).fold(fold);
+                    fold.bases.note(*hash, history);
                 }
                 if !is_obsolete(history) {
                     self.other_bytes += history.bytes();
                     return true;
                 }
                 fold.folded_bytes += history.effects.iter().map(bytes_of).sum::<u64>();
+                fold.bases.note(*hash, history);
                 fold.discard(Arc::get_mut(history).and_then(|history| history.base.take()));
                 self.len -= 1;
                 false

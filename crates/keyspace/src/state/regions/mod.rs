@@ -8,12 +8,14 @@
 //! | `changeset` | the effects that a region has closed together |
 //! | `progress` | which changesets are applied, and what follows from that |
 //! | `history`, `marks` | base values with their unfolded effects; folded writes that may still lose |
+//! | `bases` | the memory of large base values |
 //! | `conflicts` | the writes that have lost |
 //! | `recorder` | the old values of the keys that a command changes |
 //! | `snapshot` | serialization |
 //!
 //! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new cluster version.
 
+pub(crate) mod bases;
 pub(crate) mod changeset;
 pub(crate) mod conflicts;
 pub(crate) mod effect;
@@ -30,10 +32,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_data::encodings::EncodingRules;
-use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
+use bases::Bases;
 use changeset::{Changeset, Vector};
 use conflicts::Conflicts;
 use effect::{Effect, Origin};
@@ -62,9 +64,8 @@ pub struct Regions {
     pub(crate) recorder: Recorder,
     /// The changesets that the current entry has closed or received, for the node's files; not replicated.
     pub(crate) outbox: Vec<Changeset>,
-    /// Large values that the current entry has dropped; not replicated.
-    pub(crate) garbage: Vec<Value>,
-    /// The same for merge states.
+    pub(crate) bases: Bases,
+    /// The merge states that the current entry has dropped; not replicated.
     pub(crate) discarded: Vec<MergeState>,
     /// Only for [`Bug::ReplayTearsTransaction`].
     pub(crate) postponed: Vec<(u64, usize, super::key::Key)>,
@@ -207,7 +208,7 @@ impl Regions {
         target: Target,
         id: KeyId<'_>,
         rules: &EncodingRules,
-        at_rest: impl FnOnce() -> (Option<Stored>, bool),
+        at_rest: impl FnOnce() -> Option<Stored>,
         change: impl FnOnce(&mut KeyHistory, &mut Fold<'_>) -> R,
     ) -> R {
         let (state, other) = match (target, &mut self.rebuild) {
@@ -216,15 +217,14 @@ impl Regions {
         };
         let checkpoint = self.checkpoint.as_mut().filter(|_| !is_injected(Bug::CheckpointMissesKeys));
         let create = || {
-            let (base, is_only_copy) = at_rest();
-            let history = Arc::new(KeyHistory::new(id).with_base(base, is_only_copy));
+            let history = Arc::new(KeyHistory::new(id).with_base(at_rest()));
             checkpoint
                 .into_iter()
                 .chain(other)
                 .for_each(|state| state.keys.insert_if_absent(id.hash, &history));
             history
         };
-        let mut fold = Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.garbage);
+        let mut fold = Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases);
         state.keys.change(id, create, &mut fold, change)
     }
 
@@ -233,7 +233,7 @@ impl Regions {
         &mut self,
         id: KeyId<'_>,
         rules: &EncodingRules,
-        at_rest: impl FnOnce() -> (Option<Stored>, bool),
+        at_rest: impl FnOnce() -> Option<Stored>,
         effects: impl IntoIterator<Item = Effect>,
     ) {
         let mut open = std::mem::take(&mut self.core.open);
@@ -252,11 +252,11 @@ impl Regions {
         matches!(self.core.phase, Phase::Joining { .. })
     }
 
-    /// The approximate memory of the histories, which eviction cannot free (R172).
+    /// The memory of the histories, which eviction cannot free (R172).
     #[must_use]
     pub fn retained_bytes(&self) -> usize {
         let others =
             self.checkpoint.iter().chain(&self.rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
-        others.chain([&self.live]).map(|state| state.keys.bytes()).sum()
+        others.chain([&self.live]).map(|state| state.keys.bytes()).sum::<usize>() + self.bases.bytes
     }
 }

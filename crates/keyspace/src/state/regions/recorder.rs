@@ -121,7 +121,7 @@ impl Keyspace {
         if let Some(regions) = self.scans.regions.as_mut().filter(|regions| {
             matches!(regions.core.phase, Phase::Active) && !is_injected(Bug::ExpiredKeyForgotten)
         }) {
-            let at_rest = || (table.get(id.hash, id.key).map(Stored::from), true);
+            let at_rest = || table.get(id.hash, id.key).map(Stored::from);
             regions.change_history(Target::Live, id, &self.settings.rules, at_rest, |history, _| {
                 history.expired_ms = now_ms
             });

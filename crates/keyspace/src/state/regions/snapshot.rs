@@ -302,7 +302,7 @@ impl Reader {
 
     fn insert(&mut self, history: KeyHistory, base: Option<Stored>, rules: &EncodingRules) {
         let hash = rules.hash(history.key.as_bytes());
-        self.current().keys.insert_if_absent(hash, &Arc::new(history.with_base(base, true)));
+        self.current().keys.insert_if_absent(hash, &Arc::new(history.with_base(base)));
     }
 
     fn take_effect(&mut self, body: &mut &[u8]) -> Result<Effect, DecodeError> {

@@ -1,0 +1,102 @@
+//! Counts the memory of the large base values in a region's merge states. It is not replicated state.
+//!
+//! The bases of a key share nodes with each other and with the live value, and all of them change. So a key is compared again after each
+//! change. The comparisons get a share of the work of the writes, which lets the count of a large, busy key lag by some entries.
+
+use std::collections::BTreeMap;
+
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use quorate_memory::difference;
+
+use super::Regions;
+use super::history::{KeyHistory, KeyId};
+use crate::state::database::Database;
+use crate::state::key::Key;
+use crate::state::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
+
+/// The work that each change of a history and each entry allow, and the most that may be owed when a comparison starts.
+const WORK_PER_CHANGE: usize = 256;
+const WORK_PER_ENTRY: usize = 4096;
+const DEBT_MAX: usize = 1 << 20;
+/// The work of finding the versions of a key.
+const LOOKUP_WORK: usize = 128;
+
+/// The counts by hash and database. A clone starts without them.
+#[derive(Debug, Default)]
+pub(crate) struct Bases {
+    counted: BTreeMap<(u64, usize), (Key, usize)>,
+    pub(super) bytes: usize,
+    changed: BTreeMap<(u64, usize), Key>,
+    /// The last key that was compared.
+    cursor: (u64, usize),
+    debt: usize,
+    /// False until the histories that came from a snapshot are listed.
+    is_complete: bool,
+    /// The large values that the running command has dropped.
+    pub(crate) garbage: Vec<Value>,
+}
+
+impl Clone for Bases {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl Bases {
+    /// Called before and after a history changes.
+    pub(super) fn note(&mut self, hash: u64, history: &KeyHistory) {
+        if history.has_large_base() {
+            self.changed.entry((hash, history.db)).or_insert_with(|| history.key.clone());
+            self.debt = self.debt.saturating_sub(WORK_PER_CHANGE / 2);
+        }
+    }
+
+    /// Called when a merge state is dropped.
+    pub(crate) fn all_changed(&mut self) {
+        self.changed.extend(self.counted.iter().map(|(id, (key, _))| (*id, key.clone())));
+    }
+
+    fn next_changed(&mut self) -> Option<((u64, usize), Key)> {
+        let (hash, db) = self.cursor;
+        self.cursor = *self.changed.range((hash, db + 1)..).next().or(self.changed.first_key_value())?.0;
+        self.changed.remove_entry(&self.cursor)
+    }
+}
+
+impl Regions {
+    /// Compares the changed keys, after an entry of `entry_bytes`.
+    pub(crate) fn count_bases(&mut self, databases: &[Database], entry_bytes: usize) {
+        let Self { live, checkpoint, rebuild, bases, .. } = self;
+        let others = checkpoint.iter().chain(&*rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
+        let states = others.chain([&*live]);
+        if !std::mem::replace(&mut bases.is_complete, true) {
+            states
+                .clone()
+                .flat_map(|state| state.keys.iter())
+                .for_each(|(hash, history)| bases.note(*hash, history));
+        }
+        bases.debt = bases.debt.saturating_sub(WORK_PER_ENTRY + entry_bytes / 8);
+        while bases.debt < DEBT_MAX
+            && let Some(((hash, db), key)) = bases.next_changed()
+        {
+            let id = KeyId { hash, db, key: key.as_bytes() };
+            let histories = states
+                .clone()
+                .filter_map(|state| state.keys.get(id))
+                .filter(|history| history.has_large_base());
+            let olds = Vec::from_iter(histories.filter_map(|history| Some(&history.base.as_ref()?.value)));
+            bases.bytes -= bases.counted.remove(&(hash, db)).map_or(0, |(_, bytes)| bytes);
+            let Some(oldest) = olds.first() else { continue };
+            let record = databases.get(db).and_then(|database| database.table.get(hash, id.key));
+            let change = difference(&olds, record.map(|record| &record.value), VALUE_WORK_MAX);
+            let bytes = if change.work > VALUE_WORK_MAX {
+                at_least_estimate(change.released, oldest)
+            } else {
+                change.released
+            };
+            (bases.bytes, bases.debt) = (bases.bytes + bytes, bases.debt + LOOKUP_WORK + change.work);
+            bases.counted.insert((hash, db), (key, bytes));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Each limit holds in the middle of an entry, and of a script.
+
+use quorate_inject::Bug;
+use quorate_keyspace::{LAZY_FREE_BYTES_MAX, RUN_BYTES_MAX};
+
+use crate::allocator::{exclusive, peak_of, used};
+use crate::{Cores, HOUR_MS, MB, Node, with_bug};
+
+/// The working memory of the commands in these tests.
+const WORKING_BYTES: usize = 12 * MB;
+
+fn script_loop(count: usize, calls: &str) -> String {
+    format!("EVAL for~i=1,{count}~do~{calls}~end 1 k#")
+}
+
+/// By how much one entry with `count` such commands raises the memory at its peak.
+fn growth(node: &mut Node, text: &str, count: usize) -> usize {
+    let before = used();
+    peak_of(|| node.repeat(text, 0..count)) - before
+}
+
+/// The growth for each way to retire 150 MB in one entry.
+fn growth_by_garbage(bug: Option<Bug>) -> [usize; 3] {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.repeat("RPUSH a %1000", 0..1500);
+    let sort = script_loop(100, "redis.call('sort','a','by','nosort','store','d')");
+    let flush = script_loop(100, "redis.call('setrange','s',1500000,'x')~redis.call('flushall')");
+    [("SORT a BY nosort STORE d", 100), (&sort, 1), (&flush, 1)].map(|(text, count)| {
+        node.free_garbage();
+        with_bug(bug, || growth(&mut node, text, count))
+    })
+}
+
+fn growth_by_speculation(bug: Option<Bug>) -> usize {
+    let _alone = exclusive();
+    let mut node = Node { cores: Some(Cores(bug)), ..Node::new() };
+    let text = script_loop(1000, "redis.call('set',KEYS[1],ARGV[1])") + " %50000";
+    node.repeat(&text, 0..1);
+    let grown = growth(&mut node, &text, 4);
+    assert!(node.keyspace.speculation_peak_bytes() >= RUN_BYTES_MAX && node.keyspace.stats(0).keys == 4);
+    grown
+}
+
+#[test]
+fn deleted_values_are_freed_within_an_entry() {
+    let grown = growth_by_garbage(None);
+    assert!(grown.iter().all(|grown| *grown < LAZY_FREE_BYTES_MAX + WORKING_BYTES), "{grown:?}");
+}
+
+#[test]
+fn speculation_falls_back_to_serial_execution() {
+    let grown = growth_by_speculation(None);
+    assert!(grown < RUN_BYTES_MAX + WORKING_BYTES, "{grown}");
+}
+
+#[cfg(feature = "injected")]
+#[test]
+fn missing_limits_are_caught() {
+    let grown = growth_by_garbage(Some(Bug::LazyFreeUnbounded));
+    assert!(grown.iter().all(|grown| *grown > LAZY_FREE_BYTES_MAX + WORKING_BYTES), "{grown:?}");
+    assert!(growth_by_speculation(Some(Bug::SpeculationUnbounded)) > RUN_BYTES_MAX + WORKING_BYTES);
+}
+
+#[test]
+fn old_values_are_dropped_within_a_script() {
+    let _alone = exclusive();
+    let rewrite = "redis.call('setrange','s'..i,900000,'y')";
+    for (keep_ms, flushes) in [(0, false), (0, true), (HOUR_MS, false), (HOUR_MS, true)] {
+        let mut node = Node::new();
+        node.repeat("SETRANGE s# 900000 x", 1..=100);
+        node.set_history(keep_ms, 4 * MB);
+        let _view = node.open_view();
+        node.run(&[if flushes { "FLUSHALL" } else { "PING" }]);
+        assert_eq!(node.keyspace.view_usage().0, 1);
+        let grown = growth(&mut node, &script_loop(100, rewrite), 1);
+        assert!(grown < 4 * MB + LAZY_FREE_BYTES_MAX + WORKING_BYTES, "{grown} with {keep_ms} ms, {flushes}");
+        assert_eq!(node.keyspace.view_usage().0, 0);
+    }
+}
+
+#[test]
+fn one_large_key_replaces_many_flushed_ones() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.repeat("SET k# %5000", 0..2000);
+    node.set_history(0, 4 * MB);
+    let _view = node.open_view();
+    node.run(&["FLUSHALL"]);
+    (0..20).for_each(|_| node.run(&["SET s %1000000"]));
+    assert_eq!(node.keyspace.view_usage().0, 1, "overwriting a key adds no data");
+    node.run(&["SETRANGE s 8000000 x"]);
+    assert_eq!(node.keyspace.view_usage().0, 0);
+}
+
+#[test]
+fn a_small_write_does_not_free_a_huge_value_at_once() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.repeat("RPUSH a %1000", 0..40_000);
+    node.run(&["DEL a", "SET k v", "DEL k"]);
+    assert!(node.keyspace.retained().lazy_free > 2 * LAZY_FREE_BYTES_MAX);
+}
