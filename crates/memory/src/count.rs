@@ -36,7 +36,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// Follows the references that `follows` accepts, depth first.
-    fn descend(&mut self, work_max: usize, follows: impl Fn(&Reference<'_>) -> bool) -> Count {
+    fn descend(&mut self, work_max: usize, mut follows: impl FnMut(&Reference<'_>) -> bool) -> Count {
         while self.work <= work_max
             && let Some(reference) = self.references.pop()
         {
@@ -82,9 +82,15 @@ pub fn size(value: &impl Footprint, work_max: usize) -> Count {
 }
 
 /// Like [`size`], without the subtrees that other values share. Single elements always count, because a value may have several references
-/// to one.
-pub fn unshared_size(value: &impl Footprint, work_max: usize) -> Count {
-    Visitor::of([value]).descend(work_max, |reference| !reference.is_node || reference.target.is_unique())
+/// to one. Also returns whether there is a shared subtree.
+pub fn unshared_size(value: &impl Footprint, work_max: usize) -> (Count, bool) {
+    let mut has_shared = false;
+    let size = Visitor::of([value]).descend(work_max, |reference| {
+        let is_shared = reference.is_node && !reference.target.is_unique();
+        has_shared |= is_shared;
+        !is_shared
+    });
+    (size, has_shared)
 }
 
 /// Compares old versions of a value with the new one. Shared subtrees are skipped, so the work follows the size of the change.

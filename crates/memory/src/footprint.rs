@@ -122,6 +122,12 @@ impl<'a> Visitor<'a> {
         self.push(node, self.rank, true);
     }
 
+    /// Reports nodes that are at the same depth in all versions of the value.
+    pub fn nodes<T: Footprint>(&mut self, nodes: &'a VecDeque<Arc<T>>) {
+        self.allocation(nodes.capacity() * size_of::<Arc<T>>());
+        nodes.iter().for_each(|node| self.root(node, 0));
+    }
+
     /// Reports shared bytes.
     pub fn buffer(&mut self, bytes: &'a Arc<Vec<u8>>) {
         self.push(bytes, BUFFER, false);

@@ -28,6 +28,8 @@ const WORDS_MAX: usize = 8;
 const WORD_BYTES_MAX: usize = 64;
 /// The history is kept a little longer than configured, so that a read as of `history-keep` ago succeeds.
 const KEEP_MARGIN_MS: u64 = 1000;
+/// A slice of expiry ends when it has dropped this many bytes for each change that it may drop.
+const SLICE_BYTES_PER_CHANGE: usize = 4 << 10;
 /// How much history is kept while it is held.
 const HOLD_MS: u64 = 3_600_000;
 
@@ -491,10 +493,12 @@ impl Keyspace {
         self.scans.history.as_deref().is_some_and(History::has_expired)
     }
 
-    /// Drops up to `max` of those changes.
+    /// Drops up to `max` of those changes, and fewer if they are large.
     pub(super) fn drop_expired_history(&mut self, max: usize) {
+        let bytes = |keyspace: &Self| keyspace.scans.history.as_ref().map_or(0, |history| history.bytes);
+        let bytes_min = bytes(self).saturating_sub(max.saturating_mul(SLICE_BYTES_PER_CHANGE));
         for _ in 0..max {
-            if !self.has_expired_history() || !self.drop_oldest_change() {
+            if !self.has_expired_history() || bytes(self) < bytes_min || !self.drop_oldest_change() {
                 break;
             }
         }
@@ -527,7 +531,7 @@ impl Keyspace {
         match self.scans.views.holds(change.hash, key) {
             true => self.scans.views.adopt(change.before.value, change.value_bytes),
             false if matches!(change.before.value, Value::String(_)) => {}
-            false => self.scans.garbage.push_counted(change.before.value, change.value_bytes),
+            false => self.scans.garbage.push_value(change.before.value, Some(change.value_bytes)),
         }
         true
     }

@@ -49,14 +49,13 @@ impl FreeQueue {
         self.nodes.is_empty() && self.garbage.is_empty()
     }
 
-    /// Frees a small value, or the first part of a large one. Returns the freed bytes, and whether a rest was queued.
-    pub(super) fn push(&mut self, value: Value) -> (usize, bool) {
+    /// Frees a small value, or the first part of a large one. Returns the freed bytes.
+    pub(super) fn push(&mut self, value: Value) -> usize {
         let mut nodes = Reclaimer::default();
         let freed = nodes.push(value).bytes + nodes.free(WORK_AT_ONCE).bytes;
-        let is_queued = !nodes.is_empty();
-        self.values += usize::from(is_queued);
+        self.values += usize::from(!nodes.is_empty());
         self.nodes.append(nodes);
-        (freed, is_queued)
+        freed
     }
 
     /// Frees until the work reaches `work_max`, or the freed memory `bytes_max`. Returns the freed bytes.
@@ -107,7 +106,7 @@ impl FreeQueue {
 pub(crate) struct LazyFree {
     queue: FreeQueue,
     bytes: usize,
-    /// Something in the queue was too large to count.
+    /// The queue may retain more than `bytes`.
     has_uncounted: bool,
     is_over_limit: bool,
 }
@@ -122,16 +121,32 @@ impl LazyFree {
         self.is_over_limit
     }
 
-    /// Takes a value that retains `bytes`.
-    pub(super) fn push_counted(&mut self, value: Value, bytes: usize) {
-        if let (freed, true) = self.queue.push(value) {
-            self.set_bytes(self.bytes + bytes.saturating_sub(freed));
+    /// Takes a value, and the bytes that it retains if they are known.
+    #[inline(never)]
+    pub(super) fn push_value(&mut self, value: Value, bytes: Option<usize>) {
+        let (size, has_shared) = unshared_size(&value, self.count_work_max());
+        let is_cut_short = size.work > self.count_work_max();
+        // In the queue, shared nodes would outlive the owner that counts them.
+        if size.work <= WORK_AT_ONCE || has_shared && !is_cut_short {
+            return;
         }
+        let bytes = if is_cut_short {
+            bytes.unwrap_or_else(|| at_least_estimate(size.bytes, &value))
+        } else {
+            size.bytes
+        };
+        let freed = self.queue.push(value);
+        self.has_uncounted |= is_cut_short;
+        self.set_bytes(self.bytes + bytes.saturating_sub(freed));
     }
 
-    /// Takes over a queue that retains `bytes`.
+    /// Takes over a queue that retains `bytes`, and may share more with live keys.
     pub(super) fn append(&mut self, mut other: FreeQueue, bytes: usize) {
-        let bytes = if other.is_empty() { 0 } else { bytes };
+        let bytes = bytes.saturating_sub(other.free(16 * WORK_AT_ONCE, usize::MAX));
+        if other.is_empty() {
+            return;
+        }
+        self.has_uncounted = true;
         self.queue.nodes.append(other.nodes);
         self.queue.values += other.values;
         self.queue.garbage.append(&mut other.garbage);
@@ -158,15 +173,6 @@ impl LazyFree {
         if self.is_over_limit && !is_injected(Bug::LazyFreeUnbounded) {
             self.free(usize::MAX, 2 * bytes);
         }
-    }
-
-    #[inline(never)]
-    fn push_value(&mut self, value: Value) {
-        let size = unshared_size(&value, self.count_work_max());
-        let is_cut_short = size.work > self.count_work_max();
-        let bytes = if is_cut_short { at_least_estimate(size.bytes, &value) } else { size.bytes };
-        self.has_uncounted |= is_cut_short;
-        self.push_counted(value, bytes);
     }
 
     /// Counting takes a part of the time of freeing, so it stops when the result no longer decides anything.
@@ -263,7 +269,7 @@ impl Keyspace {
     #[inline]
     pub(crate) fn free_lazily(&mut self, value: Value) {
         if !matches!(value, Value::String(_)) && self.write_set.is_none() {
-            self.scans.garbage.push_value(value);
+            self.scans.garbage.push_value(value, None);
         }
     }
 }

@@ -263,7 +263,7 @@ impl ReadViews {
 
     /// Frees an old value that has `bytes` beside the newer versions. What a view shares with it stays counted.
     pub(super) fn adopt(&mut self, value: Value, bytes: usize) {
-        let (freed, _) = self.garbage.push(value);
+        let freed = self.garbage.push(value);
         self.charge(bytes.saturating_sub(freed));
     }
 

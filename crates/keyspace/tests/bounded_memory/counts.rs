@@ -110,7 +110,7 @@ fn deleted_values_report_their_memory_and_are_freed_in_slices() {
         build.iter().for_each(|text| node.repeat(text, 0..3000));
         node.run(&["DEL k", "FLUSHALL"]);
         let (reported, before) = (node.keyspace.retained().lazy_free, used());
-        assert!(node.keyspace.free_garbage(100) || build[0].starts_with("APPEND"), "{build:?}");
+        assert!(node.keyspace.free_garbage(10) || build[0].starts_with("APPEND"), "{build:?}");
         node.free_garbage();
         let freed = before - used();
         assert!(reported.abs_diff(freed) <= freed / 20, "{build:?}: {reported} reported, {freed} freed");

@@ -49,14 +49,15 @@ fn workload(seed: u64) -> Vec<Vec<Line>> {
         command.is_write()
             && !command.flags.contains(Flags::INTERNAL)
             && !command.categories.contains(Categories::ADMIN)
-            && !command.name.starts_with("flush")
+            && !["flush", "debug"].iter().any(|name| command.name.starts_with(name))
     }));
     let entry = |n: usize| match (n % 40, lines.below(10)) {
         (kind @ 0..7, _) => vec![large(kind, 0)],
+        (7, _) => (0..60).map(|n| line(BURSTS[5], n)).collect(),
         (25, _) => vec![line("XCFGSET changes CAPTURE *:1 VALUES MAXLEN 20", 0)],
         (39, _) => vec![line("FLUSHALL", 0)],
         (_, 0..2) => vec![large(lines.below(LARGE.len()), lines.below(4))],
-        (7..10, _) | (_, 2) => {
+        (8..10, _) | (_, 2) => {
             let burst = BURSTS[lines.below(BURSTS.len())];
             (0..60).map(|n| line(burst, n)).collect()
         }
@@ -94,7 +95,7 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let (base, mut node, mut views, mut live_peak) = (used(), Node::new(), Vec::new(), 0);
     for (n, (entry, (entry_peak, live))) in entries.iter().zip(expected).enumerate() {
         // A history excludes parallel execution.
-        let has_history = (n as u64 / 30 + seed).is_multiple_of(2);
+        let has_history = (n as u64 / 40 + seed).is_multiple_of(2);
         node.cores = (!has_history).then_some(Cores(bug));
         node.set_history(if has_history { HOUR_MS } else { 0 }, HISTORY_BYTES_MAX);
         match dice.below(8) {

@@ -64,13 +64,11 @@ impl Chunk {
     /// Frees spare capacity. Called when the chunk is no longer at an end of the list.
     pub(super) fn seal(&mut self) {
         if let Self::Packed(packed) = self
-            && let Some(packed) = Arc::get_mut(packed)
+            && (packed.head > 0 || packed.bytes.capacity() > packed.bytes.len())
         {
             // Copy instead of shrinking: an allocator may keep a shrunk allocation in place while half of it is in use.
-            if packed.head > 0 || packed.bytes.capacity() > packed.bytes.len() {
-                packed.bytes = packed.bytes[packed.head..].to_vec();
-                packed.head = 0;
-            }
+            *packed =
+                Arc::new(Packed { bytes: packed.bytes[packed.head..].to_vec(), head: 0, len: packed.len });
         }
     }
 

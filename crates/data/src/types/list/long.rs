@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use quorate_memory::footprint;
+use quorate_memory::{Footprint, Visitor, footprint};
 
 use super::{
     End,
@@ -168,5 +168,10 @@ pub(super) fn remove_at_end<T>(deque: &mut VecDeque<T>, end: End) {
     };
 }
 
-footprint!(Long: segments; len, element_bytes, listpack_bytes, quicklist);
+impl Footprint for Long {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        visitor.nodes(&self.segments);
+    }
+}
+
 footprint!(Segment: chunks; len);

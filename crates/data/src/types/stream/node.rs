@@ -156,10 +156,8 @@ impl Node {
     /// Frees the spare capacity of a full node. It copies instead of shrinking, because an allocator may keep a shrunk allocation in place
     /// while half of it is in use.
     pub(super) fn seal(&mut self) {
-        if let Some(pack) = Arc::get_mut(&mut self.pack)
-            && pack.capacity() > pack.len()
-        {
-            *pack = pack.as_slice().to_vec();
+        if self.pack.capacity() > self.pack.len() {
+            self.pack = Arc::new(self.pack.to_vec());
         }
     }
 

@@ -145,7 +145,7 @@ impl Scans {
         // The base value in a region's merge state also keeps nodes allocated.
         let has_others = self.history.is_some() || self.regions.is_some();
         match (self.history.is_some() || in_scan, in_view) {
-            (false, false) => return self.garbage.push_counted(old, released),
+            (false, false) => return self.garbage.push_value(old, Some(released)),
             (false, true) if !has_others => return self.views.adopt(old, released),
             _ => {}
         }
