@@ -7,6 +7,7 @@ use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::growth::Growth;
 use super::lock_conflict::{self, Disposition};
 use super::parallel::Workers;
 use super::unblock;
@@ -214,7 +215,14 @@ impl Keyspace {
         // Unblock the clients of the gateway node's earlier starts, and serve those whose keys have just expired.
         let gateway = (!applied.skipped()).then_some((header.gateway_node, header.gateway_start));
         self.serve_blocked(&unblock::ElementContext { n: 0, seed: header.seed, gateway }, &mut replies, host);
-        let mut run = Progress { header: &header, gateway, replies, commands: 0, is_rejecting: false };
+        let mut run = Progress {
+            header: &header,
+            gateway,
+            replies,
+            commands: 0,
+            is_rejecting: false,
+            growth: Growth::new(self.version()),
+        };
         let mut group: SmallVec<[Element<'_>; GROUP]> = SmallVec::new();
         let mut serial = if workers.is_some() { 0 } else { usize::MAX };
         while applied.outcome == Outcome::Applied {
@@ -279,6 +287,7 @@ impl Keyspace {
             self.known_hash = hashes[i];
             run.replies = self.apply_element(run.commands, element, run.header, run.replies, host);
             self.known_hash = KnownHash::default();
+            self.limit_growth(&mut run.growth, element);
             let may_have_changed = self.blocked.has_work();
             if may_have_changed {
                 self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
@@ -342,6 +351,7 @@ impl Keyspace {
                     host.rerouted(n, element);
                 }
             }
+            self.limit_growth(&mut run.growth, element);
             // Internal commands belong to no connection, so they do not end a run of rejected elements.
             run.is_rejecting = hash.is_none() || run.is_rejecting && lock_conflict::is_internal(element);
             self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
@@ -700,6 +710,7 @@ pub(super) struct Progress<'a> {
     pub(super) commands: usize,
     /// The last element was rejected, so the elements that follow it on its connection are rejected too.
     pub(super) is_rejecting: bool,
+    pub(super) growth: Growth,
 }
 
 impl Progress<'_> {

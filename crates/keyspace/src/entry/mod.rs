@@ -12,6 +12,7 @@
 //! | `jobs` | executing the commands of due jobs with CALL |
 //! | `prepared` | running the commands that pipelines have prepared under shared locks |
 //! | `workspace` | executing cross-shard commands |
+//! | `growth` | `maxmemory` within an entry |
 //! | `prefetch` | loading the records of upcoming commands into the CPU cache |
 //! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
 
@@ -19,6 +20,7 @@ pub mod batch;
 
 pub(crate) mod apply;
 pub(crate) mod fetch;
+mod growth;
 pub(crate) mod jobs;
 pub(crate) mod lock_conflict;
 pub(crate) mod parallel;

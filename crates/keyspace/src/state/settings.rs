@@ -38,6 +38,8 @@ pub struct Settings {
     pub(crate) script_memory_max: usize,
     /// `user-jobs-max`: how many jobs with CALL one user may have in a shard.
     pub(crate) user_jobs_max: usize,
+    /// `maxmemory`, or 0.
+    pub(crate) maxmemory: usize,
     /// `maxmemory-policy`. It also selects LRU or LFU tracking, and with it OBJECT IDLETIME or OBJECT FREQ.
     pub(crate) policy: EvictionPolicy,
     /// `lfu-log-factor`: how slowly the LFU counter of a hot key grows.
@@ -85,7 +87,8 @@ impl Settings {
         };
         let text = |name: &str| set(name).unwrap_or_default();
         let policy = EvictionPolicy::of(&String::from_utf8_lossy(text("maxmemory-policy")));
-        let is_limited = parse_i64(text("maxmemory")).is_some_and(|bytes| bytes > 0);
+        let maxmemory =
+            parse_i64(text("maxmemory")).and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0);
         let mut rules = EncodingRules::new(meta.hash_key, set);
         let number =
             |name| meta.metadata.get(name).and_then(|text| parse_i64(text)).map_or(0, i64::unsigned_abs);
@@ -95,10 +98,11 @@ impl Settings {
             script_steps_max: size("script-steps-max") as u64,
             script_memory_max: size("script-memory-max"),
             user_jobs_max: size("user-jobs-max"),
+            maxmemory,
             policy,
             lfu_log_factor: size("lfu-log-factor") as u64,
             lfu_decay_minutes: size("lfu-decay-time") as u64,
-            shares_integers: !(is_limited && policy.tracks_access()),
+            shares_integers: !(maxmemory > 0 && policy.tracks_access()),
             replicas_to_write: parse_i64(text("min-replicas-to-write"))
                 .and_then(|n| usize::try_from(n).ok())
                 .unwrap_or(0),

@@ -101,3 +101,32 @@ fn a_small_write_does_not_free_a_huge_value_at_once() {
     node.run(&["DEL a", "SET k v", "DEL k"]);
     assert!(node.keyspace.retained().lazy_free > 2 * LAZY_FREE_BYTES_MAX);
 }
+
+#[test]
+fn short_commands_do_not_store_many_times_maxmemory_in_one_entry() {
+    let _alone = exclusive();
+    for text in
+        ["SUNIONSTORE d# a#0", "SETRANGE d# 2000000 x", "EVAL redis.call('setbit',KEYS[1],16000000,1) 1 d#"]
+    {
+        let [serial, parallel] = [None, Some(Cores(None))].map(|cores| {
+            let mut node = Node { cores, ..Node::new() };
+            node.run(&["\0directory.set config.maxmemory 70000000"]);
+            node.repeat("SADD a %100000", 0..20);
+            node.repeat("COPY a a#0", 0..100);
+            node.repeat(text, 0..100);
+            (node.keyspace.stats(0).keys - 101, node.keyspace.digest())
+        });
+        assert!(serial == parallel && serial.0 == 38, "{text}: {serial:?}, {parallel:?}");
+    }
+}
+
+#[test]
+fn temporary_values_do_not_add_up_to_maxmemory() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.run(&["\0directory.set config.maxmemory 70000000"]);
+    let temporary = (0..100)
+        .flat_map(|n| ["SETRANGE d# 2000000 x", "DEL d#", "SET done# 1"].map(|text| crate::line(text, n)));
+    node.apply(&Vec::from_iter(temporary));
+    assert_eq!(node.keyspace.stats(0).keys, 100);
+}

@@ -180,7 +180,6 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_total_replication_buffers": 0,
         "mem_clients_slaves": 0,
         "mem_clients_normal": usage.clients,
-        "mem_forwarded_replies": cx.node.forwarded_reply_bytes(),
         "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
         "mem_speculation_peak": cx.node.speculation_peak_bytes(),

@@ -53,7 +53,7 @@ pub(crate) fn memory_probe(
 }
 
 impl Node {
-    /// The memory of all logs that is not live data, for each owner.
+    /// The memory that is not live data, for each owner.
     #[must_use]
     pub fn memory_by_owner(&self) -> Vec<(&'static str, u64)> {
         let sum = |part: fn(Retained) -> usize| {
@@ -65,6 +65,7 @@ impl Node {
             ("read_snapshots", sum(|retained| retained.views)),
             ("snapshot_scans", sum(|retained| retained.scans)),
             ("region_checkpoints", sum(|retained| retained.regions)),
+            ("forwarded_replies", self.forwarded_reply_bytes() as u64),
         ]
     }
 

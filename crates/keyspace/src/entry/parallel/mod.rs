@@ -110,14 +110,15 @@ impl Keyspace {
         for (result, planned) in results.into_iter().zip(run.elements) {
             let Some(result) = result.into_inner().ok().flatten() else { break };
             self.install(result, progress, host);
+            let is_short = self.limit_growth(&mut progress.growth, &planned.element);
             (*reader, installed) = (planned.rest, installed + 1);
             let serves = self.blocked.has_work();
             if serves {
                 self.serve_blocked(&progress.unblock_context(), &mut progress.replies, host);
             }
             progress.commands += 1;
-            // A blocked client may have changed keys that later elements have read (R123).
-            if serves && !is_injected(Bug::SpeculationIgnoresBlockedClient) {
+            // A blocked client may have changed keys that later elements have read (R123). Those also ran with enough memory.
+            if is_short || serves && !is_injected(Bug::SpeculationIgnoresBlockedClient) {
                 break;
             }
         }
