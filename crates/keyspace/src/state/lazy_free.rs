@@ -3,6 +3,8 @@
 //! While more than [`LAZY_FREE_BYTES_MAX`] wait, each write frees twice what it has allocated, also in the middle of an entry. So the
 //! deletion of a huge value causes no pause, and the memory of the process does not grow until that value is gone (R201).
 
+#![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

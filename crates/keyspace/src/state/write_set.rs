@@ -2,6 +2,8 @@
 //!
 //! Only the scratch keyspace of a worker thread has one. The changes are later repeated in the real keyspace, through the same primitives.
 
+#![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

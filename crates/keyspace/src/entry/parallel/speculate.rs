@@ -1,5 +1,7 @@
 //! Executes a task on a worker thread, in a scratch keyspace with copies of the task's keys.
 
+#![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
+
 use std::cell::RefCell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};

@@ -3,6 +3,8 @@
 //! The bases of a key share nodes with each other and with the live value, and all of them change. So a key is compared again after each
 //! change. The comparisons get a share of the work of the writes, which lets the count of a large, busy key lag by some entries.
 
+#![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
+
 use std::collections::BTreeMap;
 
 use quorate_data::value::Value;

@@ -6,6 +6,8 @@
 //! | `writes` | what each write leaves to the holders of old values |
 //! | `flushed` | flushed tables that still have a holder |
 
+#![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
+
 pub(crate) mod flushed;
 pub(crate) mod measure;
 pub(crate) mod writes;
