@@ -166,7 +166,14 @@ impl<'a> Writer<'a> {
 
     #[inline]
     fn count(&mut self, kind: u8, count: usize) {
-        self.head(kind, count);
+        // Most lengths are short, and an array of a fixed size needs no call of `memcpy`.
+        let digit = |place: usize| b'0' + (count / place % 10) as u8;
+        match count {
+            0..10 => self.buf.extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
+            10..100 => self.buf.extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+            100..1000 => self.buf.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']),
+            _ => self.head(kind, count),
+        }
     }
 
     #[inline]

@@ -247,6 +247,7 @@ impl<'a> ReadCtx<'a> {
     }
 
     /// Sets the user that the command runs as.
+    #[inline]
     pub(crate) fn with_user(self, user: u64) -> Self {
         Self { user, ..self }
     }
@@ -257,6 +258,7 @@ impl<'a> ReadCtx<'a> {
     }
 
     /// Marks the read as one for a client of this node, outside of any log entry.
+    #[inline]
     pub(crate) fn node_local(self) -> Self {
         Self { is_node_local: true, ..self }
     }

@@ -215,6 +215,7 @@ impl<'a> Reply<'a> {
     }
 
     /// The current end of the reply.
+    #[inline]
     #[must_use]
     pub fn mark(&self) -> Mark {
         Mark {
