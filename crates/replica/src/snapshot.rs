@@ -47,6 +47,8 @@ pub(crate) const READ_BYTES: usize = 1 << 20;
 
 /// The file that marks a shard's snapshots as wrong. It contains the index at which the digest differed from the majority's.
 pub(crate) const DIVERGED_FILE: &str = "diverged";
+/// Exists from the receipt of a snapshot until a comparison has confirmed the contents (R205).
+const COPIED_FILE: &str = ".copied";
 
 /// Advice for the operator when a node's snapshot is damaged.
 const DAMAGE_ADVICE: &str = "The log no longer has the entries that it covers: remove this node from the cluster \
@@ -149,6 +151,22 @@ impl SnapshotStore {
     pub(crate) fn last_entry_of(name: &str) -> Option<(u64, u64)> {
         let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
         u64::from_str_radix(index, 16).ok().zip(u64::from_str_radix(term, 16).ok())
+    }
+
+    /// Whether the state comes from another replica, and would share a divergence of that one.
+    pub(crate) fn is_unconfirmed_copy(&self) -> bool {
+        !matches!(self.env.disk.len(&self.dir.join(COPIED_FILE)), Ok(None))
+    }
+
+    /// Called when a comparison has confirmed the contents. If this fails, the next comparison repeats it.
+    pub(crate) fn confirm_copy(&self) {
+        if self.is_unconfirmed_copy() {
+            self.env.disk.submit(
+                Queue::Snapshot,
+                vec![Op::Remove { path: self.dir.join(COPIED_FILE) }],
+                Box::new(drop),
+            );
+        }
     }
 
     /// Makes the next start replace all snapshots by one of the majority. Blocks.
@@ -281,6 +299,8 @@ impl SnapshotStore {
         sync_log(&self.log).await?;
         let (tx, rx) = oneshot::channel();
         let ops = vec![
+            Op::Create { path: self.dir.join(COPIED_FILE), len: 0 },
+            Op::Close { path: self.dir.join(COPIED_FILE).into() },
             Op::Rename { from: file.path.to_path_buf(), to: path.to_path_buf() },
             Op::SyncDir { path: self.dir.clone() },
         ];

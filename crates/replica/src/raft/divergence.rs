@@ -117,8 +117,10 @@ impl Consensus {
     /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.
     pub(crate) fn stop_as_diverged(&self, index: u64, sources: &[NodeId]) -> bool {
         let (diverged, members) = (Diverged { shard: self.shard().0, index }, self.view().members);
-        let sources = sources.iter().filter_map(|id| Some(members.get(id)?.bus.clone())).collect();
-        if let Err(error) = self.snapshots.mark_diverged(&DivergenceMark { index, sources }) {
+        let others =
+            members.iter().filter(|(id, _)| !sources.contains(id) && **id != self.identity.node_id());
+        let excluded = others.map(|(_, member)| member.bus.clone()).collect();
+        if let Err(error) = self.snapshots.mark_diverged(&DivergenceMark { index, excluded }) {
             tracing::error!(%error, "{diverged}, and that cannot be recorded");
             return false;
         }

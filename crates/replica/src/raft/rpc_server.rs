@@ -428,6 +428,7 @@ impl RpcServer {
             Request::ContentsAt(point) => Response::Contents {
                 state: self.digests.contents_at(point),
                 is_restarting: self.identity.integrity().is_restarting(),
+                is_copy: self.snapshots.is_unconfirmed_copy(),
             },
             Request::Force(r) => force(&self.raft, &self.trust, r)
                 .await

@@ -45,7 +45,9 @@ pub struct ComparisonPace {
 enum Finding {
     /// There is nothing to compare.
     Incomplete,
-    /// A majority has the same digest, or no replica has another.
+    /// A majority has the same digest, or all voters have.
+    Confirmed,
+    /// No replica has another digest, but too few have one.
     Equal,
     /// The digests differ, and no majority decides.
     Disputed,
@@ -54,17 +56,33 @@ enum Finding {
 }
 
 impl Finding {
-    fn of(me: NodeId, voters: &[NodeId], digests: &[(NodeId, u128)]) -> Self {
+    /// `copies` count towards no majority, because a diverged replica and its copy would outvote the correct one.
+    fn of(me: NodeId, voters: &[NodeId], digests: &[(NodeId, u128)], copies: &[NodeId]) -> Self {
         let Some((_, own)) = digests.iter().find(|(id, _)| *id == me && digests.len() > 1) else {
             return Self::Incomplete;
         };
         // A single voter is no more credible than its learner.
-        match majority(voters, digests.iter().copied()).filter(|(_, ids)| ids.len() > 1) {
+        match majority(voters, digests.iter().copied().filter(|(id, _)| !copies.contains(id)))
+            .filter(|(_, ids)| ids.len() > 1)
+        {
             Some((digest, ids)) if digest != *own => Self::Outvoted(ids),
             None if digests.iter().any(|(_, digest)| digest != own) => Self::Disputed,
-            _ => Self::Equal,
+            None if voters.is_empty()
+                || voters.iter().any(|voter| digests.iter().all(|(id, _)| id != voter)) =>
+            {
+                Self::Equal
+            }
+            _ => Self::Confirmed,
         }
     }
+}
+
+/// The fields of [`Response::Contents`].
+#[derive(Clone, Copy)]
+struct Answer {
+    state: ContentState,
+    is_restarting: bool,
+    is_copy: bool,
 }
 
 /// The result of asking all other replicas once.
@@ -91,7 +109,7 @@ impl Replica {
                 continue;
             }
             let interval = pace().interval;
-            if self.is_non_hosting() {
+            if self.is_non_hosting() || self.other_replicas().is_empty() {
                 self.set_diverged(false);
             } else if !interval.is_zero()
                 && last.elapsed() >= interval.max(scan_time * PAUSE_FACTOR)
@@ -159,10 +177,13 @@ impl Replica {
             return integrity.update_comparisons(|comparisons| comparisons.incomplete += 1);
         }
         integrity.update_comparisons(|comparisons| comparisons.completed += 1);
-        let is_new = self.set_diverged(finding != Finding::Equal);
+        let is_new = self.set_diverged(!matches!(finding, Finding::Equal | Finding::Confirmed));
         let repaired = match finding {
             Finding::Incomplete | Finding::Equal => return,
-            Finding::Disputed => Err("no majority of the voters agrees on the contents"),
+            Finding::Confirmed => return self.consensus().snapshots.confirm_copy(),
+            Finding::Disputed => {
+                Err("no majority of the voters agrees on the contents, not counting recent copies")
+            }
             Finding::Outvoted(_) if is_injected(Bug::DivergedReplicaServes) => return,
             Finding::Outvoted(_) if integrity.was_replaced(shard) && started.elapsed() < REPAIR_INTERVAL => {
                 Err("it was already replaced less than an hour ago")
@@ -190,9 +211,14 @@ impl Replica {
         let (consensus, others) = (self.consensus(), self.other_replicas());
         let answers = join_all(others.iter().map(|id| self.ask_for_contents(*id, point))).await;
         let states = Vec::from_iter(
-            answers.iter().map(|answer| answer.map_or(ContentState::Unknown, |(state, _)| state)),
+            answers.iter().map(|answer| answer.map_or(ContentState::Unknown, |answer| answer.state)),
         );
         let (me, view) = (consensus.identity().node_id(), consensus.view());
+        let copies =
+            others.iter().zip(&answers).filter(|(_, answer)| answer.is_some_and(|answer| answer.is_copy));
+        let copies = Vec::from_iter(
+            copies.map(|(id, _)| *id).chain(consensus.snapshots.is_unconfirmed_copy().then_some(me)),
+        );
         let all = others
             .into_iter()
             .zip(states.iter().copied())
@@ -203,11 +229,11 @@ impl Replica {
         }));
         // A joint configuration has no single majority.
         let voters = if view.joint { &[] } else { &view.voters[..] };
-        let is_other_restarting = answers.iter().flatten().any(|(_, is_restarting)| *is_restarting);
-        Survey { finding: Finding::of(me, voters, &digests), states, is_other_restarting }
+        let is_other_restarting = answers.iter().flatten().any(|answer| answer.is_restarting);
+        Survey { finding: Finding::of(me, voters, &digests, &copies), states, is_other_restarting }
     }
 
-    async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<(ContentState, bool)> {
+    async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<Answer> {
         let consensus = self.consensus();
         // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
         let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
@@ -216,7 +242,9 @@ impl Replica {
             return None;
         }
         match consensus.call(id, Request::ContentsAt(point), limit).await {
-            Ok(Response::Contents { state, is_restarting }) => Some((state, is_restarting)),
+            Ok(Response::Contents { state, is_restarting, is_copy }) => {
+                Some(Answer { state, is_restarting, is_copy })
+            }
             _ => None,
         }
     }
@@ -273,15 +301,23 @@ mod tests {
     #[test]
     fn only_a_majority_of_at_least_two_voters_outvotes_a_replica() {
         let of = |voters: &[NodeId], digests: &[u128]| {
-            Finding::of(1, voters, &Vec::from_iter((1..).zip(digests.iter().copied())))
+            Finding::of(1, voters, &Vec::from_iter((1..).zip(digests.iter().copied())), &[])
         };
         assert_eq!(of(&[1, 2, 3], &[7, 8, 8]), Finding::Outvoted(vec![2, 3]));
-        assert_eq!(of(&[1, 2, 3], &[7, 7, 8]), Finding::Equal);
+        assert_eq!(of(&[1, 2, 3], &[7, 7, 8]), Finding::Confirmed);
         assert_eq!(of(&[1, 2, 3], &[7, 8, 9]), Finding::Disputed);
         assert_eq!(of(&[1, 2, 3], &[7]), Finding::Incomplete);
         assert_eq!(of(&[1, 2, 3, 4, 5], &[7, 8, 8]), Finding::Disputed, "silent voters count");
         assert_eq!(of(&[1, 2, 9], &[7, 8, 8, 8]), Finding::Disputed, "learners do not count");
         assert_eq!(of(&[2], &[7, 8]), Finding::Disputed);
         assert_eq!(of(&[2, 3, 4], &[7, 8, 8]), Finding::Outvoted(vec![2, 3]), "a learner is repaired");
+    }
+
+    #[test]
+    fn a_copy_counts_only_if_all_voters_agree() {
+        let of = |digests: &[(NodeId, u128)]| Finding::of(1, &[1, 2, 3], digests, &[3]);
+        assert_eq!(of(&[(1, 7), (2, 8), (3, 8)]), Finding::Disputed);
+        assert_eq!(of(&[(1, 8), (3, 8)]), Finding::Equal);
+        assert_eq!(of(&[(1, 8), (2, 8), (3, 8)]), Finding::Confirmed);
     }
 }

@@ -13,18 +13,19 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct DivergenceMark {
     /// The entry at which the replica differed.
     pub(crate) index: u64,
-    /// The nodes of the majority. Another node may have diverged too. Empty in a file of release b60eeed.
-    pub(crate) sources: Vec<String>,
+    /// The nodes outside the majority, which may have diverged too. The others may move to new addresses.
+    /// Empty in a file of release b60eeed.
+    pub(crate) excluded: Vec<String>,
 }
 
 impl DivergenceMark {
     pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Option<Self> {
         let bytes = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
         let mut lines = str::from_utf8(&bytes).ok()?.lines();
-        Some(Self { index: lines.next()?.parse().ok()?, sources: lines.map(str::to_owned).collect() })
+        Some(Self { index: lines.next()?.parse().ok()?, excluded: lines.map(str::to_owned).collect() })
     }
 
     pub(super) fn text(&self) -> String {
-        format!("{:0INDEX_DIGITS$}\n{}", self.index, self.sources.join("\n"))
+        format!("{:0INDEX_DIGITS$}\n{}", self.index, self.excluded.join("\n"))
     }
 }

@@ -240,6 +240,8 @@ pub(crate) enum Response {
         state: ContentState,
         /// The node is about to restart for the repair of one of its shards.
         is_restarting: bool,
+        /// The state is an unconfirmed copy of another replica's.
+        is_copy: bool,
     },
 }
 

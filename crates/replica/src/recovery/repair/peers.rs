@@ -52,17 +52,17 @@ impl Client {
         request: RepairRequest,
         receive: impl AsyncFn(Download) -> io::Result<Option<T>>,
     ) -> Option<(T, String)> {
-        self.first_of(&[], request, receive).await
+        self.first_except(&[], request, receive).await
     }
 
-    /// Like [`Self::first`], but asks only `sources`, unless there are none.
-    pub(super) async fn first_of<T>(
+    /// Like [`Self::first`], but skips some addresses.
+    pub(super) async fn first_except<T>(
         &self,
-        sources: &[String],
+        excluded: &[String],
         request: RepairRequest,
         receive: impl AsyncFn(Download) -> io::Result<Option<T>>,
     ) -> Option<(T, String)> {
-        for addr in sources.iter().chain(self.addrs.iter().filter(|_| sources.is_empty())) {
+        for addr in self.addrs.iter().filter(|addr| !excluded.contains(addr)) {
             let received = match self.dialer.request_repair(addr, request).await {
                 Ok(Some(download)) => receive(download).await,
                 other => other.map(|_| None),

@@ -61,7 +61,7 @@ impl Repair {
         let mut needed = log.state(shard).purged.map(|(index, _)| index);
         let (mut damaged, marker) = (Vec::new(), snapshot_dir(&dir, shard).join(DIVERGED_FILE));
         let mark = DivergenceMark::read(&*env.disk, &marker);
-        let (diverged, sources) = mark.map_or((None, Vec::new()), |mark| (Some(mark.index), mark.sources));
+        let (diverged, excluded) = mark.map_or((None, Vec::new()), |mark| (Some(mark.index), mark.excluded));
         if diverged.is_some() {
             needed = needed.max(diverged).max(files.last().map(|(last, _)| last.0));
             damaged.extend(files.drain(..).map(|(_, file)| (file, String::new())));
@@ -98,7 +98,7 @@ impl Repair {
         let index = if is_injected(Bug::RepairTakesOldSnapshot) { 0 } else { needed };
         let request = RepairRequest::Snapshot { shard: shard.0, index, is_for_witness };
         let receive = async |download| receive(&store, download, index, is_for_witness).await;
-        let attempt = async |peers: &Client| peers.first_of(&sources, request, &receive).await;
+        let attempt = async |peers: &Client| peers.first_except(&excluded, request, &receive).await;
         let Some(((meta, file), peer)) = self.peers.wait_for(&why, attempt).await? else { return Ok(()) };
         // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
         if let Some(last) = meta.last_log_id {
