@@ -48,7 +48,7 @@ PYTHON_SOURCES := \
 	tests/configuration/test_file_limits.py tests/memory/test_relayed_replies.py \
 	tests/clients/bus_relay.py tests/clients/test_unavailable_leader.py tests/security/test_secret_parameters.py \
 	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
-	tests/memory/test_old_values.py tests/memory/test_reply_paths.py tests/transfer.py tests/upgrade/*.py tests/variety.py
+	tests/memory/test_amplification.py tests/memory/test_old_values.py tests/memory/test_reply_paths.py tests/transfer.py tests/upgrade/*.py tests/variety.py
 
 # The files that mypy checks. Test cases need no type annotations.
 PYTHON_TYPED := \

@@ -209,15 +209,31 @@ fn a_checkpoint_counts_what_it_no_longer_shares_with_a_collection() {
 fn the_effects_of_one_entry_are_limited() {
     let mut group = Group::new(2);
     let leader = &mut group.regions[EAST].leader;
-    leader.run(0, "SETRANGE a 9999999 x");
+    leader.run(0, "\0directory.set config.maxmemory 1000000");
+    (b'a'..=b'h').for_each(|key| _ = leader.run_args(0, &[b"SETRANGE", &[key], b"9999999", b"x"]));
     let mut batch = quorate_keyspace::batch::BatchBuilder::new();
-    (0..8).for_each(|_| _ = batch.command(0, &[b"BITOP", b"NOT", b"a", b"a"]));
+    (b'a'..=b'h').for_each(|key| _ = batch.command(0, &[b"RENAME", &[key], &[key, key]]));
     batch.begin_transaction(&[], 1);
-    batch.step_command(0, &[b"DEL", b"a"]);
+    batch.step_command(0, &[b"DEL", b"h"]);
     let replies = leader.apply(batch);
-    assert_eq!(replies[..7], ["10000000"; 7]);
-    assert!(replies[7].starts_with("-OVERLOADED") && replies[8].starts_with("-EXECABORT"), "{replies:?}");
-    assert_eq!(leader.run(0, "SETBIT a 0 0"), "1");
+    assert_eq!(replies[..7], ["+OK"; 7]);
+    assert!(
+        replies[7].starts_with("-CLUSTERDOWN OVERLOADED") && replies[8].starts_with("-EXECABORT"),
+        "{replies:?}"
+    );
+    assert_eq!(leader.run(0, "RENAME h hh"), "+OK");
+}
+
+#[test]
+fn a_transaction_that_replaces_a_key_often_keeps_few_versions() {
+    let mut group = Group::new(2);
+    group.run(EAST, "SETRANGE a 999999 x");
+    group.settle();
+    group.run(WEST, "SET d west");
+    group.run(EAST, &["COPY a d REPLACE; APPEND d y; INCR n"; 40].join("; "));
+    assert!(group.regions[EAST].state().retained_bytes() < 12_000_000);
+    assert_eq!([group.merged("STRLEN d"), group.merged("GET n")], ["1000001", "\"40\""]);
+    assert_eq!(group.conflicts(WEST).len(), 1, "the overwritten value is listed");
 }
 
 #[test]

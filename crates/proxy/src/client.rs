@@ -84,7 +84,16 @@ impl Client {
         unread > OUTPUT_SOFT_BYTES
             && (unread > OUTPUT_AHEAD_BYTES
                 || self.budget.used_by(MemoryUse::Replies) > self.budget.limit() / OUTPUT_AHEAD_SHARE)
+            && !self.is_input_full()
             && !is_injected(Bug::ForwardingWithoutBackPressure)
+    }
+
+    /// Whether no more input is read ahead. Replies are then accepted up to their share of the budget, or both sides would wait.
+    pub(crate) fn is_input_full(&self) -> bool {
+        let buffered = self.decoder.buffered_bytes();
+        buffered >= QUERY_BYTES_MAX / 2
+            || buffered >= BATCH_BYTES_MAX
+                && self.budget.used_by(MemoryUse::Queries) >= self.budget.limit() / INPUT_AHEAD_SHARE
     }
 
     /// Makes progress on writing or reading. While commands are in flight, read-ahead is limited. Cancel safe.
@@ -94,12 +103,13 @@ impl Client {
         self.read_ahead.set(ahead);
         self.wire.charge_memory(buffered - ahead)?;
         // A client may read nothing until it has sent its whole pipeline.
-        let may_be_sending = self.wire.out.len() > OUTPUT_SOFT_BYTES
-            && buffered < QUERY_BYTES_MAX / 2
-            && self.budget.used_by(MemoryUse::Queries) < self.budget.limit() / INPUT_AHEAD_SHARE;
+        let may_be_sending = self.wire.out.len() > OUTPUT_SOFT_BYTES && !self.is_input_full();
         let reads =
             self.protocol_error.is_none() && (is_idle || buffered < BATCH_BYTES_MAX || may_be_sending);
-        self.wire.drive_io(reads.then(|| self.decoder.buffer())).await
+        self.wire.drive_io(reads.then(|| self.decoder.buffer())).await?;
+        // The caller decides by the budget before it calls this again.
+        self.read_ahead.set(if is_idle { 0 } else { self.decoder.buffered_bytes() });
+        Ok(())
     }
 
     /// Whether no more commands will arrive.

@@ -409,8 +409,11 @@ impl Relay {
                 link.wire.shutdown().await?;
             }
             // Backpressure: unread replies stay at the node, which enforces its output buffer limits.
-            let (id, has_room, is_idle) =
-                (link.node, client.wire.out.len() < BATCH_BYTES_MAX, link.wire.is_written());
+            let (id, has_room, is_idle) = (
+                link.node,
+                client.wire.out.len() < BATCH_BYTES_MAX || client.is_input_full(),
+                link.wire.is_written(),
+            );
             tokio::select! {
                 biased;
                 turned = client.drive_io(is_idle) => turned?,

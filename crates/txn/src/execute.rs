@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::{AllKeys, BlockedCommand, Element, RunResult, ShardSet, UnblockReason};
+use quorate_keyspace::{AllKeys, BlockedCommand, CommandError, Element, RunResult, ShardSet, UnblockReason};
 use quorate_replica::Failure;
 
 use crate::blocking::BlockedClient;
@@ -53,6 +53,10 @@ pub(crate) async fn run(mut request: Rc<Request>) {
     }
 }
 
+const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
+    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB. Split it, or give its keys one hash tag",
+);
+
 fn end_wait(request: &Request, release: UnblockReason) {
     request.reply(&mut |reply| match release.error() {
         Some(error) => reply.error(&error),
@@ -84,7 +88,9 @@ async fn run_with_retries(
         match outcome {
             Ok(waits) => return waits,
             Err(TxnError::WatchBroken) => request.reply(&mut |reply| reply.null_array()),
-            Err(TxnError::Failed(error)) if error == TOO_LARGE && request.elements().count() > 1 => {
+            Err(TxnError::Failed(error))
+                if [TOO_LARGE, WRITES_TOO_LARGE].contains(&error) && request.elements().count() > 1 =>
+            {
                 drop(ticket);
                 request.execute_individually().await;
             }
@@ -182,6 +188,9 @@ async fn attempt(
             .await;
         needs.keys = input.keys;
         let (replies, ran) = outcome?;
+        if ran.is_too_large {
+            return Err(TxnError::Failed(WRITES_TOO_LARGE));
+        }
         needs.all = input.all.max(ran.needs_all);
         if ran.is_complete() && ran.steps.keys().all(|shard| txn.shards.contains(shard)) {
             break (replies, ran, time_ms);
@@ -248,7 +257,7 @@ fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunRes
     let mut room = None;
     loop {
         let (replies, ran) = request.run(input);
-        if input.all.is_none() || ran.is_complete() || !input.remote_reads.is_empty() {
+        if input.all.is_none() || ran.is_complete() || ran.is_too_large || !input.remote_reads.is_empty() {
             return (replies, ran);
         }
         input.keys.extend(ran.missing.into_iter().map(Rc::from));

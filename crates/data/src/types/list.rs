@@ -294,6 +294,15 @@ impl List {
         self.long_mut().quicklist = true;
     }
 
+    /// The sum of the elements' lengths.
+    #[must_use]
+    pub fn element_bytes(&self) -> usize {
+        match &self.0 {
+            Repr::Short(packed) => packed.iter().map(<[u8]>::len).sum(),
+            Repr::Long(long) => long.element_bytes,
+        }
+    }
+
     /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {

@@ -221,7 +221,7 @@ impl Keyspace {
             replies,
             commands: 0,
             is_rejecting: false,
-            growth: Growth::new(self.version()),
+            growth: Growth::default(),
         };
         let mut group: SmallVec<[Element<'_>; GROUP]> = SmallVec::new();
         let mut serial = if workers.is_some() { 0 } else { usize::MAX };
@@ -284,10 +284,11 @@ impl Keyspace {
         for (i, element) in elements.iter().enumerate() {
             host.before(run.commands, self);
             self.events.begin(Some(run.commands));
+            self.watch_growth(element);
             self.known_hash = hashes[i];
             run.replies = self.apply_element(run.commands, element, run.header, run.replies, host);
             self.known_hash = KnownHash::default();
-            self.limit_growth(&mut run.growth, element);
+            self.limit_growth(&mut run.growth);
             let may_have_changed = self.blocked.has_work();
             if may_have_changed {
                 self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
@@ -327,6 +328,7 @@ impl Keyspace {
                     disposition => disposition,
                 },
             };
+            self.watch_growth(element);
             let hash = match disposition {
                 Disposition::Run => Some(self.apply_one(n, element, run.header, run.replies, host)),
                 Disposition::MayReroute => self.apply_or_rollback(n, element, run.header, run.replies, host),
@@ -351,7 +353,7 @@ impl Keyspace {
                     host.rerouted(n, element);
                 }
             }
-            self.limit_growth(&mut run.growth, element);
+            self.limit_growth(&mut run.growth);
             // Internal commands belong to no connection, so they do not end a run of rejected elements.
             run.is_rejecting = hash.is_none() || run.is_rejecting && lock_conflict::is_internal(element);
             self.serve_blocked(&run.unblock_context(), &mut run.replies, host);

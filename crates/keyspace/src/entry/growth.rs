@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_data::value::{Parts, Value};
 
 use super::batch::{Element, Step};
-use crate::command::routing::{resolve_any, unwrap_once};
+use crate::command::routing::unwrap_once;
 use crate::state::keyspace::Keyspace;
 
 /// An entry may always write this much, so that a small cache evicts instead of refusing.
@@ -18,70 +18,99 @@ const LIMIT_BYTES_MIN: usize = 64 << 20;
 const VALUE_BYTES_MIN: usize = 4 << 10;
 /// The least memory of a member of a large set, hash or sorted set.
 const MEMBER_BYTES: usize = 32;
+/// The most fields of a new value whose lengths are added up. RENAME and COPY set a value of any size in constant time.
+const FIELDS_MAX: usize = 1 << 14;
 
-/// Beside the commands whose name ends in STORE, these build a whole value.
-const BUILDERS: [&str; 4] = ["sort", "bitop", "georadius", "georadiusbymember"];
-/// These may extend a value by any amount.
-const EXTENDERS: [&str; 6] = ["setrange", "setbit", "bitfield", "eval", "evalsha", "fcall"];
+/// Beside those whose name ends in STORE, the commands that may store more than their arguments, or move what another has stored.
+const COMMANDS: [&str; 15] = [
+    "sort",
+    "bitop",
+    "georadius",
+    "georadiusbymember",
+    "setrange",
+    "setbit",
+    "bitfield",
+    "eval",
+    "evalsha",
+    "fcall",
+    "copy",
+    "move",
+    "rename",
+    "renamenx",
+    "append",
+];
 
 /// The large values that the current entry has written.
 #[derive(Default)]
 pub(super) struct Growth {
     /// By database and key.
-    values: BTreeMap<(usize, Box<[u8]>), usize>,
+    values: BTreeMap<(usize, Vec<u8>), usize>,
     bytes: usize,
-    /// The keyspace version after the last element.
-    version: u64,
 }
 
-impl Growth {
-    pub(super) fn new(version: u64) -> Self {
-        Self { version, ..Self::default() }
-    }
+fn may_store_much(args: &[&[u8]]) -> bool {
+    let is_listed = |name: &&[u8]| {
+        name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store"))
+            || COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+    };
+    args.first().is_some_and(|name| name.len() > "set".len())
+        && unwrap_once(args).first().is_some_and(is_listed)
 }
 
-/// A lower bound of a value's memory. With `is_new`, it may take as long as building the value did.
-fn least_bytes(value: &Value, is_new: bool) -> usize {
+/// A lower bound of a value's memory, from up to `fields_max` of its fields.
+fn least_bytes(value: &Value, fields_max: usize) -> usize {
     let contents = match (value, value.parts()) {
         (Value::Stream(_) | Value::Queue(_), _) => 0,
+        (Value::List(list), _) => list.len() + list.element_bytes(),
         (_, Parts::String(string)) => string.len(),
-        (_, Parts::Collection(collection)) if is_new => {
-            collection.fields_from(0).map(|field| field.len()).sum()
+        _ if fields_max == 0 => 0,
+        (_, Parts::Collection(collection)) => {
+            collection.fields_from(0).take(fields_max).map(|field| field.len()).sum()
         }
-        (_, Parts::Collection(collection)) => collection.field_count(),
     };
     contents.max(value.member_count() * MEMBER_BYTES)
 }
 
 impl Keyspace {
+    /// Called before each element.
+    #[inline]
+    pub(super) fn watch_growth(&mut self, element: &Element<'_>) {
+        if self.settings.maxmemory > 0 {
+            let is_watched = match element {
+                Element::Command { args, .. } => may_store_much(args),
+                Element::Transaction { steps, .. } => steps
+                    .iter()
+                    .any(|step| matches!(step, Step::Command { args, .. } if may_store_much(args))),
+            };
+            if is_watched && !self.memory_short && self.level().measures_contents {
+                self.written = Some(BTreeMap::new());
+            }
+        }
+    }
+
     /// Called after each element. Returns true if memory has just become short.
     #[inline]
-    pub(super) fn limit_growth(&mut self, growth: &mut Growth, element: &Element<'_>) -> bool {
-        self.settings.maxmemory > 0 && self.track_growth(growth, element)
+    pub(super) fn limit_growth(&mut self, growth: &mut Growth) -> bool {
+        self.written.is_some() && self.add_growth(growth)
     }
 
     #[inline(never)]
-    fn track_growth(&mut self, growth: &mut Growth, element: &Element<'_>) -> bool {
-        if self.memory_short || !self.level().measures_contents {
-            return false;
-        }
-        match element {
-            Element::Command { db, args, .. } => self.track_command(growth, *db, args, true),
-            Element::Transaction { steps, .. } => {
-                for step in steps {
-                    if let Step::Command { db, args } = step {
-                        self.track_command(growth, *db, args, false);
-                    }
-                }
+    fn add_growth(&mut self, growth: &mut Growth) -> bool {
+        for (place, is_new) in self.written.take().unwrap_or_default() {
+            if let bytes @ VALUE_BYTES_MIN.. =
+                self.least_bytes_at(&place, if is_new { FIELDS_MAX } else { 0 })
+            {
+                let known = growth.values.entry(place).or_default();
+                growth.bytes += bytes.saturating_sub(*known);
+                *known = bytes.max(*known);
             }
         }
-        growth.version = self.version();
         let limit = self.settings.maxmemory.max(LIMIT_BYTES_MIN);
         // Without a margin, each command near the limit would count them again.
-        if growth.bytes > limit.saturating_add(limit / 16) {
-            // Other commands may have deleted or trimmed the values.
-            growth.values.retain(|(db, key), bytes| {
-                *bytes = self.least_bytes_at(*db, key, 0, true).unwrap_or(0);
+        if self.settings.maxmemory > 0 && growth.bytes > limit.saturating_add(limit / 16) {
+            // Later commands may have deleted or trimmed the values.
+            growth.values.retain(|place, bytes| {
+                *bytes = self.least_bytes_at(place, FIELDS_MAX);
                 *bytes >= VALUE_BYTES_MIN
             });
             growth.bytes = growth.values.values().sum();
@@ -90,32 +119,9 @@ impl Keyspace {
         self.memory_short
     }
 
-    fn track_command(&self, growth: &mut Growth, db: usize, args: &[&[u8]], is_alone: bool) {
-        if args.first().is_none_or(|name| name.len() < "sort".len()) {
-            return;
-        }
-        let args = unwrap_once(args);
-        let Some(name) = args.first() else { return };
-        let is_in = |names: &[&str]| names.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
-        let builds =
-            name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store")) || is_in(&BUILDERS);
-        if !builds && !is_in(&EXTENDERS) {
-            return;
-        }
-        for at in resolve_any(args).and_then(|command| command.key_positions(args).ok()).unwrap_or_default() {
-            // In a transaction, another command may have made a small change to a large source.
-            if let Some(bytes @ VALUE_BYTES_MIN..) =
-                self.least_bytes_at(db, args[at], growth.version, builds && is_alone)
-            {
-                growth.bytes += bytes;
-                growth.bytes -= growth.values.insert((db, args[at].into()), bytes).unwrap_or(0);
-            }
-        }
-    }
-
-    /// [`least_bytes`] of a key that has changed after a version.
-    fn least_bytes_at(&self, db: usize, key: &[u8], version: u64, is_new: bool) -> Option<usize> {
-        let record = (db < self.databases()).then(|| self.live(db, self.settings.rules.hash(key), key))??;
-        (record.version() > version).then(|| least_bytes(&record.value, is_new))
+    fn least_bytes_at(&self, (db, key): &(usize, Vec<u8>), fields_max: usize) -> usize {
+        let record =
+            (*db < self.databases()).then(|| self.live(*db, self.settings.rules.hash(key), key)).flatten();
+        record.map_or(0, |record| least_bytes(&record.value, fields_max))
     }
 }

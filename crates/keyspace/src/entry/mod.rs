@@ -20,7 +20,7 @@ pub mod batch;
 
 pub(crate) mod apply;
 pub(crate) mod fetch;
-mod growth;
+pub(crate) mod growth;
 pub(crate) mod jobs;
 pub(crate) mod lock_conflict;
 pub(crate) mod parallel;

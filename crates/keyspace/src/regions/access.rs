@@ -19,11 +19,9 @@ use crate::state::users::NODE_USER;
 const STREAM_SEQUENCES: u64 = 1_000_000;
 /// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.
 const TOKEN_LEAD_MAX: u64 = 60_000_000;
-/// When the effects of one entry exceed this size, its further writes are refused. A short command can have a whole collection as its effect.
-const ENTRY_EFFECT_BYTES_MAX: usize = 64 << 20;
 
 const TOO_MANY_EFFECTS: CommandError = CommandError::fixed(
-    "OVERLOADED the command was not applied: the writes before it have produced more than 64 MiB of changes for the other regions. Try again",
+    "CLUSTERDOWN OVERLOADED the command was not applied: the writes before it have produced too many changes for the other regions. Try again",
 );
 const JOINING: CommandError =
     CommandError::fixed("LOADING this region is loading its first copy of the data. Nothing was applied");
@@ -181,9 +179,12 @@ impl Keyspace {
         }
     }
 
+    /// A short command can have a whole collection as its effect.
     fn has_too_many_effects(&self) -> bool {
         self.level().measures_contents
-            && self.regions().is_some_and(|regions| regions.core.open.len() > ENTRY_EFFECT_BYTES_MAX)
+            && self
+                .regions()
+                .is_some_and(|regions| regions.core.open.len() > self.settings.changes_bytes_max())
     }
 
     #[inline(never)]

@@ -85,6 +85,7 @@ impl Keyspace {
     }
 
     fn record_effects(&mut self, cause: &mut Cause<'_>) {
+        let compacts = self.level().measures_contents;
         let Some(regions) = self.scans.regions.as_deref_mut() else { return };
         let (recorder, rules, time_ms) = (&mut regions.recorder, &self.settings.rules, self.meta.time_ms);
         recorder.ignores_old_values = false;
@@ -121,7 +122,7 @@ impl Keyspace {
                 key.value.take().zip(key.expiry_ms).map(|(value, expiry_ms)| Stored { value, expiry_ms });
             let origin = regions.origin.clone();
             let effects = effects.into_iter().map(|bytes| Effect { origin: origin.clone(), time_ms, bytes });
-            regions.add_own(key.id(), rules, || old, effects);
+            regions.add_own(key.id(), rules, || old, effects, compacts);
         }
         // The lists of a FLUSHALL would keep their memory.
         staged.shrink_to(1024);

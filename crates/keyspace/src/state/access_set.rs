@@ -39,6 +39,9 @@ pub(crate) struct AccessSet {
     pub(crate) lines: Vec<(usize, Vec<Vec<u8>>)>,
     /// The encoded command lines that each shard must execute.
     pub(crate) steps: BTreeMap<usize, Vec<u8>>,
+    /// Once the steps exceed this size, a further write makes the run too large.
+    pub(crate) steps_bytes_max: usize,
+    pub(crate) is_too_large: bool,
 }
 
 /// The lookups of the current run.
@@ -87,6 +90,13 @@ impl AccessSet {
         *self.lookups() = Lookups::default();
         self.running.clear();
         self.steps.clear();
+        self.is_too_large = false;
+    }
+
+    /// Called before the steps of a write are added. If it returns false, the run has no valid result.
+    pub(crate) fn has_room(&mut self) -> bool {
+        self.is_too_large |= self.steps.values().map(Vec::len).sum::<usize>() > self.steps_bytes_max;
+        !self.is_too_large
     }
 
     /// Marks a key as loaded. Returns false if it already was.

@@ -70,6 +70,7 @@ impl Keyspace {
         }
         self.scans.save_old(db, hash, record, ChangeKind::InPlace);
         self.trace(db, hash, key, || Change::Modify);
+        self.note_written(db, key, false);
         let version = self.record_change(Effect::Modify, db, hash);
         self.events.changed(db, key);
         let record = self.databases[db].table.at_mut(place);
@@ -147,6 +148,7 @@ impl Keyspace {
         expiry: Expiry,
     ) {
         self.trace(db, hash, key, || Change::Set(value.clone(), expiry));
+        self.note_written(db, key, true);
         let version = self.record_change(Effect::Set, db, hash);
         self.events.changed(db, key);
         self.signal_if_ready(db, key, &value);
@@ -206,6 +208,7 @@ impl Keyspace {
             && Str::is_long(bytes)
             && self.scans.is_idle()
             && self.write_set.is_none()
+            && self.written.is_none()
         {
             let record = self.databases[db].table.at_mut(place);
             if let Value::String(old) = &mut record.value
@@ -460,6 +463,13 @@ impl Keyspace {
         for key in self.blocked.keys_of(db) {
             let is_gone = gone || self.live(db, self.hash(&key), &key).is_none();
             self.blocked.signal(db, &key, is_gone);
+        }
+    }
+
+    #[inline]
+    fn note_written(&mut self, db: usize, key: &[u8], is_new: bool) {
+        if let Some(written) = &mut self.written {
+            *written.entry((db, key.to_vec())).or_default() |= is_new;
         }
     }
 

@@ -66,6 +66,21 @@ impl Contents {
         Self { scan, large: VecDeque::new(), buffer: Vec::new() }
     }
 
+    /// Writes the old string with this hash now: its rest to `sink` if it has begun, and otherwise all of it to `aside`.
+    pub(super) fn flush_string<S: Sink>(&mut self, hash: u64, sink: &mut S, aside: &mut S) {
+        let is_it =
+            |large: &mut LargeValue| self.scan.has_stopped_at(hash) && large.value.as_string().is_ok();
+        if let Some(mut large) = self.large.pop_front_if(is_it) {
+            while !large.slice(usize::MAX, &mut self.buffer, sink).1 {}
+        }
+        if let Some((section, record)) = self.scan.take_saved_string(hash) {
+            let mut head = Vec::new();
+            put_head(&mut head, section, &record);
+            let mut large = LargeValue::new(head, record.value);
+            while !large.slice(usize::MAX, &mut self.buffer, aside).1 {}
+        }
+    }
+
     /// Writes about `budget_bytes` more to the sink. Returns true at the end.
     pub(crate) fn slice(
         &mut self,
@@ -215,6 +230,14 @@ pub(crate) fn take_whole(mut bytes: &[u8], rules: &EncodingRules) -> Option<Valu
         }
     }
     builder.finish(layout).filter(|_| bytes.is_empty())
+}
+
+/// An equal value that shares no memory with this one. Two live keys that shared memory would take less than they do after a restart, and
+/// deleting one would free less than is counted.
+pub(crate) fn unshared(value: Value, rules: &EncodingRules) -> Value {
+    let mut bytes = Vec::new();
+    put_whole(&mut bytes, &value);
+    take_whole(&bytes, rules).unwrap_or(value)
 }
 
 fn is_whole(value: &Value) -> bool {

@@ -91,6 +91,17 @@ impl ContentDigest {
         }
     }
 
+    /// Called before a value changes in place. Hashing a long string now is faster than the copy that the change would make.
+    pub(super) fn before_change(&mut self, hash: u64, value: &Value) {
+        const STRING_BYTES_MIN: usize = 64 << 10;
+        if value.as_string().is_ok_and(|string| string.len() >= STRING_BYTES_MIN) {
+            // A record has the same hash whether it arrives whole or in chunks.
+            let mut aside = Sum { total: 0, large: Xxh3::new() };
+            self.contents.flush_string(hash, &mut self.sum, &mut aside);
+            self.sum.total = self.sum.total.wrapping_add(aside.total);
+        }
+    }
+
     /// Hashes about `budget_bytes` more. Returns true at the end.
     fn slice(&mut self, databases: &[Database], budget_bytes: usize) -> bool {
         let Some(bytes) = self.regions.as_mut().map(Writer::slice) else {

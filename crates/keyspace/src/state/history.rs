@@ -30,6 +30,8 @@ const WORD_BYTES_MAX: usize = 64;
 const KEEP_MARGIN_MS: u64 = 1000;
 /// A slice of expiry ends when it has dropped this many bytes for each change that it may drop.
 const SLICE_BYTES_PER_CHANGE: usize = 4 << 10;
+/// The memory of a change of whole databases, with the first page and the directory of a flushed table.
+const DATABASE_CHANGE_BYTES: usize = 3584;
 /// How much history is kept while it is held.
 const HOLD_MS: u64 = 3_600_000;
 
@@ -417,9 +419,7 @@ impl History {
 
     /// The bytes that only the history retains, without flushed tables.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
-            + self.newest.len() * RECORD_BYTES
-            + self.database_changes.len() * 2 * size_of::<DatabaseChange>()
+        self.bytes + self.newest.len() * RECORD_BYTES + self.database_changes.len() * DATABASE_CHANGE_BYTES
     }
 
     /// The number of changes of the current entry.

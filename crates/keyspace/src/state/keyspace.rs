@@ -87,6 +87,8 @@ pub struct Keyspace {
     pub(crate) scans: Scans,
     /// The most memory that the results of one parallel run have taken; not replicated.
     pub(crate) speculation_peak: usize,
+    /// The keys that the running element has written, while [`crate::entry::growth`] needs them, and whether each got a new value.
+    pub(crate) written: Option<BTreeMap<(usize, Vec<u8>), bool>>,
     /// Whether the running command has changed anything.
     pub(super) changed: bool,
     /// The number of changes to the replicated settings since this keyspace was created; not replicated.
@@ -255,6 +257,10 @@ impl Scans {
         for scan in self.all() {
             scan.save_old(db, hash, record);
         }
+        // After a rollback, the scan would find the record again.
+        if let (Some(digest), ChangeKind::InPlace, None) = (&mut self.digest, kind, &self.undo) {
+            digest.before_change(hash, &record.value);
+        }
         if let Some(history) = &mut self.history {
             history.save_old(db, hash, record, kind);
         }
@@ -315,6 +321,7 @@ impl Keyspace {
             known_hash: KnownHash::default(),
             scans: Scans::default(),
             speculation_peak: 0,
+            written: None,
             changed: false,
             metadata_changes: 0,
             counters: Counters::default(),

@@ -24,6 +24,8 @@ pub const LAZY_FREE_BYTES_MAX: usize = 16 << 20;
 const WORK_AT_ONCE: usize = 256;
 /// The work of counting a deleted value or database: about a millisecond. A larger one counts as beyond the limit.
 const COUNT_WORK_MAX: usize = 1 << 17;
+/// A smaller table or index is freed at once.
+const TABLE_BYTES_MIN: usize = 16 << 10;
 /// The memory of one entry of an expiry index.
 const EXPIRY_BYTES: usize = 24;
 
@@ -160,12 +162,17 @@ impl LazyFree {
         size.count(&table, self.count_work_max(), self.count_work_max());
         self.has_uncounted |= !size.is_exact();
         let bytes = size.extrapolated_bytes(&table);
+        // The unused part of a table is not counted, and would outweigh a few keys.
+        if size.is_exact() && bytes < TABLE_BYTES_MIN {
+            self.queue.freed += table.len();
+            return;
+        }
         self.push(Garbage::Table(table), bytes);
     }
 
     pub(super) fn push_expiries(&mut self, expiries: BTreeSet<(u64, u64)>) {
         let bytes = expiries.len() * EXPIRY_BYTES;
-        if bytes > 0 {
+        if bytes >= TABLE_BYTES_MIN {
             self.push(Garbage::ExpiryIndex(expiries), bytes);
         }
     }

@@ -77,6 +77,11 @@ impl Settings {
         EncodingRules::DEFAULTS.into_iter().chain(DEFAULTS)
     }
 
+    /// The most bytes of changes that one entry may produce for other regions, and one transaction for other shards.
+    pub(crate) fn changes_bytes_max(&self) -> usize {
+        if self.maxmemory == 0 { 1 << 30 } else { self.maxmemory.clamp(64 << 20, 1 << 30) }
+    }
+
     /// Parses the settings of a state.
     pub(crate) fn of(meta: &Meta) -> Self {
         let set = |name: &str| meta.metadata.get(&format!("config.{name}")).map(Vec::as_slice);

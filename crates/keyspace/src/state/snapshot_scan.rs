@@ -94,6 +94,19 @@ impl SnapshotScan {
         }
     }
 
+    /// Takes back the last saved record with its section, if it is a string with this hash. The caller visits it at once.
+    pub(super) fn take_saved_string(&mut self, hash: u64) -> Option<(usize, Record)> {
+        let saved =
+            self.saved.pop_back_if(|saved| saved.hash == hash && saved.record.value.as_string().is_ok())?;
+        self.retained_bytes -= saved.bytes;
+        self.forget(hash);
+        Some((saved.section, saved.record))
+    }
+
+    pub(super) fn has_stopped_at(&self, hash: u64) -> bool {
+        self.stopped_at == Some(hash)
+    }
+
     /// Whether the scan holds a large value of the key with this hash.
     pub(super) fn holds(&self, hash: u64) -> bool {
         self.held_as(hash).is_some()

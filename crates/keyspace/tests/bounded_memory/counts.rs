@@ -5,7 +5,10 @@ use crate::{HOUR_MS, MB, Node};
 
 /// The commands that build a value in 3,000 steps, and the changes of it.
 const CASES: &[(&[&str], &[&str])] = &[
-    (&["ZADD k # m#"], &["ZINCRBY k 977 m#", "ZREM k m#", "ZUNIONSTORE k 1 k", "DEL k"]),
+    (
+        &["ZADD k # m#"],
+        &["ZINCRBY k 977 m#", "ZREM k m#", "ZUNIONSTORE k 1 k", "COPY k j;DEL k;RENAME j k", "DEL k"],
+    ),
     (&["ZADD k # %100"], &["ZINCRBY k 977 %100", "ZPOPMIN k 20"]),
     (&["SADD k %40"], &["SPOP k 5", "SADD k %41"]),
     (&["HSET k f# %400"], &["HSET k f# %400", "HEXPIRE k 900 FIELDS 1 f#", "EXPIRE k 9#", "FLUSHALL"]),

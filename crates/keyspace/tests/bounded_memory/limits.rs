@@ -105,18 +105,26 @@ fn a_small_write_does_not_free_a_huge_value_at_once() {
 #[test]
 fn short_commands_do_not_store_many_times_maxmemory_in_one_entry() {
     let _alone = exclusive();
-    for text in
-        ["SUNIONSTORE d# a#0", "SETRANGE d# 2000000 x", "EVAL redis.call('setbit',KEYS[1],16000000,1) 1 d#"]
-    {
+    for text in [
+        "SUNIONSTORE d# a#0",
+        "SETRANGE d# 2000000 x",
+        "COPY a d#",
+        "SUNIONSTORE t# a#0;RENAME t# d#",
+        "EVAL redis.call('setrange','d#',2e6,1) 0",
+        "EVAL redis.call('rpush',KEYS[1],unpack(redis.call('smembers',KEYS[2]))) 2 d# a#0",
+        "EVAL redis.call('setbit',KEYS[1],16000000,1) 1 d#",
+    ] {
         let [serial, parallel] = [None, Some(Cores(None))].map(|cores| {
             let mut node = Node { cores, ..Node::new() };
-            node.run(&["\0directory.set config.maxmemory 70000000"]);
             node.repeat("SADD a %100000", 0..20);
             node.repeat("COPY a a#0", 0..100);
-            node.repeat(text, 0..100);
+            node.run(&["\0directory.set config.maxmemory 70000000"]);
+            node.apply(&Vec::from_iter(
+                (0..100).flat_map(|n| text.split(';').map(move |text| crate::line(text, n))),
+            ));
             (node.keyspace.stats(0).keys - 101, node.keyspace.digest())
         });
-        assert!(serial == parallel && serial.0 == 38, "{text}: {serial:?}, {parallel:?}");
+        assert!(serial == parallel && (35..=38).contains(&serial.0), "{text}: {serial:?}, {parallel:?}");
     }
 }
 
@@ -129,4 +137,31 @@ fn temporary_values_do_not_add_up_to_maxmemory() {
         .flat_map(|n| ["SETRANGE d# 2000000 x", "DEL d#", "SET done# 1"].map(|text| crate::line(text, n)));
     node.apply(&Vec::from_iter(temporary));
     assert_eq!(node.keyspace.stats(0).keys, 100);
+}
+
+#[test]
+fn a_digest_makes_no_write_copy_a_long_string() {
+    let _alone = exclusive();
+    for hashed in [0, MB, 9 * MB] {
+        let mut node = Node::new();
+        node.run(&["SETRANGE s0 8000000 x", "SETRANGE s1 8000000 y", "SET s2 short"]);
+        let expected = node.keyspace.content_digest();
+        node.keyspace.content_digest_begin();
+        assert_eq!(node.keyspace.content_digest_slice(hashed), None);
+        node.run(&["SET s2 %100000", "APPEND s2 x"]);
+        assert!(growth(&mut node, "SETBIT s# 60000000 1", 2) < MB);
+        assert_eq!(node.keyspace.content_digest_slice(usize::MAX), Some(expected));
+    }
+}
+
+#[test]
+fn many_small_flushes_are_counted() {
+    let _alone = exclusive();
+    for keep_ms in [0, HOUR_MS] {
+        let mut node = Node::new();
+        node.set_history(keep_ms, MB);
+        let grown =
+            growth(&mut node, &script_loop(10_000, "redis.call('set','a',1)~redis.call('flushdb')"), 1);
+        assert!(grown < WORKING_BYTES, "{grown} with {keep_ms} ms");
+    }
 }

@@ -20,18 +20,27 @@ pub(crate) fn is_quick(command: &Command, args: &[&[u8]]) -> bool {
         && args.iter().all(|arg| arg.len() <= QUICK_MAX.1)
 }
 
-/// Whether a command executes others. It takes the write path, but its reply may be as large as that of any read.
+/// Whether a command executes others, or returns data that it leaves stored. It takes the write path, but its replies may be as large as
+/// those of any read.
+#[inline]
 pub(crate) fn is_compound(command: &Command) -> bool {
-    command.categories.contains(Categories::SCRIPTING) || matches!(command.name, "exec" | "once")
+    command.categories.contains(Categories::SCRIPTING)
+        || matches!(
+            command.name,
+            "exec" | "once" | "getex" | "hgetex" | "lmove" | "rpoplpush" | "sort" | "xclaim" | "xautoclaim"
+        )
 }
 
 impl Connection {
     /// A [compound](is_compound) command is submitted only while fewer commands than this are in flight. It starts as the limit for reads.
-    /// Each time a pipeline has filled it, the size of those replies sets it anew.
+    /// Each time a pipeline has filled it, the size of those replies sets it anew. It at most doubles.
     pub(crate) fn compound_window(&self) -> usize {
         if self.has_filled_window.get() && self.pending.get() == 0 {
             self.has_filled_window.set(false);
-            self.compound_window.set((WINDOW_BYTES / self.largest_reply.get().max(1)).clamp(1, PENDING_MAX));
+            self.compound_window.set(
+                (WINDOW_BYTES / self.largest_reply.get().max(1))
+                    .clamp(1, PENDING_MAX.min(2 * self.compound_window.get())),
+            );
         }
         self.compound_window.get()
     }
@@ -95,9 +104,7 @@ impl ReplyMemory for Connection {
         let others = self.budget.used_by(MemoryUse::Replies).saturating_sub(charge.bytes());
         let is_admitted = match kind {
             ReplyKind::Read => charge.try_set(waiting),
-            ReplyKind::Write => {
-                waiting <= WINDOW_BYTES || others <= self.budget.limit().max(OTHERS_BYTES_MIN)
-            }
+            ReplyKind::Write => others <= self.budget.limit().max(OTHERS_BYTES_MIN),
             ReplyKind::Part => true,
         };
         if !is_admitted {

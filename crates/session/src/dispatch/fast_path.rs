@@ -15,6 +15,7 @@ use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
 
 use super::State;
+use crate::connection::replies::is_compound;
 use crate::connection::{Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::routes::Routes;
 
@@ -51,7 +52,7 @@ impl Kind {
 pub(crate) struct Rules {
     pub(crate) user: u64,
     pub(crate) db: usize,
-    /// The most commands in flight before a script.
+    /// The most commands in flight before a [compound](is_compound) one.
     compound_window: usize,
     users: Option<Arc<Acl>>,
     renames: Option<Arc<Renames>>,
@@ -92,6 +93,7 @@ pub(crate) struct Run {
     pub(crate) needs_input: bool,
     last_name: &'static str,
     has_scripts: bool,
+    has_compound: bool,
     /// The commands, if the kind is [`Kind::Write`].
     encoded: EncodedCommands,
 }
@@ -114,6 +116,7 @@ impl Run {
         wanted: impl Fn(Kind) -> bool,
     ) {
         (self.kind, self.count, self.bytes, self.needs_input, self.has_scripts) = (None, 0, 0, false, false);
+        self.has_compound = false;
         self.encoded.clear();
         let mut args = Args::new();
         while self.bytes < RUN_BYTES_MAX {
@@ -134,11 +137,12 @@ impl Run {
             if !fits || !rules.allows(command, &args) {
                 return;
             }
-            if command.categories.contains(Categories::SCRIPTING) {
+            if is_compound(command) {
                 if in_flight >= rules.compound_window {
                     return;
                 }
-                self.has_scripts = true;
+                self.has_compound = true;
+                self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
             }
             match (*self.kind.get_or_insert(kind), kind) {
                 (Kind::Write, Kind::Write) => self.encoded.write(rules.user, rules.db, &args),
@@ -234,7 +238,7 @@ impl State {
         c.begun.set(c.begun.get() + run.count as u64);
         c.pending.set(c.pending.get() + run.count);
         c.pending_bytes.set(c.pending_bytes.get() + run.bytes);
-        if run.has_scripts {
+        if run.has_compound {
             c.fills_compound_window();
         }
         self.count_commands(run.count);

@@ -37,11 +37,10 @@ pub(crate) fn memory_probe(
 ) -> MemoryProbe {
     let (in_use, startup) = (process.memory, process.startup);
     Rc::new(move || {
-        let limit = config.maxmemory();
+        let (limit, in_use) = (config.maxmemory(), in_use());
         if limit == 0 {
-            return Memory::default();
+            return Memory { used: in_use, ..Memory::default() };
         }
-        let in_use = in_use();
         let used = if in_use > limit {
             in_use.saturating_sub(not_counted(startup(), &budget, &consensus))
         } else {

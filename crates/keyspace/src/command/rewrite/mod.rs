@@ -129,7 +129,9 @@ impl Keyspace {
         let is_elsewhere = matches!(command.name, "debug|populate" | "\0capture")
             || command.name == "script|flush" && args.len() == 2;
         let leases = self.meta.leases.changed_since(begun.leases);
-        if has_acted || is_elsewhere || !leases.is_empty() {
+        if (has_acted || is_elsewhere || !leases.is_empty())
+            && self.access_set.as_mut().is_some_and(|set| set.has_room())
+        {
             self.put_steps(&done, &touched, &leases, has_acted);
         }
     }

@@ -109,8 +109,9 @@ impl Keyspace {
         let mut installed = 0;
         for (result, planned) in results.into_iter().zip(run.elements) {
             let Some(result) = result.into_inner().ok().flatten() else { break };
+            self.watch_growth(&planned.element);
             self.install(result, progress, host);
-            let is_short = self.limit_growth(&mut progress.growth, &planned.element);
+            let is_short = self.limit_growth(&mut progress.growth);
             (*reader, installed) = (planned.rest, installed + 1);
             let serves = self.blocked.has_work();
             if serves {

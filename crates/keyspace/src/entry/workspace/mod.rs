@@ -25,7 +25,7 @@ use quorate_script::{LogLine, Sha};
 
 use super::apply::{Host, NoHost};
 use super::batch::{BatchBuilder, Element, Header, patch_header};
-use super::lock_conflict::lines;
+use super::lock_conflict::{is_internal, lines};
 use crate::command::participant::put_step;
 use crate::command::reply::Reply;
 use crate::command::routing::script_of;
@@ -51,6 +51,9 @@ const TERM: u64 = 1;
 /// A larger payload buffer is freed instead of reused.
 const BUFFER_MAX: usize = 1 << 20;
 
+/// A pipeline whose writes exceed its commands by this much is executed one command at a time.
+const PIPELINE_BYTES_MAX: usize = 16 << 20;
+
 /// A temporary keyspace that executes a cross-shard transaction on copies of its keys.
 #[derive(Debug)]
 pub struct Workspace {
@@ -58,6 +61,7 @@ pub struct Workspace {
     /// The commands to execute, as a batch.
     payload: Vec<u8>,
     needs: Needs,
+    is_pipeline: bool,
     loaded: Loaded,
 }
 
@@ -84,6 +88,8 @@ pub struct RunResult {
     pub missing: Vec<Vec<u8>>,
     /// The run depends on all keys. There is no reply yet: lock all shards, load them if required, and run again.
     pub needs_all: Option<AllKeys>,
+    /// The writes exceed their limit. There is no reply, and nothing to commit.
+    pub is_too_large: bool,
     /// A command blocks on a key. It has neither replied nor changed anything.
     pub blocked: Option<BlockedCommand>,
     /// The encoded writes for each shard. Empty for a read-only run.
@@ -107,7 +113,7 @@ impl RunResult {
     /// Whether the run had everything it needed, so that its result is valid.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.needs_all.is_none()
+        self.missing.is_empty() && self.needs_all.is_none() && !self.is_too_large
     }
 }
 
@@ -125,13 +131,14 @@ impl Workspace {
         keyspace.set_interest(Interest { messages: true, keys: true });
         keyspace.access_set = Some(Box::default());
         let payload = BatchBuilder::new().finish(&Header::default());
-        Self { keyspace, payload, needs: Needs::default(), loaded: Loaded::default() }
+        Self { keyspace, payload, needs: Needs::default(), is_pipeline: false, loaded: Loaded::default() }
     }
 
     /// Resets the workspace for these commands or transactions, which may start with `\0listeners`. Watched keys are checked elsewhere.
     pub fn begin(&mut self, slot_map: Arc<SlotMap>, elements: &[Element<'_>]) {
         self.clear();
         self.needs = Needs::of(elements);
+        self.is_pipeline = elements.iter().filter(|element| !is_internal(element)).count() > 1;
         let numbers = self.needs.numbers(&slot_map);
         self.access_set().begin(slot_map, numbers);
         let mut batch = BatchBuilder::with_buffer(std::mem::take(&mut self.payload));
@@ -305,8 +312,16 @@ impl Workspace {
         let (missing, needs_all) = access_set.take_missing();
         let missing: Vec<Vec<u8>> = missing.into_iter().map(Vec::from).collect();
         let steps = std::mem::take(&mut access_set.steps);
-        let counts = missing.is_empty() && needs_all.is_none() && waits.is_none();
-        RunResult { missing, needs_all, blocked: waits, steps: if counts { steps } else { BTreeMap::new() } }
+        let has_all = missing.is_empty() && needs_all.is_none();
+        let is_too_large = has_all && access_set.is_too_large;
+        let counts = has_all && !is_too_large && waits.is_none();
+        RunResult {
+            missing,
+            needs_all,
+            is_too_large,
+            blocked: waits,
+            steps: if counts { steps } else { BTreeMap::new() },
+        }
     }
 
     fn empty(&mut self) {
@@ -357,6 +372,9 @@ impl Workspace {
         for (db, hash, record) in &loaded.records {
             keyspace.databases[*db].insert(*hash, record.clone());
         }
+        let limit =
+            if self.is_pipeline { PIPELINE_BYTES_MAX } else { coordinator.settings.changes_bytes_max() };
+        self.access_set().steps_bytes_max = limit + 2 * self.payload.len();
         self.access_set().begin_run();
     }
 }

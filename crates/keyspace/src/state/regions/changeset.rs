@@ -159,6 +159,26 @@ pub(crate) fn put_effect(out: &mut Vec<u8>, db: usize, key: &[u8], effect: &Effe
     put_bytes(out, effect.bytes.as_bytes());
 }
 
+/// Removes the effects on one key at one time from what [`put_effect`] has written.
+pub(crate) fn remove_effects(out: &mut Vec<u8>, db: usize, key: &[u8], time_ms: u64) {
+    let is_removed = |rest: &mut &[u8]| -> Result<bool, DecodeError> {
+        let place = (take_varint(rest)?, take_bytes(rest)?, take_varint(rest)?);
+        take_bytes(rest).map(|_| place == (db as u64, key, time_ms))
+    };
+    let (mut start, mut kept) = (0, 0);
+    while start < out.len() {
+        let mut rest = &out[start..];
+        let is_removed = is_removed(&mut rest).expect("this region has written the effects");
+        let end = out.len() - rest.len();
+        if !is_removed {
+            out.copy_within(start..end, kept);
+            kept += end - start;
+        }
+        start = end;
+    }
+    out.truncate(kept);
+}
+
 /// An effect in a body: database, key, time and bytes.
 pub(crate) type Encoded<'a> = (usize, &'a [u8], u64, &'a [u8]);
 

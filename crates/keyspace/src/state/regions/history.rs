@@ -146,6 +146,26 @@ impl KeyHistory {
         self.effects.push(effect);
     }
 
+    /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and they take `bytes_min`. No
+    /// effect of another region can come between them. Returns whether it has dropped them.
+    pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> bool {
+        if !matches!(next.op(), Op::Put | Op::Del) || self.lag != Lag::Effects(0) {
+            return false;
+        }
+        let is_superseded = |effect: &Effect| {
+            (effect.time_ms, effect.region(), effect.origin.number)
+                == (next.time_ms, next.region(), next.origin.number)
+        };
+        let bytes: u64 =
+            self.effects.iter().rev().take_while(|effect| is_superseded(effect)).map(bytes_of).sum();
+        if bytes >= bytes_min as u64 {
+            fold.folded_bytes +=
+                self.effects.iter().filter(|effect| is_superseded(effect)).map(bytes_of).sum::<u64>();
+            self.effects.retain(|effect| !is_superseded(effect));
+        }
+        bytes >= bytes_min as u64
+    }
+
     /// Appends an effect of another region, which the value of the clients lacks.
     pub(crate) fn push_remote(&mut self, effect: Effect, fold: &mut Fold<'_>) {
         let is_last = self.effects.last().is_none_or(|last| last.order() <= effect.order());

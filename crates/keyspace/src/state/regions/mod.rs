@@ -228,17 +228,28 @@ impl Regions {
         state.keys.change(id, create, &mut fold, change)
     }
 
-    /// Appends an effect of this region to the key's history and to the open changeset.
+    /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a large changeset loses the
+    /// effects that a new whole value supersedes, so that a script may replace a key any number of times.
     pub(crate) fn add_own(
         &mut self,
         id: KeyId<'_>,
         rules: &EncodingRules,
         at_rest: impl FnOnce() -> Option<Stored>,
         effects: impl IntoIterator<Item = Effect>,
+        compacts: bool,
     ) {
+        const COMPACT_BYTES_MIN: usize = 8 << 20;
+        /// Compaction reads the whole changeset, so it must free at least this fraction.
+        const GAIN_DIVISOR: usize = 256;
         let mut open = std::mem::take(&mut self.core.open);
         self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
             for effect in effects {
+                if compacts
+                    && open.len() > COMPACT_BYTES_MIN
+                    && history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
+                {
+                    changeset::remove_effects(&mut open, id.db, id.key, effect.time_ms);
+                }
                 changeset::put_effect(&mut open, id.db, id.key, &effect);
                 history.push(effect, fold);
             }

@@ -1,0 +1,43 @@
+"""Short commands with large effects or replies take bounded memory (R201, R203)."""
+
+import contextlib
+
+from cluster import eventually
+from resp_client import encode
+from test_relayed_replies import MB, peak
+
+
+def test_writes_across_logs_are_split_or_refused(make_cluster):
+    node = make_cluster(["shards=2", "shard-logs=separate", "maxmemory=64mb", "write-timeout=60000"]).start(1).nodes[0]
+    eventually(lambda: node.status()["slots-to-move"] == 0, "both shards have their slots")
+    with node.connect(timeout=120) as c:
+        target = next(key for key in range(99) if c.call("QUORATE", "SLOTS", "OF", key) != c.call("QUORATE", "SLOTS", "OF", "source"))
+        c.call("SET", "source", "x" * MB)
+        copy = ("COPY", "source", target, "REPLACE")
+        assert str(c.pipeline([("MULTI",), ("INCR", "n"), *[copy] * 100, ("EXEC",)])[-1]).startswith("OOM the transaction was not applied")
+        assert c.call("EXISTS", "n", target) == 0
+        c.call("CONFIG", "SET", "maxmemory", 0)
+        assert c.pipeline([copy, ("INCR", "n")] * 25)[1::2] == list(range(1, 26))
+        assert c.call("STRLEN", target) == MB
+
+
+def test_a_pipeline_of_writes_that_return_a_value_waits_for_its_client(make_cluster):
+    node = make_cluster(["shards=1"]).start(1).nodes[0]
+    node.call("SET", "k", "x" * 300_000)
+    before = peak(node)
+    with node.connect(timeout=120) as c:
+        c.sock.sendall(encode("GETEX", "k", "EX", 3600) * 1000)
+        assert all(len(c.receive()) == 300_000 for _ in range(1000))
+    assert peak(node) - before < 200 * MB
+
+
+def test_one_large_entry_for_many_blocked_readers(make_cluster):
+    node = make_cluster(["shards=1", "queue-memory-limit=64mb"]).start(1).nodes[0]
+    with contextlib.ExitStack() as stack:
+        for _ in range(100):
+            stack.enter_context(node.connect()).send("XREAD", "BLOCK", 0, "STREAMS", "s", "$")
+        eventually(lambda: node.info("clients")["blocked_clients"] == "100", "all readers wait")
+        before = peak(node)
+        node.call("XADD", "s", "*", "f", "x" * 8 * MB, timeout=120)
+        eventually(lambda: node.info("clients")["blocked_clients"] == "0", "all readers are served")
+        assert peak(node) - before < 600 * MB
