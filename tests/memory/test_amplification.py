@@ -15,6 +15,9 @@ def test_writes_across_logs_are_split_or_refused(make_cluster):
         c.call("SET", "source", "x" * MB)
         copy = ("COPY", "source", target, "REPLACE")
         assert str(c.pipeline([("MULTI",), ("INCR", "n"), *[copy] * 100, ("EXEC",)])[-1]).startswith("OOM the transaction was not applied")
+        script = "for i = 1, 100 do redis.call('copy', KEYS[1], KEYS[2], 'replace') end"
+        c.call("QSAGA", "jobs", "saga", "STEP", f'EVAL "{script}" 2 source {target}', "CALL")
+        eventually(lambda: "not applied" in str(c.call("QINFO", "jobs", "ID", "saga")), "the job fails", timeout=120)
         assert c.call("EXISTS", "n", target) == 0
         c.call("CONFIG", "SET", "maxmemory", 0)
         assert c.pipeline([copy, ("INCR", "n")] * 25)[1::2] == list(range(1, 26))

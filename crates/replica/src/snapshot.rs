@@ -68,6 +68,8 @@ pub(crate) struct SnapshotStore {
     dir: PathBuf,
     log: Log,
     unique: Arc<AtomicU64>,
+    /// The index of the last snapshot that this process has received.
+    received_index: Arc<AtomicU64>,
     sending: Arc<AtomicU64>,
     pinned: Pinned,
     /// The last index that the standby region has; the maximum without one.
@@ -125,6 +127,7 @@ impl SnapshotStore {
             dir,
             log,
             unique: Arc::default(),
+            received_index: Arc::default(),
             sending: Arc::default(),
             pinned: Pinned::default(),
             standby_index: Arc::new(u64::MAX.into()),
@@ -158,9 +161,9 @@ impl SnapshotStore {
         !matches!(self.env.disk.len(&self.dir.join(COPIED_FILE)), Ok(None))
     }
 
-    /// Called when a comparison has confirmed the contents. If this fails, the next comparison repeats it.
-    pub(crate) fn confirm_copy(&self) {
-        if self.is_unconfirmed_copy() {
+    /// Called when a comparison has confirmed the contents at an index. If this fails, the next comparison repeats it.
+    pub(crate) fn confirm_copy(&self, index: u64) {
+        if index > self.received_index.load(Ordering::Relaxed) && self.is_unconfirmed_copy() {
             self.env.disk.submit(
                 Queue::Snapshot,
                 vec![Op::Remove { path: self.dir.join(COPIED_FILE) }],
@@ -296,6 +299,7 @@ impl SnapshotStore {
     /// Gives a received snapshot its final name, under which the next startup finds it.
     pub(crate) async fn publish(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<SnapshotFile> {
         let path = self.path_of(meta);
+        self.received_index.store(meta.last_log_id.as_ref().map_or(0, |id| id.index), Ordering::Relaxed);
         sync_log(&self.log).await?;
         let (tx, rx) = oneshot::channel();
         let ops = vec![

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::{AllKeys, BlockedCommand, CommandError, Element, RunResult, ShardSet, UnblockReason};
+use quorate_keyspace::{
+    AllKeys, BlockedCommand, Element, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
+};
 use quorate_replica::Failure;
 
 use crate::blocking::BlockedClient;
@@ -52,10 +54,6 @@ pub(crate) async fn run(mut request: Rc<Request>) {
         request.start_timeout_at(Instant::now());
     }
 }
-
-const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
-    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB. Split it, or give its keys one hash tag",
-);
 
 fn end_wait(request: &Request, release: UnblockReason) {
     request.reply(&mut |reply| match release.error() {

@@ -18,8 +18,8 @@ const LIMIT_BYTES_MIN: usize = 64 << 20;
 const VALUE_BYTES_MIN: usize = 4 << 10;
 /// The least memory of a member of a large set, hash or sorted set.
 const MEMBER_BYTES: usize = 32;
-/// The most fields of a new value whose lengths are added up. RENAME and COPY set a value of any size in constant time.
-const FIELDS_MAX: usize = 1 << 14;
+/// The most fields of a new value whose lengths are added up. RENAME sets a value of any size in constant time.
+const FIELDS_MAX: usize = 1 << 12;
 
 /// Beside those whose name ends in STORE, the commands that may store more than their arguments, or move what another has stored.
 const COMMANDS: [&str; 15] = [
@@ -57,15 +57,16 @@ fn may_store_much(args: &[&[u8]]) -> bool {
         && unwrap_once(args).first().is_some_and(is_listed)
 }
 
-/// A lower bound of a value's memory, from up to `fields_max` of its fields.
-fn least_bytes(value: &Value, fields_max: usize) -> usize {
+/// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound of its memory.
+fn content_bytes(value: &Value, fields_max: usize) -> usize {
     let contents = match (value, value.parts()) {
         (Value::Stream(_) | Value::Queue(_), _) => 0,
         (Value::List(list), _) => list.len() + list.element_bytes(),
         (_, Parts::String(string)) => string.len(),
         _ if fields_max == 0 => 0,
         (_, Parts::Collection(collection)) => {
-            collection.fields_from(0).take(fields_max).map(|field| field.len()).sum()
+            let sample: usize = collection.fields_from(0).take(fields_max).map(|field| field.len()).sum();
+            sample * collection.field_count().div_ceil(fields_max)
         }
     };
     contents.max(value.member_count() * MEMBER_BYTES)
@@ -98,7 +99,7 @@ impl Keyspace {
     fn add_growth(&mut self, growth: &mut Growth) -> bool {
         for (place, is_new) in self.written.take().unwrap_or_default() {
             if let bytes @ VALUE_BYTES_MIN.. =
-                self.least_bytes_at(&place, if is_new { FIELDS_MAX } else { 0 })
+                self.content_bytes_at(&place, if is_new { FIELDS_MAX } else { 0 })
             {
                 let known = growth.values.entry(place).or_default();
                 growth.bytes += bytes.saturating_sub(*known);
@@ -110,7 +111,7 @@ impl Keyspace {
         if self.settings.maxmemory > 0 && growth.bytes > limit.saturating_add(limit / 16) {
             // Later commands may have deleted or trimmed the values.
             growth.values.retain(|place, bytes| {
-                *bytes = self.least_bytes_at(place, FIELDS_MAX);
+                *bytes = self.content_bytes_at(place, usize::MAX);
                 *bytes >= VALUE_BYTES_MIN
             });
             growth.bytes = growth.values.values().sum();
@@ -119,9 +120,9 @@ impl Keyspace {
         self.memory_short
     }
 
-    fn least_bytes_at(&self, (db, key): &(usize, Vec<u8>), fields_max: usize) -> usize {
+    fn content_bytes_at(&self, (db, key): &(usize, Vec<u8>), fields_max: usize) -> usize {
         let record =
             (*db < self.databases()).then(|| self.live(*db, self.settings.rules.hash(key), key)).flatten();
-        record.map_or(0, |record| least_bytes(&record.value, fields_max))
+        record.map_or(0, |record| content_bytes(&record.value, fields_max))
     }
 }

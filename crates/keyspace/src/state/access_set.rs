@@ -3,8 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate_data::error::CommandError;
+
 use super::change_capture::Capture;
 use super::slot_map::SlotMap;
+
+/// The error of a transaction whose steps exceed their limit.
+pub const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
+    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB. Split it, or give its keys one hash tag",
+);
 
 /// What a command that depends on all keys of all shards needs before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,6 +22,8 @@ const APPLY_DELAY: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of digests that a replica keeps.
 const HISTORY_MAX: usize = 4096;
+/// Binaries that support this cluster version compare their contents, whatever the version of the cluster is.
+pub(crate) const COMPARES_SINCE_LEVEL: u16 = 8;
 /// The number of comparisons whose result a replica keeps for slower ones.
 const CONTENTS_MAX: usize = 8;
 
@@ -88,6 +90,14 @@ impl DigestHistory {
     }
 }
 
+/// The fields of [`Response::Contents`].
+#[derive(Clone, Copy)]
+pub(crate) struct ContentsAnswer {
+    pub(crate) state: ContentState,
+    pub(crate) is_restarting: bool,
+    pub(crate) is_copy: bool,
+}
+
 impl Consensus {
     /// Runs until the replica stops.
     pub(super) async fn compare_digests(self) {
@@ -106,12 +116,51 @@ impl Consensus {
             if let Some((digest, sources)) = majority(&voters, answers.into_iter().flatten())
                 && digest != own
                 && !is_injected(Bug::DivergedReplicaServes)
+                && self.are_independent(&sources, voters.len(), LogPoint { index, running_digest: own }).await
                 && self.stop_as_diverged(index, &sources)
             {
                 return;
             }
             checked = index;
         }
+    }
+
+    /// `None` for a node that is silent, or runs an older binary.
+    pub(crate) async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<ContentsAnswer> {
+        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        let limit = self.request_timeout(id, REQUEST_TIMEOUT);
+        self.call(id, Request::Probe, limit).await.ok()?;
+        if self.identity().max_level_of(id) < COMPARES_SINCE_LEVEL {
+            return None;
+        }
+        match self.call(id, Request::ContentsAt(point), limit).await {
+            Ok(Response::Contents { state, is_restarting, is_copy }) => {
+                Some(ContentsAnswer { state, is_restarting, is_copy })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether these voters are still a majority without the unconfirmed copies among them (R205). If not, reports the divergence.
+    async fn are_independent(&self, sources: &[NodeId], voters: usize, point: LogPoint) -> bool {
+        let mut count = 0;
+        for id in sources {
+            count += usize::from(match self.ask_for_contents(*id, point).await {
+                Some(answer) => !answer.is_copy,
+                None => self.identity.max_level_of(*id) < COMPARES_SINCE_LEVEL,
+            });
+        }
+        let shard = self.shard().0;
+        if count * 2 <= voters
+            && self.identity.integrity().update_comparisons(|all| all.diverged.insert(shard))
+        {
+            tracing::error!(
+                shard,
+                index = point.index,
+                "the digests of the replicas differ, and this one is not replaced: the majority includes a recent copy"
+            );
+        }
+        count * 2 > voters
     }
 
     /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.

@@ -11,12 +11,10 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::COMPARE_CONTENTS;
 
 use super::Replica;
-use crate::raft::divergence::majority;
-use crate::transport::messages::{ContentState, LogPoint, Request, Response};
+use crate::raft::divergence::{COMPARES_SINCE_LEVEL, majority};
+use crate::transport::messages::{ContentState, LogPoint};
 use crate::types::NodeId;
 
-/// Binaries that support this cluster version take part, whatever the version of the cluster is.
-const SINCE_LEVEL: u16 = 8;
 /// The bytes hashed at once, and the most while the scan catches up with writes.
 const SLICE_BYTES: usize = 64 << 10;
 const SLICE_BYTES_MAX: usize = 2 << 20;
@@ -25,7 +23,6 @@ const PAUSE_FACTOR: u32 = 9;
 /// How often an idle replica checks whether it must start a comparison.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replica waits for those that are silent or have not started their scan.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// A shard that diverges again this soon after its repair is only reported, so that a recurring fault cannot keep a node restarting.
@@ -45,7 +42,7 @@ pub struct ComparisonPace {
 enum Finding {
     /// There is nothing to compare.
     Incomplete,
-    /// A majority has the same digest, or all voters have.
+    /// A majority has the same digest, or all voters with data have.
     Confirmed,
     /// No replica has another digest, but too few have one.
     Equal,
@@ -67,22 +64,10 @@ impl Finding {
         {
             Some((digest, ids)) if digest != *own => Self::Outvoted(ids),
             None if digests.iter().any(|(_, digest)| digest != own) => Self::Disputed,
-            None if voters.is_empty()
-                || voters.iter().any(|voter| digests.iter().all(|(id, _)| id != voter)) =>
-            {
-                Self::Equal
-            }
+            None => Self::Equal,
             _ => Self::Confirmed,
         }
     }
-}
-
-/// The fields of [`Response::Contents`].
-#[derive(Clone, Copy)]
-struct Answer {
-    state: ContentState,
-    is_restarting: bool,
-    is_copy: bool,
 }
 
 /// The result of asking all other replicas once.
@@ -127,8 +112,8 @@ impl Replica {
         let identity = self.consensus().identity();
         self.leads()
             && !identity.is_witness()
-            && identity.max_level() >= SINCE_LEVEL
-            && self.other_replicas().iter().any(|id| identity.max_level_of(*id) >= SINCE_LEVEL)
+            && identity.max_level() >= COMPARES_SINCE_LEVEL
+            && self.other_replicas().iter().any(|id| identity.max_level_of(*id) >= COMPARES_SINCE_LEVEL)
     }
 
     fn other_replicas(&self) -> Vec<NodeId> {
@@ -180,7 +165,7 @@ impl Replica {
         let is_new = self.set_diverged(!matches!(finding, Finding::Equal | Finding::Confirmed));
         let repaired = match finding {
             Finding::Incomplete | Finding::Equal => return,
-            Finding::Confirmed => return self.consensus().snapshots.confirm_copy(),
+            Finding::Confirmed => return self.consensus().snapshots.confirm_copy(point.index),
             Finding::Disputed => {
                 Err("no majority of the voters agrees on the contents, not counting recent copies")
             }
@@ -209,7 +194,7 @@ impl Replica {
 
     async fn survey(&self, point: LogPoint) -> Survey {
         let (consensus, others) = (self.consensus(), self.other_replicas());
-        let answers = join_all(others.iter().map(|id| self.ask_for_contents(*id, point))).await;
+        let answers = join_all(others.iter().map(|id| consensus.ask_for_contents(*id, point))).await;
         let states = Vec::from_iter(
             answers.iter().map(|answer| answer.map_or(ContentState::Unknown, |answer| answer.state)),
         );
@@ -230,23 +215,13 @@ impl Replica {
         // A joint configuration has no single majority.
         let voters = if view.joint { &[] } else { &view.voters[..] };
         let is_other_restarting = answers.iter().flatten().any(|answer| answer.is_restarting);
-        Survey { finding: Finding::of(me, voters, &digests, &copies), states, is_other_restarting }
-    }
-
-    async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<Answer> {
-        let consensus = self.consensus();
-        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
-        let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
-        consensus.call(id, Request::Probe, limit).await.ok()?;
-        if consensus.identity().max_level_of(id) < SINCE_LEVEL {
-            return None;
-        }
-        match consensus.call(id, Request::ContentsAt(point), limit).await {
-            Ok(Response::Contents { state, is_restarting, is_copy }) => {
-                Some(Answer { state, is_restarting, is_copy })
-            }
-            _ => None,
-        }
+        let has_agreed =
+            |voter: &NodeId| view.is_witness(*voter) || digests.iter().any(|(id, _)| id == voter);
+        let finding = match Finding::of(me, voters, &digests, &copies) {
+            Finding::Equal if !view.joint && voters.iter().all(has_agreed) => Finding::Confirmed,
+            finding => finding,
+        };
+        Survey { finding, states, is_other_restarting }
     }
 
     /// Saves the diverged state, and stops the node for its repair. The error says why the replica stays until the next comparison.
@@ -314,10 +289,10 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_counts_only_if_all_voters_agree() {
+    fn a_copy_counts_towards_no_majority() {
         let of = |digests: &[(NodeId, u128)]| Finding::of(1, &[1, 2, 3], digests, &[3]);
         assert_eq!(of(&[(1, 7), (2, 8), (3, 8)]), Finding::Disputed);
         assert_eq!(of(&[(1, 8), (3, 8)]), Finding::Equal);
-        assert_eq!(of(&[(1, 8), (2, 8), (3, 8)]), Finding::Confirmed);
+        assert_eq!(of(&[(1, 8), (2, 8), (3, 7)]), Finding::Confirmed);
     }
 }

@@ -14,6 +14,7 @@ use crate::command::participant::put_step;
 use crate::command::reply::Reply;
 use crate::command::routing::{is_script, resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;
+use crate::state::access_set::WRITES_TOO_LARGE;
 use crate::state::keyspace::Keyspace;
 
 /// The internal command that records the progress of a job in its shard.
@@ -220,8 +221,12 @@ impl Keyspace {
         }
         // The shards execute only the steps, so dropping the steps rolls the job back.
         let steps = self.access_set.as_ref().map(|access_set| access_set.steps.clone());
+        let was_too_large = self.access_set.as_ref().is_some_and(|set| set.is_too_large);
         let called = admitted.map_or_else(|called| called, |()| self.execute_call(&call));
-        if self.rolls_back(&call, &called)
+        let is_too_large = !was_too_large
+            && self.access_set.as_mut().is_some_and(|set| std::mem::take(&mut set.is_too_large));
+        let called = if is_too_large { CallResult::Failed(WRITES_TOO_LARGE.text().into()) } else { called };
+        if (is_too_large || self.rolls_back(&call, &called))
             && let Some((access_set, steps)) = self.access_set.as_mut().zip(steps)
         {
             access_set.steps = steps;
