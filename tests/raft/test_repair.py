@@ -289,3 +289,24 @@ def test_a_comparison_is_skipped_if_it_would_retain_too_much_memory(make_cluster
     leader.call("DEL", *(f"k:{n}" for n in range(100)))
     eventually(lambda: all(node.info("stats")["quorate_incomplete_comparisons"] == "1" for node in cluster.nodes), "the scans end")
     assert all(node.info("stats")["quorate_diverged_shards"] == "0" for node in cluster.nodes)
+
+
+@pytest.mark.extended
+@pytest.mark.slow_elections
+def test_a_diverged_leader_and_its_copy_do_not_outvote_the_correct_replica(make_cluster):
+    cluster = make_cluster(["shards=1", "scrub-compare-interval=1", "segment-size=1mb", "log-keep-size=0", "snapshot-log-size=1mb"])
+    cluster.environment = {"QUORATE_INJECT_BUG": "SilentDivergence"}
+    leader = cluster.start(3).leader()
+    if "BREAKS ITS PROMISES" not in leader.log():
+        pytest.skip("this build has no injected bugs")
+    (correct, absent), key = cluster.others(leader), f"diverges-on-{leader.number}"
+    absent.kill()
+    leader.call("SET", key, "value")
+    # The leader keeps its log for a silent follower only for some seconds.
+    for _ in range(60):
+        leader.call("SET", "pad", "x" * 200_000)
+        time.sleep(0.2)
+    absent.restart()
+    eventually(lambda: int(absent.info("stats")["quorate_content_comparisons"]) >= 4, "the copy takes part")
+    assert [node.call("GET", key) for node in (absent, correct)] == [b"value and more", b"value"]
+    assert correct.info("stats")["quorate_diverged_shards"] == "1"

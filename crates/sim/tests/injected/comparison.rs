@@ -116,25 +116,6 @@ fn without_a_majority_a_divergence_is_only_reported() {
 }
 
 #[test]
-fn a_diverged_leader_and_its_copy_do_not_outvote_the_correct_replica() {
-    let mut lab = lab(3, Settings::default().with("log-keep-size", "0"));
-    let (leader, correct, absent) = (lab.roles()[0], lab.roles()[1], lab.roles()[2]);
-    lab.c.crash(absent);
-    diverge(&mut lab, &[leader]);
-    for _ in 0..3 {
-        lab.run_for(5 * SECOND);
-        write_keys(&mut lab, leader);
-        call(&mut lab, leader, "SAVE");
-    }
-    for _ in 0..2 {
-        lab.c.restart(absent);
-        assert_eq!(supervise(&mut lab, 6), [0; 0]);
-        assert_eq!([absent, correct].map(|n| value_on(&mut lab, n, leader)), [BAD, GOOD]);
-        assert!(lab.c.comparisons(leader).diverged.contains(&0));
-    }
-}
-
-#[test]
 fn a_repair_needs_upgraded_binaries_but_no_new_cluster_version() {
     let mut lab = lab(3, Settings { newest: Some(7), ..Settings::default() });
     let upgrade = |lab: &mut Lab, n: usize| {
