@@ -44,3 +44,16 @@ def test_one_large_entry_for_many_blocked_readers(make_cluster):
         node.call("XADD", "s", "*", "f", "x" * 8 * MB, timeout=120)
         eventually(lambda: node.info("clients")["blocked_clients"] == "0", "all readers are served")
         assert peak(node) - before < 600 * MB
+
+
+def test_copies_in_a_transaction_and_due_jobs_take_bounded_memory(make_cluster):
+    node = make_cluster(["shards=1", "maxmemory=64mb"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        c.call("XADD", "s", "*", "f", "x" * 5 * MB)
+        before = peak(node)
+        assert c.pipeline([("MULTI",), *[("COPY", "s", n) for n in range(100)], ("DEL", *range(100)), ("EXEC",)])[-1][-1] == 100
+        eventually(lambda: c.call("SET", "k", "v"), "the copies are freed")
+        c.pipeline([("MULTI",), *[("QADD", "jobs", f"SETRANGE {n} {5 * MB} x", "CALL") for n in range(100)], ("EXEC",)])
+        eventually(lambda: c.call("QINFO", "jobs")[1] == 0, "each job has had an attempt")
+        assert 0 < c.call("EXISTS", *range(100)) < 60
+    assert peak(node) - before < 400 * MB

@@ -137,3 +137,14 @@ def test_the_console_never_copies_large_elements(start):
         home.cont()
         assert slow.result()[0] in (200, 503)
     assert peak(relay) - before < 50 * MB
+
+
+@pytest.mark.parametrize("path", ["proxy", "pinned proxy"])
+def test_a_pipeline_beyond_the_read_ahead_of_the_proxy_does_not_stall(make_cluster, start_proxy, path):  # noqa: F811
+    home = make_cluster().start(1).nodes[0]
+    home.call("SET", "big", VALUE)
+    relay = start_proxy(home.port, "--set", "queue-memory-limit=1gb").wait_fit([home])
+    with connect(relay, path) as c:
+        c.sock.sendall(encode("GET", "big") * 100 + encode("EXISTS", VALUE) * 200)
+        assert all(c.receive() == VALUE for _ in range(100))
+        assert all(c.receive() == 0 for _ in range(200))

@@ -234,6 +234,19 @@ def test_a_fast_command_with_a_large_reply_does_not_stop_raft(client):
     assert is_slow_without_stopping_raft(client, [MB // 2, MB, 2 * MB, 4 * MB, 8 * MB], lambda key: ("MGET", *[key] * 100))
 
 
+@pytest.mark.parametrize("bug", ["", "LargeRequestInEventLoop"])
+def test_a_large_request_does_not_stop_raft(make_cluster, bug):
+    cluster = make_cluster([*SETTINGS, "shards=1"])
+    cluster.environment |= {"QUORATE_INJECT_BUG": bug} if bug else {}
+    cluster.start(1).key = None
+    if bug and "BREAKS ITS PROMISES" not in cluster.nodes[0].log():
+        pytest.skip("this build injects no bugs")
+    client = Client(cluster, Path())
+    with client.connection:
+        # A node that is preempted in other work wakes its watchdog too, so either result may take several tries.
+        assert any(raft_runs_during(client, "ECHO", bytes(mb * MB)) != bool(bug) for mb in (128, 256, 500, 500))
+
+
 def test_a_script_ends_at_the_step_budget(client):
     client.node.call("CONFIG", "SET", "script-steps-max", 1_000_000)
     try:

@@ -451,3 +451,29 @@ def test_origins_work_at_a_node_without_their_shards(make_cluster, source):
     source.status = 422
     with pytest.raises(ErrorReply, match="ORIGINREFUSED"):
         node.call("SET", "user:2", "wrong")
+
+
+def test_a_large_reply_is_charged_once_and_precedes_its_invalidation(make_cluster, source):
+    node = make_cluster([origin(source), "shards=1", "queue-memory-limit=128mb"]).start(1).nodes[0]
+    node.call("MSET", "user:n", 0, "user:big", bytes(5 << 20))
+    assert len(node.call("MGET", *["user:big"] * 4, "user:none")) == 5
+    stop = threading.Event()
+
+    def write():
+        with node.connect() as writer:
+            while not stop.wait(0.001):
+                writer.call("INCR", "user:n")
+
+    with ThreadPoolExecutor(8) as pool:
+        writers = [pool.submit(write) for _ in range(8)]
+        try:
+            for _ in range(100):
+                with node.connect() as reader, reader.sock.makefile("rb") as lines:
+                    reader.send("HELLO", 3)
+                    reader.send("CLIENT", "TRACKING", "ON")
+                    assert b"+OK\r\n" in lines
+                    reader.send("MGET", "user:n", "user:big")
+                    assert next(lines) == b"*2\r\n"
+        finally:
+            stop.set()
+    assert not any(writer.exception() for writer in writers)

@@ -1,6 +1,7 @@
 """Damaged files are repaired without an operator: at startup from other nodes, and by scrubbing while the node runs."""
 
 import random
+import shutil
 import subprocess
 import threading
 import time
@@ -243,7 +244,11 @@ def test_a_replica_that_differs_from_the_majority_is_copied_again(cluster):
     node = cluster.others(leader)[0]
     node.kill()
     node.environment["QUORATE_INJECT_BUG"] = "FencingTokenUnchecked"
+    node.program = shutil.copy(binary(), str(cluster.folder / "quorate"))
     node.restart()
+    # An upgrade has replaced the file of the running binary.
+    (cluster.folder / "quorate").unlink()
+    (cluster.folder / "quorate").symlink_to(binary())
     leader.call("SET", "k", "right")
     with leader.connect() as connection:
         # Only that node accepts the invalid token.
@@ -274,6 +279,32 @@ def test_a_silent_divergence_is_repaired_and_its_state_can_be_restored(make_clus
     [copy] = node.folder.glob("quarantine/*.diverged")
     subprocess.run([binary(), "restore", copy, "--into", f"{leader.host}:{leader.port}", "--match", "*"], check=True, timeout=PATIENCE)
     assert leader.call("GET", key) == b"value and more"
+
+
+@pytest.mark.extended
+def test_a_pending_repair_survives_a_change_of_all_addresses(make_cluster):
+    cluster = make_cluster(["shards=1", "scrub-compare-interval=1"]).start(3)
+    first, second, node = cluster.nodes
+    node.kill()
+    node.environment["QUORATE_INJECT_BUG"] = "SilentDivergence"
+    node.program = shutil.copy(binary(), str(cluster.folder / "quorate"))
+    node.restart()
+    if "BREAKS ITS PROMISES" not in node.log():
+        pytest.skip("this build has no injected bugs")
+    # Without its binary, the node exits instead of restarting for the repair.
+    (cluster.folder / "quorate").unlink()
+    first.call("SET", "diverges-on-3", "value")
+    node.dies_with, node.program = node.process.wait(PATIENCE), None
+    del node.environment["QUORATE_INJECT_BUG"]
+    first.kill()
+    second.kill()
+    for each in cluster.nodes:
+        each.port = next(cluster.ports)
+        if each is not first:
+            each.args[each.args.index("--join") + 1] = f"{first.host}:{first.port}"
+        each.launch()
+    node.wait_answers()
+    assert (node.call("GET", "diverges-on-3"), repairs(node)) == (b"value", 1)
 
 
 @pytest.mark.extended

@@ -249,6 +249,17 @@ def test_mistakes_are_refused(region, make_cluster):
     west.link.heal()
     eventually(lambda: west.call("SET", "k", "v"), "writes are accepted again")
     assert east.call("STRLEN", "large") == 2_000_000
+    # So does a full checkpoint. A short command makes the region keep a large old value.
+    west.call("CONFIG", "SET", "region-backlog-max", "1gb", "region-checkpoint-max", "1mb")
+    eventually(lambda: int(west.info("memory")["mem_region_checkpoints"]) < 500_000, "the large value is at rest")
+    east.link.cut()
+    west.call("DEL", "large")
+    refused(west, "region-checkpoint-max", "SET", "k", "v")
+    refused(west, "region-checkpoint-max", "EVAL", "redis.call('SET', 'k', 'v')", 0)
+    eventually(lambda: "% of region-checkpoint-max" in run("status", "--addr", f"127.0.0.1:{west.port}")[1], "status warns")
+    east.link.heal()
+    eventually(lambda: west.call("SET", "k", "v"), "writes are accepted again")
+    eventually(lambda: east.call("EXISTS", "large") == 0, "the deletion arrives")
 
 
 def test_regions_come_and_go_under_load_with_a_failover(region):

@@ -88,6 +88,32 @@ def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster):
     eventually(lambda: "dropped-" not in warnings(east), "the warning ends")
 
 
+def test_a_request_that_was_retried_after_the_takeover_is_applied_once(make_cluster):
+    def order_item(node, n):
+        with node.connect() as connection:
+            writes = [("INCR", "orders"), ("QADD", "mail", n), ("XADD", "events", "*", "order", n)]
+            assert len(connection.pipeline([("MULTI",), ("ONCE", session, n), *writes, ("EXEC",)])[-1]) == 4
+
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    session = east.call("ONCE")
+    confirmed(east, "SET", "orders", 0)
+    west.kill()
+    for n in (1, 2, 3):
+        order_item(east, n)
+    take_over(east, west, "east")
+    order_item(west, 2)
+    # The session forgets that number, and the node loads a snapshot.
+    west.call("ONCE", session, 1000, "SET", "k", "v")
+    west.call("SAVE")
+    west.kill()
+    west.restart()
+    replay(west, *east.folder.glob("lost-writes-*"))
+    assert west.call("GET", "orders") == b"3"
+    assert [fields[1] for _, fields in west.call("XRANGE", "events", "-", "+")] == [b"2", b"1", b"3"]
+    assert len(west.call("QPOP", "mail", 60_000, "COUNT", 9)) == 3
+    assert west.call("KEYS", "quorate:*") == []
+
+
 def test_a_rollback_in_place_keeps_the_later_writes(make_cluster):
     node = make_cluster().add()
     node.wait_answers()

@@ -514,6 +514,10 @@ ProxyRepeatsWrites,
     LostWritesOmitEffects,
     /// The lost-writes file repeats a conditional write whose condition no longer holds (R196).
     LostWritesOmitConditions,
+    /// A new timeline forgets the first ONCE requests after its fork, so the replay of lost writes repeats them (R196).
+    ForkForgetsRetries,
+    /// Earlier lost writes overwrite a request that the replay skips because it was retried (R196).
+    LostWritesOverwriteRetry,
     /// A damaged entry that is retained for the standby region is never repaired (R198).
     BacklogBlocksRepair,
     /// A node without a quorum keeps its clients, and keeps naming the last leader that it knew (R199).
@@ -528,6 +532,8 @@ ProxyRepeatsWrites,
     SpeculationUnbounded,
     /// A reply is built before its size is compared with the limit (R203).
     ReplyBuiltBeforeLimit,
+    /// A session copies a large request in the event loop, which stops Raft (R20).
+    LargeRequestInEventLoop,
     /// A region reads forwarded replies although its client does not read (R203).
     ForwardingWithoutBackPressure,
     /// Change data capture decides by the allocated size of a value (R204).

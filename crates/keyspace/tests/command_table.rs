@@ -21,7 +21,7 @@ fn every_record_is_consistent() {
         let eval = ["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"].contains(&name);
         let is_script = eval || name.starts_with("script|");
         let whole = is_debug
-            || ["flushall", "flushdb", "once", "swapdb"].contains(&name)
+            || ["flushall", "flushdb", "once", "oncerestore", "swapdb"].contains(&name)
             || ["script|", "function|", "acl|"].iter().any(|container| name.starts_with(container));
         // MIGRATE's writes are commands of their own.
         // Users are no data.

@@ -1,10 +1,10 @@
 //! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other writes (R196).
 
 use quorate_inject::{Bug, inject};
-use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::lost_writes::LostWrites;
+use quorate_keyspace::{FORK_TERMS, Keyspace};
 use quorate_resp::{Decoder, Limits};
 
 use crate::families::lines::{Line, Lines};
@@ -34,18 +34,20 @@ struct Fork {
 }
 
 impl Fork {
-    /// Each lost command takes 10 ms. `$` stands for the last token in a reply.
+    /// Each lost command takes 10 ms. `$` stands for the last token in a reply, and `@` for the first.
     fn new(shared: &[Line], lost_lines: &[Line], newer: &[Line]) -> Self {
-        let mut token = Vec::new();
+        let mut tokens: Vec<Vec<u8>> = Vec::new();
         let mut run = |keyspace: &mut Keyspace, time_ms: u64, line: &Line| {
-            let is_token = |word: &Vec<u8>| word == b"$" && !line[0][0].eq_ignore_ascii_case(&b'x');
-            let line =
-                Line::from_iter(line.iter().map(|word| if is_token(word) { &token } else { word }).cloned());
+            let line = Line::from_iter(line.iter().map(|word| match &word[..] {
+                b"$" if !line[0][0].eq_ignore_ascii_case(&b'x') => tokens.last().cloned().unwrap_or_default(),
+                b"@" => tokens.first().cloned().unwrap_or_default(),
+                _ => word.clone(),
+            }));
             let reply = apply(keyspace, time_ms, 0, &line);
             if let Some(found) =
                 reply.split([':', '\\']).find(|word| word.len() >= 16 && word.parse::<u64>().is_ok())
             {
-                token = found.into();
+                tokens.push(found.into());
             }
             line
         };
@@ -69,6 +71,9 @@ impl Fork {
             let payload = batch.finish(&Header { time_ms, seed: index, gateway_seq: index, ..first });
             writes.extend(recorder.apply(index, 1, Some(&payload)).unwrap());
         }
+        if shared.first().is_some_and(|line| *line == [b"ONCE"]) {
+            target.apply_blank(target.index() + 1, FORK_TERMS);
+        }
         newer.iter().for_each(|line| drop(run(&mut target, now_ms, line)));
         let mut file = Vec::new();
         for (db, bytes) in writes.into_iter().chain(recorder.finish()).flatten() {
@@ -79,7 +84,8 @@ impl Fork {
             let reply =
                 if line[0] == b"CONFIG" { String::new() } else { apply(&mut target, now_ms, db, &line) };
             file.push(line);
-            let is_conflict = reply.starts_with("-CONFLICT") && !newer.is_empty();
+            let is_conflict =
+                (reply.starts_with("-CONFLICT") || reply.contains("index out of range")) && !newer.is_empty();
             assert!(
                 !reply.starts_with('-') || is_conflict,
                 "{reply}: {}\nof {}",
@@ -121,14 +127,15 @@ fn random_commands_of_every_family_are_repeated() {
         let all = Vec::from_iter(all.filter(|line| line[0] != b"xcfgset"));
         // The clients that were blocked at the fork are gone when the file is replayed.
         let shared = Vec::from_iter(all[..120].iter().filter(|line| !may_block(line)).cloned());
-        let mut fork = Fork::new(&shared, &all[120..], &[]);
-        assert_eq!(
-            fork.differences(),
-            [""; 0],
-            "seed {seed}: {}\nfile: {}",
-            text(&all[120..]),
-            text(&fork.file)
-        );
+        // Half of the runs send each lost command with ONCE, which makes it conditional.
+        let is_numbered = seed % 2 == 1;
+        let lost = Vec::from_iter(all[120..].iter().zip(1..).map(|(line, n)| match is_numbered {
+            true => [parse(&format!("ONCE @ {n}")).concat(), line.clone()].concat(),
+            false => line.clone(),
+        }));
+        let mut fork =
+            Fork::new(&[parse(if is_numbered { "ONCE" } else { "" }), shared].concat(), &lost, &[]);
+        assert_eq!(fork.differences(), [""; 0], "seed {seed}: {}\nfile: {}", text(&lost), text(&fork.file));
     }
 }
 
@@ -185,6 +192,8 @@ fn newer_writes_survive() {
             "TTL h",
             ":840",
         ),
+        ("SET k 1", "EXPIRE k 0", "SET k 2", "GET k", "2"),
+        ("RPUSH k a", "PEXPIRE k 900; RENAME k l", "RPUSH k b", "LLEN l", ":2"),
         ("SET k 1", "EXPIRE k 0 NX", "SET k 2 EX 900", "GET k", "2"),
         ("", "SET k a NX PX 900; EVAL redis.call('PEXPIRE','k',2000) 0", "SET k mine", "TTL k", ":-1"),
         ("RPUSH l a; EXPIRE l 100", "EXPIRE l 900; LPOP l", "RPUSH l b", "TTL l", ":840"),
@@ -220,9 +229,12 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
     const ENTRY: &str = "EVAL redis.call('XGROUP','ACK','x','g','0-0','1-0')redis.call('INCR','n') 0";
     const NESTED: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('SELECT',1)redis.call('MSETNX','a',1)\
                           redis.call('SELECT',0)redis.call('INCR','n') 0 $";
+    const EVENT: &str =
+        "QPOP q 1000; EVAL redis.call('XADD','x','*','a','b')redis.call('QMACK','q',ARGV[1]) 0 $";
     const MOVE: &str = "LMOVE a b LEFT LEFT";
     for (shared, lost, newer, read, expected) in [
         ("SET n 0 EX 900", REQUEST, REQUEST, "GET n", "1"),
+        ("QADD q job", EVENT, EVENT, "XLEN x", ":1"),
         ("QADD q job", JOB, JOB, "GET n", "1"),
         ("QADD q job ID a", JOB, "QPOP q 1000", "EXISTS n", ":0"),
         ("QADD q job", NESTED, JOB, "GET n", "1"),
@@ -233,6 +245,7 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         ("SET k 1", "SET k 2 IFNE done", "SET k done", "GET k", "done"),
         ("", "SET k 1 IFNE xx", "SET k xx", "GET k", "xx"),
         ("HSET h f 1", "HSETEX h FIELDS 1 f 2 FXX EX 900", "DEL h", "EXISTS h", ":0"),
+        ("HSET h f 1", "HPEXPIRE h 900 FIELDS 1 f", "HSET h f 2", "HGET h f", "2"),
         ("SET k 1", "SET k 2 XX", "DEL k", "EXISTS k", ":0"),
         ("SET k 1 PX 900", "SET k 2 IFEQ 1", "SET k 3", "GET k", "3"),
         ("SET k 1 EX 900", "SET k 2 IFEQ 1 EX 900", "DEL k", "EXISTS k", ":0"),
@@ -241,7 +254,7 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         ("HSET h f 1", "HSETEX h FXX FIELDS 1 f 2", "DEL h", "EXISTS h", ":0"),
         ("", "MSETEX 2 a ann b ann NX EX 900", "SET b bob", "MGET a b", "bob"),
         ("HSET a f 1", "COPY a b", "HSET b g 2", "HGETALL b", "g 2"),
-        ("", "SET a 1 PX 900; RENAMENX a b", "SET b mine", "GET b", "mine"),
+        ("", "SET a 1 PX 900; RENAMENX a b", "SET b mine", "MGET a b", "mine"),
     ] {
         assert_eq!(Fork::of(shared, lost, "").differences(), [""; 0], "{lost}");
         assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
@@ -264,6 +277,152 @@ fn a_skipped_write_does_not_skip_other_writes() {
         let mut fork = Fork::of("", &format!("{before}; {REQUEST}; {after}"), "SET id 1");
         assert_eq!([fork.read("EXISTS n"), fork.read(read)], [":0", expected], "{before}");
     }
+}
+
+#[test]
+fn a_request_that_was_retried_at_the_target_is_applied_once() {
+    const ADD: &str = "QADD q job";
+    const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
+    const CONSUME: &str = "EVAL redis.call('XGROUP','ACK','x','g','0-0','1-0')redis.call('INCR','n') 0";
+    const JOBS: &str = "EVAL local_q=redis.call('QINFO','q')return_q[2]+q[4]+q[6] 0";
+    const LONG_QUEUE: &str = "EVAL for_i=1,100_do_redis.call('QADD','q',string.rep('x',1e5))end 0";
+    // The second and third commands are lost. The target executes the second.
+    for (shared, request, later, read, expected) in [
+        ("", "INCR n", "ONCE @ 2 INCRBY n 10", "GET n", "11"),
+        ("RPUSH l a a a", "BLPOP l 0", "", "LLEN l", ":2"),
+        ("", "XADD x * a b", "ONCE @ 2 XADD x * c d", "XLEN x", ":2"),
+        ("", "EVAL redis.call('XADD','x','*','a','b')redis.call('EXPIRE','x',900) 0", "", "XLEN x", ":1"),
+        ("XGROUP CREATE x g 0 MKSTREAM", "XADD x 1 a b", CONSUME, "EXISTS n", ":0"),
+        ("", ADD, "ONCE @ 2 QADD q other", JOBS, ":2"),
+        ("", ADD, "ONCE @ 2 QADD q other; QPOP q 1000", JOBS, ":2"),
+        (LONG_QUEUE, ADD, "QPOP q 1000", JOBS, ":101"),
+        ("", ADD, WORK, "EXISTS n", ":0"),
+        ("", "QADD q INCR_n CALL", "PING; PING", "GET n", "1"),
+        (
+            "",
+            "EVAL redis.call('SELECT',1)redis.call('XADD','x','*','a','b') 0",
+            "",
+            "EVAL redis.call('SELECT',1)return_redis.call('XLEN','x') 0",
+            ":1",
+        ),
+    ] {
+        let (shared, lost) = (format!("ONCE; {shared}"), format!("ONCE @ 1 {request}; {later}"));
+        assert_eq!(Fork::of(&shared, &lost, "").differences(), [""; 0], "{lost}");
+        let retry = format!("ONCE @ 1 {request}; ONCE @ 1000 PING");
+        let mut fork = Fork::of(&shared, &lost, &retry);
+        assert_eq!([fork.read(read), fork.read("KEYS quorate:*")], [expected, ""], "{lost}");
+        let _injected = inject(Some(Bug::ForkForgetsRetries));
+        assert_ne!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn earlier_writes_do_not_overwrite_a_retried_request() {
+    const JOBS: &str = "EVAL local_q=redis.call('QINFO','k')return_q_and_q[2] 0";
+    for (shared, earlier, request, read, expected) in [
+        ("", "HSET k f pending", "HSET k f paid", "HGET k f", "paid"),
+        ("", "SET k v", "DEL k", "EXISTS k", ":0"),
+        ("RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new"),
+        ("", "INCR k", "EXPIRE k 600", "TTL k", ":540"),
+        ("", "HSET k n 5", "HINCRBY k n 1", "HGET k n", "6"),
+        ("", "ZADD k 5 n", "ZINCRBY k 1 n", "ZSCORE k n", "6"),
+        ("RPUSH k x y", "LREM k 0 x", "LPUSH k x", "LRANGE k 0 -1", "x y"),
+        ("RPUSH k x", "LTRIM k 1 0", "LPUSH k y", "LRANGE k 0 -1", "y"),
+        ("MSET k old t new", "DEL k", "RENAME t k", "MGET k t", "new"),
+        ("RPUSH k old; RPUSH t new", "DEL k", "LMOVE t k LEFT LEFT", "LRANGE k 0 -1", "new"),
+        ("SADD k m; SADD t m", "SREM k m", "SMOVE t k m", "SMEMBERS k", "m"),
+        ("SET k 5", "FLUSHALL", "INCR k", "GET k", "1"),
+        ("XADD k * a b", "DEL k", "XADD k * c d", "XLEN k", ":1"),
+        ("QADD k old", "DEL k", "QADD k new", JOBS, ":1"),
+    ] {
+        let (shared, retry) = (format!("ONCE; {shared}"), format!("ONCE @ 2 {request}"));
+        for lost in [format!("{earlier}; {retry}"), format!("ONCE @ 1 {earlier}; {retry}")] {
+            assert_eq!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
+            let _injected = inject(Some(Bug::LostWritesOverwriteRetry));
+            assert_ne!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
+        }
+    }
+}
+
+#[test]
+fn a_retry_loses_nothing_and_counts_once() {
+    const BOTH: &str = "ONCE @ 1 SET k 5; ONCE @ 2 INCR k";
+    const BATCH: &str = "QPOP q 1000 COUNT 2; \
+        EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1])redis.call('QACK','q',string.format('%.0f',ARGV[1]+1)) 0 $";
+    for (shared, lost, newer, read, expected) in [
+        ("", BOTH, &*format!("{BOTH}; INCR k"), "GET k", "7"),
+        ("SET k 1", "INCRBY k 100; ONCE @ 1 GETDEL k", "ONCE @ 1 GETDEL k", "GET k", "100"),
+        ("SET k 1", "SET j 1; ONCE @ 1 DEL j k", "ONCE @ 1 DEL j k; SET k new", "MGET j k", "new"),
+        ("", "ZADD k NX 0 m; ONCE @ 1 ZINCRBY k 5 m", "ONCE @ 1 ZINCRBY k 5 m", "ZSCORE k m", "5"),
+        ("", "INCR k; ONCE @ 1 INCR k", "ONCE @ 1 INCR k", "GET k", "2"),
+        ("", &format!("INCR k; {BOTH}"), BOTH, "GET k", "6"),
+        ("", "HSET k f v; ONCE @ 1 HINCRBY k n 1", "ONCE @ 1 HINCRBY k n 1", "HGET k n", "1"),
+        ("", "RPUSH k a; ONCE @ 1 LPOP k", "ONCE @ 1 LPOP k", "LLEN k", ":1"),
+        ("", &format!("ONCE @ 1 QADD q a; ONCE @ 2 QADD q b; {BATCH}"), "ONCE @ 2 QADD q b", "GET n", "1"),
+        ("QADD q a; QADD q b", BATCH, "QPOP q 1000", "GET n", "1"),
+        ("QADD q a; QADD q b", BATCH, "QPOP q 1000 COUNT 2", "GET n", ""),
+        (
+            "QADD q a ID x",
+            "QPOP q 1000; QACK q $; ONCE @ 1 QADD q b ID x",
+            "ONCE @ 1 QADD q b ID x",
+            "EVAL return_redis.call('QPOP','q',9)[1][3] 0",
+            "b",
+        ),
+        (
+            "",
+            "ONCE @ 1 QADD q a ID x; QADD q b AFTER x",
+            "ONCE @ 1 QADD q a ID x",
+            "EVAL return_#redis.call('QPOP','q',9,'COUNT',9) 0",
+            ":1",
+        ),
+        (
+            "RPUSH l a b; EXPIRE l 900",
+            "ONCE @ 1 EVAL redis.call('LSET','l',1,'c')redis.call('SET','k','v') 0",
+            "RPOP l",
+            "GET k",
+            "v",
+        ),
+    ] {
+        assert_eq!(Fork::of(&format!("ONCE; {shared}"), lost, newer).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn a_retry_after_the_replay_is_not_executed() {
+    let session =
+        apply(&mut Keyspace::new(16), START_MS, 0, &["ONCE"]).replace(|c: char| !c.is_ascii_digit(), "");
+    let mut fork = Fork::of("ONCE", "ONCE @ 1 INCR n", "");
+    assert!(fork.read(&format!("ONCE {session} 1 INCR n")).contains("was carried out before"));
+    assert_eq!(fork.read("GET n"), "1");
+}
+
+#[test]
+fn a_lost_ttl_does_not_delete_newer_writes() {
+    for (shared, newer) in [
+        ("SET k old", "SET k new"),
+        ("SETRANGE k 2000000 x", "APPEND k new"),
+        ("HSET k paid no", "HSET k paid yes"),
+        ("HSET k a 1 b 0", "HSET k a 0 b 1"),
+        ("RPUSH k a", "LSET k 0 b"),
+        ("SADD k 1", "SADD k 2; SREM k 1"),
+        ("ZADD k -0 a 0.1 b inf c", "ZINCRBY k 1 b"),
+        ("XADD k * a b", "XADD k MAXLEN 1 * c d"),
+        ("QADD k a", "QADD k b; QJOB CANCEL k 1"),
+        ("SET k old", "DEL k; RPUSH k new"),
+    ] {
+        for (ttl, lost) in [
+            ("", "PEXPIRE k 900"),
+            ("", "PEXPIRE k 5; PING; PING; DEL k"),
+            ("EXPIRE k 100", "EXPIRE k 900; PEXPIRE k 900"),
+        ] {
+            let shared = format!("{shared}; {ttl}");
+            assert_eq!(Fork::of(&shared, lost, "").read("EXISTS k"), ":0", "{shared}; {lost}");
+            let left = Fork::of(&shared, lost, newer).read("TTL k");
+            assert!([":-1", ":40", ":840"].contains(&&*left), "{shared}; {lost}: {left}");
+        }
+    }
+    assert_eq!(Fork::of("SET k old PX 900", "PEXPIRE k 1000", "SET k new").read("GET k"), "new");
+    assert_eq!(Fork::of("QADD k a; PEXPIRE k 900", "QADD k b", "QADD k c; QADD k d").read("TTL k"), ":-1");
 }
 
 #[test]

@@ -23,12 +23,13 @@ impl Host for Replies {
 pub(crate) fn apply(keyspace: &mut Keyspace, time_ms: u64, db: usize, line: &[impl AsRef<[u8]>]) -> String {
     let (mut batch, mut replies, index) = (BatchBuilder::new(), Replies(Vec::new()), keyspace.index() + 1);
     batch.command(db, &line.iter().map(AsRef::as_ref).collect::<Vec<_>>());
-    let first =
-        Header { semantics: SEMANTICS, term: 1, gateway_node: 1, gateway_start: 1, ..Header::default() };
+    let gateway_seq = keyspace.gateway_cursor(1).map_or(0, |last| last.seq) + 1;
+    let term = keyspace.term().max(1);
+    let first = Header { semantics: SEMANTICS, term, gateway_node: 1, gateway_start: 1, ..Header::default() };
     keyspace.apply(
         index,
-        1,
-        &batch.finish(&Header { time_ms, seed: index, gateway_seq: index, ..first }),
+        term,
+        &batch.finish(&Header { time_ms, seed: index, gateway_seq, ..first }),
         &mut replies,
     );
     replies.0.escape_ascii().to_string()

@@ -759,7 +759,8 @@ impl Replica {
     }
 
     /// Runs `f` on the executor.
-    async fn on_executor<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
+    /// Calls `f` outside the event loop, where it may be slow.
+    pub async fn on_executor<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
         let executor = self.shared.inner.borrow().options.executor.clone();
         on_executor(&*executor, f).await
     }

@@ -316,8 +316,12 @@ impl State {
         let writes = command.flags.contains(Flags::WRITE)
             || command.name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.writes);
         let runs = || matches!(command.name, "eval" | "evalsha" | "fcall");
-        // A script without declared flags may run as long as it only reads. Apply refuses its writes.
-        let may_write = || self.may_change(command, args) && !self.runs_script_without_flags(command, args);
+        // A script without declared flags may run as long as it only reads. Apply refuses its writes, but does not know the memory of a
+        // checkpoint.
+        let may_write = || {
+            self.may_change(command, args)
+                && (!self.runs_script_without_flags(command, args) || self.node.checkpoint_percent() >= 100)
+        };
         if (writes || runs())
             && let Some(error) = self.node.refuses_writes()
             && (writes || may_write())

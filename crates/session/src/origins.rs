@@ -165,6 +165,7 @@ impl Origins {
                 CacheMode::ReadThrough => read_through::read(&node, &connection, &args).await,
                 CacheMode::WriteThrough => write_through::write(&node, &connection, &args).await,
             };
+            connection.before_copying_reply(answer.as_ref().map_or(0, Vec::len)).await;
             connection.reply(&mut |reply| match &answer {
                 Ok(answer) => reply.raw(answer),
                 Err(error) => reply.error(error),

@@ -45,6 +45,8 @@ const UNBLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// At shutdown, the timeout for closing connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the first node of a new cluster delays its first connections.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Called once, when the node is ready to serve clients.
 pub type OnReady = Box<dyn FnOnce(&Rc<Node>)>;
@@ -211,7 +213,11 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         spawn_local(run_cleanup(node.clone()));
         spawn_local(scrubber::run(node.clone()));
         spawn_local(comparison::run(node.clone()));
-        spawn_local(become_ready(node.clone(), on_ready));
+        let ready = spawn_local(become_ready(node.clone(), on_ready));
+        // A probe without the password gets NOAUTH and cannot see LOADING. Like Redis, an empty cluster is ready when it first answers.
+        if identity.is_founder() && identity.is_new() && !node.access.users().allows_anonymous() {
+            let _ = quorate_env::timeout(FIRST_START_TIMEOUT, ready).await;
+        }
         // Dropping the set ends the accept tasks and closes their ports.
         let mut accepting = JoinSet::new();
         for (listener, socket) in sockets {

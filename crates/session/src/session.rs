@@ -17,7 +17,7 @@ use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERV
 use crate::connection::output::{
     OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, free_buffers, may_execute, wait_for_event,
 };
-use crate::connection::{Connection, READS_PENDING_MAX};
+use crate::connection::{Connection, LARGE_BYTES, READS_PENDING_MAX};
 use crate::dispatch::fast_path::Rules;
 use crate::dispatch::{Dispatch, LOADING, State};
 use crate::node::Node;
@@ -112,7 +112,7 @@ impl Session {
     pub fn run(self) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
             let registered = Registration(self.state.node.clone(), self.state.connection.clone());
-            if let Err(error) = self.serve().await {
+            if let Err(error) = registered.1.drive(&registered.0.replica, Box::pin(self.serve())).await {
                 tracing::debug!(client = registered.1.id, %error, "connection ended");
             }
         })
@@ -275,7 +275,7 @@ async fn dispatch_buffered(
     let connection = state.connection.clone();
     if let Some(owned) = postponed {
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-        let dispatched = dispatch_command(stream, state, &args).await?;
+        let dispatched = dispatch_command(stream, state, &args, owned.iter().map(Vec::len).sum()).await?;
         match dispatched {
             Dispatched::Done if connection.may_block.get() => return Ok(Progress::Blocked),
             Dispatched::Done => {}
@@ -325,7 +325,7 @@ async fn dispatch_buffered(
         };
         state.set_more_input(arrived > request.wire_bytes());
         let args: SmallVec<[&[u8]; 8]> = request.iter().collect();
-        match dispatch_command(stream, state, &args).await? {
+        match dispatch_command(stream, state, &args, request.wire_bytes()).await? {
             Dispatched::Done => {}
             Dispatched::Paused => return Ok(Progress::Paused(args.iter().map(|a| a.to_vec()).collect())),
             Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
@@ -354,14 +354,19 @@ async fn dispatch_buffered(
     }
 }
 
-/// Applies `rename-command` and dispatches the command.
-async fn dispatch_command(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Dispatched> {
+/// Applies `rename-command` and dispatches a command of this many bytes.
+async fn dispatch_command(
+    stream: &mut Stream,
+    state: &mut State,
+    args: &[&[u8]],
+    bytes: usize,
+) -> io::Result<Dispatched> {
     if state.node.renamed.is_empty() {
-        return dispatch_resolved(stream, state, args).await;
+        return dispatch_resolved(stream, state, args, bytes).await;
     }
     let node = state.node.clone();
     match node.renamed.line(args) {
-        Ok(args) => dispatch_resolved(stream, state, &args).await,
+        Ok(args) => dispatch_resolved(stream, state, &args, bytes).await,
         Err(error) => {
             if state.would_overtake() {
                 until_idle(stream, &state.connection).await?;
@@ -373,8 +378,16 @@ async fn dispatch_command(stream: &mut Stream, state: &mut State, args: &[&[u8]]
 }
 
 /// Dispatches a command, and retries if it must wait for the commands in flight.
-async fn dispatch_resolved(stream: &mut Stream, state: &mut State, args: &[&[u8]]) -> io::Result<Dispatched> {
+async fn dispatch_resolved(
+    stream: &mut Stream,
+    state: &mut State,
+    args: &[&[u8]],
+    bytes: usize,
+) -> io::Result<Dispatched> {
     loop {
+        if bytes >= LARGE_BYTES {
+            state.connection.before_copying(bytes).await;
+        }
         match state.dispatch(args) {
             Dispatch::Done => return Ok(Dispatched::Done),
             Dispatch::Large => {

@@ -301,6 +301,8 @@ getters! {
     region_interval: Duration = "region-interval" milliseconds;
     /// The most memory for writes that wait for a lagging active-active region.
     region_history_max: u64 = "region-history-max" bytes;
+    /// The most memory for the merge state of an active-active region; 0 means automatic.
+    region_checkpoint_max: u64 = "region-checkpoint-max" bytes;
     /// The most conflicts that are retained.
     region_conflicts_max: u64 = "region-conflicts-max" bytes;
     /// The most data that is retained for other regions.

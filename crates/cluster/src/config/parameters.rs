@@ -388,6 +388,15 @@ const GENERAL: &[Parameter] = &[
          it they wait on disk, and a rebuild merges them later.",
     },
     Parameter {
+        name: "region-checkpoint-max",
+        scope: Scope::Node,
+        kind: bytes(0, i64::MAX),
+        default: "0",
+        mutability: Mutability::Live,
+        doc: "Sets how much memory an active-active region may keep for the merge with other regions. Beyond it this node refuses writes \
+         until the regions have merged. 0 means the largest of `maxmemory`, `queue-memory-limit` and 1 GB.",
+    },
+    Parameter {
         name: "region-conflicts-max",
         scope: Scope::Node,
         kind: count(1, INT_MAX),

@@ -129,7 +129,9 @@ pub(super) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     );
     let (key, now_ms) = (ctx.arg(1), ctx.time_ms());
     let base = match ctx.args[4..] {
-        [option, base] if option.eq_ignore_ascii_case(b"MERGE") && ctx.keyspace.level().forks_by_timeline => {
+        [option, base, ..]
+            if option.eq_ignore_ascii_case(b"MERGE") && ctx.keyspace.level().forks_by_timeline =>
+        {
             Some(base)
         }
         _ => None,

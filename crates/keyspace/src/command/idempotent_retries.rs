@@ -117,16 +117,34 @@ pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     ctx.block(BlockRequest { kind, keys: keys.start + 3..keys.end + 3, timeout_ms, args, claim })
 }
 
+/// Parses the arguments `session n user hash [reply]`.
+fn parse_result(ctx: &WriteCtx<'_>) -> Result<(RequestId, OnceResult), CommandError> {
+    let number = RequestId::parse(ctx.arg(1), ctx.arg(2))?;
+    let hex = |text| std::str::from_utf8(text).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
+    let (user, hash) = hex(ctx.arg(3)).zip(hex(ctx.arg(4))).ok_or(CommandError::NOT_AN_INTEGER)?;
+    Ok((number, OnceResult { user, hash, reply: ctx.args.get(5).map(|reply| Box::from(*reply)) }))
+}
+
 /// `\0done session n user hash [reply]`: records the result of a cross-shard ONCE request.
 pub(super) fn record_result(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let RequestId { session, n } = RequestId::parse(ctx.arg(1), ctx.arg(2))?;
-    let hex = |text| std::str::from_utf8(text).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
-    let (Some(user), Some(hash)) = (hex(ctx.arg(3)), hex(ctx.arg(4))) else {
-        return Err(CommandError::NOT_AN_INTEGER);
-    };
-    let answer = ctx.args.get(5).map(|answer| Box::from(*answer));
-    ctx.keyspace.meta.sessions.record(session, n, OnceResult { user, hash, reply: answer });
+    let (RequestId { session, n }, result) = parse_result(ctx)?;
+    ctx.keyspace.meta.sessions.record(session, n, result);
     reply.ok();
+    Ok(())
+}
+
+/// `ONCERESTORE session n user hash`
+pub(super) fn restore_request(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    const NOT_ADMIN: CommandError =
+        CommandError::fixed("NOPERM ONCERESTORE needs the permission for ACL SETUSER");
+    // The session may belong to any user.
+    let line: [&[u8]; 3] = [b"ACL", b"SETUSER", b""];
+    ctx.keyspace
+        .users()
+        .check(ctx.keyspace.caller, command::resolve(&line)?, &line)
+        .map_err(|_| NOT_ADMIN)?;
+    let (RequestId { session, n }, result) = parse_result(ctx)?;
+    reply.int(ctx.keyspace.meta.sessions.record_lost(session, n, result).into());
     Ok(())
 }
 
@@ -198,11 +216,15 @@ impl Keyspace {
             return Ok(());
         }
         let (version, mut has_reply, level) = (self.version(), false, self.level());
+        let lost = self.begin_lost_request(number.session);
         let run = |reply: &mut Reply<'_>| has_reply = run(self, reply);
         let recorded = match level.measures_contents {
             true => reply.record_short(REPLY_BYTES_MAX, run),
             false => record_whole(level, reply, run),
         };
+        if let Some(start) = lost {
+            self.end_lost_request(start, number.pair(), user, hash);
+        }
         if !has_reply {
             return Ok(());
         }
@@ -213,6 +235,7 @@ impl Keyspace {
                 .map_or(OnceResult { user, hash, reply: None }, |bytes| OnceResult::new(user, hash, bytes));
             self.put_once_result(number.pair(), &done);
             self.meta.sessions.record(number.session, number.n, done);
+            self.meta.sessions.retries.note(number.session, number.n);
         }
         Ok(())
     }

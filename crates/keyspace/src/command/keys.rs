@@ -10,7 +10,6 @@ use super::introspect;
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::locks::check_copy;
 use crate::command::reply::Reply;
-use crate::state::contents::unshared;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
 
@@ -260,7 +259,7 @@ pub(super) fn copy(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     let copied = match source {
         Some((value, expire_at_ms)) if replace || ctx.get_in(to_db, to).is_none() => {
             let value =
-                if ctx.keyspace.level().measures_contents { unshared(value, &ctx.rules()) } else { value };
+                if ctx.keyspace.level().measures_contents { ctx.keyspace.unshared(value) } else { value };
             notify_replaced(ctx, to_db, to);
             ctx.set_in(to_db, to, value, expiry(expire_at_ms));
             ctx.notify_in(to_db, NotifyFlags::GENERIC, "copy_to", to);

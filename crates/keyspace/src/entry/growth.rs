@@ -89,6 +89,21 @@ impl Keyspace {
         }
     }
 
+    /// Executes a job. Also returns whether the jobs of this entry have reached the limit. The others then wait for the next entry.
+    pub(super) fn with_growth<T>(
+        &mut self,
+        growth: &mut Growth,
+        job: impl FnOnce(&mut Self) -> T,
+    ) -> (T, bool) {
+        if self.settings.maxmemory == 0 || self.memory_short || !self.level().measures_contents {
+            return (job(self), false);
+        }
+        self.written = Some(BTreeMap::new());
+        let result = job(self);
+        self.add_growth(growth);
+        (result, std::mem::take(&mut self.memory_short))
+    }
+
     /// Called after each element. Returns true if memory has just become short.
     #[inline]
     pub(super) fn limit_growth(&mut self, growth: &mut Growth) -> bool {

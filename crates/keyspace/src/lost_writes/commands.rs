@@ -6,13 +6,14 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
 use super::Effects;
+use super::guard::Guard;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::routing::{is_script, unwrap_once};
 use crate::command::{WriteFn, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::translate::Translation;
-use crate::state::deferred_effects::DbKey;
+use crate::state::deferred_effects::{DbKey, Mark};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
@@ -123,6 +124,13 @@ impl WriteCtx<'_> {
             }
             keyspace.put_changes(journal, &mut cause);
             if result.is_ok() && !journal.deferred().in_inherited_job {
+                journal.deferred().replaced_dbs.extend((0..keyspace.databases()).filter(
+                    |other| match name {
+                        "flushdb" => *other == db,
+                        "swapdb" => args.contains(&other.to_string().as_bytes()),
+                        _ => name == "flushall",
+                    },
+                ));
                 if matches!(name, "acl|setuser" | "acl|deluser" | "script|load" | "script|flush") {
                     journal.line(db, args);
                 }
@@ -140,9 +148,11 @@ impl WriteCtx<'_> {
             journal.deferred().in_script = false;
             // SET NX alone states its condition.
             if let Some((start, id)) = journal.deferred().request_id.take()
-                && journal.events.len() > start + 1
+                && journal.events.len() > start.events + 1
             {
-                journal.guard(start, &[id]);
+                // The key may not be a request ID. A duplicate job or stream entry is better than a missing one.
+                let start = Mark { events: start.events, ..journal.mark() };
+                journal.guard(start, Guard::All, &[id]);
             }
         });
         if let Some(start) = transaction {

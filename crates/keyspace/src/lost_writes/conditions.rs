@@ -1,7 +1,7 @@
 //! Finds the conditions of lost writes. Each holds at a target whose keys have not changed, also if they have expired by then.
 
 use quorate_data::number::parse_i64;
-use quorate_data::types::queue::Queue;
+use quorate_data::types::queue::State;
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
@@ -9,7 +9,7 @@ use super::commands::{Cause, Repeat};
 use super::keys::{Change, list_ends};
 use super::streams::PRELUDE;
 use super::strings::text_of;
-use crate::state::deferred_effects::{Condition, DeferredEffects};
+use crate::state::deferred_effects::{Condition, DeferredEffects, Mark};
 
 /// The arguments are a command, without its key, that must return 0.
 const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";
@@ -31,7 +31,7 @@ const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #
 impl Change<'_> {
     fn condition(&self, source: &[&[u8]], args: &[&[u8]]) -> Condition {
         Condition {
-            at: self.at.clone(),
+            at: Some(self.at.clone()),
             source: source.concat(),
             args: args.iter().map(|arg| arg.to_vec()).collect(),
         }
@@ -139,9 +139,9 @@ impl Cause<'_> {
 
 impl DeferredEffects {
     /// A script that sets a key with NX, and does not write it again, uses it as a request ID. The rest of the script depends on it.
-    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[Change<'_>], start: usize) {
+    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[Change<'_>], start: Mark) {
         if cause.repeat != Repeat::Expiry {
-            self.request_id.take_if(|(_, id)| changes.iter().any(|change| *change.at == id.at));
+            self.request_id.take_if(|(_, id)| changes.iter().any(|change| Some(change.at) == id.at.as_ref()));
         }
         if self.in_script && cause.is_set_nx() {
             self.request_id.get_or_insert_with(|| (start, changes[0].is_missing()));
@@ -154,27 +154,37 @@ impl DeferredEffects {
             let last = old.and_then(|old| old.as_stream().ok()).map(|old| old.last_id());
             self.shared_ids.entry(change.at.clone()).or_insert(last.unwrap_or_default());
         }
-        // A key with a TTL may be missing during the replay.
-        let condition = match (cause.name, change.values()) {
-            _ if self.acknowledgements.is_none() || change.old.expiry_ms > 0 => None,
-            ("qack" | "qcomplete", (Some(Value::Queue(old)), Some(Value::Queue(new)))) => {
-                self.open_job(change, old, new)
+        let mut conditions = match (cause.name, change.values()) {
+            _ if self.acknowledgements.is_none() => return,
+            (
+                "qack" | "qcomplete" | "qmack" | "qmcomplete",
+                (Some(Value::Queue(old)), Some(Value::Queue(new))),
+            ) => {
+                let was_claimed = |number: &u64| {
+                    old.job(*number).is_some_and(|job| matches!(job.state, State::Claimed { .. }))
+                };
+                Vec::from_iter(
+                    new.changed_jobs(old)
+                        .into_iter()
+                        .filter(was_claimed)
+                        .map(|number| self.open_job(change, number)),
+                )
             }
-            ("xgroup|ack", _) => self.unmoved_group(change, cause.args[3]),
-            _ => None,
+            ("xgroup|ack", _) => vec![self.unmoved_group(change, cause.args[3])],
+            _ => return,
         };
-        if let Some(acknowledgements) = &mut self.acknowledgements {
-            acknowledgements.extend(condition);
+        // A key with a TTL may be missing during the replay.
+        if change.old.expiry_ms > 0 {
+            conditions.push(None);
         }
+        self.acknowledgements.get_or_insert_default().extend(conditions);
     }
 
-    fn open_job(&self, change: &Change<'_>, old: &Queue, new: &Queue) -> Option<Condition> {
-        let base = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?.base.as_ref()?;
-        let is_completed = |number: &u64| {
-            old.job(*number).is_some_and(|job| !job.is_finished())
-                && new.job(*number).is_none_or(|job| job.is_finished() && !job.is_dead_letter())
+    fn open_job(&self, change: &Change<'_>, number: u64) -> Option<Condition> {
+        let changed = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?;
+        let Some((base, job)) = changed.base.as_ref().and_then(|base| Some((base, base.job(number)?))) else {
+            return self.unless_skipped(changed.additions.get(&number));
         };
-        let job = base.job(new.changed_jobs(old).into_iter().find(is_completed)?)?;
         let is_unambiguous =
             job.saga.is_none() && job.schedule.is_empty() && base.resolve_id(&job.id()) == [job.number];
         is_unambiguous
@@ -191,6 +201,10 @@ impl DeferredEffects {
             let args = [group, from.as_bytes()].into_iter().chain(lost.as_ref().map(String::as_bytes));
             return Some(change.condition(&[PRELUDE, IS_AT], &Vec::from_iter(args)));
         };
+        if from >= self.shared_ids[change.at] && from < to {
+            let entries = self.added_entries.get(change.at)?.range(from.next()?..=to);
+            return self.unless_skipped(entries.map(|(_, number)| number));
+        }
         let base = base.as_ref()?.as_stream().ok()?;
         let position = base.group(group).filter(|_| to <= base.last_id())?.last_id().to_string();
         Some(change.condition(&[PRELUDE, IS_AT], &[group, position.as_bytes()]))

@@ -7,23 +7,39 @@ use std::collections::BTreeSet;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Decoder, Limits};
 
-use super::fits_script;
+use super::additions::SKIP;
+use super::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, fits_script};
 use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
-use crate::state::deferred_effects::Condition;
+use crate::psync::translate::KeyWriter;
+use crate::state::deferred_effects::{Condition, Fallback, Mark};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent, Line};
 
-/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `IF function keys …`,
-/// `CALL function keys …` or `ELSE`.
-const RUN_STEPS: &[u8] = b"local at, failure, skips = 1 while ARGV[at] do local verb, last, reply = ARGV[at + 1], at + ARGV[at] \
-    if verb == 'ELSE' then skips = not skips elseif skips then \
-    elseif verb == 'IF' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
-    reply = f[ARGV[at + 2] + 0]({unpack(ARGV, at + 4, keys)}, {unpack(ARGV, keys + 1, last)}) \
-    if verb == 'IF' and not reply then skips = true \
-    reply = redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
+/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or `IF`, `OR` or `CALL` with a
+/// function, keys and arguments. An `OR` that holds satisfies the `IF` after it. As in a transaction, a failed step does not stop the others.
+const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, last, reply, ok = ARGV[at + 1], at + ARGV[at] \
+    if verb == 'ELSE' then skips = not skips elseif skips or verb == 'IF' and holds then \
+    elseif verb == 'IF' or verb == 'OR' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
+    ok, reply = pcall(f[ARGV[at + 2] + 0], {unpack(ARGV, at + 4, keys)}, {unpack(ARGV, keys + 1, last)}) \
+    if not ok and type(reply) ~= 'table' then reply = redis.error_reply(reply) end \
+    if verb == 'OR' then holds = holds or reply == true elseif verb == 'IF' and reply ~= true then skips = true \
+    reply = reply or redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
     else reply = redis.pcall(unpack(ARGV, at + 1, last)) end \
     if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 end return failure";
+/// The most arguments of the script.
+const WORDS_MAX: usize = 200_000;
+
+/// When a write is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guard {
+    /// If all conditions hold.
+    All,
+    /// If one holds. A batch of jobs is repeated unless the target has taken all of them.
+    Any,
+    /// If its client has not retried it.
+    Retry,
+}
 
 /// The script for one write, while it is built.
 #[derive(Default)]
@@ -32,10 +48,12 @@ struct GuardedScript {
     steps: Vec<Vec<u8>>,
     keys: BTreeSet<Vec<u8>>,
     db: usize,
+    has_long_step: bool,
 }
 
 impl GuardedScript {
     fn step(&mut self, words: &[&[u8]]) {
+        self.has_long_step |= words.len() > SCRIPT_ARGS_MAX;
         self.steps.push(words.len().to_string().into());
         self.steps.extend(words.iter().map(|word| word.to_vec()));
     }
@@ -80,6 +98,10 @@ impl GuardedScript {
 }
 
 impl Journal {
+    pub(super) fn mark(&mut self) -> Mark {
+        Mark { events: self.events.len(), additions: self.deferred().additions.len() }
+    }
+
     /// Runs `write`, whose commands are executed even if the current write is skipped.
     pub(super) fn unconditionally(&mut self, write: impl FnOnce(&mut Self)) {
         let start = self.events.len();
@@ -88,45 +110,82 @@ impl Journal {
             if let (JournalEvent::Command(line), Some(deferred)) = (&self.events[at], &mut self.deferred)
                 && !deferred.is_finished
             {
-                deferred.unconditional.push((at, line.clone()));
+                deferred.fallbacks.push(Fallback { at, line: line.clone(), is_for_retry: false });
             }
         }
     }
 
     /// Replaces the events from `start` on by a script that first checks the conditions. Effects that fit no script stay unconditional.
-    pub(super) fn guard(&mut self, start: usize, conditions: &[Condition]) {
-        if conditions.is_empty() || start >= self.events.len() || is_injected(Bug::LostWritesOmitConditions) {
+    pub(super) fn guard(
+        &mut self,
+        Mark { events: start, additions }: Mark,
+        kind: Guard,
+        conditions: &[Condition],
+    ) {
+        let db = match self.events.get(start) {
+            Some(JournalEvent::Command(line)) => Some(line.db),
+            _ => self.deferred().additions.get(additions).map(|addition| addition.db),
+        };
+        let Some(db) = db.filter(|_| !conditions.is_empty() && !is_injected(Bug::LostWritesOmitConditions))
+        else {
             return;
-        }
-        let db = conditions[0].at.0;
+        };
         let mut script = GuardedScript { db, ..GuardedScript::default() };
-        for Condition { at, source, args } in conditions {
-            script.select(at.0);
-            let args = [&b"1"[..], &at.1].into_iter().chain(args.iter().map(Vec::as_slice));
-            script.call(b"IF", source, &Vec::from_iter(args));
-            script.keys.insert(at.1.to_vec());
+        for (Condition { at, source, args }, count) in conditions.iter().zip(1..) {
+            let mut words: Vec<&[u8]> = vec![b"0"];
+            if let Some((db, key)) = at {
+                script.select(*db);
+                script.keys.insert(key.to_vec());
+                words = vec![b"1", key];
+            }
+            words.extend(args.iter().map(Vec::as_slice));
+            script.call(
+                if kind == Guard::Any && count < conditions.len() { b"OR" } else { b"IF" },
+                source,
+                &words,
+            );
         }
         let mut is_whole = self.events[start..]
             .iter()
             .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
         script.select(db);
-        is_whole &= fits_script(&Vec::from_iter(script.steps.iter().map(Vec::as_slice)));
+        is_whole &= script.steps.iter().map(Vec::len).sum::<usize>() <= SCRIPT_BYTES_MAX;
         script.step(&[b"ELSE"]);
-        if conditions.iter().any(|condition| condition.at.0 != db) {
+        if conditions.iter().flat_map(|condition| &condition.at).any(|at| at.0 != db) {
             script.step(&[b"SELECT", db.to_string().as_bytes()]);
         }
-        for (at, line) in self.deferred().unconditional.iter_mut().filter(|(at, _)| *at >= start) {
-            *at = start;
-            is_whole &= script.effect(line).is_some();
+        let skipped = self.deferred().skipped_key();
+        for (number, addition) in self.deferred().additions.iter_mut().enumerate().skip(additions) {
+            addition.is_guarded = true;
+            script.select(addition.db);
+            script.call(b"CALL", SKIP, &[b"1", &skipped, number.to_string().as_bytes()]);
+            script.keys.insert(skipped.to_vec());
+        }
+        let fallbacks = &mut self.deferred().fallbacks;
+        let first = fallbacks.iter().rposition(|fallback| fallback.at < start).map_or(0, |last| last + 1);
+        for fallback in &mut fallbacks[first..] {
+            fallback.at = start;
+            if kind == Guard::Retry || !fallback.is_for_retry {
+                is_whole &= script.effect(&fallback.line).is_some();
+            }
         }
         script.select(db);
         let (source, count) = (script.source(), script.keys.len().to_string());
         let args = script.keys.iter().chain(&script.steps).map(Vec::as_slice);
         let line = Vec::from_iter([&b"EVAL"[..], &source, count.as_bytes()].into_iter().chain(args));
-        if is_whole {
+        if is_whole && !script.has_long_step && line.len() <= WORDS_MAX {
             self.events.truncate(start);
             self.line(db, &line);
         }
+    }
+}
+
+impl KeyWriter<'_> {
+    /// Runs `write`, whose commands depend on the condition, if there is one.
+    pub(super) fn guarded(&mut self, condition: Option<Condition>, write: impl FnOnce(&mut Self)) {
+        let start = self.journal.mark();
+        write(self);
+        self.journal.guard(start, Guard::All, condition.as_slice());
     }
 }
 
@@ -134,19 +193,20 @@ impl Keyspace {
     /// Begins a transaction or a script, whose effects depend on the acknowledgements in it. Returns `None` unless lost writes are
     /// recorded, and within another transaction.
     #[inline]
-    pub(crate) fn begin_lost_transaction(&mut self) -> Option<usize> {
+    pub(crate) fn begin_lost_transaction(&mut self) -> Option<Mark> {
         let journal = self.journal()?;
         let deferred = journal.deferred.as_mut().filter(|deferred| deferred.acknowledgements.is_none())?;
         deferred.acknowledgements = Some(Vec::new());
-        Some(journal.events.len())
+        Some(journal.mark())
     }
 
     /// `start` is the result of [`Self::begin_lost_transaction`].
     #[cold]
-    pub(crate) fn end_lost_transaction(&mut self, start: usize) {
+    pub(crate) fn end_lost_transaction(&mut self, start: Mark) {
         if let Some(journal) = self.journal() {
+            journal.deferred().has_reads = false;
             let conditions = journal.deferred().acknowledgements.take().unwrap_or_default();
-            journal.guard(start, &conditions);
+            journal.guard(start, Guard::Any, &Option::<Vec<_>>::from_iter(conditions).unwrap_or_default());
         }
     }
 }

@@ -11,10 +11,11 @@ use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use super::commands::{Cause, Repeat};
+use super::expiry::{SUSPENDED_MS, field_may_expire, may_expire, queue_may_expire};
 use super::strings::put_string;
 use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::psync::translate::{KeyWriter, removed_range, takes_first};
-use crate::state::deferred_effects::DbKey;
+use crate::state::deferred_effects::{Condition, DbKey};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey};
 use crate::state::table::Record;
@@ -28,11 +29,10 @@ const KEEP_TTL: &[u8] = b"if redis.call('EXISTS', KEYS[1]) == 1 then return redi
 /// Restores a missing key from the time in the first argument on. Before that time, a client has deleted it.
 const REVIVE: &[u8] = b"local now = redis.call('TIME') \
     if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
-/// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
-const SUSPENDED_MS: u64 = 253_402_300_798_765;
-/// Sets the second expiry time, unless the target has extended the TTL beyond the first. A key without a TTL gets one millisecond more.
+/// Sets the second expiry time, unless the target has extended the TTL beyond the first, or has removed it. The third argument is the old
+/// expiry time or 0. A key without a TTL gets one millisecond more.
 const SUSPEND_TTL: &[u8] = b"local ms = redis.call('PEXPIRETIME', KEYS[1]) \
-    if ms <= tonumber(ARGV[1]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
+    if ms <= tonumber(ARGV[1]) and (ms > 0 or ARGV[3] == '0') then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
 /// The arguments are [`SUSPENDED_MS`], and the expiry time or 0 for a key that had a TTL and for one that had none.
 const RESUME_TTL: &[u8] =
     b"local ms = ({ARGV[2], ARGV[3]})[redis.call('PEXPIRETIME', KEYS[1]) - ARGV[1] + 1] \
@@ -138,9 +138,12 @@ impl Keyspace {
                 let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
                 if has_ttl {
                     out.resume_ttl(old.expiry_ms, old.expiry_ms);
-                } else if queue.is_some_and(|queue| queue.base.is_some() && queue.expiry_ms != old.expiry_ms)
+                } else if let Some(base) =
+                    queue.filter(|queue| queue.expiry_ms != old.expiry_ms).and_then(|queue| queue.base)
                 {
-                    out.expire_at(old.expiry_ms);
+                    out.guarded(Some(queue_may_expire(at, &base, old.expiry_ms)), |out| {
+                        out.expire_at(old.expiry_ms)
+                    });
                 }
             });
             journal.deferred().streams.remove(at);
@@ -164,7 +167,7 @@ impl Keyspace {
         if cause.repeat == Repeat::Verbatim && has_member_ttls {
             cause.repeat = Repeat::Members;
         }
-        let (start, in_script) = (journal.events.len(), journal.deferred().in_script);
+        let (mut start, in_script) = (journal.mark(), journal.deferred().in_script);
         journal.deferred().note_request_id(cause, &changes, start);
         let suspended =
             Vec::from_iter(changes.iter().filter(|change| journal.deferred().ttls.contains(change.at)));
@@ -187,16 +190,17 @@ impl Keyspace {
                 }
             }
         }
-        // Only the last event of an expiry command is conditional. The script would contain the payload of the one before twice.
-        let start = if cause.repeat == Repeat::Expiry {
-            start.max(journal.events.len().saturating_sub(1))
-        } else {
-            start
-        };
-        journal.guard(
-            start,
-            &Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script))),
-        );
+        let mut conditions =
+            Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script)));
+        if cause.repeat == Repeat::Expiry {
+            // Only the last event is conditional. The script would contain the payload of the one before twice.
+            start.events = start.events.max(journal.events.len().saturating_sub(1));
+            if conditions.is_empty() {
+                conditions.extend(self.expiry_condition(journal, &changes[0]));
+            }
+        }
+        conditions.extend(self.field_conditions(cause, &changes[0]));
+        self.end_lost_command(journal, start, &conditions, cause, &changes);
         // The command has replaced these TTLs, but the target may skip it, or keep other elements in the key.
         for change in suspended {
             if change.new.is_none() || !journal.deferred().ttls.contains(change.at) {
@@ -228,6 +232,12 @@ impl Keyspace {
                     change.write_within(journal, |out| self.put_stream(out, old, new));
                 } else {
                     journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
+                    let last_id = |value: &Value| value.as_stream().ok().map(|stream| stream.last_id());
+                    if let Some(id) =
+                        last_id(new).filter(|id| cause.name == "xadd" && Some(*id) != old.and_then(last_id))
+                    {
+                        journal.deferred().add_entry(change.at, id);
+                    }
                 }
             }
             (_, Some(Value::Queue(new))) if !is_moved => {
@@ -281,14 +291,15 @@ impl Keyspace {
                     out.line("PERSIST", &[]);
                 }
                 self.put_queue(&mut out, changed, new);
-                out.expire_at(until_ms);
+                let condition = (until_ms > 0).then(|| queue_may_expire(at, new, until_ms));
+                out.guarded(condition, |out| out.expire_at(until_ms));
             }
             _ if has_ttl => out.resume_ttl(until_ms, until_ms),
             _ => {}
         }
     }
 
-    fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
+    pub(super) fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
         if put_string(journal, cause, change) {
             return;
         }
@@ -349,8 +360,38 @@ impl Keyspace {
         if new_ms == 0 {
             return change.writer(journal).line("PERSIST", &[]);
         }
-        let times = [old_ms.max(new_ms), SUSPENDED_MS].map(|ms| ms.to_string());
+        let times = [old_ms.max(new_ms), SUSPENDED_MS, old_ms].map(|ms| ms.to_string());
         change.writer(journal).script(SUSPEND_TTL, &times.each_ref().map(String::as_bytes));
+    }
+
+    /// The condition of a TTL that is new or shorter. A capture, and a stream with deferred entries, differ at the target anyway.
+    fn expiry_condition(&self, journal: &mut Journal, change: &Change<'_>) -> Option<Condition> {
+        let (old_ms, new_ms) = (change.old.expiry_ms, change.new.map_or(1, Record::expire_at_ms));
+        let value = change.values().1.or(change.values().0)?;
+        let is_earlier = new_ms > 0 && !(1..=new_ms).contains(&old_ms);
+        let differs = self.capture_at(change.at.0, &change.at.1).is_some()
+            || journal.deferred().streams.contains_key(change.at)
+            || change.new.is_none() && matches!(value, Value::Queue(_) | Value::Stream(_));
+        (is_earlier && !differs).then(|| may_expire(change.at, value, old_ms, new_ms))?
+    }
+
+    /// The conditions of a command that makes hash fields expire earlier.
+    fn field_conditions(&self, cause: &Cause<'_>, change: &Change<'_>) -> Vec<Condition> {
+        let (
+            "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" | "hgetex",
+            (Some(old @ Value::Hash(hash)), new),
+        ) = (cause.name, change.values())
+        else {
+            return Vec::new();
+        };
+        let rules = &self.settings.rules;
+        let end_ms = |value: Option<&Value>, field: &[u8]| {
+            value
+                .filter(|value| value.has_member(rules, field))
+                .map_or(0, |value| value.expiry_of(field).unwrap_or(u64::MAX))
+        };
+        let fields = cause.args[2..].iter().filter(|field| end_ms(new, field) < end_ms(Some(old), field));
+        fields.filter_map(|field| Some(field_may_expire(change.at, field, hash.get(rules, field)?))).collect()
     }
 
     fn put_eviction(&self, journal: &mut Journal, change: &Change<'_>) {
@@ -368,12 +409,14 @@ impl Keyspace {
                 &mut KeyWriter { journal, db: cause.db, key: cause.args[1] },
                 &record.value,
                 record.expire_at_ms(),
-                0,
+                SUSPENDED_MS,
             );
         }
         journal.deferred().ttls.remove(to.at);
         journal.line(cause.db, cause.args);
-        to.writer(journal).expire_at(record.expire_at_ms());
+        if record.expire_at_ms() > 0 {
+            to.writer(journal).resume_ttl(record.expire_at_ms(), 0);
+        }
     }
 
     /// Writes the change within a value. `source` is the key that elements were taken from. Returns false if the whole value is needed.

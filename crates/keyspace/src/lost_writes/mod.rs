@@ -8,15 +8,21 @@
 //! |---|---|
 //! | `commands` | which commands are repeated as they are, and which by their result |
 //! | `conditions`, `guard` | what a write has depended on, and the script that checks it |
+//! | `retries` | ONCE requests that the target has executed too |
+//! | `additions` | the jobs and stream entries of a write that is skipped |
+//! | `expiry` | the condition of a TTL that ends earlier |
 //! | `keys` | the change of one key and its TTL; locks |
 //! | `strings` | conditional writes, counters and unions |
 //! | `queues`, `streams` | the net change of a job queue or a stream |
 
+mod additions;
 mod commands;
 mod conditions;
+mod expiry;
 mod guard;
 mod keys;
 mod queues;
+mod retries;
 mod streams;
 mod strings;
 
@@ -50,8 +56,10 @@ impl LostWrites {
     /// Starts from the last state that both timelines share. `now_ms` is the current Unix time.
     #[must_use]
     pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
+        let has_sessions = keyspace.level().forks_by_timeline && keyspace.meta.sessions.len() > 0;
+        let shared_token = if has_sessions { keyspace.meta.last_token } else { 0 };
         let journal = keyspace.scans.journal.insert(Box::default());
-        journal.deferred = Some(DeferredEffects { now_ms, ..DeferredEffects::default() });
+        journal.deferred = Some(DeferredEffects { now_ms, shared_token, ..DeferredEffects::default() });
         journal.keeps_values = true;
         Self(keyspace)
     }
@@ -64,7 +72,9 @@ impl LostWrites {
             Some(_) => {}
             None => self.0.apply_blank(index, term),
         }
-        self.0.journal()?.deferred().unconditional.clear();
+        let deferred = self.0.journal()?.deferred();
+        deferred.fallbacks.clear();
+        deferred.settled_additions = deferred.additions.len();
         let mut events = std::mem::take(&mut self.0.journal()?.events);
         let starts = boundaries.0.into_iter().rev().chain([0]);
         let mut writes = Vec::from_iter(starts.map(|at| commands_of(events.split_off(at.min(events.len())))));
@@ -78,6 +88,7 @@ impl LostWrites {
     pub fn finish(mut self) -> Vec<Effects> {
         self.0.with_journal(|_, journal| journal.deferred().is_finished = true);
         self.0.put_deferred_if(|_| true);
+        self.0.with_journal(|_, journal| journal.delete_skipped_sets());
         let events = self.0.scans.journal.take().map(|journal| journal.events).unwrap_or_default();
         commands_of(events).into_iter().map(|command| vec![command]).collect()
     }

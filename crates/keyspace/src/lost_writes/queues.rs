@@ -3,11 +3,14 @@
 //! `RESTORE … MERGE` does that from cluster version 8. Before it, a script replaces a queue that is unchanged at the target, and ordinary
 //! commands approximate the merge for any other.
 
+use std::collections::BTreeSet;
+
 use quorate_data::types::queue::{Job, Queue, Settings, State, Task};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use super::SCRIPT_BYTES_MAX;
+use super::guard::Guard;
 use super::keys::{Change, PAYLOAD_BYTES_MAX};
 use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
@@ -18,7 +21,11 @@ const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) o
     return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
     local at, failure = 3 while ARGV[at] do local reply = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) \
     if type(reply) == 'table' and reply.err then failure = reply end at = at + ARGV[at] + 1 end return failure";
-/// The most commands that the script is given.
+/// The second key has the skipped additions. The arguments are both payloads, and pairs of an addition and its job's number.
+const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 3, #ARGV, 2 do \
+    if redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end \
+    return redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'EXCEPT', table.concat(jobs, ','))";
+/// The most commands that [`REPLACE_OR_MERGE`] is given.
 const MERGED_MAX: usize = 10_000;
 
 /// The words of a command.
@@ -58,18 +65,36 @@ impl Line {
 impl DeferredEffects {
     pub(super) fn queue_changed(&mut self, change: &Change<'_>, command: &str, new: &Queue) {
         let (old, empty) = (change.values().0.and_then(|old| old.as_queue().ok()), Queue::default());
+        let numbers = new.changed_jobs(old.unwrap_or(&empty));
+        let added = BTreeSet::from_iter(
+            numbers.iter().copied().filter(|number| old.is_none_or(|old| old.job(*number).is_none())),
+        );
+        let is_replaced = self.may_be_replaced(change.at);
+        let additions = Vec::from_iter(
+            added.iter().filter(|_| !is_replaced).map(|number| (*number, self.add(change.at.0))),
+        );
         let changed = self.queues.entry(change.at.clone()).or_insert_with(|| ChangedQueue {
             base: old.cloned(),
             expiry_ms: change.old.expiry_ms,
             ..ChangedQueue::default()
         });
-        changed.is_processed |= command != "qadd";
-        let old = old.unwrap_or(&empty);
-        let numbers = new.changed_jobs(old).into_iter();
+        changed.is_processed |= command != "qadd" || numbers.iter().any(|number| !added.contains(number));
         if self.in_inherited_job {
-            changed.derived_jobs.extend(numbers.filter(|number| old.job(*number).is_none()));
+            changed.derived_jobs.extend(added);
         } else {
-            changed.jobs.extend(numbers.filter(|number| !changed.derived_jobs.contains(number)));
+            changed.additions.extend(additions);
+            // The job of a retry does not stand in for one that was replaced or has dependents, or whose ID the target had in use.
+            for job in numbers
+                .iter()
+                .filter(|_| matches!(command, "qadd" | "qsaga"))
+                .filter_map(|number| new.job(*number))
+            {
+                let was_in_use = !job.name.is_empty()
+                    && changed.base.as_ref().is_some_and(|base| !base.resolve_id(&job.name).is_empty());
+                let own = (was_in_use || !added.contains(&job.number)).then_some(&job.number);
+                job.after.iter().chain(own).for_each(|number| _ = changed.additions.remove(number));
+            }
+            changed.jobs.extend(numbers.into_iter().filter(|number| !changed.derived_jobs.contains(number)));
         }
     }
 }
@@ -77,7 +102,14 @@ impl DeferredEffects {
 impl Keyspace {
     /// Notes that the job with this database, queue and number starts or, with `None`, that it has ended.
     pub(crate) fn set_running_job(&mut self, job: Option<(usize, &[u8], u64)>) {
-        let Some(deferred) = self.journal().and_then(|journal| journal.deferred.as_mut()) else { return };
+        let Some(journal) = self.journal().filter(|journal| journal.deferred.is_some()) else { return };
+        if let Some((start, condition)) = journal.deferred().job_condition.take() {
+            journal.guard(start, Guard::All, &[condition]);
+        }
+        let (start, deferred) = (journal.mark(), journal.deferred());
+        let addition =
+            job.and_then(|(db, key, number)| deferred.queues.get(&(db, key.into()))?.additions.get(&number));
+        deferred.job_condition = deferred.unless_skipped(addition).map(|condition| (start, condition));
         deferred.in_inherited_job = job.is_some_and(|(db, key, number)| {
             deferred.queues.get(&(db, key.into())).is_none_or(|changed| {
                 !changed.jobs.contains(&number)
@@ -94,9 +126,12 @@ impl Keyspace {
             return;
         }
         let setting_count = lines.len();
+        // For each line, the addition that it repeats.
+        let mut additions = vec![None; setting_count];
         // A cancellation would fail the dependents.
         for number in changed.jobs.iter().filter(|number| base.dependent_count(**number) == 0) {
             lines.extend(merge(out.key, base.job(*number), new.job(*number), new, now_ms));
+            additions.resize(lines.len(), changed.additions.get(number));
         }
         // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs.
         let is_plain = |job: &Job| job.task.caller.is_none() && job.due_ms <= now_ms && job.after.is_empty();
@@ -120,10 +155,23 @@ impl Keyspace {
                     old.cancel(number, now_ms);
                 }
             }
+            let deferred = out.journal.deferred();
+            let mut optional = Line::of(&[]);
+            for (number, addition) in &changed.additions {
+                if own.job(*number).is_some() && deferred.may_be_skipped(*addition) {
+                    optional.number(&addition.to_string(), *number);
+                }
+            }
+            let skipped = deferred.skipped_key();
+            remove_unchanged(&mut old, &mut own, now_ms);
             let (old, own) = (payload(old), payload(own));
             if old.len() + own.len() <= PAYLOAD_BYTES_MAX {
                 lines[..setting_count].iter().for_each(|line| out.journal.line(out.db, &line.words()));
-                return out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+                if optional.0.is_empty() || old.len() + own.len() > SCRIPT_BYTES_MAX {
+                    return out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+                }
+                let head: [&[u8]; 7] = [b"EVAL", MERGE_UNLESS_SKIPPED, b"2", out.key, &skipped, &own, &old];
+                return out.journal.line(out.db, &[&head[..], &optional.words()].concat());
             }
         } else if !is_exact && lines.len() <= MERGED_MAX {
             let old = changed.base.map(payload).unwrap_or_default();
@@ -136,7 +184,28 @@ impl Keyspace {
                 return out.script(REPLACE_OR_MERGE, &args.words());
             }
         }
-        lines.iter().for_each(|line| out.journal.line(out.db, &line.words()));
+        for (line, addition) in lines.iter().zip(additions) {
+            let condition = out.journal.deferred().unless_skipped(addition);
+            out.guarded(condition, |out| out.journal.line(out.db, &line.words()));
+        }
+    }
+}
+
+/// Removes the jobs that do not matter for a merge, so that the payloads of a long queue fit a script.
+fn remove_unchanged(old: &mut Queue, new: &mut Queue, now_ms: u64) {
+    let changed = BTreeSet::from_iter(new.changed_jobs(old));
+    let jobs = changed.iter().flat_map(|number| [old.job(*number), new.job(*number)]).flatten();
+    let names = BTreeSet::from_iter(jobs.map(|job| &job.name).filter(|name| !name.is_empty()));
+    let unrelated = old.jobs_from(0).filter(|job| {
+        !changed.contains(&job.number)
+            && !names.contains(&job.name)
+            && job.saga.is_none()
+            && (job.state == State::Waiting || job.is_finished())
+            && old.dependent_count(job.number) + new.dependent_count(job.number) == 0
+    });
+    for number in Vec::from_iter(unrelated.map(|job| job.number)) {
+        old.cancel(number, now_ms);
+        new.cancel(number, now_ms);
     }
 }
 

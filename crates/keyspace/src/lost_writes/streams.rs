@@ -84,6 +84,7 @@ impl Keyspace {
 fn put_entries(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream) -> usize {
     let (script, expiry, mut added) =
         ([PRELUDE, ADD].concat(), out.journal.deferred().expiry_ms.to_string(), 0);
+    let at = (out.db, out.key.into());
     for entry in old.last_id().next().into_iter().flat_map(|first| new.entries(first, StreamId::MAX)) {
         let consumers =
             new.groups().filter(|group| group.last_id() >= entry.id && group.pending(entry.id).is_none());
@@ -91,13 +92,16 @@ fn put_entries(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream) -> usize {
         let (count, id) = (groups.len().to_string(), entry.id.to_string());
         let texts = entry.pairs().flat_map(<[_; 2]>::from).collect::<Vec<_>>();
         let words: Vec<&[u8]> = [id.as_bytes()].into_iter().chain(texts.iter().map(|text| &**text)).collect();
-        match fits_script(&words) {
+        let deferred = out.journal.deferred();
+        let condition =
+            deferred.unless_skipped(deferred.added_entries.get(&at).and_then(|ids| ids.get(&entry.id)));
+        out.guarded(condition, |out| match fits_script(&words) {
             true => out.script(
                 &script,
                 &[&[expiry.as_bytes(), count.as_bytes()][..], &groups[..], &words[..]].concat(),
             ),
             false => out.line("XADD", &words),
-        }
+        });
         added += 1;
     }
     added

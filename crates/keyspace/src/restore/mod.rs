@@ -247,6 +247,7 @@ impl Restore {
             (frame::TXN_LOCKS, None) if is_injected(Bug::LocksNotInSnapshot) => {}
             (frame::TXN_LOCKS, None) => txn_locks::take_txn_record(&mut keyspace.txn_locks, body)?,
             (frame::ONCE, None) => take_once(&mut keyspace.meta, body)?,
+            (frame::FORK_RETRIES, None) => take_fork_retries(&mut keyspace.meta, body)?,
             (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
             (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
@@ -453,6 +454,20 @@ fn take_once(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
     let [user, hash, has_reply] = [(); 3].map(|()| take_varint(&mut body));
     let reply = Some(take_bytes(&mut body)?.into()).filter(|_| matches!(has_reply, Ok(1)));
     meta.sessions.record(session, n, OnceResult { user: user?, hash: hash?, reply });
+    if body.is_empty() { Ok(()) } else { Err(RestoreError::Damaged) }
+}
+
+/// Reads the latest fork, or one of the records that follow it.
+fn take_fork_retries(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
+    let (retries, fork) = (&mut meta.sessions.retries, take_varint(&mut body)?);
+    let Some(session) = take_optional(&mut body)? else {
+        retries.fork = fork;
+        return Ok(());
+    };
+    let record = retries.records.entry((session, fork)).or_default();
+    for number in [&mut record.first].into_iter().chain(&mut record.bits) {
+        *number = take_varint(&mut body)?;
+    }
     if body.is_empty() { Ok(()) } else { Err(RestoreError::Damaged) }
 }
 

@@ -9,6 +9,7 @@ use quorate_data::types::string::Str;
 use quorate_data::value::{Parts, Value};
 use quorate_data::varint::{put_bytes, put_varint, take_array, take_bytes, take_varint};
 
+use super::keyspace::Keyspace;
 use super::snapshot_scan::SnapshotScan;
 use crate::state::database::Database;
 use crate::state::table::Record;
@@ -232,12 +233,21 @@ pub(crate) fn take_whole(mut bytes: &[u8], rules: &EncodingRules) -> Option<Valu
     builder.finish(layout).filter(|_| bytes.is_empty())
 }
 
-/// An equal value that shares no memory with this one. Two live keys that shared memory would take less than they do after a restart, and
-/// deleting one would free less than is counted.
-pub(crate) fn unshared(value: Value, rules: &EncodingRules) -> Value {
-    let mut bytes = Vec::new();
-    put_whole(&mut bytes, &value);
-    take_whole(&bytes, rules).unwrap_or(value)
+impl Keyspace {
+    /// An equal value that shares no memory with this one. Two live keys that share memory take less than they do after a restart, and
+    /// deleting one frees less than is counted. Beyond a limit for each entry, the value stays shared, so that no entry exhausts the memory.
+    #[expect(clippy::disallowed_methods, reason = "both results have the same contents (R204)")]
+    pub(crate) fn unshared(&mut self, value: Value) -> Value {
+        const ENTRY_BYTES_MAX: usize = 32 << 20;
+        let before = if self.copied.0 == self.index() { self.copied.1 } else { 0 };
+        self.copied = (self.index(), before + value.memory_bytes());
+        if self.copied.1 > ENTRY_BYTES_MAX {
+            return value;
+        }
+        let mut bytes = Vec::new();
+        put_whole(&mut bytes, &value);
+        take_whole(&bytes, &self.settings.rules).unwrap_or(value)
+    }
 }
 
 fn is_whole(value: &Value) -> bool {

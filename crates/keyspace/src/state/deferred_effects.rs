@@ -20,19 +20,56 @@ pub(crate) struct ChangedQueue {
     pub(crate) jobs: BTreeSet<u64>,
     /// The numbers of the jobs that inherited jobs have added. They add them at the target too.
     pub(crate) derived_jobs: BTreeSet<u64>,
+    /// The position in [`DeferredEffects::additions`] of each job that a lost write has added.
+    pub(crate) additions: BTreeMap<u64, usize>,
     /// The expiry time of `base`, or 0.
     pub(crate) expiry_ms: u64,
     /// Whether something other than QADD has changed it.
     pub(crate) is_processed: bool,
 }
 
-/// What must be true of a key at the target for a lost write to be repeated.
+/// What must be true at the target for a lost write to be repeated.
 #[derive(Debug)]
 pub(crate) struct Condition {
-    pub(crate) at: DbKey,
-    /// A script that gets the key and `args`, and returns a boolean.
+    pub(crate) at: Option<DbKey>,
+    /// A script that gets the key and `args`. It returns true, false for a conflict, an error, or 0 to skip the write without an error.
     pub(crate) source: Vec<u8>,
     pub(crate) args: Vec<Vec<u8>>,
+}
+
+/// A command that is executed although its write is skipped, because other writes need it.
+#[derive(Debug)]
+pub(crate) struct Fallback {
+    /// The position of its event.
+    pub(crate) at: usize,
+    pub(crate) line: Line,
+    /// Only if the write is skipped because its client has retried it.
+    pub(crate) is_for_retry: bool,
+}
+
+/// The lost writes to a key so far, as positions in [`DeferredEffects::additions`].
+#[derive(Debug, Default)]
+pub(crate) struct WrittenKey {
+    pub(crate) writes: Vec<usize>,
+    /// If one of these is applied, the replay has replaced the value.
+    pub(crate) replacing: Vec<usize>,
+    /// The same for each member of a hash or a sorted set.
+    pub(crate) members: BTreeMap<Box<[u8]>, Vec<usize>>,
+}
+
+/// A job, a stream entry or a change of a key that a lost write has added.
+#[derive(Debug)]
+pub(crate) struct Addition {
+    pub(crate) db: usize,
+    /// Whether that write has a condition.
+    pub(crate) is_guarded: bool,
+}
+
+/// The numbers of events and of additions before a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Mark {
+    pub(crate) events: usize,
+    pub(crate) additions: usize,
 }
 
 /// See the module.
@@ -52,12 +89,29 @@ pub(crate) struct DeferredEffects {
     /// A job is running that the surviving timeline has too, and executes itself.
     pub(crate) in_inherited_job: bool,
     pub(crate) in_script: bool,
-    /// The condition of the running script's effects, from this event on.
-    pub(crate) request_id: Option<(usize, Condition)>,
-    /// The conditions of the running transaction or script.
-    pub(crate) acknowledgements: Option<Vec<Condition>>,
-    /// The commands of this entry that later or earlier writes need, each with the position of its event. No condition skips them.
-    pub(crate) unconditional: Vec<(usize, Line)>,
+    /// The running transaction has a command that only reads.
+    pub(crate) has_reads: bool,
+    /// The condition of the running script's effects, from this mark on.
+    pub(crate) request_id: Option<(Mark, Condition)>,
+    /// The same for the running job.
+    pub(crate) job_condition: Option<(Mark, Condition)>,
+    pub(crate) additions: Vec<Addition>,
+    /// The number of additions before the running log entry.
+    pub(crate) settled_additions: usize,
+    /// The position in `additions` of each entry that a lost write has added to a stream.
+    pub(crate) added_entries: BTreeMap<DbKey, BTreeMap<StreamId, usize>>,
+    /// The last token at the fork, or 0 without sessions. The target does not know later ONCE sessions.
+    pub(crate) shared_token: u64,
+    /// The condition of each acknowledgement in the running transaction or script, if it has one.
+    pub(crate) acknowledgements: Option<Vec<Option<Condition>>>,
+    /// Those of the running log entry.
+    pub(crate) fallbacks: Vec<Fallback>,
+    /// A ONCE request is running that the target may have executed too.
+    pub(crate) in_request: bool,
+    /// Empty unless the target shares a ONCE session.
+    pub(crate) written: BTreeMap<DbKey, WrittenKey>,
+    /// The databases that were flushed or swapped.
+    pub(crate) replaced_dbs: BTreeSet<usize>,
     /// The last ID of each changed stream at the fork.
     pub(crate) shared_ids: BTreeMap<DbKey, StreamId>,
     /// Whether all entries have been applied.

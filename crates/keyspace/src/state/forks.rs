@@ -59,6 +59,9 @@ impl Keyspace {
         {
             return;
         }
+        if level.forks_by_timeline {
+            self.meta.sessions.retries.fork = self.meta.last_token;
+        }
         let (time_ms, first) = (self.meta.time_ms, first_token_of(term));
         let last = self.meta.last_token.max(time_ms * 1000);
         let follows_term = level.forks_by_timeline && !is_injected(Bug::ForkRepeatsTokens);

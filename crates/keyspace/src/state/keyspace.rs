@@ -87,6 +87,8 @@ pub struct Keyspace {
     pub(crate) scans: Scans,
     /// The most memory that the results of one parallel run have taken; not replicated.
     pub(crate) speculation_peak: usize,
+    /// The index of an entry, and the bytes that COPY has copied in it; not replicated.
+    pub(crate) copied: (u64, usize),
     /// The keys that the running element has written, while [`crate::entry::growth`] needs them, and whether each got a new value.
     pub(crate) written: Option<BTreeMap<(usize, Vec<u8>), bool>>,
     /// Whether the running command has changed anything.
@@ -321,6 +323,7 @@ impl Keyspace {
             known_hash: KnownHash::default(),
             scans: Scans::default(),
             speculation_peak: 0,
+            copied: (0, 0),
             written: None,
             changed: false,
             metadata_changes: 0,

@@ -12,7 +12,7 @@
 //! | `cache_leases` | the leases of GETLEASE |
 //! | `timers`, `job_counts`, `due_calls` | timers of queues and streams; jobs with CALL for each user; due jobs that need other shards |
 //! | `forks` | the terms and the fencing tokens of a new timeline |
-//! | `once_sessions` | stored replies for idempotent retries (ONCE) |
+//! | `once_sessions`, `fork_retries` | stored replies for idempotent retries (ONCE) |
 //! | `shared_locks` | the prepared commands of pipelines over several logs |
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
@@ -45,6 +45,7 @@ pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;
 pub(crate) mod evict;
+pub(crate) mod fork_retries;
 pub(crate) mod forks;
 pub(crate) mod history;
 pub(crate) mod hll_cache;

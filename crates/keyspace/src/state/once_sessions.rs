@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_inject::{Bug, is_injected};
 
-/// A session remembers this many sequence numbers, up to its highest one.
-const WINDOW: u64 = 256;
+use super::fork_retries::{ForkRetries, WINDOW};
+
 /// A longer reply is not stored. The session records only that the command was executed.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 10;
 /// A session that is idle for this long is dropped.
@@ -82,6 +82,7 @@ pub(crate) struct OnceSessions {
     undo_log: Option<Vec<(u64, Option<Session>)>>,
     /// The highest token that was dropped since [`Self::take_last_dropped`]; not replicated.
     last_dropped: u64,
+    pub(crate) retries: ForkRetries,
 }
 
 impl OnceSessions {
@@ -144,6 +145,18 @@ impl OnceSessions {
         self.count(owner, added, freed);
     }
 
+    /// Records a request of a lost timeline. Returns false if this timeline is known to have executed it too.
+    pub(crate) fn record_lost(&mut self, token: u64, n: u64, lost: OnceResult) -> bool {
+        match self.by_token.get(&token).and_then(|session| session.done.get(&n)) {
+            Some(done) => done.hash != lost.hash,
+            None if self.retries.contains(token, n) => false,
+            None => {
+                self.record(token, n, lost);
+                true
+            }
+        }
+    }
+
     fn count(&mut self, owner: Option<u64>, added: usize, freed: usize) {
         self.bytes = self.bytes + added - freed;
         let bytes = self.bytes_by_owner.entry(owner).or_default();
@@ -171,10 +184,12 @@ impl OnceSessions {
     /// Starts the undo log.
     pub(crate) fn begin_undo(&mut self) {
         self.undo_log = Some(Vec::new());
+        self.retries.begin_undo();
     }
 
     /// Ends the undo log, and rolls the changes back if `undone`.
     pub(crate) fn end_undo(&mut self, undone: bool) {
+        self.retries.end_undo(undone);
         for (token, session) in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
             self.remove(token);
             if let Some(session) = session {

@@ -15,6 +15,7 @@
 //! | [`frame::USERS`] | next number; then users as (number, name, rules) |
 //! | [`frame::TOKEN`] | last fencing token, end of the grace period, term of the last timestamp |
 //! | [`frame::ONCE`] | a ONCE session, or one of its stored results |
+//! | [`frame::FORK_RETRIES`] | the ONCE requests that followed a fork |
 //! | [`frame::LEASE`] | database, token, expiry time, key and optional owner of a cache lease |
 //! | [`frame::TXN_LOCKS`] | a lock, commit record, abort record or reservation of a cross-shard transaction; see `txn_locks` |
 //! | [`frame::REGIONS`] | the next bytes of the state of an active-active region; see `regions::snapshot` |
@@ -92,8 +93,10 @@ pub(crate) mod frame {
     pub(crate) const TXN_LOCKS: u8 = 17;
     /// A part of the state of an active-active region. Only from cluster version 7 on.
     pub(crate) const REGIONS: u8 = 18;
+    /// The ONCE requests that followed a fork. Only from cluster version 8 on.
+    pub(crate) const FORK_RETRIES: u8 = 19;
     /// The highest kind.
-    pub(crate) const LAST: u8 = REGIONS;
+    pub(crate) const LAST: u8 = FORK_RETRIES;
 }
 
 /// A snapshot being written.
@@ -287,6 +290,14 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
             put_bytes(&mut body, done.reply.as_deref().unwrap_or_default());
             put(frame::ONCE, &mut body);
         }
+    }
+    if meta.sessions.retries.fork > 0 {
+        put_varint(&mut body, meta.sessions.retries.fork);
+        put(frame::FORK_RETRIES, &mut body);
+    }
+    for (&(session, fork), record) in &meta.sessions.retries.records {
+        [fork, session, record.first].into_iter().chain(record.bits).for_each(|n| put_varint(&mut body, n));
+        put(frame::FORK_RETRIES, &mut body);
     }
     txn_locks::put_txn_locks(&keyspace.txn_locks, &mut |body| put(frame::TXN_LOCKS, body));
     put_users(&meta.users, &mut |body| put(frame::USERS, body));

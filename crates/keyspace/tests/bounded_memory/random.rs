@@ -49,7 +49,7 @@ fn workload(seed: u64) -> Vec<Vec<Line>> {
         command.is_write()
             && !command.flags.contains(Flags::INTERNAL)
             && !command.categories.contains(Categories::ADMIN)
-            && !["flush", "debug"].iter().any(|name| command.name.starts_with(name))
+            && !["flush", "debug", "oncerestore"].iter().any(|name| command.name.starts_with(name))
     }));
     let entry = |n: usize| match (n % 40, lines.below(10)) {
         (kind @ 0..7, _) => vec![large(kind, 0)],

@@ -72,8 +72,9 @@ pub(crate) struct Lines {
 impl Lines {
     pub(crate) fn new(seed: u64) -> Self {
         let every = table::all().flat_map(|c: &Command| std::iter::once(c).chain(c.subcommands));
-        // DEBUG can be asked to use as much time and memory as it likes, and PFSELFTEST uses much.
-        let is_fit = |c: &&Command| !c.name.starts_with("debug") && c.name != "pfselftest";
+        // DEBUG can be asked to use as much time and memory as it likes, and PFSELFTEST uses much. ONCERESTORE needs a session.
+        let is_fit =
+            |c: &&Command| !c.name.starts_with("debug") && !["pfselftest", "oncerestore"].contains(&c.name);
         Self { random: Random::new(seed), commands: every.filter(is_fit).collect() }
     }
 

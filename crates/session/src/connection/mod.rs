@@ -5,6 +5,7 @@
 //! - `output`: writes replies to the socket.
 //! - `relay`: back-pressure for replies from another region.
 //! - `describe`: the format of CLIENT LIST.
+//! - `slow_step`: moves the work on a large request to the executor.
 //! - `snapshot`: reads in a snapshot.
 
 pub(crate) mod describe;
@@ -13,6 +14,7 @@ pub(crate) mod link;
 pub(crate) mod output;
 mod relay;
 pub(crate) mod replies;
+mod slow_step;
 pub(crate) mod snapshot;
 
 use std::cell::{Cell, RefCell};
@@ -222,6 +224,8 @@ pub struct Connection {
     /// See [`Self::compound_window`].
     compound_window: Cell<usize>,
     has_filled_window: Cell<bool>,
+    /// The session waits to be polled on the executor.
+    needs_executor: Cell<bool>,
 }
 
 impl Connection {
@@ -324,6 +328,7 @@ impl Connection {
             largest_reply: Cell::new(0),
             compound_window: Cell::new(READS_PENDING_MAX),
             has_filled_window: Cell::new(false),
+            needs_executor: Cell::new(false),
         })
     }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_cluster::config::Origin;
-use quorate_keyspace::CommandError;
+use quorate_keyspace::{CommandError, REFUSABLE_BYTES, ReplyKind, ReplyMemory, Reservation};
 use quorate_resp::{Protocol, Writer};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -31,6 +31,8 @@ const TRIES: usize = 4;
 
 const KEY_KEEPS_VANISHING: CommandError =
     CommandError::fixed("TRYAGAIN a key was filled, and gone again, each time that it was looked for");
+const NO_MEMORY: CommandError =
+    CommandError::fixed("CLUSTERDOWN OVERLOADED the reply exceeds the memory for replies");
 const STOPPED: CommandError = CommandError::fixed("ORIGINDOWN the node stops");
 
 /// A fetch in progress, shared by all clients that want the key.
@@ -90,6 +92,16 @@ pub(super) async fn read(
             }
         }
         if is_whole {
+            // MGET can repeat a value that was fetched but not stored.
+            let unstored = elements.iter().zip(&line[1..]).filter(|(element, _)| is_null(element));
+            let lengths = unstored.filter_map(|(_, key)| Some(fetched.get(key)?.as_ref()?.len()));
+            let bytes = lengths.sum::<usize>();
+            if bytes > REFUSABLE_BYTES
+                && !matches!(connection.reserve(bytes, ReplyKind::Read), Reservation::Granted)
+            {
+                return Err(NO_MEMORY);
+            }
+            connection.before_copying_reply(answer.bytes.len() + bytes).await;
             return Ok(with_fetched(head, &elements, &line[1..], &fetched));
         }
     }

@@ -123,12 +123,31 @@ impl Node {
             .unwrap_or(0))
     }
 
-    /// The error for writes while the retained changesets exceed `region-backlog-max`. Dropping them would lose writes (R176).
+    /// The error for writes while the retained changesets exceed `region-backlog-max`, or the old values `region-checkpoint-max`.
+    /// Dropping them would lose writes (R176).
     pub(crate) fn backlog_error(&self) -> Option<CommandError> {
         const FULL: CommandError = CommandError::fixed(
             "CLUSTERDOWN OVERLOADED the command was not applied: the writes that other regions lack have reached region-backlog-max",
         );
-        (self.changesets.bytes() > self.config.region_backlog_max()).then_some(FULL)
+        const NO_MEMORY: CommandError = CommandError::fixed(
+            "CLUSTERDOWN OVERLOADED the command was not applied: the old values for a merge with other regions have reached \
+             region-checkpoint-max",
+        );
+        match self.changesets.bytes() {
+            0 => None,
+            bytes if bytes > self.config.region_backlog_max() => Some(FULL),
+            _ => (self.checkpoint_percent() >= 100).then_some(NO_MEMORY),
+        }
+    }
+
+    /// How much of `region-checkpoint-max` is in use.
+    pub(crate) fn checkpoint_percent(&self) -> u64 {
+        const AUTOMATIC_BYTES_MIN: u64 = 1 << 30;
+        let limit = match self.config.region_checkpoint_max() {
+            0 => self.config.maxmemory().max(self.replica.memory().limit() as u64).max(AUTOMATIC_BYTES_MIN),
+            limit => limit,
+        };
+        self.with_regions(Regions::retained_bytes).unwrap_or(0) as u64 * 100 / limit
     }
 }
 

@@ -128,6 +128,11 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
         (percent >= 80)
             .then(|| format!("the changesets for other regions take {percent} % of region-backlog-max")),
     );
+    let percent = node.checkpoint_percent();
+    warnings.extend(
+        (percent >= 80)
+            .then(|| format!("the old values for a merge take {percent} % of region-checkpoint-max")),
+    );
     warnings
         .extend(has_gap.then(|| "this node lacks changesets, and fetches them from other nodes".to_owned()));
     (!warnings.is_empty()).then(|| warnings.join("; "))

@@ -1,5 +1,7 @@
 //! The three-way merge of a queue, which brings back the changes that a takeover has lost.
 
+use std::collections::BTreeSet;
+
 use std::sync::Arc;
 
 use super::dump::{JOBS_MAX, NUMBER_MAX, detach};
@@ -7,15 +9,22 @@ use super::{Job, JobOutcome, Queue, State};
 
 impl Queue {
     /// Applies the changes of jobs between two restored queues. A job that has changed here too stays as it is, and added jobs are numbered
-    /// after those of this queue. Returns `None` if the result has too many jobs.
+    /// after those of this queue. It ignores the jobs in `except`. Returns `None` if the result has too many jobs.
     #[must_use]
-    pub fn merged(mut self, base: &Self, changed: &Self, now_ms: u64) -> Option<Self> {
+    pub fn merged(
+        mut self,
+        base: &Self,
+        changed: &Self,
+        except: &BTreeSet<u64>,
+        now_ms: u64,
+    ) -> Option<Self> {
         let shift = self.last_number.saturating_sub(base.last_number);
         let renumber = |number: u64| if number > base.last_number { number + shift } else { number };
         self.last_number = self.last_number.max(changed.last_number.checked_add(shift)?);
         let mut numbers = changed.changed_jobs(base);
         numbers.sort_unstable();
         numbers.dedup();
+        numbers.retain(|number| !except.contains(number));
         let mut merged = Vec::new();
         for number in numbers {
             let (old, new) = (base.job(number), changed.job(number));

@@ -142,6 +142,7 @@ pub(super) static TRANSACTIONS: &[Entry] = &[
     ),
     complete("multi"),
     with_note("once", "Quorate extension: see [idempotent retries](../guides/idempotent-retries.md)."),
+    with_note("oncerestore", "Quorate extension: see [lost writes](../operations/lost-writes.md)."),
     complete("unwatch"),
     with_note(
         "watch",

@@ -30,6 +30,24 @@ pub(super) static TRANSACTIONS: &[Command] = &[
         ..BASE
     },
     Command {
+        name: "oncerestore",
+        level: 8,
+        arity: 5,
+        flags: flags!(WRITE DENYOOM),
+        categories: categories!(TRANSACTION DANGEROUS),
+        since: "9.0.0",
+        summary: "Records a ONCE request of a lost timeline, and reports whether it is new.",
+        group: Group::Transactions,
+        arguments: &[
+            arg("session", "integer"),
+            arg("number", "integer"),
+            arg("user", "string"),
+            arg("hash", "string"),
+        ],
+        handler: Handler::Write(idempotent_retries::restore_request),
+        ..BASE
+    },
+    Command {
         name: "discard",
         arity: 1,
         flags: flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY),

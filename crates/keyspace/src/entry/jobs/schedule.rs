@@ -10,6 +10,7 @@ use quorate_data::random::Random;
 use quorate_data::types::queue::QueueTime;
 use quorate_inject::{Bug, is_injected};
 
+use crate::entry::growth::Growth;
 use crate::state::keyspace::Keyspace;
 use crate::state::timers::DbKey;
 
@@ -26,6 +27,7 @@ struct Budget {
     /// The number of jobs so far, which gives each job its own seed.
     calls: u64,
     seed: u64,
+    growth: Growth,
 }
 
 impl Budget {
@@ -49,7 +51,13 @@ impl Keyspace {
     /// Executes the due jobs of these queues until the budget of the entry is spent.
     pub(in crate::entry) fn call_due_jobs(&mut self, mut queues: Vec<&DbKey>, now: QueueTime, seed: u64) {
         let steps = self.settings.script_steps_max.clamp(CALLS_MAX, BUDGET_STEPS);
-        let budget = &mut Budget { left: steps, least: steps.div_ceil(CALLS_MAX), calls: 0, seed };
+        let budget = &mut Budget {
+            left: steps,
+            least: steps.div_ceil(CALLS_MAX),
+            calls: 0,
+            seed,
+            growth: Growth::default(),
+        };
         if is_injected(Bug::QueuesInNameOrder) {
             return queues.into_iter().for_each(|queue| self.call_from(queue, now, budget, 0));
         }
@@ -85,8 +93,10 @@ impl Keyspace {
         while budget.left > floor
             && let Some(job) = self.queue(*db, key).and_then(|queue| queue.due_call(now)).cloned()
         {
-            let steps = self.call_due_job(*db, key, &job, budget.next_seed());
-            budget.spend(steps);
+            let seed = budget.next_seed();
+            let (steps, is_full) =
+                self.with_growth(&mut budget.growth, |keyspace| keyspace.call_due_job(*db, key, &job, seed));
+            budget.spend(if is_full { budget.left } else { steps });
         }
     }
 

@@ -1,0 +1,67 @@
+//! Leaves out the jobs and stream entries of a write that the replay skips.
+//!
+//! The net change of a queue or a stream comes later in the file than its writes. So a skipped write puts the numbers of its additions into
+//! a set at the target. The net change, and the work that has consumed an addition, check that set.
+
+use std::collections::BTreeSet;
+
+use quorate_data::types::stream::StreamId;
+
+use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects};
+use crate::state::psync_journal::Journal;
+
+/// Adds its argument to the set. The TTL removes the set of a replay that is interrupted.
+pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1]) redis.call('EXPIRE', KEYS[1], 86400)";
+const HAS_ANY: &[u8] =
+    b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end end return 0";
+
+impl DeferredEffects {
+    /// The key of the set, in the database of the addition.
+    pub(super) fn skipped_key(&self) -> Box<[u8]> {
+        format!("quorate:lost-writes:skipped:{}", self.now_ms).as_bytes().into()
+    }
+
+    /// Returns the number of a new addition.
+    pub(super) fn add(&mut self, db: usize) -> usize {
+        self.additions.push(Addition { db, is_guarded: false });
+        self.additions.len() - 1
+    }
+
+    pub(super) fn add_entry(&mut self, at: &DbKey, id: StreamId) {
+        if self.may_be_replaced(at) {
+            self.added_entries.remove(at);
+        } else {
+            let number = self.add(at.0);
+            self.added_entries.entry(at.clone()).or_default().insert(id, number);
+        }
+    }
+
+    /// A write that has not ended may still get a condition.
+    pub(super) fn may_be_skipped(&self, number: usize) -> bool {
+        number >= self.settled_additions || self.additions[number].is_guarded
+    }
+
+    /// The condition that not all of these additions to one database were skipped. `None` if it always holds.
+    pub(super) fn unless_skipped<'a>(
+        &self,
+        numbers: impl IntoIterator<Item = &'a usize>,
+    ) -> Option<Condition> {
+        let numbers = Vec::from_iter(numbers.into_iter().copied());
+        let db = self.additions[*numbers.first()?].db;
+        numbers.iter().all(|number| self.may_be_skipped(*number)).then(|| Condition {
+            at: Some((db, self.skipped_key())),
+            source: HAS_ANY.to_vec(),
+            args: numbers.iter().map(|number| number.to_string().into()).collect(),
+        })
+    }
+}
+
+impl Journal {
+    pub(super) fn delete_skipped_sets(&mut self) {
+        let key = self.deferred().skipped_key();
+        let guarded = self.deferred().additions.iter().filter(|addition| addition.is_guarded);
+        for db in BTreeSet::from_iter(guarded.map(|addition| addition.db)) {
+            self.line(db, &[b"DEL", &key]);
+        }
+    }
+}
