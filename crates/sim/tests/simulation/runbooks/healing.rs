@@ -33,7 +33,9 @@ impl Operator {
         // Only a start shows whether a node survives its damage.
         damaged.iter().for_each(|n| self.kill(*n));
         let mut healed = self.wait_until_healed();
-        if healed.is_none() && damaged.iter().any(|n| self.is_needed_for_majority(*n)) {
+        if healed.is_none()
+            && damaged.iter().any(|n| self.is_needed_for_majority(*n) || self.is_needed_after_power_loss(*n))
+        {
             if !self.recover_directory(&self.active()) {
                 self.restore();
             }
@@ -56,6 +58,22 @@ impl Operator {
             && !self.is_serving(n)
             && (self.hosts[n].voters <= 2
                 || self.active().into_iter().filter_map(|host| self.view(host)).any(needs))
+    }
+
+    /// Whether one of three voters refuses to start, while a power loss has left another one recovering. Both may have forgotten an
+    /// acknowledgement, so the third must not be elected (R8), and the runbook asks for a recovery.
+    fn is_needed_after_power_loss(&self, n: usize) -> bool {
+        let is_recovering = |other: usize| {
+            let host = &self.hosts[other];
+            host.has_lost_power
+                && host.sim.with_cluster(&self.world, |cluster| cluster.consensus().trusts_its_log())
+                    == Some(false)
+        };
+        let host = &self.hosts[n];
+        (host.region, host.voters) == (self.primary, 3)
+            && host.error.is_some()
+            && !self.is_running(n)
+            && self.region(host.region).into_iter().any(is_recovering)
     }
 
     /// Returns the leader of the healed cluster, and its view.
@@ -147,6 +165,7 @@ impl Operator {
             let is_member = self.id_in(view, n).is_some();
             let host = &mut self.hosts[n];
             if is_member {
+                host.has_lost_power = false;
                 (host.may_be_removed, host.is_damaged, host.error, host.voters) =
                     (false, false, None, view.voters.len());
                 continue;

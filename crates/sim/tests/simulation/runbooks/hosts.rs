@@ -39,6 +39,8 @@ pub(super) struct Host {
     /// A fork has given it up. It never starts again, even if a later fork lists it.
     pub(super) is_superseded: bool,
     pub(super) is_damaged: bool,
+    /// Since the cluster last healed.
+    pub(super) has_lost_power: bool,
     pub(super) has_io_error: bool,
     /// It is no member of the healed cluster. It gets no commands, but may still run and be restarted.
     pub(super) is_retired: bool,
@@ -78,6 +80,7 @@ impl Operator {
             may_be_removed: true,
             is_superseded: false,
             is_damaged: false,
+            has_lost_power: false,
             has_io_error: false,
             is_retired: false,
             is_destroyed: false,
@@ -166,6 +169,7 @@ impl Operator {
         self.hosts[n].restart_at = None;
         if self.is_running(n) {
             let (machine, loses_power) = (self.hosts[n].sim.machine(), self.one_in(3));
+            self.hosts[n].has_lost_power |= loses_power;
             if loses_power {
                 self.world.power_loss(machine)
             } else {
