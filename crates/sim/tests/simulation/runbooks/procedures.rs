@@ -54,8 +54,14 @@ impl Operator {
                 Vec::from_iter(self.active().into_iter().map(|n| self.send_command(n, "BGSAVE")));
             self.wait(50..200);
         }
+        let primary = self.primary;
         steps(self);
         self.is_healed = false;
+        // With an arbiter the primary changes by itself, so the operator may not know which region to remove after an outage.
+        if self.arbiter.is_some() && self.primary != primary && self.rng.bool() {
+            self.note("--- remove a region".to_owned());
+            self.remove_region();
+        }
     }
 
     /// One of these hosts, and a running one if there is any.
