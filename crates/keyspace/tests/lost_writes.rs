@@ -392,7 +392,7 @@ fn a_retry_after_the_replay_is_not_executed() {
     let session =
         apply(&mut Keyspace::new(16), START_MS, 0, &["ONCE"]).replace(|c: char| !c.is_ascii_digit(), "");
     let mut fork = Fork::of("ONCE", "ONCE @ 1 INCR n", "");
-    assert!(fork.read(&format!("ONCE {session} 1 INCR n")).contains("was carried out before"));
+    assert!(fork.read(&format!("ONCE {session} 1 INCR n")).contains("its reply was lost in a takeover"));
     assert_eq!(fork.read("GET n"), "1");
 }
 

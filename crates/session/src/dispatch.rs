@@ -33,6 +33,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
 use quorate_keyspace::command::{self, Command, Flags, Handler};
+use quorate_keyspace::lost_writes::replays_request;
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Failure, Replica, Transaction};
 
@@ -159,6 +160,14 @@ impl State {
         let error = CommandError::new(format!("ERR {text}"));
         self.connection.reply(&mut |r| r.error(&error));
         self.connection.quit.set(true);
+    }
+
+    /// See [`Keyspace::skip_retried_request`].
+    pub(crate) fn script_without_retry(&self, args: &[&[u8]]) -> Option<Vec<u8>> {
+        if !replays_request(args) {
+            return None;
+        }
+        self.node.replica.with_keyspace(|k| k.skip_retried_request(self.connection.user.get(), args))
     }
 
     /// Executes a command, or submits it to a replica.

@@ -384,6 +384,9 @@ async fn dispatch_resolved(
     args: &[&[u8]],
     bytes: usize,
 ) -> io::Result<Dispatched> {
+    let script = state.script_without_retry(args);
+    let rewritten = script.as_ref().map(|script| [&[args[0], script], &args[2..]].concat());
+    let args = rewritten.as_deref().unwrap_or(args);
     loop {
         if bytes >= LARGE_BYTES {
             state.connection.before_copying(bytes).await;

@@ -118,16 +118,16 @@ pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
 }
 
 /// Parses the arguments `session n user hash [reply]`.
-fn parse_result(ctx: &WriteCtx<'_>) -> Result<(RequestId, OnceResult), CommandError> {
-    let number = RequestId::parse(ctx.arg(1), ctx.arg(2))?;
+pub(crate) fn parse_result(args: &[&[u8]]) -> Result<(RequestId, OnceResult), CommandError> {
+    let number = RequestId::parse(args[0], args[1])?;
     let hex = |text| std::str::from_utf8(text).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
-    let (user, hash) = hex(ctx.arg(3)).zip(hex(ctx.arg(4))).ok_or(CommandError::NOT_AN_INTEGER)?;
-    Ok((number, OnceResult { user, hash, reply: ctx.args.get(5).map(|reply| Box::from(*reply)) }))
+    let (user, hash) = hex(args[2]).zip(hex(args[3])).ok_or(CommandError::NOT_AN_INTEGER)?;
+    Ok((number, OnceResult { user, hash, reply: args.get(4).map(|reply| Box::from(*reply)) }))
 }
 
 /// `\0done session n user hash [reply]`: records the result of a cross-shard ONCE request.
 pub(super) fn record_result(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let (RequestId { session, n }, result) = parse_result(ctx)?;
+    let (RequestId { session, n }, result) = parse_result(&ctx.args[1..])?;
     ctx.keyspace.meta.sessions.record(session, n, result);
     reply.ok();
     Ok(())
@@ -137,13 +137,13 @@ pub(super) fn record_result(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
 pub(super) fn restore_request(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     const NOT_ADMIN: CommandError =
         CommandError::fixed("NOPERM ONCERESTORE needs the permission for ACL SETUSER");
-    // The session may belong to any user.
-    let line: [&[u8]; 3] = [b"ACL", b"SETUSER", b""];
-    ctx.keyspace
-        .users()
-        .check(ctx.keyspace.caller, command::resolve(&line)?, &line)
-        .map_err(|_| NOT_ADMIN)?;
-    let (RequestId { session, n }, result) = parse_result(ctx)?;
+    const REPLY_LOST: &[u8] =
+        b"-ERR the command was carried out before; its reply was lost in a takeover or a recovery\r\n";
+    if !ctx.keyspace.may_use_all_sessions(ctx.keyspace.caller) {
+        return Err(NOT_ADMIN);
+    }
+    let (RequestId { session, n }, mut result) = parse_result(&ctx.args[1..])?;
+    result.reply = Some(REPLY_LOST.into());
     reply.int(ctx.keyspace.meta.sessions.record_lost(session, n, result).into());
     Ok(())
 }
@@ -176,6 +176,12 @@ impl Keyspace {
     pub fn check_session(&self, user: u64, session: &[u8]) -> Result<(), CommandError> {
         let token = parse_i64(session).and_then(|token| u64::try_from(token).ok());
         token.map_or(Ok(()), |token| self.check_owner(user, token))
+    }
+
+    /// Whether the user may read and change the ONCE sessions of other users.
+    pub(crate) fn may_use_all_sessions(&self, user: u64) -> bool {
+        let line: [&[u8]; 3] = [b"ACL", b"SETUSER", b""];
+        command::resolve(&line).is_ok_and(|command| self.users().check(user, command, &line).is_ok())
     }
 
     fn check_owner(&self, user: u64, token: u64) -> Result<(), CommandError> {

@@ -27,6 +27,8 @@ const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do
     reply = reply or redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
     else reply = redis.pcall(unpack(ARGV, at + 1, last)) end \
     if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 end return failure";
+pub(super) const SCRIPT_START: &[u8] = b"local f = {";
+pub(super) const FUNCTION_START: &[u8] = b"function(KEYS, ARGV) ";
 /// The most arguments of the script.
 const WORDS_MAX: usize = 200_000;
 
@@ -90,10 +92,8 @@ impl GuardedScript {
     }
 
     fn source(&self) -> Vec<u8> {
-        let functions =
-            self.functions.iter().flat_map(|source| [&b"function(KEYS, ARGV) "[..], source, b" end, "]);
-        Vec::from_iter([&b"local f = {"[..]].into_iter().chain(functions).chain([&b"} "[..], RUN_STEPS]))
-            .concat()
+        let functions = self.functions.iter().flat_map(|source| [FUNCTION_START, source, b" end, "]);
+        Vec::from_iter([SCRIPT_START].into_iter().chain(functions).chain([&b"} "[..], RUN_STEPS])).concat()
     }
 }
 

@@ -32,6 +32,7 @@ use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
 pub use commands::untranslated;
+pub use retries::replays_request;
 
 /// The most arguments of a command in a script, and the most bytes that a script is given.
 const SCRIPT_ARGS_MAX: usize = 7000;
@@ -56,8 +57,7 @@ impl LostWrites {
     /// Starts from the last state that both timelines share. `now_ms` is the current Unix time.
     #[must_use]
     pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
-        let has_sessions = keyspace.level().forks_by_timeline && keyspace.meta.sessions.len() > 0;
-        let shared_token = if has_sessions { keyspace.meta.last_token } else { 0 };
+        let shared_token = if keyspace.meta.sessions.len() > 0 { keyspace.meta.last_token } else { 0 };
         let journal = keyspace.scans.journal.insert(Box::default());
         journal.deferred = Some(DeferredEffects { now_ms, shared_token, ..DeferredEffects::default() });
         journal.keeps_values = true;

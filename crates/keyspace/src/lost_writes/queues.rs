@@ -16,11 +16,13 @@ use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
 use crate::state::keyspace::Keyspace;
 
-/// The arguments are the SHA-1 of the old payload, the new payload, and commands, each after the number of its words.
+/// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the number of its words, and its
+/// addition if that may be among the skipped ones in the second key.
 const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
     return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
-    local at, failure = 3 while ARGV[at] do local reply = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) \
-    if type(reply) == 'table' and reply.err then failure = reply end at = at + ARGV[at] + 1 end return failure";
+    local at, failure = 3 while ARGV[at] do local last = at + ARGV[at] + 1 \
+    local reply = ARGV[at + 1] ~= '' and redis.call('SISMEMBER', KEYS[2], ARGV[at + 1]) == 1 or redis.pcall(unpack(ARGV, at + 2, last)) \
+    if type(reply) == 'table' and reply.err then failure = reply end at = last + 1 end return failure";
 /// The second key has the skipped additions. The arguments are both payloads, and pairs of an addition and its job's number.
 const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 3, #ARGV, 2 do \
     if redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end \
@@ -176,12 +178,22 @@ impl Keyspace {
         } else if !is_exact && lines.len() <= MERGED_MAX {
             let old = changed.base.map(payload).unwrap_or_default();
             let mut args = Line(vec![Sha::of(&old).to_string().into(), payload(new.clone())]);
-            for line in &lines {
-                args.0.push(line.0.len().to_string().into());
+            let (deferred, mut has_optional) = (out.journal.deferred(), false);
+            for (line, addition) in lines.iter().zip(&additions) {
+                let optional = addition.filter(|addition| deferred.may_be_skipped(**addition));
+                has_optional |= optional.is_some();
+                args.0.extend(
+                    [line.0.len().to_string(), optional.map(usize::to_string).unwrap_or_default()]
+                        .map(Into::into),
+                );
                 args.0.extend_from_slice(&line.0);
             }
             if args.0.iter().map(Vec::len).sum::<usize>().max(old.len()) <= SCRIPT_BYTES_MAX {
-                return out.script(REPLACE_OR_MERGE, &args.words());
+                let skipped = deferred.skipped_key();
+                let keys: &[&[u8]] = if has_optional { &[b"2", out.key, &skipped] } else { &[b"1", out.key] };
+                return out
+                    .journal
+                    .line(out.db, &[&[b"EVAL", REPLACE_OR_MERGE], keys, &args.words()].concat());
             }
         }
         for (line, addition) in lines.iter().zip(additions) {

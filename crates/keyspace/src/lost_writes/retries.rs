@@ -11,17 +11,30 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
 use super::commands::{Cause, Repeat};
-use super::guard::Guard;
+use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
 use super::keys::{Change, list_ends};
+use crate::command::idempotent_retries::parse_result;
 use crate::state::deferred_effects::{Condition, DbKey, DeferredEffects, Fallback, Mark};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
-/// The arguments are those of ONCERESTORE. A target that does not know that command gets the write.
+/// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::skip_retried_request`].
 const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
     return (reply == 0 or type(reply) == 'table' and reply.err:find('^OOM')) and reply or true";
 /// A key keeps its first writes and its latest one. Only the last requests of a session are retried.
 const WRITES_MAX: usize = 8;
+
+/// The rest of the script, if it begins with [`IS_NEW_REQUEST`].
+fn after_retry_check<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    let [b"EVAL", source, ..] = args else { return None };
+    source.strip_prefix(SCRIPT_START)?.strip_prefix(FUNCTION_START)?.strip_prefix(IS_NEW_REQUEST)
+}
+
+/// Whether a command line replays a lost ONCE request, and so needs [`Keyspace::skip_retried_request`].
+#[must_use]
+pub fn replays_request(args: &[&[u8]]) -> bool {
+    after_retry_check(args).is_some()
+}
 
 impl Cause<'_> {
     fn has_zadd_option(&self, name: &[u8]) -> bool {
@@ -207,6 +220,20 @@ impl Keyspace {
             _ if cause.repeat == Repeat::Rename => self.put_value(journal, cause, change),
             _ => {}
         }
+    }
+
+    /// Below cluster version 8 a script cannot read ONCE sessions, so the gateway node decides. If `args` replay a lost request that this
+    /// replica has executed, returns a script to use instead of `args[1]`.
+    #[must_use]
+    pub fn skip_retried_request(&self, user: u64, args: &[&[u8]]) -> Option<Vec<u8>> {
+        let (tail, [_, _, keys, rest @ ..]) = (after_retry_check(args)?, args) else { return None };
+        let steps = rest.get(str::from_utf8(keys).ok()?.parse::<usize>().ok()?..)?;
+        // The first step is `7 IF 1 0 session n user hash`.
+        let (request, lost) = parse_result(steps.get(4..8)?).ok()?;
+        (!self.level().forks_by_timeline
+            && self.may_use_all_sessions(user)
+            && self.meta.sessions.has_executed(request.pair(), lost.hash))
+        .then(|| [SCRIPT_START, FUNCTION_START, b"return 0", tail].concat())
     }
 
     /// Notes that the running transaction has a read.

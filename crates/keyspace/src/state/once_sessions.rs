@@ -145,16 +145,22 @@ impl OnceSessions {
         self.count(owner, added, freed);
     }
 
-    /// Records a request of a lost timeline. Returns false if this timeline is known to have executed it too.
+    /// Whether this timeline is known to have executed a request of a lost timeline too.
+    pub(crate) fn has_executed(&self, (token, n): (u64, u64), hash: u64) -> bool {
+        self.result(token, n).map_or_else(|| self.retries.contains(token, n), |done| done.hash == hash)
+    }
+
+    /// Records a request of a lost timeline. Returns false if this timeline has executed it too.
     pub(crate) fn record_lost(&mut self, token: u64, n: u64, lost: OnceResult) -> bool {
-        match self.by_token.get(&token).and_then(|session| session.done.get(&n)) {
-            Some(done) => done.hash != lost.hash,
-            None if self.retries.contains(token, n) => false,
-            None => {
-                self.record(token, n, lost);
-                true
-            }
+        let is_new = !self.has_executed((token, n), lost.hash);
+        if is_new && self.result(token, n).is_none() {
+            self.record(token, n, lost);
         }
+        is_new
+    }
+
+    fn result(&self, token: u64, n: u64) -> Option<&OnceResult> {
+        self.by_token.get(&token)?.done.get(&n)
     }
 
     fn count(&mut self, owner: Option<u64>, added: usize, freed: usize) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quorate_keyspace::acl::Acl;
 use quorate_keyspace::command::admission::{Renames, is_plain};
 use quorate_keyspace::command::{self, Categories, Command, Handler};
+use quorate_keyspace::lost_writes::replays_request;
 use quorate_keyspace::regions::Placement;
 use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
@@ -138,7 +139,7 @@ impl Run {
                 return;
             }
             if is_compound(command) {
-                if in_flight >= rules.compound_window {
+                if in_flight >= rules.compound_window || replays_request(&args) {
                     return;
                 }
                 self.has_compound = true;

@@ -1,7 +1,7 @@
 //! Forks of the history, and emergency commands at nodes whose view of the cluster is stale (R194, R195, R197).
 
 use quorate_inject::Bug;
-use quorate_resp::Value;
+use quorate_resp::{Decoder, Limits, Value};
 use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{Settings, SimCluster};
 
@@ -178,4 +178,53 @@ fn a_lost_removal_of_one_standby_node_prevents_no_takeover() {
     regions.c.run_for(15 * SECOND);
     // No second takeover has made a node restart.
     assert!(WEST.1.into_iter().all(|n| token(&mut regions.c, n).is_some()), "{}", regions.c.describe());
+}
+
+#[test]
+fn a_replay_at_cluster_version_7_skips_a_retried_request() {
+    let settings = Settings { learners: 3, has_standby: true, newest: Some(7), ..Settings::default() };
+    let c = &mut SimCluster::down(0, 6, settings);
+    start(c, [1, 4]);
+    let session = call(c, 1, &["ONCE"]).and_then(|reply| reply.as_int()).expect("a session");
+    let order = |c: &mut SimCluster, node, n| {
+        let once = format!("ONCE {session} {n}");
+        call(c, node, &["MULTI", &once, "INCR orders", "QADD mail hello", "XADD events * f v", "EXEC"])
+    };
+    c.run_for(SECOND);
+    c.crash(4);
+    (1..=3).for_each(|n| drop(order(c, 1, n)));
+    call(c, 1, &["QPOP mail 1"]);
+    c.crash(1);
+    start(c, [4]);
+    call(c, 4, &["QUORATE REGION TAKEOVER east"]);
+    order(c, 4, 2);
+    start(c, [1]);
+    c.run_for(10 * SECOND);
+    let (machine, mut file, mut client) = (c.machine(1), Decoder::new(Limits::default()), c.connect(4));
+    file.feed(&c.world().disk(machine).read("data/lost-writes-1.resp").expect("east has rewound"));
+    while let Some(line) = file.next().expect("RESP") {
+        c.call(&mut client, &Vec::from_iter(line.iter()), SECOND).expect("a reply");
+    }
+    assert_eq!(c.level(), 7);
+    assert_eq!(call(c, 4, &["INCRBY orders 0"]), Some(Value::Int(3)));
+    assert_eq!(call(c, 4, &["XLEN events"]), Some(Value::Int(3)));
+    let jobs = call(c, 4, &["QPOP mail 1000 COUNT 9"]).expect("a reply");
+    assert_eq!(jobs.as_array().map(<[_]>::len), Some(3));
+}
+
+#[test]
+fn a_new_cluster_with_a_password_is_ready_when_it_first_replies() {
+    let c = &mut SimCluster::down(0, 1, Settings::default().with("requirepass", "secret"));
+    c.start(1);
+    let first = (0..5000).find_map(|_| call(c, 1, &["AUTH secret", "SET k v"]));
+    assert_eq!(first.as_ref().and_then(Value::as_str), Some("OK"), "{first:?}");
+}
+
+#[test]
+fn only_an_administrator_records_requests_of_a_lost_timeline() {
+    let c = &mut SimCluster::with(0, 1, Settings::default());
+    call(c, 1, &["ACL SETUSER app on nopass ~* +@all -acl"]);
+    let reply = call(c, 1, &["AUTH app any", "ONCERESTORE 1 1 0 0"]).expect("a reply");
+    assert_eq!(reply.as_error(), Some("NOPERM ONCERESTORE needs the permission for ACL SETUSER"));
+    assert_eq!(call(c, 1, &["ONCERESTORE 1 1 0 0"]), Some(Value::Int(1)));
 }
