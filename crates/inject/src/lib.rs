@@ -43,6 +43,8 @@ bugs! {
     TimeoutsAreFixed,
     /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can reach (R55).
     HeartbeatsWithoutQuorum,
+    /// A follower responds to heartbeats only after it has written a large entry (R20).
+    HeartbeatWaitsForLargeWrite,
     /// A snapshot is renamed to its final name before the log entries it covers are durable.
     SnapshotBeforeLog,
     /// A snapshot found at startup is assumed durable, although the previous process may have died before it fsynced the directory.

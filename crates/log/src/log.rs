@@ -442,6 +442,11 @@ impl Log {
         self.shared.state().stats()
     }
 
+    /// The LSNs that have been appended and are not durable yet.
+    pub fn unsynced(&self) -> std::ops::Range<u64> {
+        self.shared.state().unsynced()
+    }
+
     /// Why the log has stopped, if a write or fsync failed (R7).
     pub fn failed(&self) -> Option<String> {
         self.shared.state().failed.as_ref().map(|(_, reason)| reason.clone())

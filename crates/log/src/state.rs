@@ -520,6 +520,10 @@ impl LogState {
         self.evict();
     }
 
+    pub(crate) fn unsynced(&self) -> std::ops::Range<u64> {
+        self.durable.min(self.end)..self.end
+    }
+
     /// Starts a background fsync of the newest segment, if necessary, and then of the watermark.
     pub(crate) fn begin_sync(&mut self) -> Option<(Vec<Op>, BackgroundSync)> {
         let mut watermark = self.watermark?;

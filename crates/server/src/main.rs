@@ -104,6 +104,7 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
     if let Err(error) = no_huge_pages {
         tracing::warn!(%error, "cannot disable transparent huge pages: the RSS may exceed used_memory");
     }
+    process::large_blocks::start()?;
     args.log_startup();
     // The path is no longer known once an upgrade has replaced the file.
     let program = std::env::current_exe();

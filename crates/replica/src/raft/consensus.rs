@@ -26,6 +26,7 @@ use tracing::Instrument;
 use super::Raft;
 use super::divergence::DigestHistory;
 use super::forwarder::Forwarder;
+use super::large_writes::LargeWrites;
 use super::leader_lease::Leadership;
 use super::log_storage::LogStorage;
 use super::network::Network;
@@ -158,6 +159,8 @@ impl Proposer {
     /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch was rejected before the
     /// append, in which case it is certainly not applied.
     async fn propose(&self, batch: Bytes, on_refused: impl FnOnce() + Send + 'static) {
+        let mut batch = Batch::new(batch);
+        batch.compute_checksum().await;
         let floor = self.identity.proposal_floor();
         let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
         if predates_fork || !self.region_lease.is_valid() {
@@ -169,7 +172,7 @@ impl Proposer {
             }
         });
         // An error means that the node is stopping. The next leader's log decides the outcome of the batch.
-        let _ = self.raft.client_write_ff(Batch::new(batch), Some(responder)).await;
+        let _ = self.raft.client_write_ff(batch, Some(responder)).await;
     }
 
     /// Timestamps and proposes a batch that a gateway node has forwarded.
@@ -525,6 +528,7 @@ impl Consensus {
         }
         tokio::spawn(this.clone().compare_digests());
         let server = RpcServer {
+            large_writes: LargeWrites::default(),
             raft,
             log: this.log.clone(),
             shard,

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
-use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{EntryPayload, RaftLogReader};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
@@ -60,11 +60,11 @@ impl LogStorage {
     /// (R35).
     pub(crate) fn append_synced(
         &self,
-        records: Vec<quorate_log::Entry>,
+        records: Vec<(quorate_log::Entry, Option<u32>)>,
         done: impl FnOnce(io::Result<()>) + Send + 'static,
     ) {
         let (tx, mut rx) = oneshot::channel();
-        self.log.append(
+        self.log.append_with_checksums(
             self.shard,
             records,
             Box::new(move |result| {
@@ -188,12 +188,15 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let records: Vec<_> = entries.into_iter().map(|e| encode_entry(&e)).collect();
+        let checksum = |entry: &Entry| {
+            if let EntryPayload::Normal(batch) = &entry.payload { batch.checksum } else { None }
+        };
+        let records: Vec<_> = entries.into_iter().map(|e| (encode_entry(&e), checksum(&e))).collect();
         let done = |result| callback.io_completed(result);
-        if records.iter().any(needs_fsync) {
+        if records.iter().any(|(record, _)| needs_fsync(record)) {
             self.append_synced(records, done);
         } else {
-            self.log.append(self.shard, records, Box::new(done));
+            self.log.append_with_checksums(self.shard, records, Box::new(done));
         }
         Ok(())
     }

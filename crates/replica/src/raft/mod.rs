@@ -9,6 +9,7 @@
 //! | `forwarder` | sends a gateway node's batches to the leader |
 //! | `leader_lease` | the leader lease and the quorum check |
 //! | `heartbeat` | heartbeat coalescing across shards |
+//! | `large_writes` | responses to heartbeats while a follower writes large entries |
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
 //! | `forced_membership` | forces new voters after the loss of a majority |
@@ -29,6 +30,7 @@ pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;
 pub(crate) mod hot_keys;
+mod large_writes;
 pub(crate) mod leader_lease;
 pub(crate) mod log_storage;
 mod match_search;

@@ -44,7 +44,7 @@ const OTHER_SHARDS_BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// A follower counts as unreachable if an append request has no response for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The extra timeout per byte sent. It allows for a slow disk or network of 20 MB/s.
-const NS_PER_BYTE: u64 = 50;
+pub(super) const NS_PER_BYTE: u64 = 50;
 /// Timeout of a small request. It is raised to several round trips if that is longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 

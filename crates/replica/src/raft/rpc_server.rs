@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use openraft::EntryPayload;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest, VoteResponse};
@@ -22,6 +23,7 @@ use super::Raft;
 use super::consensus::{ClusterHandler, Proposer, matched};
 use super::divergence::DigestHistory;
 use super::forced_membership::force;
+use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
 use super::recovering_voter::{LogTrust, log_status};
@@ -70,6 +72,7 @@ pub(crate) struct RpcServer {
     /// Handles join and admin requests.
     pub(crate) handler: Arc<dyn ClusterHandler>,
     pub(crate) leadership: Leadership,
+    pub(super) large_writes: LargeWrites,
     /// Before this time, a vote could break a leader lease that this voter granted before its restart (R3).
     pub(crate) votes_from: Instant,
     /// Whether this node's log and vote can be trusted (R6, R8).
@@ -367,10 +370,18 @@ impl RpcServer {
         Ok(server)
     }
 
-    /// Handles a heartbeat for a shard other than shard 0, without the cost of a stream task.
-    async fn handle_heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> Response {
+    /// Handles a heartbeat without the cost of a stream task.
+    async fn handle_heartbeat(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+        is_writing: bool,
+    ) -> Response {
         let matching = request.prev_log_id;
-        let result = match self.raft.append_entries(request).await {
+        let response = match is_writing {
+            true => large_writes::heartbeat(&self.raft, request).await,
+            false => self.raft.append_entries(request).await,
+        };
+        let result = match response {
             Ok(response) => response.into_stream_result(matching, matching),
             Err(error) => return Response::Failed(error.to_string()),
         };
@@ -392,7 +403,10 @@ impl RpcServer {
             }
             Request::Vote(r) => self.raft.vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
             Request::PreVote(r) => self.raft.pre_vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
-            Request::Heartbeat(r) if !self.identity.is_shard_zero() => self.handle_heartbeat(r).await,
+            Request::Heartbeat(r) if self.large_writes.is_in_progress(&self.log.unsynced()) => {
+                self.handle_heartbeat(r, true).await
+            }
+            Request::Heartbeat(r) if !self.identity.is_shard_zero() => self.handle_heartbeat(r, false).await,
             Request::Heartbeat(r) => {
                 let input = futures_util::stream::iter([r]);
                 let mut output = std::pin::pin!(self.raft.stream_append(input));
@@ -541,8 +555,14 @@ impl RpcServer {
                 } => {
                     let (Ok(room), message) = message else { return Ok(()) };
                     let Some(m) = message? else { return Ok(()) };
+                    let mut request = decode_append(m)?;
+                    for entry in &mut request.entries {
+                        if let EntryPayload::Normal(batch) = &mut entry.payload {
+                            batch.compute_checksum().await;
+                        }
+                    }
                     self.check_run(from)?;
-                    room.send(decode_append(m)?);
+                    room.send(request);
                 }
             }
         }

@@ -50,8 +50,10 @@ pub(crate) async fn init_log(log: &Log, shard: ShardId, membership: Membership) 
         return Ok(false);
     }
     let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
-    durable(|done| LogStorage::new(log.clone(), shard).append_synced(vec![encode_entry(&entry)], done))
-        .await?;
+    durable(|done| {
+        LogStorage::new(log.clone(), shard).append_synced(vec![(encode_entry(&entry), None)], done)
+    })
+    .await?;
     Ok(true)
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
 use quorate_inject::{Bug, is_injected};
 use tokio::sync::mpsc;
@@ -110,10 +111,14 @@ impl EventLoop {
                 }
             }
             let sweeps = Instant::now() >= shared.inner.borrow().next_sweep;
-            let _lock = if busy || sweeps { Some(self.replica.lock_keyspace().await) } else { None };
-            self.replica.finish_iteration(sweeps);
+            let lock = if busy || sweeps { Some(self.replica.lock_keyspace().await) } else { None };
+            let has_sent = self.replica.finish_iteration(sweeps);
             if busy {
                 self.run_background_work(is_idle, logged);
+            }
+            drop(lock);
+            if !has_sent {
+                self.replica.send_large().await;
             }
         }
     }
@@ -347,8 +352,9 @@ impl Replica {
         }
     }
 
-    /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the keyspace lock.
-    fn finish_iteration(&self, sweeps: bool) {
+    /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the keyspace lock. Returns false
+    /// if it leaves the outbox to [`Self::send_large`].
+    fn finish_iteration(&self, sweeps: bool) -> bool {
         let mut inner = self.shared.inner.borrow_mut();
         let queued = inner.outbox.bytes() + inner.reads.bytes();
         inner.queued.set(queued);
@@ -359,12 +365,24 @@ impl Replica {
         self.enforce_maxmemory(&mut inner);
         self.update_proposal_flags(&mut inner);
         self.reclaim(&mut inner);
-        self.send(&mut inner);
+        let is_small = !inner.outbox.has_large_batch();
+        if is_small {
+            let batches = self.take_sendable(&mut inner);
+            self.send(&inner, batches);
+        }
         self.request_read_indexes(&mut inner);
         let Inner { hosting, keyspace, .. } = &mut *inner;
         if hosting.is_on {
             hosting.send(keyspace);
         }
+        is_small
+    }
+
+    /// Uses the executor, because a batch is copied when it is trimmed or gets a new header (R20).
+    async fn send_large(&self) {
+        let this = self.clone();
+        let batches = self.on_executor(move || this.take_sendable(&mut this.shared.inner.borrow_mut())).await;
+        self.send(&self.shared.inner.borrow(), batches);
     }
 
     /// Fetches the data that is ready for blocked commands, and proposes to unblock those that have timed out.
@@ -452,8 +470,8 @@ impl Replica {
         keyspace.set_history(limits.history_keep.as_millis() as u64, limits.history_bytes_max, now_ms);
     }
 
-    /// Sends the pending batches, if the leader is reachable and not too many are in flight.
-    fn send(&self, inner: &mut Inner) {
+    /// The pending batches, if the leader is reachable and not too many are in flight.
+    fn take_sendable(&self, inner: &mut Inner) -> Vec<Bytes> {
         let me = self.shared.consensus.identity.node_id();
         let leads = inner.target.leader == Some(me);
         let stamp = || match leads {
@@ -461,9 +479,12 @@ impl Replica {
             false => Stamp::default(),
         };
         if !self.can_send(inner) {
-            return;
+            return Vec::new();
         }
-        let batches = inner.outbox.take_sendable(inner.target, inner.keyspace.level().level, stamp);
+        inner.outbox.take_sendable(inner.target, inner.keyspace.level().level, stamp)
+    }
+
+    fn send(&self, inner: &Inner, batches: Vec<Bytes>) {
         if batches.is_empty() {
             return;
         }

@@ -257,8 +257,13 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     /// Reads the next message into a buffer that is still mutable.
     pub(crate) async fn next_message(&mut self) -> io::Result<Option<Message>> {
         loop {
+            let steps = self.received_steps();
             if let Some(message) = self.take_buffered()? {
                 return Ok(Some(message));
+            }
+            // The socket of a fast sender is always ready, and heartbeats must not wait (R20).
+            if self.received_steps() > steps {
+                tokio::task::yield_now().await;
             }
             if let Some(incoming) = self.incoming.as_mut().filter(|i| self.waits && !i.admitted) {
                 incoming.admit(self.budget.as_ref()).await;
@@ -273,6 +278,10 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 };
             }
         }
+    }
+
+    fn received_steps(&self) -> usize {
+        self.incoming.as_ref().map_or(0, |incoming| incoming.bytes.len() / LARGE_BYTES)
     }
 
     /// Returns the next message if it is already buffered.

@@ -99,11 +99,26 @@ impl From<StoredMember> for Member {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
     pub(crate) bytes: Bytes,
+    /// The CRC-32C of `bytes`, if it was computed before the log needs it.
+    pub(crate) checksum: Option<u32>,
 }
 
 impl Batch {
     pub(crate) fn new(bytes: Bytes) -> Self {
-        Self { bytes }
+        Self { bytes, checksum: None }
+    }
+
+    /// Computes the checksum of a large batch in steps. The log would compute it in openraft's task, and delay heartbeats (R20).
+    pub(crate) async fn compute_checksum(&mut self) {
+        const STEP_BYTES: usize = 4 << 20;
+        if self.bytes.len() > STEP_BYTES {
+            let mut checksum = 0;
+            for part in self.bytes.chunks(STEP_BYTES) {
+                checksum = crc32c::crc32c_append(checksum, part);
+                tokio::task::yield_now().await;
+            }
+            self.checksum = Some(checksum);
+        }
     }
 }
 

@@ -615,6 +615,18 @@ impl Outbox {
         self.open.is_empty() && self.closed.is_empty() && self.in_flight.is_empty()
     }
 
+    /// Whether [`Self::take_sendable`] may copy enough to delay Raft.
+    pub(crate) fn has_large_batch(&self) -> bool {
+        const LARGE_BYTES: usize = 4 * BATCH_BYTES_MAX;
+        self.bytes >= LARGE_BYTES
+            && self
+                .in_flight
+                .iter()
+                .chain(self.closed.iter().take(IN_FLIGHT_MAX))
+                .chain([&self.open])
+                .any(|b| b.charged >= LARGE_BYTES)
+    }
+
     /// The pending bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes

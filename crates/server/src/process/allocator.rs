@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use mimalloc::MiMalloc;
 use quorate_memory::allocated_bytes;
 
+use super::large_blocks;
+
 /// A thread flushes its counter when it reaches this many bytes, in either direction.
 const FLUSH_BYTES: i64 = 16 << 10;
 /// An allowance for the code pages that a node faults in shortly after it starts serving.
@@ -63,13 +65,15 @@ pub(crate) fn set_binary_bytes(bytes: u64) {
 /// mimalloc with byte counting.
 pub(crate) struct CountingAllocator;
 
-fn count(bytes: i64) {
+/// Returns whether it has flushed the counter, as it does for every large block.
+fn count(bytes: i64) -> bool {
     let own = UNFLUSHED.get() + bytes;
     if own.abs() < FLUSH_BYTES {
         UNFLUSHED.set(own);
-    } else {
-        flush_counter(own);
+        return false;
     }
+    flush_counter(own);
+    true
 }
 
 #[cold]
@@ -108,9 +112,11 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        count(-block_bytes(layout.size()));
-        // SAFETY: the caller keeps the contract, which is the same.
-        unsafe { MiMalloc.dealloc(memory, layout) }
+        let may_be_large = count(-block_bytes(layout.size()));
+        // SAFETY: the caller upholds the same contract.
+        unsafe {
+            if may_be_large { large_blocks::free(memory, layout) } else { MiMalloc.dealloc(memory, layout) }
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {

@@ -14,7 +14,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::thread;
 
 use quorate_replica::EntryId;
 
@@ -77,8 +78,11 @@ fn is_recording() -> bool {
 pub(crate) fn last_served(dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
     let path = dir.join(SERVED);
     let last = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-    // A failed write only makes the next outage look longer.
-    (last, move |ms| drop(fs::write(&path, format!("{ms}\n"))))
+    // A busy disk blocks the write for longer than an election timeout (R20). A failed or skipped one only makes the next outage look longer.
+    let (times, received) = mpsc::sync_channel::<u64>(1);
+    let write = move || received.into_iter().for_each(|ms| drop(fs::write(&path, format!("{ms}\n"))));
+    drop(thread::Builder::new().name("last-served".to_owned()).spawn(write));
+    (last, move |ms| _ = times.try_send(ms))
 }
 
 /// Records the entry that this thread starts to apply, or `None` when it has finished.
@@ -99,5 +103,22 @@ pub(crate) fn end(dir: &Path) {
     IS_RECORDING.store(false, Ordering::Relaxed);
     if MARKER.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
         let _ = fs::remove_file(dir.join(FILE));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use super::*;
+
+    #[test]
+    fn a_blocked_write_of_the_time_does_not_block_the_caller() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, (_, keep)) = (dir.path().join(SERVED), last_served(dir.path()));
+        // Opening a FIFO blocks until it has a reader.
+        mkfifoat(CWD, &path, Mode::RWXU).unwrap();
+        (1..10).for_each(keep);
+        assert!(fs::read_to_string(&path).unwrap().starts_with("1\n"));
     }
 }

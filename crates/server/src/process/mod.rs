@@ -2,6 +2,7 @@
 //!
 //! - `allocator`: mimalloc with the accounting for `used_memory`.
 //! - `crash_marker`: records which log entry was being applied at a crash.
+//! - `large_blocks`: frees very large blocks in the background.
 //! - `limits`, `resources`: the limit on open files, and the available memory and CPUs.
 //! - `logging`, `panics`, `signals`: log output, the panic hook and signal handling.
 //! - `log_limit`: the rate limit for warnings.
@@ -9,6 +10,7 @@
 
 pub(crate) mod allocator;
 pub(crate) mod crash_marker;
+pub(crate) mod large_blocks;
 pub(crate) mod limits;
 pub(crate) mod log_limit;
 pub(crate) mod logging;

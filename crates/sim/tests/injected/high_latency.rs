@@ -1,8 +1,8 @@
 //! Scenarios in which high latency alone, without any failure, could block writes (R55).
 
 use quorate_inject::Bug;
-use quorate_sim::Settings;
-use quorate_sim::checkers::Violation;
+use quorate_sim::checkers::{Promise, Violation};
+use quorate_sim::{DiskProfile, Settings};
 
 use super::lab::{Lab, MS, SECOND};
 
@@ -28,6 +28,52 @@ pub(crate) fn heard_by_one(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[hears, a, b], "r")
 }
 
+/// Every disk needs two seconds for one value. The leader keeps its term, and serves reads meanwhile.
+fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, settings);
+    lab.run_for(5 * SECOND);
+    let leader = lab.roles()[0];
+    let terms = |lab: &Lab| Vec::from_iter(lab.c.shards(leader).iter().map(|(view, _)| view.term));
+    let before = terms(&lab);
+    for n in lab.c.numbers() {
+        let machine = lab.c.machine(n);
+        lab.c
+            .world()
+            .disk(machine)
+            .set_profile(DiskProfile { bandwidth: 25_000_000, ..DiskProfile::default() });
+    }
+    let (writer, reader, mut slowest) = (lab.connect(leader), lab.connect(leader), std::time::Duration::ZERO);
+    lab.post(writer, &[b"SET", b"large", &vec![0; 50_000_000]]);
+    // The client sends only while it is polled.
+    for _ in 0..400 {
+        assert_eq!(lab.values(writer), []);
+        lab.run_for(MS);
+    }
+    for _ in 0..40 {
+        let sent = lab.c.now();
+        lab.tell(reader, &[b"GET", b"small"]);
+        slowest = slowest.max(lab.c.now() - sent);
+        lab.run_for(100 * MS);
+    }
+    let (reply, after) = (lab.hear(writer), terms(&lab));
+    let what = format!("terms {before:?} and {after:?}, a read takes {slowest:?}, the write gets {reply:?}");
+    let is_violated =
+        after != before || slowest > 500 * MS || reply.is_none_or(|reply| reply.as_error().is_some());
+    Vec::from_iter(is_violated.then_some(Violation { promise: Promise::Heals, what }))
+}
+
+#[test]
+fn a_large_write_causes_no_election_in_any_log() {
+    let settings = Settings::default()
+        .with("shards", "2")
+        .with("shard-logs", "separate")
+        .with("appendfsync", "everysec");
+    assert_eq!(large_write(0, settings), []);
+}
+
 /// The bug that each scenario is for.
-pub(crate) const SCENARIOS: &[super::Scenario] =
-    &[(Bug::TimeoutsAreFixed, far_apart, 1), (Bug::HeartbeatsWithoutQuorum, heard_by_one, 1)];
+pub(crate) const SCENARIOS: &[super::Scenario] = &[
+    (Bug::TimeoutsAreFixed, far_apart, 1),
+    (Bug::HeartbeatsWithoutQuorum, heard_by_one, 1),
+    (Bug::HeartbeatWaitsForLargeWrite, |seed| large_write(seed, Settings::default()), 1),
+];

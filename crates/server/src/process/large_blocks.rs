@@ -1,0 +1,92 @@
+//! Frees very large blocks on a thread of their own.
+//!
+//! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values that takes longer than an election
+//! timeout (R20).
+
+#![allow(unsafe_code, reason = "it is part of the global allocator")]
+#![allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::sync::OnceLock;
+use std::sync::mpsc::{self, SyncSender};
+use std::{io, thread};
+
+use mimalloc::MiMalloc;
+use rustix::mm::{Advice, madvise};
+
+const LARGE_BYTES: usize = 128 << 20;
+/// The kernel locks the mapping while it releases pages, so one call releases no more than this.
+const STEP_BYTES: usize = 16 << 20;
+/// Beyond this many waiting blocks, the caller frees its own.
+const QUEUED_MAX: usize = 4;
+
+/// Sending on a bounded channel does not allocate.
+static QUEUE: OnceLock<SyncSender<Block>> = OnceLock::new();
+
+/// A block of mimalloc that nothing else refers to. Dropping it frees it.
+struct Block(*mut u8, Layout);
+
+// SAFETY: the block has one owner, and mimalloc lets any thread free it.
+unsafe impl Send for Block {}
+
+impl Block {
+    /// Returns the pages that lie entirely within the block to the kernel.
+    fn release_pages(&mut self) {
+        let (start, page) = (self.0.addr(), rustix::param::page_size());
+        let end = (start + self.1.size()) / page * page;
+        for at in (start.next_multiple_of(page)..end).step_by(STEP_BYTES) {
+            // SAFETY: the range is within the block, whose contents are not needed. After an error mimalloc releases the pages.
+            let _ = unsafe {
+                madvise(self.0.with_addr(at).cast(), STEP_BYTES.min(end - at), Advice::LinuxDontNeed)
+            };
+        }
+    }
+}
+
+impl Drop for Block {
+    fn drop(&mut self) {
+        // SAFETY: see the type.
+        unsafe { MiMalloc.dealloc(self.0, self.1) }
+    }
+}
+
+/// Starts the thread. Until then, callers free their own blocks.
+pub(crate) fn start() -> io::Result<()> {
+    let (sender, blocks) = mpsc::sync_channel::<Block>(QUEUED_MAX);
+    let run = move || blocks.into_iter().for_each(|mut block| block.release_pages());
+    thread::Builder::new().name("memory-free".to_owned()).spawn(run)?;
+    QUEUE.get_or_init(|| sender);
+    Ok(())
+}
+
+/// Frees a block of any size.
+///
+/// # Safety
+/// The contract is that of [`GlobalAlloc::dealloc`] for mimalloc.
+#[cold]
+pub(super) unsafe fn free(memory: *mut u8, layout: Layout) {
+    let block = Block(memory, layout);
+    if layout.size() >= LARGE_BYTES
+        && let Some(queue) = QUEUE.get()
+    {
+        drop(queue.try_send(block));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::mem::ManuallyDrop;
+
+    use super::*;
+
+    #[test]
+    fn only_whole_pages_within_the_block_are_released() {
+        let page = rustix::param::page_size();
+        let mut bytes = vec![1_u8; STEP_BYTES + 5 * page];
+        let first = bytes.as_ptr().align_offset(page);
+        let layout = Layout::array::<u8>(STEP_BYTES + 2 * page).unwrap();
+        ManuallyDrop::new(Block(bytes[first + 1..].as_mut_ptr(), layout)).release_pages();
+        assert_eq!(bytes.iter().position(|byte| *byte == 0), Some(first + page));
+        assert_eq!(bytes.iter().rposition(|byte| *byte == 0), Some(first + layout.size() - 1));
+    }
+}
