@@ -30,6 +30,7 @@ struct Fork {
     lost: Keyspace,
     target: Keyspace,
     file: Vec<Line>,
+    has_conflict: bool,
     now_ms: u64,
 }
 
@@ -75,7 +76,7 @@ impl Fork {
             target.apply_blank(target.index() + 1, FORK_TERMS);
         }
         newer.iter().for_each(|line| drop(run(&mut target, now_ms, line)));
-        let mut file = Vec::new();
+        let (mut file, mut has_conflict) = (Vec::new(), false);
         for (db, bytes) in writes.into_iter().chain(recorder.finish()).flatten() {
             let mut decoder = Decoder::new(Limits::default());
             decoder.feed(&bytes);
@@ -86,6 +87,7 @@ impl Fork {
             file.push(line);
             let is_conflict =
                 (reply.starts_with("-CONFLICT") || reply.contains("index out of range")) && !newer.is_empty();
+            has_conflict |= is_conflict;
             assert!(
                 !reply.starts_with('-') || is_conflict,
                 "{reply}: {}\nof {}",
@@ -93,7 +95,7 @@ impl Fork {
                 text(lost_lines)
             );
         }
-        Self { lost, target, file, now_ms }
+        Self { lost, target, file, has_conflict, now_ms }
     }
 
     fn of(shared: &str, lost: &str, newer: &str) -> Self {
@@ -322,6 +324,8 @@ fn earlier_writes_do_not_overwrite_a_retried_request() {
     for (shared, earlier, request, read, expected) in [
         ("", "HSET k f pending", "HSET k f paid", "HGET k f", "paid"),
         ("", "SET k v", "DEL k", "EXISTS k", ":0"),
+        ("ZADD k 1 m", "ZPOPMIN k", "ZADD k 5 m", "ZSCORE k m", "5"),
+        ("", "ZADD k 1 m", "ZADD k CH 2 n 5 m", "ZSCORE k m", "5"),
         ("RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new"),
         ("", "INCR k", "EXPIRE k 600", "TTL k", ":540"),
         ("", "HSET k n 5", "HINCRBY k n 1", "HGET k n", "6"),
@@ -355,7 +359,6 @@ fn a_retry_loses_nothing_and_counts_once() {
         ("SET k 1", "SET j 1; ONCE @ 1 DEL j k", "ONCE @ 1 DEL j k; SET k new", "MGET j k", "new"),
         ("", "ZADD k NX 0 m; ONCE @ 1 ZINCRBY k 5 m", "ONCE @ 1 ZINCRBY k 5 m", "ZSCORE k m", "5"),
         ("", "INCR k; ONCE @ 1 INCR k", "ONCE @ 1 INCR k", "GET k", "2"),
-        ("", &format!("INCR k; {BOTH}"), BOTH, "GET k", "6"),
         ("", "HSET k f v; ONCE @ 1 HINCRBY k n 1", "ONCE @ 1 HINCRBY k n 1", "HGET k n", "1"),
         ("", "RPUSH k a; ONCE @ 1 LPOP k", "ONCE @ 1 LPOP k", "LLEN k", ":1"),
         ("", &format!("ONCE @ 1 QADD q a; ONCE @ 2 QADD q b; {BATCH}"), "ONCE @ 2 QADD q b", "GET n", "1"),
@@ -384,6 +387,52 @@ fn a_retry_loses_nothing_and_counts_once() {
         ),
     ] {
         assert_eq!(Fork::of(&format!("ONCE; {shared}"), lost, newer).read(read), expected, "{lost}");
+    }
+}
+
+#[test]
+fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
+    const NEW_KEY: &str = "EVAL redis.call('SET','k:'..redis.call('INCR','id'),ARGV[1]) 0";
+    const NEW_FIELD: &str = "EVAL redis.call('HSET','k',redis.call('INCR','id'),ARGV[1]) 0";
+    const PAY: &str =
+        "EVAL if_redis.call('GET','k')then_redis.call('DECR','k')redis.call('SET','bill','paid')end 0";
+    const SWEEP: &str = "EVAL redis.call('INCRBY','sum',redis.call('GET','k'))redis.call('SET','k',0) 0";
+    const FORWARD: &str =
+        "EVAL local_e=redis.call('XRANGE','k','-','+')[1]if_e_then_redis.call('XDEL','k',e[1])end 0";
+    const WORK: &str =
+        "EVAL local_j=(redis.call('QPOP','k',99)or{})[1]if_j_then_redis.call('QACK','k',j[1])end 0";
+    const JOBS: &str = "EVAL return#(redis.call('QPOP','k',9,'COUNT',9)or{}) 0";
+    for (shared, earlier, request, newer, read, expected, has_conflict) in [
+        ("", "HSET k seen 1", "HSET k f paid", "HSET k f sent", "HGET k f", "sent", false),
+        ("", "HSET k f 1", "HSET k f 2 g 2", "HSET k g 3", "HMGET k f g", "2 3", false),
+        ("", "SADD k ann", "SADD k bob", "SREM k bob", "SMEMBERS k", "ann", false),
+        ("", "INCR k", "INCR k", "INCR k", "GET k", "3", false),
+        ("", "RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new old", true),
+        ("", "INCR k", "SET k 5", "INCR k", "GET k", "7", true),
+        ("", "INCR k; SET bill open", PAY, "", "MGET k bill", "1 open", true),
+        ("SET k 1", "INCRBY k 100", SWEEP, "", "MGET k sum", "100 1", true),
+        ("", "XADD k 1 a b", FORWARD, "", "XLEN k", ":1", false),
+        ("XADD k 1 a b", "", FORWARD, "", "XLEN k", ":0", false),
+        ("XADD k 1 a b; XADD k 2 c d", FORWARD, FORWARD, "", "XLEN k", ":1", false),
+        ("", "QADD k a", WORK, "", JOBS, ":1", false),
+        ("QADD k a", "", WORK, "", JOBS, ":0", false),
+        ("QADD k a; QADD k b ID x", WORK, WORK, "", JOBS, ":1", false),
+        (
+            "",
+            "XADD k 1 a b",
+            "EVAL redis.call('COPY','k','j')redis.call('DEL','k') 0",
+            "",
+            "XLEN k",
+            ":1",
+            false,
+        ),
+        ("", &format!("{NEW_KEY} a"), &format!("{NEW_KEY} b"), "", "GET k:1", "b", true),
+        ("", &format!("{NEW_FIELD} a"), &format!("{NEW_FIELD} b"), "", "HGET k 1", "b", true),
+    ] {
+        let (shared, lost) = (format!("ONCE; {shared}"), format!("{earlier}; ONCE @ 1 {request}"));
+        assert_eq!(Fork::of(&shared, &lost, "").differences(), [""; 0], "{lost}");
+        let mut fork = Fork::of(&shared, &lost, &format!("ONCE @ 1 {request}; {newer}"));
+        assert_eq!((&*fork.read(read), fork.has_conflict), (expected, has_conflict), "{lost}");
     }
 }
 

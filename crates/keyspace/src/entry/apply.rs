@@ -549,8 +549,8 @@ impl Keyspace {
             Step::Local(_) => None,
         });
         let lost = self.begin_lost_transaction();
-        if lost.is_some() && steps.iter().any(|step| self.read_of(step).is_some()) {
-            self.note_lost_read();
+        if lost.is_some() {
+            self.note_lost_reads(steps);
         }
         match numbers.next().filter(|_| self.level().supports_once) {
             Some(number) => self.apply_transaction_once(number, watches, steps, seed, replies, host),

@@ -146,6 +146,10 @@ impl WriteCtx<'_> {
         let result = handler(self, reply);
         self.keyspace.with_journal(|_, journal| {
             journal.deferred().in_script = false;
+            journal.deferred().counter = None;
+            if let Some((start, id)) = journal.deferred().record_id.take() {
+                journal.guard(start, Guard::All, &[id]);
+            }
             // SET NX alone states its condition.
             if let Some((start, id)) = journal.deferred().request_id.take()
                 && journal.events.len() > start.events + 1

@@ -1,5 +1,6 @@
 //! Finds the conditions of lost writes. Each holds at a target whose keys have not changed, also if they have expired by then.
 
+use quorate_data::encodings::EncodingRules;
 use quorate_data::number::parse_i64;
 use quorate_data::types::queue::State;
 use quorate_data::value::Value;
@@ -143,8 +144,37 @@ impl DeferredEffects {
         if cause.repeat != Repeat::Expiry {
             self.request_id.take_if(|(_, id)| changes.iter().any(|change| Some(change.at) == id.at.as_ref()));
         }
-        if self.in_script && cause.is_set_nx() {
+        if self.in_script && self.record_id.is_none() && cause.is_set_nx() {
             self.request_id.get_or_insert_with(|| (start, changes[0].is_missing()));
+        }
+    }
+
+    /// A script that creates a key or field with the value of a counter in its name has allocated an ID. The target may have given that ID to
+    /// another record, which the rest of the script must not overwrite.
+    pub(super) fn note_record_id(
+        &mut self,
+        cause: &Cause<'_>,
+        change: &Change<'_>,
+        start: Mark,
+        rules: &EncodingRules,
+    ) {
+        let is_id = |name: &[u8]| {
+            name.split(|byte| !byte.is_ascii_digit()).any(|part| Some(part) == self.counter.as_deref())
+        };
+        let is_new_field = |name: &[u8]| change.values().0.is_none_or(|old| !old.has_member(rules, name));
+        let condition = match cause.name {
+            _ if !self.in_script || self.record_id.is_some() => None,
+            "incr" | "incrby" => return self.counter = text_of(change.values().1).map(|text| text.to_vec()),
+            "set" | "setex" | "psetex" | "hset" | "hmset" if !change.old.existed && is_id(&change.at.1) => {
+                Some(change.is_missing())
+            }
+            "hset" | "hmset" if is_id(cause.args[2]) && is_new_field(cause.args[2]) => {
+                Some(change.condition(&[LACKS], &[b"HEXISTS", cause.args[2]]))
+            }
+            _ => None,
+        };
+        if let Some(condition) = condition {
+            self.record_id = Some((start, condition));
         }
     }
 
@@ -180,7 +210,7 @@ impl DeferredEffects {
         self.acknowledgements.get_or_insert_default().extend(conditions);
     }
 
-    fn open_job(&self, change: &Change<'_>, number: u64) -> Option<Condition> {
+    pub(super) fn open_job(&self, change: &Change<'_>, number: u64) -> Option<Condition> {
         let changed = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?;
         let Some((base, job)) = changed.base.as_ref().and_then(|base| Some((base, base.job(number)?))) else {
             return self.unless_skipped(changed.additions.get(&number));

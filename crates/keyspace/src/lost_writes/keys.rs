@@ -169,6 +169,7 @@ impl Keyspace {
         }
         let (mut start, in_script) = (journal.mark(), journal.deferred().in_script);
         journal.deferred().note_request_id(cause, &changes, start);
+        journal.deferred().note_record_id(cause, &changes[0], start, &self.settings.rules);
         let suspended =
             Vec::from_iter(changes.iter().filter(|change| journal.deferred().ttls.contains(change.at)));
         match cause.repeat {
@@ -232,6 +233,9 @@ impl Keyspace {
                     change.write_within(journal, |out| self.put_stream(out, old, new));
                 } else {
                     journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
+                    if let (Some(Value::Stream(old)), Value::Stream(new)) = (old, new) {
+                        journal.keep_consumed_entries(cause, change, old, new);
+                    }
                     let last_id = |value: &Value| value.as_stream().ok().map(|stream| stream.last_id());
                     if let Some(id) =
                         last_id(new).filter(|id| cause.name == "xadd" && Some(*id) != old.and_then(last_id))
@@ -245,10 +249,12 @@ impl Keyspace {
                     return cause.repeat != Repeat::Expiry;
                 }
                 journal.deferred().queue_changed(change, cause.name, new);
+                if let Some(Value::Queue(old)) = &change.old.value {
+                    journal.keep_consumed_jobs(change, old, new);
+                }
             }
             _ => {
-                journal.deferred().queues.remove(change.at);
-                journal.deferred().streams.remove(change.at);
+                self.drop_net_change(journal, change);
                 return false;
             }
         }

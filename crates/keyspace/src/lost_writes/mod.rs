@@ -9,6 +9,7 @@
 //! | `commands` | which commands are repeated as they are, and which by their result |
 //! | `conditions`, `guard` | what a write has depended on, and the script that checks it |
 //! | `retries` | ONCE requests that the target has executed too |
+//! | `overwrites`, `consumed` | what such a request repeats or reports, although it is skipped |
 //! | `additions` | the jobs and stream entries of a write that is skipped |
 //! | `expiry` | the condition of a TTL that ends earlier |
 //! | `keys` | the change of one key and its TTL; locks |
@@ -18,9 +19,11 @@
 mod additions;
 mod commands;
 mod conditions;
+mod consumed;
 mod expiry;
 mod guard;
 mod keys;
+mod overwrites;
 mod queues;
 mod retries;
 mod streams;

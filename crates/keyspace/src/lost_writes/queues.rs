@@ -31,7 +31,7 @@ const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 3, #ARGV, 2 do \
 const MERGED_MAX: usize = 10_000;
 
 /// The words of a command.
-struct Line(Vec<Vec<u8>>);
+pub(super) struct Line(Vec<Vec<u8>>);
 
 impl Line {
     fn of(words: &[&[u8]]) -> Self {
@@ -59,7 +59,7 @@ impl Line {
         self.option("GROUP", &task.group);
     }
 
-    fn words(&self) -> Vec<&[u8]> {
+    pub(super) fn words(&self) -> Vec<&[u8]> {
         self.0.iter().map(Vec::as_slice).collect()
     }
 }
@@ -93,6 +93,10 @@ impl DeferredEffects {
             {
                 let was_in_use = !job.name.is_empty()
                     && changed.base.as_ref().is_some_and(|base| !base.resolve_id(&job.name).is_empty());
+                changed.replaced.extend(
+                    (!added.contains(&job.number) && !job.name.is_empty() && command == "qadd")
+                        .then_some(job.number),
+                );
                 let own = (was_in_use || !added.contains(&job.number)).then_some(&job.number);
                 job.after.iter().chain(own).for_each(|number| _ = changed.additions.remove(number));
             }
@@ -132,7 +136,13 @@ impl Keyspace {
         let mut additions = vec![None; setting_count];
         // A cancellation would fail the dependents.
         for number in changed.jobs.iter().filter(|number| base.dependent_count(**number) == 0) {
-            lines.extend(merge(out.key, base.job(*number), new.job(*number), new, now_ms));
+            let mut line = merge(out.key, base.job(*number), new.job(*number), new, now_ms);
+            if let Some(line) = line.as_mut().filter(|line| {
+                line.0[0] == b"QADD" && base.job(*number).is_none() && changed.replaced.contains(number)
+            }) {
+                line.0.push("REPLACE".into());
+            }
+            lines.extend(line);
             additions.resize(lines.len(), changed.additions.get(number));
         }
         // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs.
@@ -280,7 +290,7 @@ fn merge(key: &[u8], old: Option<&Job>, new: Option<&Job>, queue: &Queue, now_ms
 }
 
 /// The command that adds a job, or the remaining steps of a saga.
-fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
+pub(super) fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
     if let Some(saga) = &job.saga {
         let mut line = Line::of(&[b"QSAGA", key, &job.name]);
         if saga.is_compensating {

@@ -22,6 +22,8 @@ pub(crate) struct ChangedQueue {
     pub(crate) derived_jobs: BTreeSet<u64>,
     /// The position in [`DeferredEffects::additions`] of each job that a lost write has added.
     pub(crate) additions: BTreeMap<u64, usize>,
+    /// The numbers of the jobs that QADD has replaced.
+    pub(crate) replaced: BTreeSet<u64>,
     /// The expiry time of `base`, or 0.
     pub(crate) expiry_ms: u64,
     /// Whether something other than QADD has changed it.
@@ -47,14 +49,37 @@ pub(crate) struct Fallback {
     pub(crate) is_for_retry: bool,
 }
 
-/// The lost writes to a key so far, as positions in [`DeferredEffects::additions`].
+/// Some lost writes, as positions in [`DeferredEffects::additions`].
+#[derive(Debug, Default)]
+pub(crate) struct Writes {
+    /// By ONCE session. 0 stands for the writes that cannot have been retried.
+    pub(crate) first: BTreeMap<u64, usize>,
+    pub(crate) latest: Option<usize>,
+}
+
+/// The lost writes to a key so far.
 #[derive(Debug, Default)]
 pub(crate) struct WrittenKey {
-    pub(crate) writes: Vec<usize>,
+    pub(crate) all: Writes,
     /// If one of these is applied, the replay has replaced the value.
-    pub(crate) replacing: Vec<usize>,
-    /// The same for each member of a hash or a sorted set.
-    pub(crate) members: BTreeMap<Box<[u8]>, Vec<usize>>,
+    pub(crate) replacing: Writes,
+    /// These may replace any part of it, such as a range.
+    pub(crate) partial: Writes,
+    pub(crate) members: BTreeMap<Box<[u8]>, WrittenMember>,
+}
+
+/// The lost writes to a member so far.
+#[derive(Debug, Default)]
+pub(crate) struct WrittenMember {
+    pub(crate) replacing: Writes,
+    pub(crate) adding: Writes,
+}
+
+/// A ONCE request that the target may have executed too.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LostRequest {
+    pub(crate) session: u64,
+    pub(crate) first_addition: usize,
 }
 
 /// A job, a stream entry or a change of a key that a lost write has added.
@@ -89,11 +114,15 @@ pub(crate) struct DeferredEffects {
     /// A job is running that the surviving timeline has too, and executes itself.
     pub(crate) in_inherited_job: bool,
     pub(crate) in_script: bool,
-    /// The running transaction has a command that only reads.
+    /// The running transaction returns data, or stores it in another key.
     pub(crate) has_reads: bool,
     /// The condition of the running script's effects, from this mark on.
     pub(crate) request_id: Option<(Mark, Condition)>,
-    /// The same for the running job.
+    /// The last value that the running script has taken from a counter.
+    pub(crate) counter: Option<Vec<u8>>,
+    /// The condition that the target has not used that value as an ID too, from this mark on.
+    pub(crate) record_id: Option<(Mark, Condition)>,
+    /// The condition of the running job's effects.
     pub(crate) job_condition: Option<(Mark, Condition)>,
     pub(crate) additions: Vec<Addition>,
     /// The number of additions before the running log entry.
@@ -106,8 +135,8 @@ pub(crate) struct DeferredEffects {
     pub(crate) acknowledgements: Option<Vec<Option<Condition>>>,
     /// Those of the running log entry.
     pub(crate) fallbacks: Vec<Fallback>,
-    /// A ONCE request is running that the target may have executed too.
-    pub(crate) in_request: bool,
+    /// The one that is running.
+    pub(crate) request: Option<LostRequest>,
     /// Empty unless the target shares a ONCE session.
     pub(crate) written: BTreeMap<DbKey, WrittenKey>,
     /// The databases that were flushed or swapped.

@@ -2,7 +2,7 @@
 //!
 //! | kind | body |
 //! |---|---|
-//! | `CORE` | the [`Core`] and the totals of the conflicts |
+//! | `CORE` | the [`Core`](super::Core) and the totals of the conflicts |
 //! | `STATE` | which merge state follows, its progress, its buffers and its sweep |
 //! | `KEY` | one history of that state, with the type of its base and, if that is small, its fields |
 //! | `FIELDS` | further fields of that base |
