@@ -355,6 +355,10 @@ impl Inner {
                 "{id} is not a valid node ID: choose a --node-id from 1 to {NODE_ID_MAX}"
             ));
         }
+        // The new node would get no entries, and would count toward the majority that ends the promise.
+        if self.consensus().identity().timeline().is_detached() {
+            return Outcome::Failed("the leader has promised a takeover that is not finished".to_owned());
+        }
         if let Err(why) = self.check_standby_may_grow(&member).await {
             return Outcome::Failed(why);
         }

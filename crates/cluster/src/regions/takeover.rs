@@ -160,6 +160,11 @@ impl Inner {
         if self.regions.has_arbiter() {
             self.claim_at_arbiter(term, is_automatic).await?;
         }
+        // A recovery may have ended meanwhile. A promise would detach its nodes.
+        let view = self.consensus().view();
+        if view.members != survey.own.members || is_automatic && !self.may_take_over(&view) {
+            return Err("the membership has changed meanwhile".to_owned());
+        }
         let promised = self.ask_region(&survey, RegionRequest::Promise(term)).await?;
         let own = promised.iter().find(|(id, _)| *id == me).map(|(_, status)| status.last);
         let is_behind = promised.iter().any(|(_, status)| Some(status.last) > own)

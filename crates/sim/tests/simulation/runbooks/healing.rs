@@ -66,6 +66,7 @@ impl Operator {
         let is_recovering = |other: usize| {
             let host = &self.hosts[other];
             host.has_lost_power
+                && self.view(other).zip(host.member).is_some_and(|(view, (id, _))| view.voters.contains(&id))
                 && host.sim.with_cluster(&self.world, |cluster| cluster.consensus().trusts_its_log())
                     == Some(false)
         };

@@ -13,6 +13,12 @@ fn a_replication_stream_may_end_before_its_first_request() {
     run(415);
 }
 
+/// In this seed, a recovery ends during an automatic takeover, and two nodes join at once.
+#[test]
+fn a_takeover_does_not_detach_a_recovered_node() {
+    run(62);
+}
+
 /// A cluster with one node in west, which has the last host.
 fn cluster(east: usize, has_arbiter: bool) -> Operator {
     let mut operator =
