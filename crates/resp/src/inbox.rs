@@ -60,6 +60,18 @@ impl Inbox {
         self.back().reserve(bytes + READ_BYTES);
     }
 
+    /// The most bytes that are copied to make space for a read, and for `bytes` more.
+    pub(crate) fn bytes_to_move(&self, bytes: usize) -> usize {
+        let is_full = self.bytes.capacity() - self.bytes.len() < bytes + READ_BYTES;
+        if self.start >= self.len() {
+            self.len()
+        } else if is_full {
+            self.bytes.len()
+        } else {
+            0
+        }
+    }
+
     pub(crate) fn append(&mut self, bytes: &[u8]) {
         self.compact();
         self.bytes.extend_from_slice(bytes);
@@ -105,6 +117,18 @@ mod tests {
         inbox.consume(10 << 20);
         assert_eq!(inbox.back(), b"rest".as_slice());
         assert!(inbox.capacity() <= RETAINED_BYTES_MAX, "{}", inbox.capacity());
+    }
+
+    #[test]
+    fn every_growth_is_predicted() {
+        let (mut inbox, mut predicted) = (Inbox::default(), 0);
+        for _ in 0..1000 {
+            let (capacity, len, moved) = (inbox.capacity(), inbox.len(), inbox.bytes_to_move(0));
+            inbox.back().extend_from_slice(&[7; 8000]);
+            assert!(inbox.capacity() == capacity || moved == len);
+            predicted += usize::from(moved > 0);
+        }
+        assert!(predicted < 30, "{predicted}");
     }
 
     #[test]

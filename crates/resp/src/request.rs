@@ -357,6 +357,11 @@ impl Decoder {
         }
     }
 
+    /// The most bytes that [`reserve_announced`](Self::reserve_announced) or the next read copies.
+    pub fn bytes_to_move(&self) -> usize {
+        self.inbox.bytes_to_move(self.announced_bytes().saturating_sub(self.inbox.len()))
+    }
+
     /// Discards the current incomplete request, including the part that has yet to arrive. [`next`](Self::next) continues with the
     /// following request. Returns false if no multibulk request is in progress.
     pub fn skip(&mut self) -> bool {

@@ -240,6 +240,9 @@ impl Session {
             if needs_input {
                 ahead.release();
             }
+            if wants_more && connection.buffered.get() >= LARGE_BYTES {
+                connection.grow_input(decoder, |decoder| _ = decoder.buffer()).await;
+            }
             let large = incoming.is_large();
             tokio::select! {
                 biased;

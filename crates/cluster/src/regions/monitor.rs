@@ -109,6 +109,7 @@ impl Monitor {
         let applied = of_majority(&nodes, |id| self.acknowledged.get(&id).map_or(0, |answer| answer.applied));
         let until_ms = |index: u64| match consensus.first_time_in(index + 1, view.committed) {
             Ok(first_missing_ms) if index > 0 => first_missing_ms.unwrap_or(time_ms),
+            // The time of the last report stays, which overstates the lag.
             _ => 0,
         };
         let log_bytes = u128::from(consensus.log().state(consensus.shard()).bytes);

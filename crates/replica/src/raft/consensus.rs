@@ -738,17 +738,20 @@ impl Consensus {
         self.last_contacts().get(&id).copied().flatten().is_some_and(|at| at.elapsed() <= within)
     }
 
-    /// Proposes a batch on this node, which must be the leader. A rejection comes back as an event.
-    pub(crate) fn propose(&self, batch: Bytes) -> impl Future<Output = ()> + use<> {
+    /// Proposes batches on this node, which must be the leader. A rejection comes back as an event.
+    pub(crate) fn propose(&self, batches: Vec<Bytes>) -> impl Future<Output = ()> + use<> {
         let (proposer, events) = (self.proposer.clone(), self.events.tx.clone());
         async move {
             // A batch may wait for space in Raft's queue, and a later batch must not overtake it.
             let _turn = proposer.order_lock.lock().await;
-            let header = batch::parse_header(&batch).expect("this node encoded the batch");
-            let on_refused = move || {
-                let _ = events.send(Event::Refused(header));
-            };
-            proposer.propose(batch, on_refused).await;
+            for batch in batches {
+                let header = batch::parse_header(&batch).expect("this node encoded the batch");
+                let events = events.clone();
+                let on_refused = move || {
+                    let _ = events.send(Event::Refused(header));
+                };
+                proposer.propose(batch, on_refused).await;
+            }
         }
     }
 

@@ -100,9 +100,13 @@ impl Consensus {
     /// The timestamp of the first batch in `from..=to`. `Ok(None)` if there is none.
     ///
     /// # Errors
-    /// If the log no longer has these entries.
+    /// If the log no longer has these entries, or if reading one would delay heartbeats (R20).
     pub fn first_time_in(&self, from: u64, to: u64) -> io::Result<Option<u64>> {
+        const READ_BYTES_MAX: u64 = 4 << 20;
         for index in (from..=to).take(BLANK_ENTRIES_MAX as usize) {
+            if self.log.uncached_bytes(self.shard(), index) > READ_BYTES_MAX {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
             let entry =
                 self.log.read(self.shard(), index..index + 1, 1)?.pop().ok_or(io::ErrorKind::NotFound)?;
             if let (true, Ok(header)) = (entry.kind == EntryKind::Batch as u8, parse_header(&entry.payload)) {

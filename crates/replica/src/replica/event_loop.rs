@@ -491,12 +491,7 @@ impl Replica {
         if let Some(forwarder) = &inner.forwarder {
             batches.into_iter().for_each(|b| forwarder.send(b));
         } else {
-            let consensus = self.shared.consensus.clone();
-            tokio::task::spawn_local(async move {
-                for batch in batches {
-                    consensus.propose(batch).await;
-                }
-            });
+            tokio::task::spawn_local(self.shared.consensus.propose(batches));
         }
     }
 

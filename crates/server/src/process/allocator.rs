@@ -99,7 +99,7 @@ fn block_bytes(size: usize) -> i64 {
     allocated_bytes(size) as i64
 }
 
-// SAFETY: every call is forwarded unchanged to mimalloc. Counting touches neither the layout nor the memory, does not allocate and does not
+// SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches neither the layout nor the memory, does not allocate and does not
 // panic.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -93,7 +93,7 @@ impl Incoming {
         } else if self.is_too_slow(decoder.buffered_bytes(), max_wait) {
             return self.refuse(queued);
         }
-        decoder.reserve_announced();
+        connection.grow_input(decoder, Decoder::reserve_announced).await;
         Admission::Admitted
     }
 

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use quorate_env::LocalBoxFuture;
 use quorate_inject::{Bug, is_injected};
 use quorate_replica::Replica;
+use quorate_resp::Decoder;
 
 use super::{Connection, LARGE_BYTES};
 
@@ -20,7 +21,17 @@ impl Connection {
         }
     }
 
-    /// The same for a reply that has been read already. An invalidation must not overtake it (R42), so pushes wait until it is written.
+    /// Runs `grow`, on the executor if it copies a large input buffer.
+    pub(crate) async fn grow_input(&self, decoder: &mut Decoder, grow: fn(&mut Decoder)) {
+        let bytes = decoder.bytes_to_move();
+        self.before_copying(bytes).await;
+        grow(decoder);
+        if bytes >= LARGE_BYTES {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Like [`Self::before_copying`], for a reply that has been read already. An invalidation must not overtake it (R42), so pushes wait until it is written.
     pub(crate) async fn before_copying_reply(&self, bytes: usize) {
         self.has_buffered_reply.set(true);
         self.before_copying(bytes).await;
