@@ -392,8 +392,9 @@ fn a_retry_loses_nothing_and_counts_once() {
 
 #[test]
 fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
-    const NEW_KEY: &str = "EVAL redis.call('SET','k:'..redis.call('INCR','id'),ARGV[1]) 0";
+    const NEW_KEY: &str = "EVAL redis.call('SET','k:0'..redis.call('HINCRBY','id','k',1),ARGV[1]) 0";
     const NEW_FIELD: &str = "EVAL redis.call('HSET','k',redis.call('INCR','id'),ARGV[1]) 0";
+    const LARGE_STREAM: &str = "EVAL for_i=1,20_do_redis.call('XADD','k',i,'f',string.rep('x',1e5))end 0";
     const PAY: &str =
         "EVAL if_redis.call('GET','k')then_redis.call('DECR','k')redis.call('SET','bill','paid')end 0";
     const SWEEP: &str = "EVAL redis.call('INCRBY','sum',redis.call('GET','k'))redis.call('SET','k',0) 0";
@@ -408,6 +409,20 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
         ("", "SADD k ann", "SADD k bob", "SREM k bob", "SMEMBERS k", "ann", false),
         ("", "INCR k", "INCR k", "INCR k", "GET k", "3", false),
         ("", "RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new old", true),
+        ("SET t 0", "SET t 1", "RENAME t k", "SET k new", "MGET k t", "new 1", true),
+        ("SET k a", "DELEX k IFEQ a", "SET k b", "SET k new", "GET k", "new", true),
+        ("", "ZADD k GT 5 m", "ZINCRBY k 10 m", "", "ZSCORE k m", "10", false),
+        ("ZADD k 1 m", "ZREMRANGEBYSCORE k 0 5", "ZADD k 7 m", "ZADD k 9 m", "ZSCORE k m", "9", true),
+        ("RPUSH k a", "LTRIM k 1 -1", "RPUSH k b", "", "LLEN k", ":1", true),
+        (
+            LARGE_STREAM,
+            "",
+            "EVAL redis.call('INCRBY','n',redis.call('XTRIM','k','MAXLEN',0)) 0",
+            "",
+            "GET n",
+            "20",
+            true,
+        ),
         ("", "INCR k", "SET k 5", "INCR k", "GET k", "7", true),
         ("", "INCR k; SET bill open", PAY, "", "MGET k bill", "1 open", true),
         ("SET k 1", "INCRBY k 100", SWEEP, "", "MGET k sum", "100 1", true),
@@ -426,7 +441,7 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
             ":1",
             false,
         ),
-        ("", &format!("{NEW_KEY} a"), &format!("{NEW_KEY} b"), "", "GET k:1", "b", true),
+        ("", &format!("{NEW_KEY} a"), &format!("{NEW_KEY} b"), "", "GET k:01", "b", true),
         ("", &format!("{NEW_FIELD} a"), &format!("{NEW_FIELD} b"), "", "HGET k 1", "b", true),
     ] {
         let (shared, lost) = (format!("ONCE; {shared}"), format!("{earlier}; ONCE @ 1 {request}"));

@@ -10,6 +10,7 @@ use quorate_data::types::stream::StreamId;
 use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects};
 use crate::state::psync_journal::Journal;
 
+pub(super) const SKIPPED_PREFIX: &str = "quorate:lost-writes:skipped:";
 /// Adds its argument to the set. The TTL removes the set of a replay that is interrupted.
 pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1]) redis.call('EXPIRE', KEYS[1], 86400)";
 const HAS_ANY: &[u8] =
@@ -18,7 +19,7 @@ const HAS_ANY: &[u8] =
 impl DeferredEffects {
     /// The key of the set, in the database of the addition.
     pub(super) fn skipped_key(&self) -> Box<[u8]> {
-        format!("quorate:lost-writes:skipped:{}", self.now_ms).as_bytes().into()
+        format!("{SKIPPED_PREFIX}{}", self.now_ms).as_bytes().into()
     }
 
     /// Returns the number of a new addition.

@@ -146,8 +146,10 @@ impl WriteCtx<'_> {
         let result = handler(self, reply);
         self.keyspace.with_journal(|_, journal| {
             journal.deferred().in_script = false;
-            journal.deferred().counter = None;
+            journal.deferred().counters.clear();
             if let Some((start, id)) = journal.deferred().record_id.take() {
+                // The number may not be an ID, so the jobs and stream entries stay.
+                let start = Mark { events: start.events, ..journal.mark() };
                 journal.guard(start, Guard::All, &[id]);
             }
             // SET NX alone states its condition.

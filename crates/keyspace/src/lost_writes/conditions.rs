@@ -158,18 +158,31 @@ impl DeferredEffects {
         start: Mark,
         rules: &EncodingRules,
     ) {
+        let number = |word: &[u8]| str::from_utf8(word).ok()?.parse::<u64>().ok();
         let is_id = |name: &[u8]| {
-            name.split(|byte| !byte.is_ascii_digit()).any(|part| Some(part) == self.counter.as_deref())
+            name.split(|byte| !byte.is_ascii_alphanumeric())
+                .filter_map(number)
+                .any(|id| self.counters.contains(&id))
         };
-        let is_new_field = |name: &[u8]| change.values().0.is_none_or(|old| !old.has_member(rules, name));
-        let condition = match cause.name {
+        let (old, new) = change.values();
+        let condition = match (cause.name, new) {
             _ if !self.in_script || self.record_id.is_some() => None,
-            "incr" | "incrby" => return self.counter = text_of(change.values().1).map(|text| text.to_vec()),
-            "set" | "setex" | "psetex" | "hset" | "hmset" if !change.old.existed && is_id(&change.at.1) => {
+            ("incr" | "incrby", _) => {
+                return self.counters.extend(text_of(new).and_then(|text| number(&text)));
+            }
+            ("hincrby", Some(Value::Hash(hash))) => {
+                return self.counters.extend(hash.get(rules, cause.args[2]).and_then(number));
+            }
+            ("set" | "setex" | "psetex" | "hset" | "hmset", _)
+                if !change.old.existed && is_id(&change.at.1) =>
+            {
                 Some(change.is_missing())
             }
-            "hset" | "hmset" if is_id(cause.args[2]) && is_new_field(cause.args[2]) => {
-                Some(change.condition(&[LACKS], &[b"HEXISTS", cause.args[2]]))
+            ("hset" | "hmset", _) => {
+                let mut fields = cause.args[2..].iter().step_by(2);
+                let field =
+                    fields.find(|name| is_id(name) && old.is_none_or(|old| !old.has_member(rules, name)));
+                field.map(|name| change.condition(&[LACKS], &[b"HEXISTS", name]))
             }
             _ => None,
         };

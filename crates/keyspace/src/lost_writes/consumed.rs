@@ -2,12 +2,15 @@
 //!
 //! The net change of the stream or the queue removes them in any case, although the retry may not have seen them.
 
-use quorate_data::number::parse_i64;
+use std::collections::BTreeSet;
+
 use quorate_data::types::queue::{Job, Queue, State};
 use quorate_data::types::stream::{Stream, StreamId};
 use quorate_data::value::Value;
 
+use super::SCRIPT_BYTES_MAX;
 use super::commands::Cause;
+use super::guard::RETRY_BYTES_MAX;
 use super::keys::Change;
 use super::queues::add;
 use crate::state::deferred_effects::Condition;
@@ -15,8 +18,14 @@ use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::Journal;
 
 const HAS_ENTRY: &[u8] = b"return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[1]) > 0 or 0";
-/// More entries do not fit the script of one request.
-const ENTRIES_MAX: usize = 10_000;
+/// This many entries do not fit the script of a request, which then reports a conflict instead.
+const ENTRIES_MAX: usize = 40_000;
+
+fn parse_id(word: &[u8]) -> Option<StreamId> {
+    let text = str::from_utf8(word).ok()?;
+    let (ms, seq) = text.split_once('-').unwrap_or((text, "0"));
+    Some(StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? })
+}
 
 impl Journal {
     pub(super) fn keep_consumed_entries(
@@ -31,22 +40,27 @@ impl Journal {
             return;
         };
         let last_added = deferred.added_entries.get(change.at).and_then(|ids| ids.values().next_back());
-        let first = match cause.name {
+        let ranges = match cause.name {
             // A producer trims entries without consuming them.
-            "xtrim" if last_added.is_none_or(|number| *number < request.first_addition) => 0,
-            "xdel" | "xdelex" | "xackdel" => cause.args[2..]
-                .iter()
-                .filter_map(|id| parse_i64(id.split(|byte| *byte == b'-').next()?))
-                .min()
-                .unwrap_or(0),
+            "xtrim" if last_added.is_none_or(|number| *number < request.first_addition) => {
+                BTreeSet::from([(StreamId::default(), StreamId::MAX)])
+            }
+            "xdel" | "xdelex" | "xackdel" => {
+                cause.args[2..].iter().filter_map(|id| parse_id(id)).map(|id| (id, id)).collect()
+            }
             _ => return,
         };
-        let removed = old
-            .entries(StreamId { ms: first as u64, seq: 0 }, StreamId::MAX)
+        let removed = ranges
+            .into_iter()
+            .flat_map(|(first, last)| old.entries(first, last))
             .filter(|entry| !new.contains(entry.id));
         // A request without any effect or addition would get no script.
         deferred.add(change.at.0);
+        let mut bytes = 0;
         for entry in removed.take(old.len().saturating_sub(new.len()).min(ENTRIES_MAX)) {
+            if bytes > SCRIPT_BYTES_MAX + RETRY_BYTES_MAX {
+                break;
+            }
             let deferred = self.deferred();
             let base = deferred.streams.get(change.at).and_then(|base| base.as_ref()?.as_stream().ok());
             let condition = match base.is_some_and(|base| base.contains(entry.id)) {
@@ -60,6 +74,7 @@ impl Journal {
             };
             let texts = Vec::from_iter(entry.pairs().flat_map(<[_; 2]>::from));
             let words = Vec::from_iter([&b"*"[..]].into_iter().chain(texts.iter().map(|text| &**text)));
+            bytes += words.iter().map(|word| word.len()).sum::<usize>();
             self.if_retried(at, condition, |journal| {
                 change.write_within(journal, |out| out.line("XADD", &words))
             });

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Decoder, Limits};
 
-use super::additions::SKIP;
+use super::additions::{SKIP, SKIPPED_PREFIX};
 use super::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, fits_script};
 use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
@@ -31,6 +31,9 @@ pub(super) const SCRIPT_START: &[u8] = b"local f = {";
 pub(super) const FUNCTION_START: &[u8] = b"function(KEYS, ARGV) ";
 /// The most arguments of the script.
 const WORDS_MAX: usize = 200_000;
+/// The commands for a retried request may exceed its effects by this many bytes.
+pub(super) const RETRY_BYTES_MAX: usize = 1 << 20;
+const TOO_LARGE: &[u8] = b"return redis.error_reply('CONFLICT a retried request is too large to reconcile with this key: ' .. ARGV[1]:sub(1, 200):gsub('%c', '?'))";
 
 /// When a write is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +47,7 @@ pub(super) enum Guard {
 }
 
 /// The script for one write, while it is built.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct GuardedScript {
     functions: Vec<Vec<u8>>,
     steps: Vec<Vec<u8>>,
@@ -91,10 +94,29 @@ impl GuardedScript {
         Some(())
     }
 
+    fn bytes(&self) -> usize {
+        self.steps.iter().map(Vec::len).sum()
+    }
+
+    /// EVAL, the source, the number of keys and a last SELECT take 6 more words.
+    fn fits(&self) -> bool {
+        !self.has_long_step && self.keys.len() + self.steps.len() + 6 <= WORDS_MAX
+    }
+
     fn source(&self) -> Vec<u8> {
         let functions = self.functions.iter().flat_map(|source| [FUNCTION_START, source, b" end, "]);
         Vec::from_iter([SCRIPT_START].into_iter().chain(functions).chain([&b"} "[..], RUN_STEPS])).concat()
     }
+}
+
+/// The first of the user's keys in a command.
+fn first_key(line: &Line) -> Option<Vec<u8>> {
+    let mut decoder = Decoder::new(Limits::default());
+    decoder.feed(&line.bytes);
+    let request = decoder.next().ok()??;
+    keys_of(&Vec::from_iter(request.iter()))
+        .find(|key| !key.starts_with(SKIPPED_PREFIX.as_bytes()))
+        .map(<[u8]>::to_vec)
 }
 
 impl Journal {
@@ -149,7 +171,8 @@ impl Journal {
             .iter()
             .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
         script.select(db);
-        is_whole &= script.steps.iter().map(Vec::len).sum::<usize>() <= SCRIPT_BYTES_MAX;
+        let effect_bytes = script.bytes();
+        is_whole &= effect_bytes <= SCRIPT_BYTES_MAX;
         script.step(&[b"ELSE"]);
         if conditions.iter().flat_map(|condition| &condition.at).any(|at| at.0 != db) {
             script.step(&[b"SELECT", db.to_string().as_bytes()]);
@@ -163,17 +186,29 @@ impl Journal {
         }
         let fallbacks = &mut self.deferred().fallbacks;
         let first = fallbacks.iter().rposition(|fallback| fallback.at < start).map_or(0, |last| last + 1);
-        for fallback in &mut fallbacks[first..] {
+        let fallbacks = &mut fallbacks[first..];
+        let for_retry = fallbacks.iter().find(|fallback| kind == Guard::Retry && fallback.is_for_retry);
+        let complete =
+            for_retry.map(|fallback| (script.clone(), first_key(&fallback.line).unwrap_or_default()));
+        for fallback in fallbacks.iter_mut() {
             fallback.at = start;
-            if kind == Guard::Retry || !fallback.is_for_retry {
-                is_whole &= script.effect(&fallback.line).is_some();
+            is_whole &= fallback.is_for_retry || script.effect(&fallback.line).is_some();
+        }
+        if let Some((mut complete, key)) = complete {
+            let fits =
+                fallbacks.iter().all(|fallback| complete.effect(&fallback.line).is_some() && complete.fits());
+            if fits && complete.bytes() <= script.bytes() + effect_bytes + RETRY_BYTES_MAX {
+                script = complete;
+            } else {
+                script.call(b"CALL", TOO_LARGE, &[b"0", &key]);
             }
         }
+        is_whole &= script.fits();
         script.select(db);
         let (source, count) = (script.source(), script.keys.len().to_string());
         let args = script.keys.iter().chain(&script.steps).map(Vec::as_slice);
         let line = Vec::from_iter([&b"EVAL"[..], &source, count.as_bytes()].into_iter().chain(args));
-        if is_whole && !script.has_long_step && line.len() <= WORDS_MAX {
+        if is_whole {
             self.events.truncate(start);
             self.line(db, &line);
         }

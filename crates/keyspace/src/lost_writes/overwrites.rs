@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use quorate_data::number::parse_i64;
 use quorate_data::types::list::End;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
@@ -42,12 +43,14 @@ impl Cause<'_> {
     }
 
     /// Whether the effect drops what the target has in the key.
-    fn replaces(&self, change: &Change<'_>) -> bool {
+    fn replaces(&self) -> bool {
+        let index = |at: usize| parse_i64(self.args[at]).unwrap_or(0);
         self.repeat == Repeat::Rename
-            || self.name == "ltrim" && change.new.is_none()
+            || self.name == "ltrim" && index(2) > index(3) && (index(2) < 0) == (index(3) < 0)
             || self.repeat == Repeat::Value
                 && !self.adds()
                 && !self.is_set_nx()
+                && (self.name == "set" || !self.compares())
                 && !matches!(self.name, "pfmerge" | "bitfield")
     }
 
@@ -56,7 +59,7 @@ impl Cause<'_> {
         match self.name {
             "lrem" => !matches!(self.args[2], b"1" | b"-1"),
             "hsetnx" => false,
-            _ => !self.adds() && !self.has_zadd_option(b"nx"),
+            _ => !self.adds() && ![b"nx", b"gt", b"lt"].iter().any(|name| self.has_zadd_option(*name)),
         }
     }
 
@@ -151,8 +154,11 @@ impl DeferredEffects {
         let session = self.request.map_or(0, |request| request.session);
         let (key, members) = (self.written.entry(change.at.clone()).or_default(), cause.members());
         key.all.push(session, number);
-        if cause.replaces(change) {
+        if cause.replaces() {
             key.replacing.push(session, number);
+        } else if cause.name == "zremrangebyscore" {
+            // The target may have other members in that range.
+            return key.partial.push(session, number);
         } else if members.is_empty()
             && !cause.adds()
             && !matches!(cause.repeat, Repeat::Elements | Repeat::Expiry)
@@ -317,8 +323,10 @@ impl Keyspace {
                 }
             } else {
                 let is_own = cause.repeat == Repeat::Value && events.len() == changes.len();
-                if cause.repeat == Repeat::Value && !is_own && changes.len() > 1 {
-                    // One script writes all the keys.
+                if cause.repeat == Repeat::Rename
+                    || cause.repeat == Repeat::Value && !is_own && changes.len() > 1
+                {
+                    // The effect writes other keys too.
                     earlier.conflicting.append(&mut earlier.replacing);
                 }
                 let own = if is_own { at..at + 1 } else { events.clone() };

@@ -118,9 +118,9 @@ pub(crate) struct DeferredEffects {
     pub(crate) has_reads: bool,
     /// The condition of the running script's effects, from this mark on.
     pub(crate) request_id: Option<(Mark, Condition)>,
-    /// The last value that the running script has taken from a counter.
-    pub(crate) counter: Option<Vec<u8>>,
-    /// The condition that the target has not used that value as an ID too, from this mark on.
+    /// The values that the running script has taken from counters.
+    pub(crate) counters: BTreeSet<u64>,
+    /// The condition that the target has not used such a value as an ID too, from this mark on.
     pub(crate) record_id: Option<(Mark, Condition)>,
     /// The condition of the running job's effects.
     pub(crate) job_condition: Option<(Mark, Condition)>,
