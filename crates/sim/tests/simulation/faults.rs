@@ -275,7 +275,10 @@ impl Faults {
             Progress::Recovered(logs) => {
                 self.tell(cluster, &format!("recovered: {logs}"));
                 let lost = self.majority_loss.take().into_iter().flat_map(|loss| loss.lost);
-                lost.for_each(|(n, id)| self.operator.rejoin(cluster, n, id));
+                for (n, id) in lost {
+                    self.disturbed[n] = cluster.now();
+                    self.operator.rejoin(cluster, n, id);
+                }
             }
         }
         self.operator.is_busy() || !self.operator.has_no_suspects() || self.majority_loss.is_some()
