@@ -185,6 +185,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Starts hashing the following elements, with `hash` as the seed.
+    #[inline]
     pub(crate) fn start_hash(&mut self, hash: u64, level: &Behaviour) {
         self.hashes_error_codes = level.hashes_error_codes;
         self.bytes_left = level.bounds_replies.then_some(BYTES_MAX);

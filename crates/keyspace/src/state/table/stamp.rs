@@ -50,6 +50,7 @@ impl Stamp {
     }
 
     /// Replaces the version; returns the old one.
+    #[inline]
     pub(crate) fn set_version(&mut self, version: u64) -> u64 {
         let old = self.version();
         self.put(version, self.expire_at_ms(), self.access_bits());
@@ -63,6 +64,7 @@ impl Stamp {
     }
 
     /// Replaces the expiry time; returns the old one.
+    #[inline]
     pub(crate) fn set_expire_at_ms(&mut self, expire_at_ms: u64) -> u64 {
         let old = self.expire_at_ms();
         self.put(self.version(), expire_at_ms, self.access_bits());
@@ -70,6 +72,7 @@ impl Stamp {
     }
 
     /// The access bits. 0 if there was no access, or if they are not stored.
+    #[inline]
     pub(crate) fn access_bits(&self) -> u32 {
         let word = self.expiry.load(Relaxed);
         if word & FAR != 0 {
