@@ -138,7 +138,7 @@ pub(super) fn restore_request(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
     const NOT_ADMIN: CommandError =
         CommandError::fixed("NOPERM ONCERESTORE needs the permission for ACL SETUSER");
     const REPLY_LOST: &[u8] =
-        b"-ERR the command was carried out before; its reply was lost in a takeover or a recovery\r\n";
+        b"-ERR the command was already executed; its reply was lost in a takeover or a recovery\r\n";
     if !ctx.keyspace.may_use_all_sessions(ctx.keyspace.caller) {
         return Err(NOT_ADMIN);
     }
