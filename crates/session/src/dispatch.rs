@@ -10,6 +10,7 @@
 //! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
 //! | `redirect` | MOVED redirects |
 //! | `regions` | commands on keys of other active-active regions |
+//! | `replay` | the ONCE requests of a lost-writes file below cluster version 8 |
 //! | `snapshot` | the commands of a connection that has an open snapshot |
 
 pub(crate) mod admission;
@@ -21,6 +22,7 @@ pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
 mod redirect;
 mod regions;
+mod replay;
 mod snapshot;
 
 use std::cell::RefCell;
@@ -33,7 +35,6 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
 use quorate_keyspace::command::{self, Command, Flags, Handler};
-use quorate_keyspace::lost_writes::replays_request;
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Failure, Replica, Transaction};
 
@@ -93,6 +94,8 @@ pub(crate) struct State {
     /// A large transaction that waits to be submitted.
     large: Option<Transaction>,
     watches: Rc<RefCell<Watches>>,
+    /// The internal commands that record the lost ONCE requests of the current command or transaction.
+    replayed: Vec<Vec<Vec<u8>>>,
     /// The commands that are forwarded to another region.
     forwarding: Rc<Forwarding>,
     /// Since when the current command waits for a change of writers.
@@ -123,6 +126,7 @@ impl State {
             routes: None,
             queue: None,
             large: None,
+            replayed: Vec::new(),
             watches,
             forwarding: Rc::default(),
             waits_for_region: None,
@@ -160,14 +164,6 @@ impl State {
         let error = CommandError::new(format!("ERR {text}"));
         self.connection.reply(&mut |r| r.error(&error));
         self.connection.quit.set(true);
-    }
-
-    /// See [`Keyspace::skip_retried_request`].
-    pub(crate) fn script_without_retry(&self, args: &[&[u8]]) -> Option<Vec<u8>> {
-        if !replays_request(args) {
-            return None;
-        }
-        self.node.replica.with_keyspace(|k| k.skip_retried_request(self.connection.user.get(), args))
     }
 
     /// Executes a command, or submits it to a replica.
@@ -777,7 +773,10 @@ impl State {
     fn session_command(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         match command.name {
             "multi" => self.multi(),
-            "discard" => self.discard(),
+            "discard" => {
+                self.replayed.clear();
+                self.discard()
+            }
             "exec" => self.exec(),
             "watch" => self.watch(args),
             "unwatch" => {
@@ -798,6 +797,7 @@ impl State {
             "reset" => {
                 let begun = self.node.stats.restart_timer();
                 self.queue = None;
+                self.replayed.clear();
                 self.forget_watches();
                 self.node.stats.monitors.remove(&self.connection);
                 self.node.tracking.disable(&self.connection);

@@ -387,7 +387,7 @@ async fn dispatch_resolved(
     args: &[&[u8]],
     bytes: usize,
 ) -> io::Result<Dispatched> {
-    let script = state.script_without_retry(args);
+    let script = state.begin_replay(args);
     let rewritten = script.as_ref().map(|script| [&[args[0], script], &args[2..]].concat());
     let args = rewritten.as_deref().unwrap_or(args);
     loop {
@@ -395,10 +395,10 @@ async fn dispatch_resolved(
             state.connection.before_copying(bytes).await;
         }
         match state.dispatch(args) {
-            Dispatch::Done => return Ok(Dispatched::Done),
+            Dispatch::Done => break,
             Dispatch::Large => {
                 state.submit_large(args).await;
-                return Ok(Dispatched::Done);
+                break;
             }
             Dispatch::WhenIdle => {
                 let connection = state.connection.clone();
@@ -434,6 +434,12 @@ async fn dispatch_resolved(
             Dispatch::Async(work) => return Ok(Dispatched::Slow(work)),
         }
     }
+    if state.has_replayed() {
+        submit_gathered(stream, state).await?;
+        until_idle(stream, &state.connection).await?;
+        state.record_replayed().await;
+    }
+    Ok(Dispatched::Done)
 }
 
 /// Runs `work` while writing replies and watching for a disconnect or CLIENT KILL.

@@ -28,6 +28,9 @@ const OTHER_COMMAND: CommandError =
 const TOO_LONG: CommandError =
     CommandError::fixed("ERR the command was carried out before; its answer was too long to be kept");
 const OTHER_USER: CommandError = CommandError::fixed("NOPERM this ONCE session belongs to another user");
+/// The recorded reply of a request that the replay of lost writes has applied.
+pub(crate) const REPLY_LOST: &[u8] =
+    b"-ERR the command was already executed; its reply was lost in a takeover or a recovery\r\n";
 
 /// Identifies a request: a ONCE session and a sequence number in it.
 #[derive(Clone, Copy, Debug)]
@@ -137,8 +140,6 @@ pub(super) fn record_result(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
 pub(super) fn restore_request(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     const NOT_ADMIN: CommandError =
         CommandError::fixed("NOPERM ONCERESTORE needs the permission for ACL SETUSER");
-    const REPLY_LOST: &[u8] =
-        b"-ERR the command was already executed; its reply was lost in a takeover or a recovery\r\n";
     if !ctx.keyspace.may_use_all_sessions(ctx.keyspace.caller) {
         return Err(NOT_ADMIN);
     }
@@ -242,6 +243,7 @@ impl Keyspace {
             self.put_once_result(number.pair(), &done);
             self.meta.sessions.record(number.session, number.n, done);
             self.meta.sessions.retries.note(number.session, number.n);
+            self.meta.sessions.local_retries.note(number.session, number.n);
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
 pub use commands::untranslated;
-pub use retries::replays_request;
+pub use retries::{Replay, replays_request};
 
 /// The most arguments of a command in a script, and the most bytes that a script is given.
 const SCRIPT_ARGS_MAX: usize = 7000;

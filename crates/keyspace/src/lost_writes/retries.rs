@@ -1,16 +1,28 @@
 //! Skips a ONCE request that its client has retried at the target.
 
 use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
-use crate::command::idempotent_retries::parse_result;
+use crate::command::idempotent_retries::{REPLY_LOST, parse_result};
 use crate::command::named;
 use crate::command::routing::is_script;
 use crate::entry::batch::Step;
 use crate::state::deferred_effects::{Condition, LostRequest, Mark};
 use crate::state::keyspace::Keyspace;
 
-/// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::skip_retried_request`].
+/// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::plan_replay`].
 const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
     return (reply == 0 or type(reply) == 'table' and reply.err:find('^OOM')) and reply or true";
+
+/// Continues the last statement of a script, on a node that has loaded a snapshot since the fork.
+const REPORT_UNKNOWN: &[u8] = b" or redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
+    ' was applied, but this node does not know whether its client has retried it')";
+
+/// What the gateway node does for a command that replays a lost ONCE request.
+pub enum Replay {
+    /// It submits this script instead of the first argument.
+    Script(Vec<u8>),
+    /// It submits this internal command once the request is applied, so that a later retry is not executed.
+    Record(Vec<Vec<u8>>),
+}
 
 /// The rest of the script, if it begins with [`IS_NEW_REQUEST`].
 fn after_retry_check<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
@@ -18,25 +30,34 @@ fn after_retry_check<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
     source.strip_prefix(SCRIPT_START)?.strip_prefix(FUNCTION_START)?.strip_prefix(IS_NEW_REQUEST)
 }
 
-/// Whether a command line replays a lost ONCE request, and so needs [`Keyspace::skip_retried_request`].
+/// Whether a command line replays a lost ONCE request, and so needs [`Keyspace::plan_replay`].
 #[must_use]
 pub fn replays_request(args: &[&[u8]]) -> bool {
     after_retry_check(args).is_some()
 }
 
 impl Keyspace {
-    /// Below cluster version 8 a script cannot read ONCE sessions, so the gateway node decides. If `args` replay a lost request that this
-    /// replica has executed, returns a script to use instead of `args[1]`.
+    /// Below cluster version 8 a script can neither read nor write ONCE sessions, so the gateway node does both. `None` if `args` need
+    /// nothing of it.
     #[must_use]
-    pub fn skip_retried_request(&self, user: u64, args: &[&[u8]]) -> Option<Vec<u8>> {
-        let (tail, [_, _, keys, rest @ ..]) = (after_retry_check(args)?, args) else { return None };
+    pub fn plan_replay(&self, user: u64, args: &[&[u8]]) -> Option<Replay> {
+        let (tail, [_, source, keys, rest @ ..]) = (after_retry_check(args)?, args) else { return None };
         let steps = rest.get(str::from_utf8(keys).ok()?.parse::<usize>().ok()?..)?;
         // The first step is `7 IF 1 0 session n user hash`.
-        let (request, lost) = parse_result(steps.get(4..8)?).ok()?;
-        (!self.level().forks_by_timeline
-            && self.may_use_all_sessions(user)
-            && self.meta.sessions.has_executed(request.pair(), lost.hash))
-        .then(|| [SCRIPT_START, FUNCTION_START, b"return 0", tail].concat())
+        let words = steps.get(4..8).filter(|_| self.may_use_all_sessions(user))?;
+        let (request, lost) = parse_result(words).ok()?;
+        let (sessions, (session, n)) = (&self.meta.sessions, request.pair());
+        let result = sessions.result(session, n);
+        if result.map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash) {
+            Some(Replay::Script([SCRIPT_START, FUNCTION_START, b"return 0", tail].concat()))
+        } else if self.level().forks_by_timeline || !self.level().supports_once || result.is_some() {
+            None
+        } else if sessions.accepts(session, n) {
+            let line = [&[&b"\0done"[..]], words, &[REPLY_LOST]].concat();
+            Some(Replay::Record(line.into_iter().map(<[u8]>::to_vec).collect()))
+        } else {
+            (session > sessions.local_retries.fork).then(|| Replay::Script([source, REPORT_UNKNOWN].concat()))
+        }
     }
 
     /// Notes whether the running transaction returns data, or stores it in another key.

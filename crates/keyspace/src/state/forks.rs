@@ -52,6 +52,9 @@ impl Keyspace {
     /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
+        if !level.forks_by_timeline && term / FORK_TERMS > self.meta.timed_term / FORK_TERMS {
+            self.meta.sessions.local_retries.fork = self.meta.last_token;
+        }
         let block = if level.forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
         if term / block <= self.meta.timed_term / block
             || !level.supports_regions

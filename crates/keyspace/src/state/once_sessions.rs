@@ -83,6 +83,8 @@ pub(crate) struct OnceSessions {
     /// The highest token that was dropped since [`Self::take_last_dropped`]; not replicated.
     last_dropped: u64,
     pub(crate) retries: ForkRetries,
+    /// The same for forks below cluster version 8. Snapshots lack it, so apply must not read it.
+    pub(crate) local_retries: ForkRetries,
 }
 
 impl OnceSessions {
@@ -146,7 +148,7 @@ impl OnceSessions {
     }
 
     /// Whether this timeline is known to have executed a request of a lost timeline too.
-    pub(crate) fn has_executed(&self, (token, n): (u64, u64), hash: u64) -> bool {
+    fn has_executed(&self, (token, n): (u64, u64), hash: u64) -> bool {
         self.result(token, n).map_or_else(|| self.retries.contains(token, n), |done| done.hash == hash)
     }
 
@@ -159,7 +161,14 @@ impl OnceSessions {
         is_new
     }
 
-    fn result(&self, token: u64, n: u64) -> Option<&OnceResult> {
+    /// Whether the session would execute a request with this number.
+    pub(crate) fn accepts(&self, token: u64, n: u64) -> bool {
+        self.by_token
+            .get(&token)
+            .is_some_and(|session| n + WINDOW > session.newest && !session.done.contains_key(&n))
+    }
+
+    pub(crate) fn result(&self, token: u64, n: u64) -> Option<&OnceResult> {
         self.by_token.get(&token)?.done.get(&n)
     }
 
@@ -191,11 +200,13 @@ impl OnceSessions {
     pub(crate) fn begin_undo(&mut self) {
         self.undo_log = Some(Vec::new());
         self.retries.begin_undo();
+        self.local_retries.begin_undo();
     }
 
     /// Ends the undo log, and rolls the changes back if `undone`.
     pub(crate) fn end_undo(&mut self, undone: bool) {
         self.retries.end_undo(undone);
+        self.local_retries.end_undo(undone);
         for (token, session) in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
             self.remove(token);
             if let Some(session) = session {

@@ -180,8 +180,9 @@ fn a_lost_removal_of_one_standby_node_prevents_no_takeover() {
     assert!(WEST.1.into_iter().all(|n| token(&mut regions.c, n).is_some()), "{}", regions.c.describe());
 }
 
-#[test]
-fn a_replay_at_cluster_version_7_skips_a_retried_request() {
+/// Three requests are lost at cluster version 7. The client retries one before the replay and one after it. `between` runs before the
+/// replay, with the session. Returns the errors of the replay, and how often a request was applied.
+fn replay_at_version_7(between: impl FnOnce(&mut SimCluster, i64)) -> (Vec<String>, i64) {
     let settings = Settings { learners: 3, has_standby: true, newest: Some(7), ..Settings::default() };
     let c = &mut SimCluster::down(0, 6, settings);
     start(c, [1, 4]);
@@ -198,18 +199,45 @@ fn a_replay_at_cluster_version_7_skips_a_retried_request() {
     start(c, [4]);
     call(c, 4, &["QUORATE REGION TAKEOVER east"]);
     order(c, 4, 2);
+    between(c, session);
     start(c, [1]);
     c.run_for(10 * SECOND);
     let (machine, mut file, mut client) = (c.machine(1), Decoder::new(Limits::default()), c.connect(4));
     file.feed(&c.world().disk(machine).read("data/lost-writes-1.resp").expect("east has rewound"));
+    let mut errors = Vec::new();
     while let Some(line) = file.next().expect("RESP") {
-        c.call(&mut client, &Vec::from_iter(line.iter()), SECOND).expect("a reply");
+        let reply = c.call(&mut client, &Vec::from_iter(line.iter()), SECOND).expect("a reply");
+        let replies = reply.as_array().unwrap_or(std::slice::from_ref(&reply));
+        errors.extend(replies.iter().filter_map(Value::as_error).map(str::to_owned));
     }
     assert_eq!(c.level(), 7);
-    assert_eq!(call(c, 4, &["INCRBY orders 0"]), Some(Value::Int(3)));
-    assert_eq!(call(c, 4, &["XLEN events"]), Some(Value::Int(3)));
+    assert!(order(c, 4, 3).expect("a reply").as_error().is_some());
+    let count = call(c, 4, &["INCRBY orders 0"]).and_then(|reply| reply.as_int()).expect("a counter");
+    assert_eq!(call(c, 4, &["XLEN events"]), Some(Value::Int(count)));
     let jobs = call(c, 4, &["QPOP mail 1000 COUNT 9"]).expect("a reply");
-    assert_eq!(jobs.as_array().map(<[_]>::len), Some(3));
+    assert_eq!(jobs.as_array().map(<[_]>::len), Some(count as usize));
+    (errors, count)
+}
+
+fn leave_the_window(c: &mut SimCluster, session: i64) {
+    call(c, 4, &[&format!("ONCE {session} 1000 SET other 1")]);
+}
+
+#[test]
+fn a_replay_at_cluster_version_7_applies_each_request_once() {
+    assert_eq!(replay_at_version_7(|_, _| {}), (vec![], 3));
+    assert_eq!(replay_at_version_7(leave_the_window), (vec![], 3));
+}
+
+#[test]
+fn a_replay_at_cluster_version_7_reports_requests_whose_retries_are_unknown() {
+    let (errors, _) = replay_at_version_7(|c, session| {
+        leave_the_window(c, session);
+        call(c, 4, &["SAVE"]);
+        c.crash(4);
+        start(c, [4]);
+    });
+    assert_eq!(errors.iter().filter(|error| error.starts_with("CONFLICT ONCE ")).count(), 3, "{errors:?}");
 }
 
 #[test]

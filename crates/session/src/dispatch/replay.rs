@@ -1,0 +1,36 @@
+//! The ONCE requests of a lost-writes file. See [`quorate_keyspace::Keyspace::plan_replay`].
+
+use quorate_keyspace::lost_writes::{Replay, replays_request};
+
+use super::State;
+
+impl State {
+    /// Called before each command. Returns a script to use instead of `args[1]`.
+    pub(crate) fn begin_replay(&mut self, args: &[&[u8]]) -> Option<Vec<u8>> {
+        if self.queue.as_ref().is_none_or(|queue| queue.broken) {
+            self.replayed.clear();
+        }
+        if !replays_request(args) {
+            return None;
+        }
+        match self.node.replica.with_keyspace(|k| k.plan_replay(self.connection.user.get(), args))? {
+            Replay::Script(script) => return Some(script),
+            Replay::Record(line) => self.replayed.push(line),
+        }
+        None
+    }
+
+    /// Whether [`Self::record_replayed`] must follow the last command.
+    pub(crate) fn has_replayed(&self) -> bool {
+        !self.replayed.is_empty() && self.queue.is_none()
+    }
+
+    /// Records the requests, unless they may have failed: another replay would skip them.
+    pub(crate) async fn record_replayed(&mut self) {
+        let (c, replica) = (&self.connection, &self.node.replica);
+        let is_applied = !c.closing.get() && !c.failed.get() && !replica.memory_is_short();
+        for line in self.replayed.drain(..).filter(|_| is_applied) {
+            replica.write_internal(&Vec::from_iter(line.iter().map(Vec::as_slice))).await;
+        }
+    }
+}
