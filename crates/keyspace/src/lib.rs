@@ -55,6 +55,8 @@ extern crate self as quorate_keyspace;
 pub mod command;
 
 mod entry;
+#[cfg(test)]
+mod golden;
 pub mod lost_writes;
 pub mod psync;
 pub mod regions;

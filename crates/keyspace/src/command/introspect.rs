@@ -249,7 +249,7 @@ fn by_full_name(name: &[u8], level: &Behaviour) -> Option<&'static Command> {
     found.filter(|command| is_listed(command, level))
 }
 
-fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
+pub(crate) fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Reply<'_>) {
     let Some(command) = command else {
         reply.null();
         return;
@@ -392,7 +392,7 @@ fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
     whole
 }
 
-fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) {
+pub(crate) fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) {
     let subcommands = subcommands_of(command, level);
     reply.bulk(command.name.as_bytes());
     let more = [!command.arguments.is_empty(), !subcommands.is_empty()];

@@ -11,7 +11,7 @@ use super::reply::Reply;
 use crate::state::access_set::AllKeys;
 
 /// Whether scripts may call this node-local command.
-pub(super) fn is_supported(command: &Command) -> bool {
+pub(crate) fn is_supported(command: &Command) -> bool {
     matches!(
         command.name,
         "info"

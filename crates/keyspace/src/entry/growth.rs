@@ -48,7 +48,7 @@ pub(super) struct Growth {
     bytes: usize,
 }
 
-fn may_store_much(args: &[&[u8]]) -> bool {
+pub(crate) fn may_store_much(args: &[&[u8]]) -> bool {
     let is_listed = |name: &&[u8]| {
         name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store"))
             || COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))

@@ -19,8 +19,8 @@ use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
 
 /// How the changes of keys are repeated.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeat {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repeat {
     /// Not at all: no command has made them, and the target makes them itself.
     Implicit,
     /// By the same command.
@@ -42,7 +42,7 @@ pub(super) enum Repeat {
 }
 
 impl Repeat {
-    fn of(name: &str) -> Self {
+    pub(crate) fn of(name: &str) -> Self {
         match name {
             "once" => Self::Implicit,
             "rename" | "renamenx" | "move" => Self::Rename,

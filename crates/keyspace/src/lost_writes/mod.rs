@@ -17,7 +17,7 @@
 //! | `queues`, `streams` | the net change of a job queue or a stream |
 
 mod additions;
-mod commands;
+pub(crate) mod commands;
 mod conditions;
 mod consumed;
 mod expiry;

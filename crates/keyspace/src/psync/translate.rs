@@ -25,7 +25,7 @@ use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
 use crate::state::table::Record;
 
 /// How the effect of a command is translated.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Translation {
     /// Sent verbatim: Redis has it with all its options, and it changes each key that its effect depends on.
     Verbatim,

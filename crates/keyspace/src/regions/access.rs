@@ -42,7 +42,7 @@ const FOREIGN_KEYS: CommandError = CommandError::fixed(
 );
 
 /// Whether only the primary region runs a command.
-fn is_for_primary(command: &Command) -> bool {
+pub(crate) fn is_for_primary(command: &Command) -> bool {
     command.is_write() && (command.name.starts_with("acl|") || command.name.starts_with("function|"))
 }
 
@@ -52,7 +52,7 @@ fn may_write(command: &Command) -> bool {
 }
 
 /// Whether a command keeps state that two regions could not merge.
-fn needs_home(command: &Command) -> bool {
+pub(crate) fn needs_home(command: &Command) -> bool {
     let is_group = ["xreadgroup", "xack", "xackdel", "xclaim", "xautoclaim", "xnack", "xsub", "xcfgset"]
         .contains(&command.name);
     let is_queue = command.name.starts_with('q') && command.categories.contains(Categories::QUEUE);

@@ -14,7 +14,7 @@
 //! | `copy` | the first copy of a new region |
 //! | `status` | what operators see |
 
-mod access;
+pub(crate) mod access;
 mod config;
 mod copy;
 mod exchange;
@@ -22,7 +22,7 @@ mod membership;
 mod plan;
 mod record;
 mod status;
-mod translate;
+pub(crate) mod translate;
 
 use quorate_data::error::CommandError;
 use serde::{Deserialize, Serialize};

@@ -26,8 +26,8 @@ use crate::state::regions::recorder::Touched;
 use crate::state::table::Record;
 
 /// How the effects of a command are found.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Translation {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Translation {
     /// The operation takes the command's arguments.
     Verbatim(Op),
     /// INCR, DECR or DECRBY.
@@ -57,7 +57,7 @@ fn is(word: &[u8], name: &str) -> bool {
 }
 
 impl Translation {
-    pub(super) fn of(name: &str, args: &[&[u8]]) -> Self {
+    pub(crate) fn of(name: &str, args: &[&[u8]]) -> Self {
         match name {
             "set" => Self::Other,
             "incrby" => Self::Verbatim(Op::IncrBy),

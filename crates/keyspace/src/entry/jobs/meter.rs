@@ -24,7 +24,7 @@ const AUDIT_LINE_BYTES_MAX: usize = 64 << 10;
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Commands whose work grows with the size of their keys, whatever the size of their arguments and of their reply.
-const HEAVY: [&str; 27] = [
+pub(crate) const HEAVY: [&str; 27] = [
     "bitcount",
     "bitop",
     "copy",

@@ -1,0 +1,91 @@
+//! The records of released commands must not change: scripts can read them, and apply depends on them.
+
+use quorate_data::level::behaviour;
+use quorate_resp::Protocol;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::command::admission::{is_audited, redacted_args};
+use crate::command::routing::{is_script, script_of, uses_undeclared_keys};
+use crate::command::speculation::uses_only_its_keys;
+use crate::command::view_keys::has_undeclared_keys;
+use crate::command::{Command, Flags, flags_by_arguments, introspect, is_lease_command, table};
+use crate::entry::growth::may_store_much;
+use crate::{Reply, SlotMap, may_share_locks};
+
+/// The lines whose arguments change an answer.
+const FORMS: &str = "set k v GET, set k v IFEQ x, set k v IFTOKEN 1, delex k IFEQ x, bitfield k SET u8 0 1, sort k BY w*, sort_ro k GET w*, \
+    zadd k CH 1 m, zadd k GT 1 m, zadd k NX INCR 1 m, once 1 1, once 1 1 eval x 0, once 1 1 auth p, acl dryrun u auth p, \
+    command getkeys auth p, quorate at 1 auth p, hello 3 AUTH u p, migrate h 1 k 0 1 AUTH p AUTH2 u p COPY";
+
+/// A hash of `COMMAND INFO` and `COMMAND DOCS` at each released cluster version.
+fn introspection(command: &Command) -> u64 {
+    let mut out = Vec::new();
+    for level in (5..=7).map(behaviour) {
+        let reply = &mut Reply::new(&mut out, Protocol::Resp3);
+        introspect::info(Some(command), level, reply);
+        introspect::docs(command, level, reply);
+    }
+    xxh3_64(&out)
+}
+
+fn describe(command: &'static Command, args: &[&[u8]]) -> String {
+    let answers = [
+        ("writes", command.is_write()),
+        ("blocks", command.may_block(args)),
+        ("own-keys", uses_only_its_keys(command, args)),
+        ("shares-locks", may_share_locks(command, args)),
+        ("other-keys", uses_undeclared_keys(command, args)),
+        ("other-keys-in-view", has_undeclared_keys(command)),
+        ("script", is_script(command)),
+        ("has-sha", script_of(args).is_some()),
+        ("lease", is_lease_command(command, args)),
+        ("audited", is_audited(command)),
+        ("stores-much", may_store_much(args)),
+        ("heavy", command.name == "keys" || crate::entry::jobs::meter::HEAVY.contains(&command.name)),
+        ("needs-home", crate::regions::access::needs_home(command) && command.is_write()),
+        ("primary-region", crate::regions::access::is_for_primary(command)),
+        ("in-scripts", crate::command::node_queries::is_supported(command)),
+    ];
+    let line = redacted_args(command, args, |_| true).join(&b' ');
+    let shards = SlotMap::even(4).shard_set(command, args);
+    let mut words = vec![format!(
+        "{}: {} {:016x} {shards:?}",
+        line.escape_ascii(),
+        command.level,
+        introspection(command)
+    )];
+    words.extend(answers.iter().filter(|(_, is_true)| *is_true).map(|(name, _)| (*name).to_owned()));
+    words.extend(
+        (5..=7).filter_map(|level| {
+            Some(flags_by_arguments(command, args, behaviour(level))?.bits().to_string())
+        }),
+    );
+    if command.flags.intersects(Flags::WRITE | Flags::BLOCKING) && !command.flags.contains(Flags::INTERNAL) {
+        let psync = crate::psync::translate::Translation::of(command.name);
+        let region = crate::regions::translate::Translation::of(command.name, args);
+        let lost = crate::lost_writes::commands::Repeat::of(command.name);
+        words.push(format!("psync={psync:?} region={region:?} lost={lost:?}"));
+    }
+    words.join(" ")
+}
+
+#[test]
+fn released_commands_are_unchanged() {
+    let all = table::all().chain(table::session_only()).chain(table::internal());
+    let mut lines = Vec::new();
+    for command in all
+        .flat_map(|command| std::iter::once(command).chain(command.subcommands))
+        .filter(|command| command.level <= 7)
+    {
+        let mut args = Vec::from_iter(command.name.split('|').map(str::as_bytes));
+        args.resize(command.arity.unsigned_abs() as usize, b"1");
+        lines.push(describe(command, &args));
+    }
+    for form in FORMS.split(", ") {
+        let args = Vec::from_iter(form.split(' ').map(str::as_bytes));
+        lines.push(describe(crate::command::resolve(&args).unwrap(), &args));
+    }
+    let golden = Vec::from_iter(include_str!("commands.txt").lines());
+    lines.iter().zip(&golden).for_each(|(line, golden)| assert_eq!(line, golden));
+    assert_eq!(lines.len(), golden.len());
+}
